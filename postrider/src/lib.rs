@@ -48,88 +48,9 @@
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
 mod connect;
+#[cfg(doctest)]
+mod guides;
 mod open;
-
-// The guides are compiled and run as documentation tests.
-
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/calls.md")]
-struct CallsGuide;
-
-#[cfg(all(doctest, feature = "amqp091"))]
-#[doc = include_str!("../../docs/rabbitmq.md")]
-struct RabbitMqGuide;
-
-#[cfg(all(doctest, feature = "amqp10"))]
-#[doc = include_str!("../../docs/amqp10.md")]
-struct Amqp10Guide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/streams.md")]
-struct StreamsGuide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/dead_letters.md")]
-struct DeadLettersGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/events.md")]
-struct EventsGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/work_queue.md")]
-struct WorkQueueGuide;
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/defaults.md")]
-struct DefaultsGuide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/middleware.md")]
-struct MiddlewareGuide;
-
-#[cfg(all(doctest, feature = "opentelemetry"))]
-#[doc = include_str!("../../docs/observability.md")]
-struct ObservabilityGuide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/routing.md")]
-struct RoutingGuide;
-
-#[cfg(all(doctest, feature = "inmemory", feature = "admin"))]
-#[doc = include_str!("../../docs/service.md")]
-struct ServiceGuide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/discovery.md")]
-struct DiscoveryGuide;
-
-#[cfg(all(doctest, feature = "inmemory", feature = "sqlite", feature = "postgres"))]
-#[doc = include_str!("../../docs/outbox.md")]
-struct OutboxGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/sagas.md")]
-struct SagasGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/saga_testing.md")]
-struct SagaTestingGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/testing.md")]
-struct TestingGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/event_sourcing.md")]
-struct EventSourcingGuide;
-
-#[cfg(all(doctest, feature = "inmemory"))]
-#[doc = include_str!("../../docs/cqrs.md")]
-struct CqrsGuide;
 
 #[cfg(feature = "postgres")]
 pub use postrider_store_postgres as postgres;
