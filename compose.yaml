@@ -27,6 +27,17 @@ services:
       - "127.0.0.1:${RABBITMQ_MANAGEMENT_PORT:-15693}:15672"
     volumes: *files
 
+  rabbitmq-spare:
+    image: rabbitmq:4.3-management
+    entrypoint: *with-certificates
+    environment:
+      RABBITMQ_NODENAME: prspare@localhost
+    ports:
+      - "127.0.0.1:${RABBITMQ_AMQP_PORT:-5696}:5672"
+      - "127.0.0.1:${RABBITMQ_AMQPS_PORT:-7696}:5671"
+      - "127.0.0.1:${RABBITMQ_MANAGEMENT_PORT:-15696}:15672"
+    volumes: *files
+
   rabbitmq-4.0:
     image: rabbitmq:4.0-management
     entrypoint: *with-certificates

@@ -4,19 +4,6 @@
 
 members=(2 3)
 
-# Copies the installation of 4.3 without its data.
-install_cluster() {
-    local root version_root
-    root=$(root_of cluster) version_root=$(root_of 4.3)
-    if [[ -e $root ]]; then return; fi
-    packages_install 4.3
-    rm -rf "$root.building"
-    mkdir -p "$root.building"
-    tar --create --directory "$version_root" --one-file-system --exclude './var/lib/rabbitmq/*' \
-        --exclude './var/log/rabbitmq/*' . | tar --extract --directory "$root.building" --same-owner
-    mv "$root.building" "$root"
-}
-
 enter_member() {
     local member=$1
     shift

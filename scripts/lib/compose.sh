@@ -7,7 +7,7 @@ compose_works() {
 }
 
 service_of() { if [[ $1 == postgres ]]; then echo postgres; else echo "rabbitmq-$1"; fi; }
-image_of() { if [[ $1 == postgres ]]; then echo postgres:17; else echo "rabbitmq:$1-management"; fi; }
+image_of() { if [[ $1 == postgres ]]; then echo postgres:17; else echo "rabbitmq:${1/spare/4.3}-management"; fi; }
 
 compose() {
     RABBITMQ_AMQP_PORT=$amqp_port RABBITMQ_AMQPS_PORT=$amqps_port \

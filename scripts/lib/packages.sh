@@ -10,12 +10,25 @@ packages_is_running() {
 # --- Installing
 
 packages_install() {
-    if [[ $1 == cluster ]]; then
-        install_cluster
+    if [[ $1 == cluster || $1 == spare ]]; then
+        install_copy "$1"
         return
     fi
     local suite=${suite_of[$1]}
     install_debian "$1" "$suite" rabbitmq-server usr/sbin/rabbitmq-server packages_check_release
+}
+
+# Copies the installation of 4.3 without its data.
+install_copy() {
+    local root version_root
+    root=$(root_of "$1") version_root=$(root_of 4.3)
+    if [[ -e $root ]]; then return; fi
+    packages_install 4.3
+    rm -rf "$root.building"
+    mkdir -p "$root.building"
+    tar --create --directory "$version_root" --one-file-system --exclude './var/lib/rabbitmq/*' \
+        --exclude './var/log/rabbitmq/*' . | tar --extract --directory "$root.building" --same-owner
+    mv "$root.building" "$root"
 }
 
 packages_check_release() {

@@ -6,6 +6,8 @@ known_versions=(4.3 4.0)
 foreign_versions=(3.10 proton)
 # Three nodes, so that a majority remains when one stops.
 cluster_versions=(cluster)
+# A second RabbitMQ 4.3, which tests can stop without disturbing others.
+spare_versions=(spare)
 # Not a broker, but the tests use it in the same way.
 database_versions=(postgres)
 state_folder=${XDG_CACHE_HOME:-$HOME/.cache}/postrider/brokers
@@ -66,7 +68,7 @@ ports_are_free() {
     for port; do port_is_free "$port" || return 1; done
 }
 
-declare -A digit_of=([4.3]=3 [4.0]=0 [3.10]=1 [proton]=2 [cluster]=4 [postgres]=5)
+declare -A digit_of=([4.3]=3 [4.0]=0 [3.10]=1 [proton]=2 [cluster]=4 [postgres]=5 [spare]=6)
 
 # Avoids RabbitMQ's default ports. Each broker has its own last digit, and a taken port moves all by
 # ten, so brokers never compete for a port.

@@ -5,7 +5,8 @@
 //! The SQL function `postrider.commit` applies [`Changes`] as a part of your transaction. It works with any driver, here
 //! with sqlx:
 //!
-//! ```
+#![cfg_attr(feature = "live-broker", doc = " ```")]
+#![cfg_attr(not(feature = "live-broker"), doc = " ```no_run")]
 //! use postrider_patterns::{Event, EventBus, HandlerError, Store};
 //! use postrider_store_postgres::{PostgresStore, to_json};
 //! use serde::{Deserialize, Serialize};
@@ -30,7 +31,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), HandlerError> {
-//! # let Ok(url) = std::env::var("POSTRIDER_POSTGRES_URL") else { return Ok(()) };
+//! # let url = std::env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL");
 //! # let url = url.as_str();
 //! # let transport = postrider_transport_inmemory::InMemory::connect("memory://")?;
 //! # let transport: std::sync::Arc<dyn postrider_core::Transport> = std::sync::Arc::new(transport);
@@ -57,7 +58,8 @@
 //! The handler commits its effects together with its reply. A repeated request receives the same reply, even after a
 //! crash.
 //!
-//! ```
+#![cfg_attr(feature = "live-broker", doc = " ```")]
+#![cfg_attr(not(feature = "live-broker"), doc = " ```no_run")]
 //! use std::sync::Arc;
 //!
 //! use postrider_patterns::{Context, HandlerError, RpcServer, Store};
@@ -90,7 +92,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let Ok(url) = std::env::var("POSTRIDER_POSTGRES_URL") else { return Ok(()) };
+//! # let url = std::env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL");
 //! # let url = url.as_str();
 //! # let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
 //! let store: Arc<dyn Store> = Arc::new(PostgresStore::connect(url).await?);

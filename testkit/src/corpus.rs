@@ -10,6 +10,9 @@ use postrider_core::Env;
 /// The duration of [`fuzz`] in seconds.
 const FUZZ_SECONDS: &str = "POSTRIDER_FUZZ_SECONDS";
 
+/// The seed of the first mutation of [`fuzz`], or `new` for a random one.
+const FUZZ_SEED: &str = "POSTRIDER_FUZZ_SEED";
+
 /// A message of a corpus.
 #[derive(Debug, Clone)]
 pub struct Sample {
@@ -56,24 +59,31 @@ struct PrintSeed(u64);
 impl Drop for PrintSeed {
     fn drop(&mut self) {
         if thread::panicking() {
-            eprintln!("seed of the mutation: {}", self.0);
+            eprintln!("to begin with this mutation, set {FUZZ_SEED}={}", self.0);
         }
     }
 }
 
 /// Calls `check` with random mutations of the samples, for one second or for `POSTRIDER_FUZZ_SECONDS`.
 ///
+/// Each run begins with the same mutations, unless `POSTRIDER_FUZZ_SEED` is another seed or `new`.
 /// The second argument of `check` returns a random number below a limit.
 ///
 /// # Panics
 ///
-/// If `check` panics, or if the variable is not a number.
+/// If `check` panics, or if a variable is invalid.
 pub fn fuzz(samples: &[Sample], check: impl Fn(&[u8], &dyn Fn(usize) -> usize)) {
     let seconds = env::var(FUZZ_SECONDS).map_or(1, |seconds| seconds.parse().unwrap());
     let system = Env::system();
     let end = system.now() + Duration::from_secs(seconds);
-    while system.now() < end {
-        let seed = system.random();
+    let first: u64 = match env::var(FUZZ_SEED) {
+        Ok(text) if text == "new" => system.random() / 2,
+        Ok(text) => {
+            text.parse().unwrap_or_else(|_| panic!("{FUZZ_SEED} must be a number or 'new'"))
+        }
+        Err(_) => 1,
+    };
+    for seed in (first..).take_while(|seed| *seed == first || system.now() < end) {
         let _seed = PrintSeed(seed);
         let random = Env::simulated(seed);
         let below = |limit: usize| usize::try_from(random.random() % limit.max(1) as u64).unwrap();

@@ -58,6 +58,12 @@ impl Fault {
         )
     }
 
+    /// Whether its tests disturb other processes on the same broker. Those of the network can change the
+    /// heartbeat of the broker, and a queue that is down can delay listings.
+    pub(crate) fn is_disruptive(self) -> bool {
+        self.lasts() || self == Self::Network
+    }
+
     /// Whether it lasts until [`TestBroker::end`].
     pub(crate) fn lasts(self) -> bool {
         self.is_broker_wide() || matches!(self, Self::QueueOutage | Self::QuorumLoss)

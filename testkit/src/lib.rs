@@ -60,6 +60,7 @@ pub mod saga;
 mod services;
 #[cfg(feature = "patterns")]
 pub mod store;
+mod trial;
 #[cfg(feature = "rabbitmq")]
 pub mod world;
 

@@ -123,6 +123,14 @@ impl Release {
         management_variable: "POSTRIDER_AMQP_MANAGEMENT_URL_CLUSTER",
     };
 
+    /// Second broker of the newest version, for disruptive faults.
+    const SPARE: Self = Self {
+        name: "rabbitmq-spare",
+        version: "spare",
+        url_variable: "POSTRIDER_AMQP_URL_SPARE",
+        management_variable: "POSTRIDER_AMQP_MANAGEMENT_URL_SPARE",
+    };
+
     pub(crate) const fn name(self) -> &'static str {
         self.name
     }
@@ -145,8 +153,9 @@ pub type Connect = fn(Login) -> BoxFuture<'static, Result<Arc<dyn Transport>>>;
 /// Runs the [behaviour suite](crate::behaviour) on all RabbitMQ versions in the environment. The test
 /// target needs `harness = false`.
 ///
-/// `heartbeat` is set on the broker, in whole seconds. AMQP 1.0 needs this because clients cannot
-/// choose how long the broker waits.
+/// `heartbeat` is set on the broker for the tests of network faults and outages, in whole seconds. AMQP 1.0
+/// needs this because clients cannot choose how long the broker waits. These tests use the broker of
+/// `scripts/brokers up --version spare` if it runs.
 #[must_use]
 pub fn main(connect: Connect, heartbeat: Option<Duration>) -> ExitCode {
     behaviour::main(&harnesses(connect, heartbeat))
@@ -266,14 +275,21 @@ impl BrokerHarness for RabbitMq {
     }
 
     async fn broker(&self, faults: &[Fault]) -> Result<Arc<dyn TestBroker>> {
+        let is_disruptive = faults.iter().any(|fault| fault.is_disruptive());
+        let has_spare =
+            self.release == Release::NEWEST && env::var_os(Release::SPARE.url_variable).is_some();
         let harness = if faults.contains(&Fault::NodeOutage) {
             Self::new(Release::CLUSTER, self.connect, self.heartbeat)
+        } else if is_disruptive && has_spare {
+            Self { release: Release::SPARE, ..self.clone() }
         } else {
             self.clone()
         };
         let login = harness.release.login()?;
         let management = Management::new(&variable(harness.release.management_variable)?);
-        harness.heartbeat_is_set.get_or_try_init(|| harness.set_heartbeat()).await?;
+        if is_disruptive {
+            harness.heartbeat_is_set.get_or_try_init(|| harness.set_heartbeat()).await?;
+        }
         let proxy = if faults.contains(&Fault::HeldConfirms) {
             let proxy = FaultProxy::start(login.address).await;
             Some(Arc::new(proxy.map_err(|error| failed("starting a proxy", error))?))

@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Failed, Trial};
 use postrider_core::{Capabilities, Env, Result};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
@@ -24,8 +24,8 @@ use tokio::{
 use crate::{
     behaviour::{Behaviour, behaviours},
     context::TestContext,
-    harness::{BrokerHarness, Clock},
-    lock,
+    harness::{BrokerHarness, Clock, Fault},
+    lock, trial,
 };
 
 /// Variable with the number of rounds. The run ends after the first failed round.
@@ -41,7 +41,7 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(1);
 type Leaks = Arc<Mutex<Vec<String>>>;
 
 pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
-    let mut arguments = Arguments::from_args();
+    let mut arguments = trial::arguments();
     arguments.test_threads.get_or_insert(THREADS);
     let rounds = env::var(REPEAT).ok().filter(|_| !arguments.list);
     let rounds: usize = match rounds.map_or(Ok(1), |rounds| rounds.parse()) {
@@ -111,23 +111,28 @@ fn leaked_threads(before: &BTreeMap<OsString, String>) -> Vec<String> {
     }
 }
 
-/// Returns each test with whether it causes a broker-wide fault. Behaviours that do not apply are only
-/// printed, so that they do not count as passed or ignored.
+/// Returns each test with whether it causes a broker-wide fault, or one failing test if none can run.
 fn trials_of(harness: &Arc<dyn BrokerHarness>, leaks: &Leaks) -> Vec<(bool, Trial)> {
     let name = harness.name();
+    let failure = |test: &str, message: String| {
+        vec![(false, trial::test(format!("{name}::{test}"), &[], |_| Err(message.into())))]
+    };
     let capabilities = match runtime(harness.clock()).block_on(capabilities(&**harness)) {
         Ok(capabilities) => capabilities,
-        Err(error) => {
-            let message = format!("cannot connect to the broker: {error}");
-            let trial = Trial::test(format!("{name}::connect"), move || Err(Failed::from(message)));
-            return vec![(false, trial)];
-        }
+        Err(error) => return failure("connect", format!("cannot connect to the broker: {error}")),
     };
+    if !capabilities.topology {
+        let message = "nothing was tested: each behaviour declares its queues, and the transport \
+                       lacks the capability `topology`";
+        return failure("declares_topology", message.to_owned());
+    }
     let broker_lock = Arc::new(RwLock::new(()));
     behaviours()
         .into_iter()
-        .filter_map(|behaviour| {
+        .map(|behaviour| {
             let title = format!("{name}::{}", behaviour.name());
+            let mut tags = vec![name];
+            tags.extend(behaviour.faults().any(Fault::is_disruptive).then_some("disruptive"));
             let missing: Vec<_> = behaviour
                 .needs()
                 .iter()
@@ -135,22 +140,22 @@ fn trials_of(harness: &Arc<dyn BrokerHarness>, leaks: &Leaks) -> Vec<(bool, Tria
                 .map(ToString::to_string)
                 .collect();
             if !missing.is_empty() {
-                eprintln!("not applicable: {title} (needs {})", missing.join(", "));
-                return None;
+                return (false, trial::not_applicable(title, &tags, missing.join(", ")));
             }
             let (harness, broker_lock) = (harness.clone(), broker_lock.clone());
             let leaks = leaks.clone();
             let is_broker_wide = behaviour.is_broker_wide();
-            let trial = Trial::test(title, move || {
+            let trial = trial::test(title, &tags, move |report| {
+                let (_exclusive, _shared);
                 if is_broker_wide {
-                    let _exclusive = broker_lock.write().unwrap_or_else(PoisonError::into_inner);
-                    run_with_timeout(&harness, behaviour, &leaks)
+                    _exclusive = broker_lock.write().unwrap_or_else(PoisonError::into_inner);
                 } else {
-                    let _shared = broker_lock.read().unwrap_or_else(PoisonError::into_inner);
-                    run_with_timeout(&harness, behaviour, &leaks)
+                    _shared = broker_lock.read().unwrap_or_else(PoisonError::into_inner);
                 }
+                report.restart();
+                run_with_timeout(&harness, behaviour, &leaks)
             });
-            Some((is_broker_wide, trial))
+            (is_broker_wide, trial)
         })
         .collect()
 }
@@ -255,7 +260,7 @@ mod tests {
     use super::*;
     use crate::{
         behaviour::Need,
-        harness::{Connection, ConnectionFaults, Fault, TestBroker},
+        harness::{Connection, ConnectionFaults, TestBroker},
         mock::MockTransport,
     };
 
@@ -344,10 +349,15 @@ mod tests {
     }
 
     #[test]
-    fn skips_behaviours_that_do_not_apply() {
+    fn fails_if_no_behaviour_applies() {
         let harness = harness(true, 60);
         assert!(behaviours().iter().all(|behaviour| behaviour.needs().contains(&Need::Topology)));
-        assert_eq!(trials_of(&harness, &Leaks::default()).len(), 0);
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let logfile = Some(log.path().display().to_string());
+        let arguments = libtest_mimic::Arguments { logfile, ..Default::default() };
+        let conclusion = libtest_mimic::run(&arguments, trials(&[harness], &Leaks::default()));
+        assert_eq!((conclusion.num_passed, conclusion.num_failed), (0, 1));
+        assert!(fs::read_to_string(log.path()).unwrap().contains("nothing was tested"));
     }
 
     #[test]

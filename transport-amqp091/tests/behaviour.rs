@@ -1,6 +1,6 @@
 //! Behaviour suite on RabbitMQ. To run single tests:
 //!
-//! `cargo test -p postrider-transport-amqp091 --features live-broker --test behaviour -- rabbitmq-4.3::priority`
+//! `cargo test -p postrider-transport-amqp091 --test behaviour -- rabbitmq-4.3::priority`
 
 mod login;
 

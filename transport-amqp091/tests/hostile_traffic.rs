@@ -1,7 +1,5 @@
 //! Calls to a service that also receives malformed messages.
 
-#![cfg(feature = "live-broker")]
-
 mod login;
 
 use postrider_testkit::rabbitmq::{Release, hostile_traffic};

@@ -222,7 +222,7 @@ fn are_equal(found: &Headers, wanted: &Headers) -> bool {
     found.len() == wanted.len() && wanted.iter().all(|(name, value)| found.get(name) == Some(value))
 }
 
-#[cfg(all(test, feature = "live-broker"))]
+#[cfg(test)]
 mod tests {
     use std::{env, time::Duration};
 
@@ -232,6 +232,7 @@ mod tests {
     use crate::Amqp10;
 
     #[tokio::test]
+    #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
     async fn refuses_names_that_are_path_segments() {
         let url = env::var("POSTRIDER_AMQP10_URL");
         let url = url.expect("run eval \"$(scripts/brokers up --all)\" first");

@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use postrider_core::{
-    Address, Binding, ConsumerOptions, DeadLetter, Envelope, ErrorKind, Exchange, Headers, Message,
-    Publisher, PublisherExt, PublisherOptions, Queue, Topology, Transport, TransportEvent,
+    Address, Binding, Capabilities, ConsumerOptions, DeadLetter, Delay, Envelope, ErrorKind,
+    Exchange, Headers, Message, Publisher, PublisherExt, PublisherOptions, Queue, Topology,
+    Transport, TransportEvent,
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 
@@ -232,4 +233,22 @@ async fn headers_count_toward_the_memory_limit() {
     assert_eq!(blocked.await, ErrorKind::Unavailable);
     transport.purge("q").await.expect("purged");
     assert_eq!(transport.broker().memory_used(), 0);
+}
+
+/// The behaviour suite skips the tests of a missing capability, so it cannot notice the loss of one.
+#[tokio::test]
+async fn reports_its_capabilities() {
+    let mut expected = Capabilities::minimal();
+    expected.topology = true;
+    expected.delayed_publish = Delay::Native;
+    expected.delayed_retry = Delay::Native;
+    expected.priority_levels = 32;
+    expected.delivery_limit = true;
+    expected.uncounted_release = true;
+    expected.exact_attempts = true;
+    expected.max_message_size = Some(16 << 20);
+    expected.exclusive_consumers = true;
+    expected.nested_headers = true;
+    expected.reject_reason = true;
+    assert_eq!(InMemory::connect("memory://").unwrap().capabilities(), &expected);
 }

@@ -67,6 +67,7 @@ impl World {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn redrives_and_discards_dead_letters() {
     let world = World::start(&["1", "2", "3", "4"]).await;
     let list = world.run("list", &["--code", "EMPTY_ORDER"]);
@@ -89,6 +90,7 @@ async fn redrives_and_discards_dead_letters() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 fn opens_a_store_in_postgres() {
     let store = env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL");
     run(&["migrate", "--store", &store]);

@@ -1,6 +1,5 @@
 //! Runs the tool and checks its output.
 
-#[cfg(feature = "live-broker")]
 mod live;
 mod messages;
 mod new;

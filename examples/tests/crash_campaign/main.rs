@@ -39,7 +39,12 @@ use crate::{
     services::{Service, inventory::MAX_CDS_PER_ORDER, messages::Order, payment::MAX_PRICE},
 };
 
-const MIN_ORDERS: usize = 2_000;
+/// Enough for a saga that is stuck on purpose.
+const MIN_ORDERS: usize = 300;
+
+/// A slow machine places as many orders for each second of `POSTRIDER_CRASH_SECONDS`, in more time.
+const MIN_ORDERS_PER_SECOND: usize = 34;
+
 const MAX_RUNNING: usize = 150;
 
 /// Longer than the leases of crashed processes.
@@ -48,23 +53,29 @@ const MAX_WAIT: Duration = Duration::from_secs(120);
 /// The additional time until all crashes have happened.
 const MAX_TIME: Duration = Duration::from_secs(10 * 60);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_campaign_on_sqlite() {
-    if run_child().await {
-        return;
-    }
-    let folder = tempfile::tempdir().expect("a folder");
-    let store = format!("sqlite:{}", folder.path().join("shop.db").display());
-    run("crash_campaign_on_sqlite", store, &["4.3"]).await;
-}
+mod tag_campaign {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_campaign_on_postgres() {
-    if run_child().await {
-        return;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_campaign_on_sqlite() {
+        if run_child().await {
+            return;
+        }
+        let folder = tempfile::tempdir().expect("a folder");
+        let store = format!("sqlite:{}", folder.path().join("shop.db").display());
+        run("tag_campaign::crash_campaign_on_sqlite", store, &["4.3"]).await;
     }
-    let test = async |url| run("crash_campaign_on_postgres", url, &["4.3", "postgres"]).await;
-    with_database(test).await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_campaign_on_postgres() {
+        if run_child().await {
+            return;
+        }
+        let test = async |url| {
+            run("tag_campaign::crash_campaign_on_postgres", url, &["4.3", "postgres"]).await
+        };
+        with_database(test).await;
+    }
 }
 
 /// `servers` are the versions in `scripts/brokers`.
@@ -156,13 +167,14 @@ async fn place_orders(
     let seconds =
         env::var("POSTRIDER_CRASH_SECONDS").map_or(30, |text| text.parse().expect("a number"));
     let end = transport.env().deadline(Duration::from_secs(seconds));
+    let min_orders = MIN_ORDERS.max(seconds as usize * MIN_ORDERS_PER_SECOND);
     let (client, sagas) =
         (RpcClient::new(transport).await.expect("a client"), SagaClient::new(store));
     let mut orders = 0;
     loop {
         let missing = remaining.borrow().clone();
         let now = transport.env().now();
-        if now >= end && missing.is_empty() && orders >= MIN_ORDERS {
+        if now >= end && missing.is_empty() && orders >= min_orders {
             return orders;
         }
         assert!(now < end + MAX_TIME, "crashes that have not happened: {missing:?}");

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::{
-    GetUser,
+    cqrs::GetUser,
     support::{Log, SECOND, World, tests},
 };
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
-    CreateOrder, CreateUser, command_bus, command_server, create, create_order,
+    cqrs::{CreateOrder, CreateUser, command_bus, command_server, create, create_order},
     support::{
         Log, Patterns, SECOND, World, declare_queue, in_time, publish, receive, take, tests, text,
         wait_for_dead_letters,

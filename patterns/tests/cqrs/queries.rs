@@ -7,7 +7,7 @@ use postrider_patterns::{
 use serde_json::{Value, json};
 
 use crate::{
-    GetUser, query_bus,
+    cqrs::{GetUser, query_bus},
     support::{Log, World, declare_queue, in_time, publish, take, tests},
 };
 

@@ -12,10 +12,11 @@ use postrider_patterns::{
 };
 
 use crate::{
-    Account, AccountEvent, deposit, in_memory,
-    support::SECOND,
-    test_store::{Point, TestStore},
-    withdraw,
+    event_sourcing::{Account, AccountEvent, deposit, in_memory, withdraw},
+    support::{
+        SECOND,
+        test_store::{Point, TestStore},
+    },
 };
 
 fn new_account(id: &str, cents: u64) -> Entity<Account> {

@@ -9,7 +9,7 @@ use postrider_patterns::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::in_memory;
+use crate::event_sourcing::in_memory;
 
 /// Version 1 had a single `name`.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -3,9 +3,8 @@ use postrider_patterns::{Codec, EventBus, OutboxRelay, store::EventQuery};
 use serde_json::Value;
 
 use crate::{
-    deposit, in_memory,
+    event_sourcing::{deposit, in_memory, withdraw},
     support::{World, take},
-    withdraw,
 };
 
 #[tokio::test(start_paused = true)]

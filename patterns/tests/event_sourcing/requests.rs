@@ -7,7 +7,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 use crate::{
-    Account, deposit, in_memory,
+    event_sourcing::{Account, deposit, in_memory},
     support::{SECOND, World},
 };
 

@@ -4,7 +4,7 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Account, AccountEvent, deposit, in_memory};
+use crate::event_sourcing::{Account, AccountEvent, deposit, in_memory};
 
 /// An account with another meaning of its events.
 #[derive(Default, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 use postrider_patterns::View;
 
-use crate::{deposit, in_memory, withdraw};
+use crate::event_sourcing::{deposit, in_memory, withdraw};
 
 #[tokio::test(start_paused = true)]
 async fn rows_of_a_view_change_together_with_the_events() {

@@ -6,7 +6,7 @@ use tokio::{
 };
 
 use crate::{
-    recording,
+    events::recording,
     support::{
         Created, Log, Paid, Patterns, SECOND, World, eventually, in_time, ready, remove_queue,
         tests,

@@ -4,7 +4,7 @@ use postrider_patterns::{
 };
 
 use crate::{
-    recording,
+    events::recording,
     support::{
         Created, Log, Paid, Patterns, TIMEOUT, World, eventually, in_time, publish, tests,
         with_codec,

@@ -8,7 +8,7 @@ use postrider_patterns::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    recording,
+    events::recording,
     support::{
         Created, HOUR, Log, Paid, Patterns, SECOND, TIMEOUT, World, eventually, int, publish,
         sorted, take, tests, text, three_attempts, wait_for_dead_letters,

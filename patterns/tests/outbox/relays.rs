@@ -7,10 +7,8 @@ use postrider_patterns::{OutboxRelay, Store};
 use tokio::time::sleep;
 
 use crate::{
-    declare, new_store, publish, receive,
-    store::RemoteStore,
+    outbox::{declare, new_store, publish, receive, store::RemoteStore, wait_until_empty},
     support::{SECOND, World, eventually, tests},
-    wait_until_empty,
 };
 
 /// The relay looks for messages of other processes twice a second.

@@ -8,9 +8,8 @@ use postrider_patterns::{
 use serde_json::json;
 
 use crate::{
-    Queues, aggregator, code, id, json, part, stop,
+    routing::{Queues, aggregator, code, id, json, part, stop, value},
     support::{Log, SECOND, World, eventually, tests},
-    value,
 };
 
 tests! {

@@ -16,7 +16,7 @@ use postrider_patterns::{
 use serde_json::json;
 
 use crate::{
-    Queues, code, id, ids, json, message, stop,
+    routing::{Queues, code, id, ids, json, message, stop},
     support::{Log, SECOND, World, eventually, remove_queue, tests},
 };
 

@@ -15,9 +15,8 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Queues, aggregator, id, json, message, part, stop,
+    routing::{Queues, aggregator, id, json, message, part, stop, value},
     support::{TIMEOUT, World, eventually, int, tests, text},
-    value,
 };
 
 tests! {

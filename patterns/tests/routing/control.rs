@@ -16,7 +16,7 @@ use tracing::{
 };
 
 use crate::{
-    Queues, code, id, ids, json, stop,
+    routing::{Queues, code, id, ids, json, stop},
     support::{
         Log, SECOND, TIMEOUT, World, eventually, in_time, record_traces, remove_queue, tests,
         wait_for_ready,

@@ -10,9 +10,8 @@ use postrider_patterns::{
 };
 
 use crate::{
-    Queues, code, id, ids, json, stop,
+    routing::{Queues, code, id, ids, json, stop, take_many},
     support::{World, eventually, int, tests, text, three_attempts},
-    take_many,
 };
 
 tests! {

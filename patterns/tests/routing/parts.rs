@@ -6,9 +6,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::{
-    Queues, aggregator, code, id, ids, json, part, stop,
+    routing::{Queues, aggregator, code, id, ids, json, part, stop, value},
     support::{SECOND, TIMEOUT, World, eventually, tests, text, wait_for_ready},
-    value,
 };
 
 tests! {
@@ -59,7 +58,8 @@ async fn duplicate_parts_do_not_count_towards_the_limits(world: &World) {
     assert_eq!((stats.complete, stats.incomplete, stats.duplicates), (1, 0, 18));
     stop(aggregator).await;
 
-    let aggregator = crate::aggregator(world).max_bytes(2 * 1_200).start(&transport).await.unwrap();
+    let aggregator =
+        crate::routing::aggregator(world).max_bytes(2 * 1_200).start(&transport).await.unwrap();
     for number in [0, 0, 0, 0, 1] {
         let mut part = part("b", number, 2);
         part.body = format!("{number:>1000}").into();

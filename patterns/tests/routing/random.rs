@@ -88,14 +88,18 @@ async fn split_and_aggregate(
     };
     let mut expected = BTreeMap::new();
     for (number, lines) in orders.iter().enumerate() {
-        let order = crate::message(codec, &number.to_string(), &BTreeMap::from([("lines", lines)]));
+        let order = crate::routing::message(
+            codec,
+            &number.to_string(),
+            &BTreeMap::from([("lines", lines)]),
+        );
         publish("orders", order).await;
         if !lines.is_empty() {
             expected.insert(number.to_string(), lines);
         }
     }
     let count = orders.iter().map(Vec::len).sum();
-    let mut parts = crate::take_many(&*transport, "lines", count).await;
+    let mut parts = crate::routing::take_many(&*transport, "lines", count).await;
     let random = |below: usize| (transport.env().random() % below as u64) as usize;
     for _ in 0..duplicates.min(count) {
         parts.push(parts[random(parts.len())].clone());

@@ -6,7 +6,7 @@ use postrider_patterns::{
 use serde_json::json;
 
 use crate::{
-    Queues, code, id, ids, json, message, stop,
+    routing::{Queues, code, id, ids, json, message, stop},
     support::{World, eventually, int, tests},
 };
 

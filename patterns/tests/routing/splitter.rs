@@ -8,9 +8,8 @@ use postrider_patterns::{
 use serde_json::{Value, json};
 
 use crate::{
-    Queues, code, id, ids, json, message, stop,
+    routing::{Queues, code, id, ids, json, message, stop, take_many, value},
     support::{World, declare_queue, eventually, int, ready, tests, text, three_attempts},
-    take_many, value,
 };
 
 tests! {

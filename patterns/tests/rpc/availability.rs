@@ -6,7 +6,7 @@ use postrider_patterns::{CallOptions, ErrorClass, Gather, RpcError, RpcServer};
 use tokio::time::{advance, sleep};
 
 use crate::{
-    Double, client, double, start_server,
+    rpc::{Double, client, double, start_server},
     support::{Fault, Log, SECOND, World, declare_queue, eventually, ready, remove_queue, tests},
 };
 

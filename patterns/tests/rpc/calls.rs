@@ -7,7 +7,7 @@ use postrider_patterns::{
 use serde_json::Value;
 
 use crate::{
-    client, double, slow_server, start_server,
+    rpc::{client, double, slow_server, start_server},
     support::{SECOND, World, in_time, tests, with_codec},
 };
 
@@ -36,7 +36,7 @@ async fn a_hundred_thousand_concurrent_calls_lose_and_leak_nothing(world: &World
     const CALLS: u64 = 100_000;
     let (serving, calling) = (world.transport().await, world.transport().await);
     let server = RpcServer::new("math")
-        .method(|request: crate::Double, _| async move { Ok(request.number * 2) })
+        .method(|request: crate::rpc::Double, _| async move { Ok(request.number * 2) })
         .method_named("reject", |number: u64, _| async move {
             Err::<(), _>(HandlerError::rejected("NO", number.to_string()))
         });

@@ -12,7 +12,7 @@ use postrider_patterns::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    client,
+    rpc::client,
     support::{Log, SECOND, World, in_time, tests},
 };
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
-    client, double, slow_server, start_server,
+    rpc::{client, double, slow_server, start_server},
     support::{HOUR, Log, SECOND, World, tests, with_codec},
 };
 

@@ -7,7 +7,7 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use crate::{
-    Double, client, double, slow_server,
+    rpc::{Double, client, double, slow_server},
     support::{Job, Log, Patterns, SECOND, World, eventually, tests},
 };
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
-    Double, slow_server, start_server,
+    rpc::{Double, slow_server, start_server},
     support::{
         Fault, Log, SECOND, World, declare_queue, eventually, publish, ready, take, tests, text,
     },

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use crate::{
-    Double, client, double, slow_server, start_server,
+    rpc::{Double, client, double, slow_server, start_server},
     support::{Log, SECOND, World, declare_queue, eventually, publish, take, tests, text},
 };
 

@@ -22,7 +22,8 @@ async fn first_signal_drains_and_the_second_stops_at_once(world: &World) {
     let name = "memory::signals::first_signal_drains_and_the_second_stops_at_once";
     let mut child = Command::new(env::current_exe().unwrap());
     let output = child.args(["--exact", name]).env(IS_CHILD, "").output().await.unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
 }
 
 async fn send_signal(signal: &str) {

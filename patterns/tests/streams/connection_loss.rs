@@ -13,11 +13,11 @@ use tokio::{
 };
 
 use crate::{
-    CHUNK, SERVICE, limited, new_receiver, new_sender, payload,
-    protocol::Peer,
-    sender_builder, start_partially, start_reader,
+    streams::{
+        CHUNK, SERVICE, limited, new_receiver, new_sender, payload, protocol::Peer, sender_builder,
+        start_partially, start_reader, wait_for_bytes,
+    },
     support::{Connection, SECOND, TIMEOUT, World, in_time, tests},
-    wait_for_bytes,
 };
 
 tests! {

@@ -10,9 +10,11 @@ use postrider_core::ErrorKind;
 use postrider_patterns::{ContentHash, Incoming, Outgoing, StreamError};
 
 use crate::{
-    CHUNK, Directory, SERVICE, limited, new_receiver, new_sender, payload, start_partially,
+    streams::{
+        CHUNK, Directory, SERVICE, limited, new_receiver, new_sender, payload, start_partially,
+        wait_for_bytes,
+    },
     support::{Fault, HOUR, SECOND, TIMEOUT, World, in_time, tests},
-    wait_for_bytes,
 };
 
 tests! {

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    CHUNK, Directory, SERVICE, new_receiver, new_sender, payload, sender_builder, start_reader,
+    streams::{
+        CHUNK, Directory, SERVICE, new_receiver, new_sender, payload, sender_builder, start_reader,
+    },
     support::{SECOND, TIMEOUT, World, declare_queue, in_time, tests},
 };
 

@@ -10,10 +10,11 @@ use tokio::{
 };
 
 use crate::{
-    CHUNK, SERVICE, limited, new_receiver, new_sender, payload, sender_builder, start_partially,
-    start_reader,
+    streams::{
+        CHUNK, SERVICE, limited, new_receiver, new_sender, payload, sender_builder,
+        start_partially, start_reader, wait_for_bytes,
+    },
     support::{SECOND, TIMEOUT, World, in_time, tests, with_codec},
-    wait_for_bytes,
 };
 
 tests! {

@@ -1,17 +1,14 @@
-use std::process::ExitCode;
+use std::{env, process::ExitCode};
 
 use postrider_testkit::world::{self, Test};
 
-/// Runs tests in memory, and with the feature `live-broker` on RabbitMQ.
+/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ.
 pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
-    #[cfg(not(feature = "live-broker"))]
-    let transports = &[];
-    #[cfg(feature = "live-broker")]
-    let transports = rabbitmq::TRANSPORTS;
-    world::run(modules, transports)
+    let is_live =
+        cfg!(feature = "live-broker") || env::args().any(|word| word == "--include-ignored");
+    world::run(modules, if is_live { rabbitmq::TRANSPORTS } else { &[] })
 }
 
-#[cfg(feature = "live-broker")]
 mod rabbitmq {
     use std::{sync::Arc, time::Duration};
 

@@ -6,9 +6,8 @@ use postrider_patterns::{
 };
 
 use crate::{
-    single_worker, submit,
     support::{Job, Log, Patterns, SECOND, World, eventually, in_time, tests},
-    wait_for_status,
+    tasks::{single_worker, submit, wait_for_status},
 };
 
 tests! {

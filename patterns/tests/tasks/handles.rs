@@ -10,13 +10,12 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::sleep};
 
 use crate::{
-    single_worker, submit,
     support::{
         Fault, Gate, HOUR, Job, Patterns, SECOND, World, declare_queue, eventually, in_time,
         publish, ready, remove_queue, take, tests, three_attempts, wait_for_dead_letters,
         wait_for_ready,
     },
-    wait_for_status,
+    tasks::{single_worker, submit, wait_for_status},
 };
 
 tests! {

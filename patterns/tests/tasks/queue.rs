@@ -6,11 +6,11 @@ use postrider_patterns::{
 };
 
 use crate::{
-    single_worker,
     support::{
         HOUR, Job, Log, Patterns, SECOND, World, eventually, in_time, jobs, publish, ready,
         remove_queue, take, tests, text, with_codec,
     },
+    tasks::single_worker,
 };
 
 tests! {
@@ -37,7 +37,7 @@ async fn tasks_of_higher_priority_run_first(world: &World) {
         let options = SubmitOptions::default().with_priority(priority);
         handles.push(queue.submit_for_result(&Job { number }, options).await.unwrap());
     }
-    handles.push(crate::submit(&queue, 6).await);
+    handles.push(crate::tasks::submit(&queue, 6).await);
     let handled = log.clone();
     let worker = single_worker(world).on_result(move |job: Job, _| {
         handled.push(job.number);

@@ -7,12 +7,11 @@ use std::{
 use postrider_patterns::{Context, ErrorClass, HandlerError, TaskStatus};
 
 use crate::{
-    single_worker, submit,
     support::{
         Gate, Job, Log, Patterns, SECOND, TIMEOUT, World, eventually, in_time, receive, sorted,
         tests,
     },
-    wait_for_status,
+    tasks::{single_worker, submit, wait_for_status},
 };
 
 tests! {

@@ -7,12 +7,11 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use crate::{
-    single_worker,
     support::{
         Gate, Job, Log, Patterns, World, eventually, in_time, tests, wait_for_dead_letters,
         wait_for_ready,
     },
-    wait_for_status,
+    tasks::{single_worker, wait_for_status},
 };
 
 tests! {

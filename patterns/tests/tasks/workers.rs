@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Barrier;
 
 use crate::{
-    single_worker, submit,
     support::{
         Gate, Job, Log, Patterns, SECOND, World, eventually, in_time, remove_queue, tests,
         wait_for_dead_letters,
     },
+    tasks::{single_worker, submit},
 };
 
 tests! {

@@ -6,8 +6,8 @@ use postrider_patterns::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CODECS, assert_body, bind, connect,
     support::{SECOND, int, publish, take, with_codec},
+    wire::{CODECS, assert_body, bind, connect},
 };
 
 #[derive(Serialize, Deserialize)]

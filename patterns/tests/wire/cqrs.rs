@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    CODECS, START, assert_body, bind, connect,
     support::{SECOND, declare_queue, publish, take, text, with_codec},
+    wire::{CODECS, START, assert_body, bind, connect},
 };
 
 #[derive(Serialize, Deserialize)]

@@ -2,8 +2,8 @@ use postrider_core::{Address, Exchange, Message, Queue};
 use postrider_patterns::discovery::{Announcement, InstanceHealth, Registry, Version};
 
 use crate::{
-    CODECS, assert_body, bind, connect,
     support::{SECOND, declare_queue, int, publish, take, with_codec},
+    wire::{CODECS, assert_body, bind, connect},
 };
 
 /// Replaces the ID by zeros of the same length.

@@ -8,8 +8,8 @@ use postrider_patterns::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    START, assert_body, bind, connect,
     support::{int, receive, text},
+    wire::{START, assert_body, bind, connect},
 };
 
 #[derive(Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use postrider_patterns::{Event, EventBus};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CODECS, START, assert_body, bind, connect, hex,
     support::{receive, with_codec},
+    wire::{CODECS, START, assert_body, bind, connect, hex},
 };
 
 #[derive(Serialize, Deserialize)]

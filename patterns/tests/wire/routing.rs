@@ -8,8 +8,8 @@ use postrider_patterns::{
 };
 
 use crate::{
-    connect, hex,
     support::{declare_queue, publish, take},
+    wire::{connect, hex},
 };
 
 const TABLE: &str = r#"{"version":3,"matching":"all","rules":[{"name":"large","when":{"all":[{"equals":["type","order"]},{"at_least":["body.order.total",100]}]},"to":[{"queue":"large"},{"exchange":{"name":"events","key":"order.large"}},{"exchange":{"name":"events"}},{"partition":{"to":{"queue":"lanes","count":4},"by":"key"}}]},{"name":"rest","when":"always","to":[{"queue":"rest"}]}],"otherwise":{"send":[{"queue":"other"}]}}"#;

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    CODECS, assert_body, bind, connect,
     support::{SECOND, declare_queue, int, publish, receive, take, text, with_codec},
+    wire::{CODECS, assert_body, bind, connect},
 };
 
 #[derive(Serialize, Deserialize)]

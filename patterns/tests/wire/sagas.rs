@@ -4,8 +4,8 @@ use postrider_core::{Address, Message, Queue};
 use postrider_patterns::{Context, HandlerError, RpcServer, Sagas, Store, store::InMemoryStore};
 
 use crate::{
-    connect,
     support::{declare_queue, publish, take},
+    wire::connect,
 };
 
 const START: &str = r#"{"type":"execute_saga","saga":{"saga_id":"order-7","steps":[

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use crate::{
-    CODECS, assert_body, connect, hex,
     support::{SECOND, declare_queue, publish, take, with_codec},
+    wire::{CODECS, assert_body, connect, hex},
 };
 
 const ID: uuid::Uuid = uuid::Uuid::from_u128(7);

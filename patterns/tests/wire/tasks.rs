@@ -5,8 +5,8 @@ use postrider_patterns::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    CODECS, assert_body, bind, connect,
     support::{SECOND, declare_queue, publish, take, text, with_codec},
+    wire::{CODECS, assert_body, bind, connect},
 };
 
 #[derive(Serialize, Deserialize)]

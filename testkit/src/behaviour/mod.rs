@@ -48,8 +48,9 @@ use crate::{
 
 /// Runs the suite with the arguments of the command line, for a test target with `harness = false`.
 ///
-/// Prints behaviours that do not apply to standard error, with the missing requirement. Fails if no
-/// broker can be reached.
+/// Behaviours that do not apply count as ignored, with the missing requirement. Fails if a broker cannot be
+/// reached, or if a transport lacks the capability `topology`, without which no behaviour applies.
+/// `--report-time` prints the duration of each test.
 #[must_use]
 pub fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
     runner::main(harnesses)

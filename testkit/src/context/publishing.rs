@@ -3,7 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use postrider_core::{Address, Confirm, Envelope, Message, Publisher, PublisherOptions, Verdict};
 
-use super::{TestContext, waiting::in_time};
+use super::TestContext;
 
 impl TestContext {
     pub(crate) async fn publisher(&self) -> Arc<dyn Publisher> {
@@ -55,9 +55,7 @@ impl TestContext {
         sent.unwrap_or_else(|error| panic!("cannot send to {address}: {error}"))
     }
 
-    /// After the timeout of the publisher, the verdict is `Unknown`.
     pub(crate) async fn verdict(&self, confirm: Confirm) -> Verdict {
-        let limit = PublisherOptions::default().timeout + Self::TIMEOUT;
-        in_time(limit, confirm).await.expect("a verdict")
+        self.wait_for("a verdict", confirm).await
     }
 }

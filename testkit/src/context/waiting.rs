@@ -133,7 +133,7 @@ pub(crate) fn assert_never_lost(mut events: BoxStream<'static, TransportEvent>) 
 
 /// Like Tokio's `timeout`, but does not poll `future` again at the deadline. That would hide a missing
 /// wake-up, above all on a virtual clock.
-pub(super) async fn in_time<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+async fn in_time<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         () = time::sleep(limit) => None,

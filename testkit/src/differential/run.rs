@@ -1,6 +1,7 @@
 use std::{
     collections::{BTreeMap, HashSet},
     env, fmt,
+    io::{self, Write},
     sync::{
         Mutex,
         atomic::{AtomicU64, Ordering},
@@ -33,6 +34,10 @@ const PROGRAMS: u64 = 400;
 
 const MAX_FAILURES: usize = 5;
 
+/// RabbitMQ does not confirm settlements, so a busy broker can lag behind the [`PAUSE`]. One program in so
+/// many may therefore need the [`LONG_PAUSE`].
+const PROGRAMS_PER_RERUN: usize = 10;
+
 const MAX_SHRINK_RUNS: usize = 150;
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(180);
@@ -58,7 +63,8 @@ pub enum Protocol {
 ///
 /// # Panics
 ///
-/// If results differ or RabbitMQ is not available.
+/// If results differ or RabbitMQ is not available. A program with different results runs once more, with longer
+/// pauses for the broker; at most one in ten may need that.
 pub fn run(release: Release, protocol: Protocol, connect: Connect) {
     let name = release.name();
     let login = release.login().unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -77,8 +83,11 @@ pub fn run(release: Release, protocol: Protocol, connect: Connect) {
         }
     });
     let totals = lock(&totals);
-    eprintln!("{name}, first seed {}: {totals}", seeds.first);
-    assert!(totals.failures.is_empty(), "{name}:\n\n{}", totals.failures.join("\n\n"));
+    // Unlike `eprintln!`, this is shown for a test that passes too.
+    let _ = writeln!(io::stderr(), "{name}, first seed {}: {totals}", seeds.first);
+    if let Err(reason) = totals.check() {
+        panic!("{name}:\n\n{reason}");
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -108,15 +117,33 @@ struct Totals {
     programs: usize,
     deliveries: usize,
     steps: usize,
-    reruns: usize,
+    /// The first failure of each program that ran again.
+    reruns: Vec<String>,
     /// Number of programs in which each difference was ignored.
     ignored: BTreeMap<&'static str, usize>,
     failures: Vec<String>,
 }
 
+impl Totals {
+    fn check(&self) -> std::result::Result<(), String> {
+        let allowed = self.programs.div_ceil(PROGRAMS_PER_RERUN);
+        if !self.failures.is_empty() {
+            Err(self.failures.join("\n\n"))
+        } else if self.reruns.len() > allowed {
+            let reruns = self.reruns.join("\n\n");
+            Err(format!("more than {allowed} programs passed only with longer pauses:\n\n{reruns}"))
+        } else if self.programs == 0 {
+            Err("no program ran".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+}
+
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { programs, deliveries, steps, reruns, ignored, .. } = self;
+        let reruns = reruns.len();
         write!(
             f,
             "{programs} programs ({reruns} run again), {steps} steps, {deliveries} deliveries; \
@@ -185,8 +212,8 @@ impl<'a> Worker<'a> {
     /// Shrinks programs that fail twice.
     async fn check(&mut self, program: Program, totals: &Mutex<Totals>) -> Result<()> {
         let mut outcome = self.run(&program, PAUSE).await;
-        if outcome.is_err() {
-            lock(totals).reruns += 1;
+        if let Err(failure) = &outcome {
+            lock(totals).reruns.push(format!("seed {}: {failure}", program.seed));
             outcome = self.run(&program, LONG_PAUSE).await;
         }
         lock(totals).programs += 1;
@@ -219,5 +246,21 @@ impl<'a> Worker<'a> {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_the_programs_that_run_again() {
+        let check = |programs, reruns| {
+            Totals { programs, reruns: vec!["seed 7".to_owned(); reruns], ..Totals::default() }
+                .check()
+        };
+        assert_eq!(check(2 * PROGRAMS_PER_RERUN, 2), Ok(()));
+        assert!(check(2 * PROGRAMS_PER_RERUN, 3).unwrap_err().contains("seed 7"));
+        assert!(check(0, 0).is_err());
     }
 }

@@ -38,9 +38,11 @@ use std::{any, process::ExitCode, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::Failed;
 use postrider_patterns::store::Store;
 use tokio::{runtime::Builder, time::timeout};
+
+use crate::trial;
 
 /// The maximum duration of a test, for example on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,8 +68,8 @@ pub type CreateDatabase = fn() -> BoxFuture<'static, Arc<dyn TestDatabase>>;
 /// Runs the tests with the arguments of the command line.
 #[must_use]
 pub fn run(create: CreateDatabase) -> ExitCode {
-    let trial = |test: Test| Trial::test(test.name.clone(), move || test.run_on(create));
-    libtest_mimic::run(&Arguments::from_args(), tests().map(trial).collect()).exit_code()
+    let trial = |test: Test| trial::test(test.name.clone(), &[], move |_| test.run_on(create));
+    libtest_mimic::run(&trial::arguments(), tests().map(trial).collect()).exit_code()
 }
 
 fn tests() -> impl Iterator<Item = Test> {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Failed, Trial};
 use postrider_core::Env;
 use tokio::{
     runtime::Builder,
@@ -18,6 +18,7 @@ use crate::{
     harness::BrokerHarness,
     rabbitmq::{Connect, harnesses},
     runner::THREADS,
+    trial,
 };
 
 /// Timeout of a test on virtual time, which passes at once while nothing happens.
@@ -81,7 +82,8 @@ impl Test {
     {
         let module = self.module.split_once("::").map(|(_crate, module)| module);
         let name: Vec<_> = [Some(broker), module, Some(self.name)].into_iter().flatten().collect();
-        Trial::test(name.join("::"), move || run(self.run))
+        let tags: Vec<_> = broker.split("::").chain(["pattern"]).collect();
+        trial::test(name.join("::"), &tags, move |_| run(self.run))
     }
 
     fn memory_trial(self) -> Option<Trial> {
@@ -170,7 +172,7 @@ async fn clean_up(world: &World) -> Result<(), Failed> {
 /// Test names start with the broker: `memory::calls::…`, `amqp10::rabbitmq-4.3::calls::…`.
 #[must_use]
 pub fn run(modules: &[&[Test]], transports: &[(&str, Connect)]) -> ExitCode {
-    let mut arguments = Arguments::from_args();
+    let mut arguments = trial::arguments();
     arguments.test_threads.get_or_insert(THREADS);
     let tests = modules.concat();
     let mut trials: Vec<_> = tests.iter().filter_map(|test| test.memory_trial()).collect();

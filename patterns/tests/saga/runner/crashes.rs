@@ -10,11 +10,8 @@ use futures_util::FutureExt;
 use postrider_patterns::{HandlerError, SagaError, Store};
 use tokio::sync::Notify;
 
-use super::{
-    LEASE, SECOND, World,
-    services::METHODS,
-    test_store::{Point, TestStore},
-};
+use super::{LEASE, SECOND, World, services::METHODS};
+use crate::support::test_store::{Point, TestStore};
 
 /// Counts the points that an instance passes, and reports when it must crash.
 #[derive(Clone, Default)]

@@ -18,12 +18,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    DAY, LEASE, SECOND, World, connect,
-    services::Log,
-    test_store::{Point, TestStore},
-    wait_for,
-};
+use super::{DAY, LEASE, SECOND, World, connect, services::Log, wait_for};
+use crate::support::test_store::{Point, TestStore};
 
 #[tokio::test(start_paused = true)]
 async fn instances_share_the_sagas() {

@@ -6,7 +6,6 @@ mod instances;
 mod orders;
 mod requests;
 mod services;
-mod test_store;
 
 use std::{sync::Arc, time::Duration};
 

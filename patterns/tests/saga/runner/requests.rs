@@ -17,12 +17,8 @@ use postrider_patterns::{
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{
-    DAY, SECOND, World, connect,
-    services::Log,
-    test_store::{Point, TestStore},
-    wait_for,
-};
+use super::{DAY, SECOND, World, connect, services::Log, wait_for};
+use crate::support::test_store::{Point, TestStore};
 
 /// A client that only sends and receives JSON.
 struct Client {

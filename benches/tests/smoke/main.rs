@@ -1,0 +1,6 @@
+//! Short runs of the benchmarks with RabbitMQ.
+
+mod tag_benchmark {
+    mod rabbitmq;
+    mod streams;
+}

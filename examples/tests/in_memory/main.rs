@@ -1,0 +1,4 @@
+//! The examples without servers.
+
+mod shop;
+mod small_programs;

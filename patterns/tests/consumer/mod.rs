@@ -1,0 +1,27 @@
+//! What the consumers of all patterns share: retries, dead letters, middleware.
+
+mod dead_letter_queue;
+mod dead_letters;
+mod malformed;
+mod middleware;
+mod missing_resources;
+mod retries;
+mod state;
+
+use crate::support::Test;
+
+pub(crate) const MODULES: &[&[Test]] = &[
+    retries::TESTS,
+    state::TESTS,
+    dead_letter_queue::TESTS,
+    dead_letters::inspecting::TESTS,
+    dead_letters::moving::TESTS,
+    dead_letters::connection_loss::TESTS,
+    malformed::TESTS,
+    missing_resources::TESTS,
+    middleware::stack::TESTS,
+    middleware::defaults::TESTS,
+    middleware::deduplication::TESTS,
+    middleware::limits::TESTS,
+    middleware::circuit_breaker::TESTS,
+];

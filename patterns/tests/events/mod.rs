@@ -1,0 +1,31 @@
+//! Events: publish/subscribe, ordering by key.
+
+mod connections;
+mod delivery;
+mod event_set;
+mod failures;
+mod ordering;
+
+use postrider_patterns::Subscription;
+
+use crate::support::{Created, Log, Test};
+
+/// Logs the orders that are created.
+fn recording(subscription: Subscription, log: &Log<u64>) -> Subscription {
+    let log = log.clone();
+    subscription.on(move |event: Created, _| {
+        log.push(event.order);
+        async { Ok(()) }
+    })
+}
+
+pub(crate) const MODULES: &[&[Test]] = &[
+    delivery::TESTS,
+    event_set::TESTS,
+    failures::TESTS,
+    connections::TESTS,
+    ordering::order::TESTS,
+    ordering::failures::TESTS,
+    ordering::draining::TESTS,
+    ordering::instances::TESTS,
+];

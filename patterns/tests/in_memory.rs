@@ -1,0 +1,6 @@
+//! Tests whose results do not depend on the broker.
+
+mod event_sourcing;
+mod saga;
+mod support;
+mod wire;

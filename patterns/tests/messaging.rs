@@ -1,0 +1,29 @@
+//! The patterns on each broker.
+//!
+//! `service` and `telemetry` are separate executables, because they install global recorders.
+
+mod consumer;
+mod cqrs;
+mod events;
+mod outbox;
+mod routing;
+mod rpc;
+mod streams;
+mod support;
+mod tasks;
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    let patterns = [
+        consumer::MODULES,
+        cqrs::MODULES,
+        events::MODULES,
+        outbox::MODULES,
+        routing::MODULES,
+        rpc::MODULES,
+        streams::MODULES,
+        tasks::MODULES,
+    ];
+    support::run(&patterns.concat())
+}

@@ -1,0 +1,10 @@
+//! Tests with brokers, besides the behaviour suite.
+
+mod capabilities;
+mod differential;
+#[path = "../login/mod.rs"]
+mod login;
+mod rabbitmq;
+mod streams;
+#[cfg(feature = "tls")]
+mod tls;

@@ -1,0 +1,13 @@
+//! Tests with brokers, besides the behaviour suite.
+
+mod capabilities;
+mod differential;
+mod dispositions;
+mod hostile;
+#[path = "../login/mod.rs"]
+mod login;
+mod protocols;
+mod replies;
+mod tag_foreign;
+#[cfg(feature = "tls")]
+mod tls;
