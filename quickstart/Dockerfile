@@ -7,6 +7,8 @@ COPY . .
 RUN cargo build --release --features amqp091 --target-dir /target
 
 FROM debian:trixie-slim
+# The certificate authorities for amqps://
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /target/release/quickstart /usr/local/bin/
 USER nobody
 CMD ["quickstart"]

@@ -18,11 +18,15 @@ fn creates_a_service_that_cargo_accepts() {
     assert!(read("Dockerfile").ends_with("CMD [\"billing\"]\n"));
     // With the versions of this workspace, which are available offline.
     fs::copy(Path::new(CLONE).join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();
-    let cargo = ["tree", "--offline", "--all-features", "--depth=1"];
+    let cargo = ["tree", "--offline", "--all-features"];
     let output = Command::new(env!("CARGO")).args(cargo).current_dir(&folder).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let tree = String::from_utf8(output.stdout).unwrap();
     assert!(tree.starts_with("billing v0.1.0") && tree.contains("── postrider v"), "{tree}");
+    assert!(tree.contains("── tokio-rustls v"), "amqps:// needs it: {tree}");
+    for file in [".gitignore", ".dockerignore"] {
+        assert!(read(file).lines().any(|line| line == ".env"), "{file}");
+    }
 }
 
 #[test]
@@ -64,4 +68,28 @@ fn rejects_names_that_cargo_does_not_accept() {
     for name in ["7", "Billing", "my service", "..", "build"] {
         assert!(fail(1, &["new", name]).contains("the name of a service"), "{name}");
     }
+}
+
+#[test]
+fn the_template_is_the_quickstart() {
+    let files =
+        [("Cargo.toml", "manifest.toml"), ("Dockerfile", "Dockerfile"), ("src/main.rs", "main.rs")];
+    for (original, copy) in files {
+        let [original, copy] = [format!("quickstart/{original}"), format!("cli/template/{copy}")];
+        let read = |file: &str| fs::read_to_string(Path::new(CLONE).join(file)).unwrap();
+        assert!(read(&original) == read(&copy), "copy {original} to {copy}");
+    }
+}
+
+#[test]
+fn depends_on_a_git_repository() {
+    let parent = tempfile::tempdir().unwrap();
+    let folder = parent.path().join("billing").display().to_string();
+    for (url, reason) in [("git@example.org:a", "needs a URL"), ("file:///a\" }", "a quote")] {
+        assert!(fail(1, &["new", &folder, "--git", url]).contains(reason), "{url}");
+    }
+    run(&["new", &folder, "--git", "file:///quickstart"]);
+    let read = |file: &str| fs::read_to_string(format!("{folder}/{file}")).unwrap();
+    assert!(read("Cargo.toml").contains("postrider = { git = \"file:///quickstart\" }"));
+    assert!(!read("Dockerfile").contains("postrider"), "{}", read("Dockerfile"));
 }

@@ -1,0 +1,14 @@
+# docker build --build-context postrider=.. --tag quickstart .
+# docker run --env BROKER=amqp://user:password@host quickstart
+FROM rust:1-slim-trixie AS build
+WORKDIR /build/quickstart
+COPY --from=postrider . ..
+COPY . .
+RUN cargo build --release --features amqp091 --target-dir /target
+
+FROM debian:trixie-slim
+# The certificate authorities for amqps://
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /target/release/quickstart /usr/local/bin/
+USER nobody
+CMD ["quickstart"]
