@@ -1,0 +1,64 @@
+"""Tests that suite.py reports what has happened."""
+
+import json
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+SUITE = Path(__file__).resolve().with_name("suite.py")
+
+EXECUTABLE = """#!/usr/bin/env bash
+if [[ $1 == --list ]]; then
+    printf '%s: test\\n' plain tag_slow::long '[rabbitmq-4.0 pattern] old'
+    exit
+fi
+for test in plain tag_slow::long old; do
+    [[ " $* " == *" --skip=$test "* ]] || {report}
+done
+exit {code}
+"""
+
+PASSES = 'echo "test $test ... ok <0.5s>"'
+
+
+def run(report, code=0, without=()):
+    """Returns the exit code and the last line of the summary."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "deps", "tests")
+        path.parent.mkdir()
+        path.write_text(EXECUTABLE.format(report=report, code=code))
+        path.chmod(0o755)
+        built = {"executable": str(path), "manifest_path": str(path), "profile": {"test": True}}
+        messages = Path(folder, "built")
+        messages.write_text(json.dumps(built))
+        rest = ["rest", messages, *(f"--without={rule}" for rule in without)]
+        for step in (["begin"], rest, ["summary"]):
+            command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, SUITE, *step]
+            process = subprocess.run(command, capture_output=True, text=True, check=False)
+        return process.returncode, process.stdout.splitlines()[-1]
+
+
+class Summary(unittest.TestCase):
+    def test_counts_tests_with_all_tags_of_a_rule_as_skipped(self):
+        without = ["slow", "rabbitmq_4_0+pattern"]
+        self.assertEqual(run(PASSES, without=without), (0, "1 passed, 0 failed, 2 skipped"))
+        without = ["plain", "rabbitmq_4_0+slow"]
+        self.assertEqual(run(PASSES, without=without), (0, "3 passed, 0 failed, 0 skipped"))
+
+    def test_fails_for_failed_and_ignored_tests(self):
+        for outcome in ("FAILED", "ignored"):
+            report = PASSES.replace("ok", outcome)
+            self.assertEqual(run(report), (1, "0 passed, 3 failed, 0 skipped"))
+
+    def test_fails_if_the_executable_fails_after_its_tests(self):
+        self.assertEqual(run(PASSES, code=1), (1, "3 passed, 1 failed, 0 skipped"))
+
+    def test_fails_for_a_test_without_a_result(self):
+        report = f"[[ $test == old ]] || {PASSES}"
+        self.assertEqual(run(report), (1, "2 passed, 1 failed, 0 skipped"))
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,40 @@
+# shellcheck shell=bash
+# Installs the tools of the checks once, in the user's cache directory.
+
+tools=${XDG_CACHE_HOME:-$HOME/.cache}/postrider/tools
+PATH=$tools/bin:$PATH
+
+install_deny() {
+    if command -v cargo-deny >/dev/null; then return; fi
+    echo "installing cargo-deny" >&2
+    # conda-forge has a binary; compiling takes minutes.
+    if micromamba create --yes --quiet --prefix "$tools/deny" --channel conda-forge cargo-deny 2>/dev/null; then
+        mkdir -p "$tools/bin"
+        ln -sf "$tools/deny/bin/cargo-deny" "$tools/bin"
+    else
+        cargo install --quiet --locked --root "$tools" cargo-deny
+    fi
+}
+
+# Each version reads the rustdoc output of a few toolchains only.
+install_semver_checks() {
+    local version=0.51.0
+    if [[ $(cargo semver-checks --version 2>/dev/null) == *" $version" ]]; then return; fi
+    echo "installing cargo-semver-checks; this takes minutes" >&2
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --root "$tools" "cargo-semver-checks@$version"
+}
+
+# Sets `linters` to the folder with ruff and mypy.
+install_linters() {
+    linters=$tools/linters/bin
+    if [[ -x $linters/mypy && -x $linters/ruff ]]; then return; fi
+    python3 -m venv "$tools/linters"
+    "$linters/pip" install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
+}
+
+install_shellcheck() {
+    if command -v shellcheck >/dev/null; then return; fi
+    echo "installing shellcheck" >&2
+    { apt-get update -qq && apt-get install -qq --yes shellcheck; } >/dev/null ||
+        { echo "shellcheck is missing; install it with your package manager" >&2; return 1; }
+}
