@@ -10,7 +10,7 @@ use tokio_postgres::{Config, Row, types::ToSql};
 
 use crate::{
     error::Failure,
-    migrations,
+    migrations::{self, MIGRATIONS},
     url::{Verification, split_verification},
 };
 
@@ -112,14 +112,14 @@ impl Database {
     }
 
     pub(crate) async fn migrate(&self) -> Result<()> {
-        migrations::apply(&mut self.connect().await?).await
+        migrations::apply(&mut self.connect().await?, MIGRATIONS).await
     }
 
     pub(crate) async fn missing_migrations(&self) -> Result<usize> {
-        migrations::missing(&self.connect().await?).await
+        migrations::missing(&self.connect().await?, MIGRATIONS).await
     }
 
-    async fn connect(&self) -> Result<Object> {
+    pub(crate) async fn connect(&self) -> Result<Object> {
         self.0.get().await.map_err(|error| Failure::Connection(error).explain("connect"))
     }
 

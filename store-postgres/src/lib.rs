@@ -181,7 +181,7 @@ impl PostgresStore {
     /// - `Invalid` if the URL is invalid.
     /// - `Unavailable` if the server cannot be reached.
     /// - `Unauthorized` if the server rejects the login, or the user lacks a permission.
-    /// - `Unsupported` if a newer version of this crate has updated the tables.
+    /// - `Unsupported` if a newer version of this crate has applied a migration that is not [additive](MIGRATIONS).
     pub async fn connect(url: &str) -> Result<Self> {
         let database = Database::new(url)?;
         database.migrate().await?;

@@ -5,10 +5,6 @@ use rusqlite::{Connection, config::DbConfig};
 
 use crate::error::explain;
 
-/// The SQL that creates and updates the tables, in order. Each script records its number, from 1, in the table
-/// `postrider_migrations`.
-pub const MIGRATIONS: &[&str] = &[include_str!("../migrations/1.sql")];
-
 /// The maximum wait for a lock of another process, in milliseconds.
 const MAX_LOCK_WAIT: i32 = 5_000;
 
@@ -53,43 +49,4 @@ fn is_locked(error: &rusqlite::Error) -> bool {
 fn wait_for_lock(attempt: i32) -> bool {
     thread::sleep(Duration::from_millis(1));
     attempt < MAX_LOCK_WAIT
-}
-
-/// Applies the migrations that the file lacks.
-pub(crate) fn migrate(connection: &Connection) -> Result<()> {
-    let failed = |error| explain("migrate", &error);
-    if version(connection).map_err(failed)? == MIGRATIONS.len() {
-        return Ok(());
-    }
-    connection.execute_batch("begin immediate").map_err(failed)?;
-    // Another process may have applied them in the meantime.
-    let version = version(connection).map_err(failed)?;
-    let Some(missing) = MIGRATIONS.get(version..) else {
-        let reason = format!(
-            "the tables have version {version}, but this program supports only version {}; update the program",
-            MIGRATIONS.len()
-        );
-        return Err(Error::new(ErrorKind::Unsupported, "migrate", reason));
-    };
-    let applied = missing.iter().try_for_each(|sql| connection.execute_batch(sql));
-    applied.and_then(|()| connection.execute_batch("commit")).map_err(failed)
-}
-
-/// Returns the number of migrations that the file lacks.
-pub(crate) fn missing_migrations(path: &Path) -> Result<usize> {
-    if !path.exists() {
-        return Ok(MIGRATIONS.len());
-    }
-    let version = version(&open(path)?).map_err(|error| explain("read", &error))?;
-    Ok(MIGRATIONS.len().saturating_sub(version))
-}
-
-fn version(connection: &Connection) -> rusqlite::Result<usize> {
-    let tables = "select count(*) from sqlite_master where name = 'postrider_migrations'";
-    if connection.query_row(tables, [], |row| row.get::<_, i64>(0))? == 0 {
-        return Ok(0);
-    }
-    let version = "select coalesce(max(version), 0) from postrider_migrations";
-    let version: i64 = connection.query_row(version, [], |row| row.get(0))?;
-    Ok(usize::try_from(version).unwrap_or(usize::MAX))
 }

@@ -100,6 +100,7 @@
 
 mod connection;
 mod error;
+mod migrations;
 mod readers;
 mod transaction;
 mod writer;
@@ -116,7 +117,7 @@ use rusqlite::params;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-pub use self::{connection::MIGRATIONS, transaction::Transaction};
+pub use self::{migrations::MIGRATIONS, transaction::Transaction};
 pub use rusqlite;
 
 use self::{
@@ -141,14 +142,14 @@ impl SqliteStore {
     /// # Errors
     ///
     /// - `Invalid` if the file cannot be opened, or is no SQLite database.
-    /// - `Unsupported` if a newer version of this crate has updated the tables.
+    /// - `Unsupported` if a newer version of this crate has applied a migration that is not [additive](MIGRATIONS).
     /// - `Unavailable` if another process locks the file for more than 5 seconds, or the disk is full.
     pub async fn open(path: impl AsRef<Path> + Send) -> Result<Self> {
         let path = path.as_ref().to_owned();
         let work = watch::Sender::default();
         let (connection, readers) = readers::run_blocking("open", move || {
             let connection = connection::open(&path)?;
-            connection::migrate(&connection)?;
+            migrations::apply(&connection, MIGRATIONS)?;
             Ok((connection, Readers::open(&path)?))
         })
         .await?;
@@ -162,7 +163,7 @@ impl SqliteStore {
     /// As [`open`](Self::open).
     pub async fn missing_migrations(path: impl AsRef<Path> + Send) -> Result<usize> {
         let path = path.as_ref().to_owned();
-        readers::run_blocking("read", move || connection::missing_migrations(&path)).await
+        readers::run_blocking("read", move || migrations::missing(&path, MIGRATIONS)).await
     }
 
     /// Runs `change` in a transaction, which is committed if it returns `Ok`. It can write its own tables together with
