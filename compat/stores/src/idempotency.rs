@@ -1,0 +1,151 @@
+//! Idempotency keys in every state, and those that the patterns derive from their messages.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider::{
+    CallOptions, CommandBus, Context, HandlerError, Request, RpcClient, RpcError, RpcServer, Store,
+    SubmitOptions, Task, TaskWithResult, Transport, WorkQueue, Worker,
+    core::{Env, PublisherExt, PublisherOptions},
+    idempotency::{
+        Claim, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore, Withdrawal,
+    },
+    inmemory::InMemory,
+    middleware::Deduplicate,
+    work_queue::TaskError,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::support::{CENTURY, TIMEOUT, connect, wait_until};
+
+#[derive(Serialize, Deserialize)]
+struct Pay {
+    cents: u64,
+}
+
+impl Request for Pay {
+    const METHOD: &'static str = "pay";
+    type Reply = String;
+}
+
+impl Task for Pay {
+    const TYPE: &'static str = "pay";
+}
+
+impl TaskWithResult for Pay {
+    type Output = u64;
+}
+
+pub(crate) async fn write(store: &Arc<dyn Store>) {
+    let keys = DurableIdempotencyStore::new(store);
+    for name in ["claimed", "completed", "failed", "undone"] {
+        assert_eq!(keys.claim(&claim(name, 1), CENTURY).await.unwrap(), ClaimStatus::Claimed);
+    }
+    for name in ["completed", "undone"] {
+        keys.complete(&claim(name, 1), None).await.unwrap();
+    }
+    for name in ["undone", "withdrawn"] {
+        keys.withdraw(claim(name, 1).key).await.unwrap();
+    }
+    // An expired lease is recorded as a failure by the next claim.
+    for owner in [1, 2] {
+        keys.claim(&claim("failed", owner), Duration::ZERO).await.unwrap();
+    }
+    assert_first_replies(store, "first").await;
+    assert!(!is_duplicate_message(store).await);
+    assert_eq!(run_unique_task(store, 1).await.unwrap(), 7);
+}
+
+/// Completes no key, because that would start the deletion of those that have expired.
+pub(crate) async fn resume(store: &Arc<dyn Store>) {
+    let keys = DurableIdempotencyStore::new(store);
+    for (name, status, withdrawal) in [
+        ("claimed", ClaimStatus::InProgress, Withdrawal::InProgress),
+        ("completed", ClaimStatus::Completed(None), Withdrawal::Handled),
+        ("failed", ClaimStatus::Claimed, Withdrawal::Handled),
+        ("undone", ClaimStatus::Withdrawn, Withdrawal::Handled),
+        ("withdrawn", ClaimStatus::Withdrawn, Withdrawal::Unhandled),
+    ] {
+        let other = claim(name, 3);
+        assert_eq!(keys.claim(&other, Duration::ZERO).await.unwrap(), status, "{name}");
+        assert_eq!(keys.withdraw(other.key).await.unwrap(), withdrawal, "{name}");
+    }
+    assert_eq!(keys.claim(&claim("claimed", 1), TIMEOUT).await.unwrap(), ClaimStatus::Claimed);
+    assert_first_replies(store, "second").await;
+    assert!(is_duplicate_message(store).await);
+    let repeated = run_unique_task(store, 2).await;
+    assert!(matches!(repeated, Err(TaskError::Duplicate)), "{repeated:?}");
+}
+
+fn claim(name: &str, owner: u128) -> Claim {
+    Claim::new(IdempotencyKey::new(["test", name]), Uuid::from_u128(owner))
+}
+
+/// Sends the same calls and command each time, to handlers that would reply with `text`.
+async fn assert_first_replies(store: &Arc<dyn Store>, text: &'static str) {
+    let transport = connect(Env::system());
+    let pay = move |pay: Pay, _: Context| async move {
+        if pay.cents > 100 {
+            Err(HandlerError::rejected("NO_MONEY", text))
+        } else {
+            Ok(text.to_owned())
+        }
+    };
+    let mut servers = Vec::new();
+    for server in [RpcServer::new("bank"), RpcServer::commands("accounts")] {
+        servers.push(server.method(pay).idempotent_with(store).start(&transport).await.unwrap());
+    }
+    let client = RpcClient::builder(&transport).name("shop").connect().await.unwrap();
+    let key = |cents: u64| CallOptions::default().with_idempotency_key(cents.to_string());
+    let call = async |cents| {
+        client.call_named::<_, String>("bank", "pay", &Pay { cents }, key(cents)).await
+    };
+    assert_eq!(call(7).await.unwrap(), "first");
+    match call(700).await {
+        Err(RpcError::Rejected { code, message, .. }) => {
+            assert_eq!([&*code, &*message], ["NO_MONEY", "first"])
+        }
+        other => panic!("expected a rejection: {other:?}"),
+    }
+    let commands = CommandBus::new(&transport).await.unwrap();
+    assert_eq!(commands.send_with("ann", &Pay { cents: 7 }, &(), key(7)).await.unwrap(), "first");
+    for server in servers {
+        server.stop(TIMEOUT).await;
+    }
+}
+
+fn worker() -> Worker {
+    Worker::new(Pay::QUEUE).on_result(|pay: Pay, _| async move { Ok(pay.cents) })
+}
+
+/// Delivers a message with the same ID each time.
+async fn is_duplicate_message(store: &Arc<dyn Store>) -> bool {
+    let transport = connect(Env::system());
+    let deduplicate = Deduplicate::by_message_id().durable(store);
+    let worker = worker().with(deduplicate.clone()).start(&transport).await.unwrap();
+    let tasks = WorkQueue::new(&transport).await.unwrap();
+    let mut changes = tasks.outbox(&Pay { cents: 7 }, &SubmitOptions::default()).unwrap();
+    let mut envelope = changes.messages.remove(0).envelope;
+    envelope.message.message_id = Some("payment-7".into());
+    let publisher = transport.publisher(PublisherOptions::default()).await.unwrap();
+    publisher.publish(envelope).await.unwrap();
+    wait_until("the message is acknowledged", async || worker.stats().acked == 1).await;
+    worker.stop(TIMEOUT).await;
+    deduplicate.duplicates() == 1
+}
+
+/// Runs a task that was submitted long ago, before any other with its key was completed. The seed determines its ID.
+async fn run_unique_task(store: &Arc<dyn Store>, seed: u64) -> Result<u64, TaskError> {
+    let url = format!("memory://{}", Env::system().new_id());
+    let [present, past] = [Env::system(), Env::simulated(seed)]
+        .map(|env| Arc::new(InMemory::connect_with(&url, env).unwrap()) as Arc<dyn Transport>);
+    let keys = Arc::new(DurableIdempotencyStore::new(store));
+    let worker = worker().idempotency_store(keys).start(&present).await.unwrap();
+    let tasks = WorkQueue::new(&past).await.unwrap();
+    let options = SubmitOptions::default().unique("order-7");
+    let task = tasks.submit_for_result(&Pay { cents: 7 }, options).await.unwrap();
+    let result = timeout(TIMEOUT, task.result()).await.unwrap();
+    worker.stop(TIMEOUT).await;
+    result
+}

@@ -1,0 +1,116 @@
+//! The names inside stored records. Both stores keep the same bytes, so SQLite stands for both.
+//!
+//! Reading alone would miss a renamed field that has a default or an alias.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider::saga::{JournalEntry, SagaInfo};
+use postrider_compat_stores::write;
+use serde::{Deserialize, de::IgnoredAny};
+
+use crate::{database::Database, sqlite::Sqlite};
+
+/// JSON or MessagePack of any type.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Node {
+    Map(BTreeMap<String, Self>),
+    Text(String),
+    List(Vec<Self>),
+    Other(IgnoredAny),
+}
+
+/// The paths of all fields, such as `journal.steps.undo`, and of all texts, such as `saga.status.stuck`.
+#[derive(Default)]
+struct Paths {
+    fields: BTreeSet<String>,
+    texts: BTreeSet<String>,
+}
+
+impl Paths {
+    fn of(database: &Sqlite) -> Self {
+        let records = "select kind, data from postrider_items
+            union all select 'journal', data from postrider_journal
+            union all select 'event', data from postrider_events
+            union all select 'outbox', data from postrider_outbox";
+        let connection = database.connect();
+        let mut records = connection.prepare(records).unwrap();
+        let mut paths = Self::default();
+        for record in records.query_map([], |row| row.try_into()).unwrap() {
+            let (kind, data): (String, Vec<u8>) = record.unwrap();
+            // Leases have no contents.
+            let data = if data.is_empty() { b"null" } else { &*data };
+            let node = serde_json::from_slice(data).or_else(|_| rmp_serde::from_slice(data));
+            paths.add(&kind, &node.expect(&kind));
+        }
+        paths
+    }
+
+    fn add(&mut self, path: &str, node: &Node) {
+        self.fields.insert(path.to_owned());
+        match node {
+            Node::Map(fields) => {
+                for (name, value) in fields {
+                    self.add(&format!("{path}.{name}"), value);
+                }
+            }
+            Node::List(items) => match items.as_slice() {
+                // A header, or a variant with its time.
+                [Node::Text(name), value @ Node::Map(_)] => {
+                    self.add(&format!("{path}.{name}"), value)
+                }
+                _ => items.iter().for_each(|item| self.add(path, item)),
+            },
+            Node::Text(text) => {
+                self.texts.insert(format!("{path}.{text}"));
+                if let Ok(body) = serde_json::from_str(text) {
+                    self.add(path, &body);
+                }
+            }
+            Node::Other(_) => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn every_released_field_is_still_written() {
+    let released = Paths::of(&Sqlite::released().await);
+    let database = Sqlite::create().await;
+    write(&database.url()).await;
+    let today = Paths::of(&database);
+    let missing: Vec<_> = released.fields.difference(&today.fields).collect();
+    assert!(missing.is_empty(), "stored fields were renamed or removed: {missing:#?}");
+}
+
+/// Finds a new field or variant even if no test stores it, and shows that the fixture contains all released ones.
+#[tokio::test]
+async fn saga_records_have_only_released_fields_and_variants() {
+    let Paths { fields, texts } = Paths::of(&Sqlite::released().await);
+    let is_released = |path: &str| fields.contains(path) || texts.contains(path);
+    let info = |json| serde_json::from_str::<SagaInfo>(json).unwrap_err();
+    let entry = |json| serde_json::from_str::<JournalEntry>(json).unwrap_err();
+    for (path, error) in [
+        ("saga", info(r#"{"?": 0}"#)),
+        ("saga.status", info(r#"{"status": "?"}"#)),
+        ("saga.commands", info(r#"{"commands": ["?"]}"#)),
+        ("saga.replies", info(r#"{"replies": [{"?": 0}]}"#)),
+        ("journal", entry(r#"{"?": 0}"#)),
+        ("journal.cause", entry(r#"{"cause": "?"}"#)),
+        ("journal.cause.replied.Err.class", entry(r#"{"end": {"Err": {"class": "?"}}}"#)),
+        ("journal.steps", entry(r#"{"steps": [{"?": 0}]}"#)),
+        ("journal.steps.action", entry(r#"{"steps": [{"action": "?"}]}"#)),
+        ("journal.steps.undo", entry(r#"{"steps": [{"undo": {"?": 0}}]}"#)),
+    ] {
+        // Serde lists the names that it accepts, also for private types.
+        let error = error.to_string();
+        let (_, names) = error.split_once("`?`, expected").expect(&error);
+        assert!(names.contains('`'), "{error}");
+        for name in names.split('`').skip(1).step_by(2) {
+            assert!(
+                is_released(&format!("{path}.{name}"))
+                    || is_released(&format!("finished_{path}.{name}")),
+                "the release rejects a saga with {path}.{name}; store new data beside the saga"
+            );
+        }
+    }
+}

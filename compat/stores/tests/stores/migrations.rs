@@ -1,0 +1,36 @@
+//! The rules for migration scripts.
+
+use postrider::{postgres, sqlite};
+
+// The BLAKE3 hashes of the scripts. Only append: databases that have applied a script never receive an edit.
+const SQLITE: &[&str] = &["fe4e73f9bd006d654c03eae2ac19b39aeaf9995bbbe158afbe87c393847112ff"];
+const POSTGRES: &[&str] = &["8f3f31d83cf433595dbd074ee002cdc92271522a369bc38d16025f311110e9d9"];
+
+#[track_caller]
+fn assert_unchanged(scripts: &[&str], checksums: &[&str]) {
+    // Git may convert the line ends on Windows.
+    let hash = |sql: &&str| blake3::hash(sql.replace("\r\n", "\n").as_bytes()).to_string();
+    let actual: Vec<_> = scripts.iter().map(hash).collect();
+    assert_eq!(actual, checksums, "never edit a migration; add one, and append its checksum");
+}
+
+#[test]
+fn sqlite_scripts_are_unchanged() {
+    assert_unchanged(sqlite::MIGRATIONS, SQLITE);
+}
+
+#[test]
+fn postgres_scripts_are_unchanged() {
+    assert_unchanged(postgres::MIGRATIONS, POSTGRES);
+}
+
+#[test]
+fn scripts_after_the_first_are_recorded_as_additive() {
+    for scripts in [sqlite::MIGRATIONS, postgres::MIGRATIONS] {
+        for (sql, number) in scripts.iter().zip(1..) {
+            let recorded = if number == 1 { number } else { -number };
+            let end = format!("migrations (version) values ({recorded});");
+            assert!(sql.trim_end().ends_with(&end), "script {number} must end with: {end}");
+        }
+    }
+}
