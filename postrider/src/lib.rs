@@ -1,7 +1,8 @@
-//! Messaging patterns for microservices, over any broker.
+//! Messaging patterns for microservices, over RabbitMQ or in memory.
 //!
-//! Request/response, publish/subscribe, work queues, streams and routing work the same on each broker. [`connect`] chooses
-//! the broker by its URL.
+//! Postrider has remote calls, events, work queues, large payloads, routing, sagas, event sourcing and a transactional
+//! outbox. [`connect`] chooses the broker by its URL. All patterns run on RabbitMQ 4 and in memory. Other AMQP 1.0 brokers
+//! support no replies, and patterns that need to manage queues do not start there.
 //!
 //! The types that most programs need are at the root of this crate, the others in their modules, for example
 //! [`routing::Splitter`] and [`core::Topology`].
@@ -48,8 +49,6 @@
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
 mod connect;
-#[cfg(doctest)]
-mod guides;
 mod open;
 
 #[cfg(feature = "postgres")]

@@ -1,0 +1,40 @@
+//! Tests the Rust examples of `README.md` and `docs/`, exactly as a reader sees them.
+//!
+//! Doctests cannot do this: they wrap code in a `main`, and leave out its `#[test]` functions.
+//!
+//! - Each block is compiled as a file of its own. Its tests run, and so does its `main`, unless the
+//!   label is `rust,no_run`.
+//! - A block that begins with `// Add to the first example.` is appended to the first one of its
+//!   page: alone, and together with the other additions.
+
+mod markdown;
+mod pages;
+
+// Examples define functions for the reader to call, and are written for brevity.
+#[allow(dead_code, unused_qualifications, clippy::style, clippy::complexity, clippy::pedantic)]
+mod examples {
+    include!(concat!(env!("OUT_DIR"), "/examples.rs"));
+}
+
+use std::{
+    env,
+    process::{Command, ExitCode, Termination},
+};
+
+/// Runs the `main` of an example in a process of its own, because log subscribers and the names of
+/// in-memory brokers are global.
+fn run_alone<T: Termination>(module: &str, main: fn() -> T) {
+    const IS_CHILD: &str = "POSTRIDER_EXAMPLE_PROCESS";
+    if env::var_os(IS_CHILD).is_some() {
+        assert_eq!(main().report(), ExitCode::SUCCESS);
+        return;
+    }
+    let (_crate, module) = module.split_once("::").unwrap();
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--exact", &format!("{module}::main_succeeds")])
+        .env(IS_CHILD, "yes")
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && printed.contains(" 1 passed;"), "{printed}");
+}
