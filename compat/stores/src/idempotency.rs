@@ -67,7 +67,8 @@ pub(crate) async fn resume(store: &Arc<dyn Store>) {
         ("undone", ClaimStatus::Withdrawn, Withdrawal::Handled),
         ("withdrawn", ClaimStatus::Withdrawn, Withdrawal::Unhandled),
     ] {
-        let other = claim(name, 3);
+        // The last owner of "failed", whose lease has not ended if this clock is behind that of the writer.
+        let other = claim(name, 2);
         assert_eq!(keys.claim(&other, Duration::ZERO).await.unwrap(), status, "{name}");
         assert_eq!(keys.withdraw(other.key).await.unwrap(), withdrawal, "{name}");
     }
@@ -104,7 +105,7 @@ async fn assert_first_replies(store: &Arc<dyn Store>, text: &'static str) {
     assert_eq!(call(7).await.unwrap(), "first");
     match call(700).await {
         Err(RpcError::Rejected { code, message, .. }) => {
-            assert_eq!([&*code, &*message], ["NO_MONEY", "first"])
+            assert_eq!([&*code, &*message], ["NO_MONEY", "first"]);
         }
         other => panic!("expected a rejection: {other:?}"),
     }

@@ -57,7 +57,7 @@ impl Paths {
             Node::List(items) => match items.as_slice() {
                 // A header, or a variant with its time.
                 [Node::Text(name), value @ Node::Map(_)] => {
-                    self.add(&format!("{path}.{name}"), value)
+                    self.add(&format!("{path}.{name}"), value);
                 }
                 _ => items.iter().for_each(|item| self.add(path, item)),
             },
