@@ -49,7 +49,7 @@ fn needs_few_more_allocations_than_lapin() {
         println!("consume: {postrider:.2} allocations per message, {raw:.2} with lapin");
         let consume = postrider - raw;
 
-        // The target is 3. These limits only prevent regressions.
+        // Allocations do not depend on the load of the machine, so fixed limits detect regressions.
         assert!(publish <= 8.0, "publish: {publish:.2} more than lapin");
         assert!(consume <= 2.0, "consume: {consume:.2} more than lapin");
     });
