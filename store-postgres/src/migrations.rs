@@ -76,7 +76,7 @@ async fn version(client: &impl GenericClient) -> Result<Version, tokio_postgres:
     Ok(Version { applied: number(row.get(0)), required: number(row.get(1)) })
 }
 
-#[cfg(all(test, feature = "live-broker"))]
+#[cfg(test)]
 mod tests {
     use std::env;
 
@@ -111,6 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
     async fn releases_that_start_together_apply_each_addition_once() {
         in_new_database(async |database| {
             let client = database.connect().await.unwrap();
@@ -126,6 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
     async fn an_addition_does_not_hide_an_earlier_breaking_migration() {
         in_new_database(async |database| {
             start(database, 5).await.unwrap();

@@ -35,8 +35,8 @@ pub(crate) struct StoreOption {
 }
 
 impl StoreOption {
-    /// Opens a store that has its tables. Only [`migrate`](Self::migrate) may change them, because older services do
-    /// not start with newer tables.
+    /// Opens a store that has its tables. Only [`migrate`](Self::migrate) may change them, because
+    /// operators do not expect that of other commands.
     pub(crate) async fn open(self) -> Result<Arc<dyn Store>> {
         let url = self.url()?;
         let (scheme, path) = url.split_once(':').unwrap_or_default();

@@ -3,9 +3,7 @@
 mod database;
 mod fields;
 mod migrations;
-#[cfg(feature = "live-broker")]
 mod postgres;
-#[cfg(feature = "live-broker")]
 mod rollback;
 mod sqlite;
 mod upgrade;

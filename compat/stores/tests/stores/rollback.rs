@@ -19,11 +19,13 @@ async fn release_resumes_todays_data<D: Database>() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-stores")]
 async fn release_resumes_todays_data_in_sqlite() {
     release_resumes_todays_data::<Sqlite>().await;
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-stores")]
 async fn release_resumes_todays_data_in_postgres() {
     release_resumes_todays_data::<Postgres>().await;
 }

@@ -2,7 +2,6 @@
 
 use postrider_compat_stores::resume;
 
-#[cfg(feature = "live-broker")]
 use crate::postgres::Postgres;
 use crate::{database::Database, sqlite::Sqlite};
 
@@ -28,8 +27,8 @@ async fn resumes_released_data_in_sqlite() {
     resumes_released_data::<Sqlite>().await;
 }
 
-#[cfg(feature = "live-broker")]
 #[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn resumes_released_data_in_postgres() {
     resumes_released_data::<Postgres>().await;
 }
@@ -39,8 +38,8 @@ async fn ignores_unknown_additions_in_sqlite() {
     ignores_unknown_additions::<Sqlite>().await;
 }
 
-#[cfg(feature = "live-broker")]
 #[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn ignores_unknown_additions_in_postgres() {
     ignores_unknown_additions::<Postgres>().await;
 }
