@@ -43,7 +43,7 @@ impl Encryption {
     }
 }
 
-fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
+pub(crate) fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
     let provider = CryptoProvider::get_default().cloned();
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
     let unusable = |error: rustls::Error| invalid(format!("cannot configure TLS: {error}"));
@@ -63,7 +63,7 @@ fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-fn server_name(host: &str) -> Result<ServerName<'static>> {
+pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned())
         .map_err(|_| invalid("the host name is invalid for a TLS certificate"))
 }

@@ -22,6 +22,8 @@ mod client;
 mod consumer;
 pub mod delay;
 mod delay_queues;
+#[doc(hidden)]
+pub mod deprecated;
 #[cfg_attr(not(feature = "tls"), path = "no_encryption.rs")]
 mod encryption;
 mod endpoint;
@@ -75,6 +77,13 @@ pub use unacked::{Ack, Delivered};
 pub use url::{escaping_error, lowercase_scheme, set_option};
 pub use version::Version;
 pub use wait::{wait_for_answer, wait_until};
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+    pub use tokio_util;
+}
 
 /// The header that identifies returned messages over AMQP 0.9.1 if their message IDs are not
 /// unique. Transports remove it from received messages.

@@ -1,8 +1,8 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use postrider_core::Env;
 
-use crate::Tls;
+use crate::{Tls, deprecated::AnyProfile};
 
 /// Connection options. Those in the URL take precedence.
 #[derive(Debug, Clone)]
@@ -28,6 +28,7 @@ pub struct Options {
     /// The maximum pause between attempts to reconnect. The pause starts at 100 milliseconds and
     /// doubles. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
+    pub(crate) profile: Option<Arc<dyn AnyProfile>>,
 }
 
 impl Default for Options {
@@ -40,6 +41,7 @@ impl Default for Options {
             wait_for_broker: Duration::ZERO,
             operation_timeout: Duration::from_secs(30),
             max_reconnect_pause: Duration::from_secs(5),
+            profile: None,
         }
     }
 }

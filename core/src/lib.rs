@@ -36,6 +36,7 @@ mod capabilities;
 mod confirm;
 mod consumer;
 mod delivery;
+mod deprecated;
 mod env;
 mod error;
 mod event;
@@ -68,3 +69,15 @@ pub use topology::{
     QueueInfo, QueueKind, RetryDelay, Step, Target, Topology,
 };
 pub use transport::Transport;
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use async_trait;
+    pub use bytes;
+    pub use chrono;
+    pub use futures_util;
+    #[cfg(feature = "serde")]
+    pub use serde;
+    pub use tokio;
+    pub use uuid;
+}

@@ -79,6 +79,12 @@ pub use postrider_amqp::{AmqpTransport, Options, Tls};
 
 use crate::{connection::Amqp091Connector, uri::Uri};
 
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+}
+
 /// Connects to RabbitMQ over AMQP 0.9.1.
 #[derive(Debug)]
 pub enum Amqp091 {}

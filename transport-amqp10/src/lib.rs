@@ -26,6 +26,7 @@ mod admin;
 mod codec;
 mod connection;
 mod consumer;
+mod deprecated;
 mod dialect;
 mod error;
 mod exclusive_queues;
@@ -49,6 +50,12 @@ pub use postrider_amqp::{AmqpTransport, Options, Tls};
 pub use profile::{Broker, Profile};
 
 use crate::connection::Amqp10Connector;
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+}
 
 /// Connects to a broker over AMQP 1.0.
 #[derive(Debug)]
@@ -85,7 +92,8 @@ impl Amqp10 {
     ///
     /// See [`connect`](Self::connect).
     pub async fn connect_with(url: &str, options: Options) -> Result<AmqpTransport> {
-        Self::connect_to(url, Profile::default(), options).await
+        let profile = postrider_amqp::deprecated::profile::<Profile>(&options).cloned();
+        Self::connect_to(url, profile.unwrap_or_default(), options).await
     }
 
     /// Connects to a broker with a [`Profile`], which the options of the URL override.

@@ -62,3 +62,9 @@ mod weak_list;
 
 pub use broker::Broker;
 pub use transport::InMemory;
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+}
