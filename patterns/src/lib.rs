@@ -64,6 +64,7 @@ pub mod config;
 pub mod consumer;
 pub mod cqrs;
 pub mod dead_letters;
+mod deprecated;
 pub mod discovery;
 pub mod error;
 pub mod event_sourcing;
@@ -92,6 +93,8 @@ pub use cqrs::{CommandBus, QueryBus, QueryCache};
 pub use dead_letters::{
     DeadLetterFilter, DeadLetterReport, DeadLetters, DeadMessage, DeadReason, Death, RedriveOptions,
 };
+#[doc(hidden)]
+pub use deprecated::paths::root::*;
 pub use discovery::{Announcement, Announcer, Pick, Registry};
 pub use error::{
     DomainError, ErrorClass, HandlerError, PublishError, RpcError, SagaError, StreamError, codes,
@@ -126,3 +129,19 @@ pub use work_queue::{
     DEFAULT_PRIORITY, SubmitOptions, Task, TaskError, TaskHandle, TaskProgress, TaskState,
     TaskStatus, TaskWithResult, WorkQueue, WorkQueueBuilder, Worker,
 };
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    #[cfg(feature = "metrics")]
+    pub use metrics;
+    #[cfg(feature = "opentelemetry")]
+    pub use opentelemetry;
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+    pub use semver;
+    pub use serde_json;
+    pub use tokio_util;
+    pub use tracing;
+    #[cfg(feature = "opentelemetry")]
+    pub use tracing_opentelemetry;
+}

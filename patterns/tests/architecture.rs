@@ -40,7 +40,8 @@ fn check_directory(root: &Path, directory: &Path, violations: &mut Vec<String>) 
 
 fn check_file(path: &Path, source: &str, violations: &mut Vec<String>) {
     let module = path.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
-    if module == "lib" {
+    // `deprecated` holds the old names of all layers.
+    if module == "lib" || module == "deprecated" {
         return;
     }
     let file = path.display();
@@ -50,7 +51,7 @@ fn check_file(path: &Path, source: &str, violations: &mut Vec<String>) {
     };
     for (line, import) in imports(source) {
         let reason = match layer_of(&import) {
-            _ if import == module => continue,
+            _ if import == module || import == "deprecated" => continue,
             Some(layer) if layer < own => continue,
             Some(layer) => {
                 format!("'{module}' is in layer {}, '{import}' in layer {}", own + 1, layer + 1)

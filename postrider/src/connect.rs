@@ -13,7 +13,7 @@ struct Options {
 }
 
 /// The URL schemes that this build supports.
-const SCHEMES: &[&str] = &[
+pub(crate) const SCHEMES: &[&str] = &[
     #[cfg(feature = "inmemory")]
     "memory",
     #[cfg(feature = "amqp091")]

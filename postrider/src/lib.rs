@@ -49,6 +49,7 @@
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
 mod connect;
+mod deprecated;
 mod open;
 
 #[cfg(feature = "postgres")]
@@ -82,5 +83,9 @@ pub use postrider_patterns::{
 #[doc(inline)]
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, discovery, error, event_sourcing, idempotency,
-    message, middleware, outbox, pubsub, routing, rpc, saga, service, store, streaming, work_queue,
+    message, middleware, outbox, pubsub, reexports, routing, rpc, saga, service, store, streaming,
+    work_queue,
 };
+
+#[doc(hidden)]
+pub use self::deprecated::*;

@@ -163,6 +163,12 @@ use self::{
     writer::{Commit, MAX_GROUP},
 };
 
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_patterns;
+    pub use postrider_patterns::reexports::*;
+}
+
 /// Durable state in PostgreSQL.
 ///
 /// A task commits changes that arrive at the same time together. Lost connections are replaced at the next call.

@@ -126,6 +126,12 @@ use self::{
     writer::Writer,
 };
 
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use postrider_patterns;
+    pub use postrider_patterns::reexports::*;
+}
+
 /// Durable state in an SQLite file.
 ///
 /// All writes share one thread, which commits those that arrive at the same time together.

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::{
+    deprecated::TraceSlot,
     message::{derived_id, headers},
     telemetry::forward_trace,
 };
@@ -33,6 +34,7 @@ struct Inner {
     cancellation: OnceLock<CancellationToken>,
     progress: Option<ProgressCallback>,
     extension: OnceLock<Box<dyn Any + Send + Sync>>,
+    trace: TraceSlot,
 }
 
 /// The extension of a context that belongs to no delivery.
@@ -92,6 +94,7 @@ impl Context {
             cancellation: OnceLock::new(),
             progress: None,
             extension: OnceLock::new(),
+            trace: TraceSlot::default(),
         }))
     }
 
@@ -258,7 +261,16 @@ impl Context {
         if let Some(id) = self.conversation_id() {
             message.correlation_id = Some(id.to_owned().into());
         }
+        self.forward_trace(message);
+    }
+
+    pub(crate) fn forward_trace(&self, message: &mut Message) {
         forward_trace(self.message(), message);
+        self.0.trace.write(message);
+    }
+
+    pub(crate) fn trace_slot(&self) -> &TraceSlot {
+        &self.0.trace
     }
 }
 

@@ -16,8 +16,9 @@ use super::{
     paused::{PauseGuard, PausedQueue},
 };
 use crate::{
+    deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER},
     error::{HandlerError, truncate},
-    io::Backoff,
+    io::{Backoff, declare},
     message::{Naming, dead_letter_topology, format_time, headers},
 };
 
@@ -139,7 +140,7 @@ impl DeadLetterWriter {
     }
 
     async fn declare(&self) {
-        if let Err(failed) = self.transport.declare(&self.topology).await {
+        if let Err(failed) = declare(&*self.transport, &self.topology).await {
             let dead_letter_queue = &*self.dead_letter_queue;
             tracing::error!(dead_letter_queue, %failed, "dead-letter queue not declared");
         }
@@ -181,7 +182,13 @@ impl DeadLetterWriter {
 
         let mut message = envelope.message.republished(&reason, self.transport.capabilities());
         // Optional headers may remain from an earlier dead letter, or be forged.
-        for name in [headers::BLOCKED_KEY, headers::BLOCKED_NUMBER, headers::FIRST_FAILED_AT] {
+        for name in [
+            headers::BLOCKED_KEY,
+            headers::BLOCKED_NUMBER,
+            headers::FIRST_FAILED_AT,
+            PARKED_KEY,
+            PARKED_NUMBER,
+        ] {
             if reason.get(name).is_none() {
                 message.headers.remove(name);
             }

@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::HeaderValue;
 
 use super::{DeadMessage, DeadReason};
-use crate::error::ErrorClass;
+use crate::{deprecated::dead_letters::current_code, error::ErrorClass};
 
 /// Selects dead letters that meet all conditions.
 ///
@@ -42,7 +42,7 @@ impl DeadLetterFilter {
     /// Selects an error code.
     pub fn code(self, code: impl Into<String>) -> Self {
         let code = code.into();
-        self.matching(move |dead| dead.code() == Some(&code))
+        self.matching(move |dead| dead.code() == Some(current_code(&code)))
     }
 
     /// Selects a reason.

@@ -11,7 +11,7 @@ use super::DeadMessage;
 #[serde(deny_unknown_fields)]
 pub(super) struct Fixture {
     /// Ignored when the fixture is read.
-    #[serde(rename = "summary")]
+    #[serde(rename = "summary", alias = "what")]
     _summary: Option<String>,
     body: Body,
     #[serde(skip_serializing_if = "Option::is_none")]

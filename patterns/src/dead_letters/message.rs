@@ -9,6 +9,7 @@ use super::{
     fixture::Fixture,
 };
 use crate::{
+    deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
     message::headers,
 };
@@ -25,7 +26,9 @@ const BROKER_HEADERS: [&str; 9] = [
     "postrider-reason",
 ];
 
-const POSTRIDER_HEADERS: [&str; 12] = [
+const POSTRIDER_HEADERS: [&str; 14] = [
+    PARKED_KEY,
+    PARKED_NUMBER,
     headers::BLOCKED_KEY,
     headers::BLOCKED_NUMBER,
     headers::ERROR_CLASS,
@@ -115,7 +118,7 @@ impl DeadMessage {
     /// The code of the last error.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
-        self.text(headers::ERROR_CODE)
+        self.text(headers::ERROR_CODE).map(current_code)
     }
 
     /// The message of the last error, or the reason of a rejection.
@@ -193,7 +196,7 @@ impl DeadMessage {
     /// Returns the key that this dead letter blocks in the partition `queue`.
     pub(crate) fn blocked_key(&self, queue: &str) -> Option<&str> {
         self.code()?;
-        let key = self.text(headers::BLOCKED_KEY)?;
+        let key = self.text(headers::BLOCKED_KEY).or_else(|| self.text(PARKED_KEY))?;
         // Dead letters of the broker block no key, whatever their headers contain.
         let is_of_broker = self.last_death().is_some_and(|death| death.queue == queue);
         (!is_of_broker).then_some(key)

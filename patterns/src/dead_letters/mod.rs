@@ -69,6 +69,7 @@ pub use self::{
 use self::{redrive::Redrive, scan::Scan};
 use crate::{
     consumer::Defaults,
+    io::declare,
     message::{Naming, dead_letter_topology},
 };
 
@@ -79,11 +80,11 @@ use crate::{
 /// RabbitMQ 4.0.
 #[derive(Debug, Clone)]
 pub struct DeadLetters {
-    transport: Arc<dyn Transport>,
+    pub(crate) transport: Arc<dyn Transport>,
     naming: Naming,
-    source_queue: String,
+    pub(crate) source_queue: String,
     queue: String,
-    window: u16,
+    pub(crate) window: u16,
 }
 
 impl DeadLetters {
@@ -225,7 +226,7 @@ impl DeadLetters {
     ///
     /// Those of [`Transport::declare`] and publishing.
     pub async fn import(&self, dead: &DeadMessage) -> Result<()> {
-        self.transport.declare(&dead_letter_topology(&self.naming, &self.source_queue)).await?;
+        declare(&*self.transport, &dead_letter_topology(&self.naming, &self.source_queue)).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         let capabilities = self.transport.capabilities();
         let message = dead.message().republished(&Headers::new(), capabilities);

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     codec::Codec,
     consumer::{ConsumerPlan, Settings},
+    deprecated::Overrides,
     io::{BackgroundPublisher, BroadcastListener},
     message::check_name_part,
     middleware::Defaults,
@@ -29,6 +30,7 @@ pub struct Announcement {
     health: InstanceHealth,
     heartbeat: Duration,
     lease: Duration,
+    pub(crate) overrides: Overrides,
 }
 
 impl Announcement {
@@ -42,6 +44,7 @@ impl Announcement {
             health: InstanceHealth::Healthy,
             heartbeat: Duration::from_secs(5),
             lease: DEFAULT_LEASE,
+            overrides: Overrides::default(),
         }
     }
 
@@ -86,6 +89,7 @@ impl Announcement {
     /// - [`ErrorKind::Invalid`] for a name, lease or heartbeat out of range, or an announcement over 16 KiB.
     /// - Errors of [`Transport::declare`], [`Transport::consumer`] and [`Transport::publisher`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Announcer> {
+        let transport = &self.overrides.on(transport);
         self.check()?;
         let Defaults { naming, codec, .. } = Defaults::of(transport);
         let id = transport.env().new_id().to_string();
@@ -120,6 +124,7 @@ impl Announcement {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
+        let transport = &self.overrides.on(transport);
         self.check()?;
         let Defaults { naming, codec, .. } = Defaults::of(transport);
         let first = self.first(ConsumerPlan::ID.to_owned());

@@ -48,3 +48,6 @@ pub const NO_REPLY: &str = "NO_REPLY";
 pub const WITHDRAWN: &str = "WITHDRAWN";
 /// Another saga has the same ID.
 pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
+
+#[doc(hidden)]
+pub use crate::deprecated::paths::codes::*;

@@ -3,6 +3,7 @@
 mod background_publisher;
 mod backoff;
 mod broadcast_listener;
+mod declare;
 mod publisher_middleware;
 mod recent_ids;
 
@@ -11,5 +12,6 @@ pub(crate) use self::{
     background_publisher::{BackgroundPublisher, ignore_unroutable},
     backoff::Backoff,
     broadcast_listener::{BroadcastEvent, BroadcastListener},
+    declare::declare,
     recent_ids::RecentIds,
 };

@@ -13,6 +13,7 @@ use postrider_core::HeaderValue;
 use super::{Middleware, Next};
 use crate::{
     consumer::Context,
+    deprecated::key_stores::MessageKeys,
     error::HandlerError,
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, ClaimedMessage, DurableIdempotencyStore, IdempotencyKey,
@@ -54,6 +55,7 @@ pub struct Deduplicate {
     store: Arc<dyn IdempotencyStore>,
     durable_keys: Option<DurableIdempotencyStore>,
     duplicates: Arc<AtomicU64>,
+    pub(crate) old_keys: Option<MessageKeys>,
 }
 
 impl Deduplicate {
@@ -81,7 +83,7 @@ impl Deduplicate {
     pub fn by(key: impl Fn(&Context) -> Option<String> + Send + Sync + 'static) -> Self {
         let store = InMemoryIdempotencyStore::default().with_retention(DEFAULT_RETENTION);
         let (key, store) = (Arc::new(key), Arc::new(store));
-        Self { key, store, durable_keys: None, duplicates: Arc::default() }
+        Self { key, store, durable_keys: None, duplicates: Arc::default(), old_keys: None }
     }
 
     /// Keeps the keys in a durable store for a week. All instances of a subscription or worker must use the same store.
@@ -142,7 +144,9 @@ impl Middleware for Deduplicate {
         }
         let Some(claim) = claim else { return next.run(context).await };
         let store = keys.as_ref().map_or(&*self.store, |keys| keys as &dyn IdempotencyStore);
-        let mut guard = ClaimGuard::new(store, claim);
+        let seen =
+            self.old_keys.as_ref().zip(key.as_ref()).map(|(keys, key)| keys.store(context, key));
+        let mut guard = ClaimGuard::new(seen.as_deref().unwrap_or(store), claim);
         if next.wait_for(guard.acquire()).await??.is_some() {
             self.duplicates.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(queue, key, "duplicate acknowledged");
@@ -166,6 +170,10 @@ impl Middleware for Deduplicate {
     fn resource_id(&self) -> Option<usize> {
         let keys = self.durable_keys.as_ref();
         Some(keys.map_or(Arc::as_ptr(&self.store).addr(), DurableIdempotencyStore::store_address))
+    }
+
+    fn held(&self) -> Option<usize> {
+        self.resource_id()
     }
 }
 

@@ -53,3 +53,6 @@ pub use crate::{
     },
     io::PublisherMiddleware,
 };
+
+#[doc(hidden)]
+pub use crate::deprecated::paths::middleware::*;

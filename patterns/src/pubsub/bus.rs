@@ -25,7 +25,7 @@ use crate::{
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
-    io::ignore_unroutable,
+    io::{declare, ignore_unroutable},
     message::{MessageId, Naming, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::Changes,
@@ -331,7 +331,7 @@ impl Inner {
         }
         // Listen before the queue exists, so that no lost connection is missed.
         let events = (retry_mode == RetryMode::InProcess).then(|| self.transport.events());
-        self.transport.declare(&topology).await?;
+        declare(&*self.transport, &topology).await?;
         let gap_reporter = events.map(|events| {
             let (stop, env) = (CancellationToken::new(), env.clone());
             let handler = subscription.on_gap.unwrap_or_else(|| log_gaps(source_queue.clone()));
@@ -345,10 +345,11 @@ impl Inner {
             settings.max_failures = subscription.retry.max_failures(capabilities);
         }
         let counters = Arc::new(Counters::new(&queue));
+        let limits = subscription.overrides.limits.unwrap_or(self.limits);
         let process = Subscriber {
             handlers: subscription.handlers,
             ignores_unknown: subscription.ignores_unknown,
-            limits: self.limits,
+            limits,
             middleware: subscription.middleware.inside(&Defaults::of(&self.transport).middleware),
             handler_runner: HandlerRunner::new(
                 subscription.retry,
@@ -368,7 +369,6 @@ impl Inner {
         runner.settings.check()?;
         let losses = self.transport.events();
         let consumer = partitions.consumer(&*self.transport, runner.settings).await?;
-        let limits = self.limits;
         let blocked_keys = |queue: &String| {
             let dead_letters = DeadLetters::of(&self.transport, queue.clone());
             let writer = self.dead_letter_writer(queue, &counters);
@@ -403,7 +403,7 @@ fn log_gaps(subscription: String) -> GapHandler {
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct EventBusBuilder {
-    transport: Arc<dyn Transport>,
+    pub(crate) transport: Arc<dyn Transport>,
     source: Option<String>,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
 }

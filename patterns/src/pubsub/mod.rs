@@ -66,3 +66,6 @@ pub use ordering::KeyFailure;
 pub(crate) use pattern::matches as matches_pattern;
 pub use set::{EventSet, EventVariant};
 pub use subscription::Subscription;
+
+#[doc(hidden)]
+pub use crate::deprecated::paths::pubsub::*;

@@ -6,6 +6,7 @@ use postrider_core::Queue;
 use super::{Event, EventSet, Gap, RawEvent, gap::GapHandler, ordering::KeyFailure, pattern};
 use crate::{
     consumer::{Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
+    deprecated::Overrides,
     error::{HandlerError, codes},
 };
 
@@ -24,12 +25,13 @@ pub struct Subscription {
     pub(super) settings: Settings,
     pub(super) retry: RetryPolicy,
     pub(super) delivery_limit: u32,
-    pub(super) ignores_unknown: bool,
+    pub(crate) ignores_unknown: bool,
     pub(super) on_gap: Option<GapHandler>,
     pub(super) middleware: MiddlewareStack,
     /// Number of queues over which events are distributed by key.
     pub(super) partitions: Option<u32>,
     pub(super) key_failure: KeyFailure,
+    pub(crate) overrides: Overrides,
 }
 
 pub(super) enum Kind {
@@ -85,6 +87,7 @@ impl Subscription {
             middleware: MiddlewareStack::default(),
             partitions: None,
             key_failure: KeyFailure::default(),
+            overrides: Overrides::default(),
         }
     }
 

@@ -10,6 +10,8 @@ use crate::{
         ConsumerPlan, Counters, DeadLetterWriter, HandlerRunner, Process, RetryMode, RetryPolicy,
         Runner, Running, Settings,
     },
+    deprecated::Overrides,
+    io::declare,
     message::{Naming, dead_letter_route, dead_letter_topology},
     middleware::Defaults,
 };
@@ -43,6 +45,7 @@ pub struct InputQueues {
     pub(super) max_hops: u32,
     delivery_limit: u32,
     declared_elsewhere: bool,
+    pub(crate) overrides: Overrides,
 }
 
 impl InputQueues {
@@ -55,6 +58,7 @@ impl InputQueues {
             max_hops: MAX_HOPS,
             delivery_limit: Queue::DEFAULT_DELIVERY_LIMIT,
             declared_elsewhere: false,
+            overrides: Overrides::default(),
         }
     }
 
@@ -174,7 +178,7 @@ impl InputQueues {
         begin: Option<StartSignal>,
     ) -> Result<Vec<Running>> {
         let naming = Defaults::of(transport).naming;
-        transport.declare(&self.topology(&naming, single)).await?;
+        declare(&**transport, &self.topology(&naming, single)).await?;
         let mut running = Vec::new();
         let process = Arc::new(process);
         let active_loops = Arc::new(AtomicUsize::new(self.queues.len()));

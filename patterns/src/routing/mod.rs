@@ -82,3 +82,6 @@ pub use router::Router;
 pub use splitter::Splitter;
 pub use table::{Matching, Otherwise, RoutingTable, Rule};
 pub use value::Value;
+
+#[doc(hidden)]
+pub use crate::deprecated::paths::routing::*;

@@ -13,6 +13,7 @@ use super::{DEFAULT_PRIORITY, SubmitOptions, Task, tracker::Tracker, wire};
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
+    io::declare,
     message::{MessageId, Naming, dead_letter_route, dead_letter_topology, headers, random_id},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::Changes,
@@ -141,7 +142,7 @@ impl Inner {
         let info = self.transport.queue_info(&queue).await?;
         if info.is_none() {
             let topology = task_topology(&self.naming, &queue, QueueLimits::default());
-            self.transport.declare(&topology).await?;
+            declare(&*self.transport, &topology).await?;
         }
         let warned = || self.without_worker.lock().unwrap_or_else(PoisonError::into_inner);
         if info.is_none_or(|info| info.consumers == 0) && warned().insert(name) {
@@ -234,7 +235,7 @@ pub(super) fn task_topology(naming: &Naming, queue: &str, limits: QueueLimits) -
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct WorkQueueBuilder {
-    transport: Arc<dyn Transport>,
+    pub(crate) transport: Arc<dyn Transport>,
     max_handles: usize,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
 }

@@ -18,9 +18,10 @@ use crate::{
         ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, Middleware,
         MiddlewareStack, RetryMode, RetryPolicy, Runner, Running, Settings,
     },
+    deprecated::Overrides,
     error::HandlerError,
     idempotency::{IdempotencyStore, InMemoryIdempotencyStore},
-    io::BackgroundPublisher,
+    io::{BackgroundPublisher, declare},
     message::Naming,
     middleware::Defaults,
 };
@@ -36,6 +37,7 @@ pub struct Worker {
     idempotency_store: Arc<dyn IdempotencyStore>,
     handlers: HashMap<&'static str, Handler>,
     problems: Vec<String>,
+    pub(crate) overrides: Overrides,
 }
 
 impl Worker {
@@ -50,6 +52,7 @@ impl Worker {
             idempotency_store: Arc::new(InMemoryIdempotencyStore::default()),
             handlers: HashMap::new(),
             problems: Vec::new(),
+            overrides: Overrides::default(),
         }
     }
 
@@ -159,6 +162,7 @@ impl Worker {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
+        let transport = &self.overrides.on(transport);
         let (defaults, capabilities) = (Defaults::of(transport), transport.capabilities());
         self.check(&defaults, capabilities)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID, capabilities);
@@ -201,13 +205,14 @@ impl Worker {
     /// - [`ErrorKind::Mismatch`] if the queue exists with another delivery limit or time to live.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
+        let transport = &self.overrides.on(transport);
         let capabilities = transport.capabilities();
         let defaults = Defaults::of(transport);
         self.check(&defaults, capabilities)?;
         let Defaults { naming, limits, middleware, .. } = &defaults;
         let queue = naming.task_queue(&self.queue);
         let id = transport.env().new_id().to_string();
-        transport.declare(&self.topology(naming, &id, capabilities)).await?;
+        declare(&**transport, &self.topology(naming, &id, capabilities)).await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let env = transport.env().clone();
         let counters = Arc::new(Counters::new(&queue));

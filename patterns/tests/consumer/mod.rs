@@ -5,6 +5,8 @@ mod dead_letters;
 mod malformed;
 mod middleware;
 mod missing_resources;
+mod old_messages;
+mod old_programs;
 mod retries;
 mod state;
 
@@ -13,6 +15,8 @@ use crate::support::Test;
 pub(crate) const MODULES: &[&[Test]] = &[
     retries::TESTS,
     state::TESTS,
+    old_messages::TESTS,
+    old_programs::TESTS,
     dead_letter_queue::TESTS,
     dead_letters::inspecting::TESTS,
     dead_letters::moving::TESTS,

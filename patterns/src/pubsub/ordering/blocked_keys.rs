@@ -24,6 +24,7 @@ use crate::{
     dead_letters::{
         DeadLetterFilter, DeadLetters, DeadMessage, MAX_BLOCKING_LETTERS, is_drain_request,
     },
+    deprecated::dead_letters::PARKED_NUMBER,
     error::HandlerError,
     message::headers,
 };
@@ -93,7 +94,8 @@ pub(super) enum Reservation {
 }
 
 fn number_of(letter: &DeadMessage) -> i64 {
-    let number = letter.message().headers.get(headers::BLOCKED_NUMBER);
+    let header = |name| letter.message().headers.get(name);
+    let number = header(headers::BLOCKED_NUMBER).or_else(|| header(PARKED_NUMBER));
     number.and_then(HeaderValue::as_int).unwrap_or(0)
 }
 

@@ -29,7 +29,7 @@ use crate::{
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct RpcClientBuilder {
-    transport: Arc<dyn Transport>,
+    pub(crate) transport: Arc<dyn Transport>,
     name: String,
     timeout: Duration,
     max_in_flight: usize,

@@ -34,7 +34,7 @@ use crate::{
     io::Backoff,
     message::{Naming, headers},
     rpc::{RpcError, wire},
-    telemetry::{Operation, forward_trace},
+    telemetry::Operation,
 };
 
 /// The pauses between attempts of an idempotent call. The transport itself waits for the
@@ -143,7 +143,7 @@ impl Inner {
             if let Some(conversation) = context.conversation_id() {
                 message.headers.set(headers::CONVERSATION_ID, conversation.to_owned());
             }
-            forward_trace(context.message(), &mut message);
+            context.forward_trace(&mut message);
         }
         Ok(message)
     }

@@ -37,8 +37,10 @@ use crate::{
         ConsumerPlan, Context, Counters, DeadLetterWriter, Middleware, MiddlewareStack, Runner,
         Running, Settings,
     },
+    deprecated::{Overrides, key_stores::RequestKeys},
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore},
+    io::declare,
     message::{Naming, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::Store,
@@ -76,6 +78,8 @@ pub struct RpcServer {
     methods: BTreeMap<String, Method>,
     duplicates: Vec<String>,
     middleware: MiddlewareStack,
+    pub(crate) overrides: Overrides,
+    pub(crate) old_keys: RequestKeys,
 }
 
 impl RpcServer {
@@ -97,6 +101,8 @@ impl RpcServer {
             methods: BTreeMap::new(),
             duplicates: Vec::new(),
             middleware: MiddlewareStack::default(),
+            overrides: Overrides::default(),
+            old_keys: RequestKeys::default(),
         }
     }
 
@@ -269,6 +275,7 @@ impl RpcServer {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
+        let transport = &self.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID);
@@ -304,6 +311,7 @@ impl RpcServer {
     ///   was added twice but [must not be](Middleware::resource_id), or if an option is out of range
     /// - the errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`]
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
+        let transport = &self.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let Defaults { naming, limits, middleware, .. } = &defaults;
@@ -316,7 +324,7 @@ impl RpcServer {
         }
         let queue = self.queue(naming);
         let id = transport.env().new_id().to_string();
-        transport.declare(&self.topology(naming, &id)).await?;
+        declare(&**transport, &self.topology(naming, &id)).await?;
         let instance = Instance::new(naming, &self.service, id);
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let counters = Arc::new(Counters::new(&queue));
@@ -357,6 +365,7 @@ impl RpcServer {
                 .idempotency_store
                 .unwrap_or_else(|| Arc::new(InMemoryIdempotencyStore::default())),
             durable_keys,
+            old_keys: self.old_keys,
             calls,
             instance,
             clock_tolerance: self.clock_tolerance,
@@ -407,6 +416,11 @@ impl RpcServer {
         if !self.duplicates.is_empty() {
             let names = self.duplicates.join(", ");
             return invalid(format!("these methods were added twice: {names}"));
+        }
+        for name in &self.old_keys.methods {
+            if !matches!(self.methods.get(name), Some(Method::Unary(_))) {
+                return invalid(format!("the idempotent method '{name}' is missing or streams"));
+            }
         }
         if self.bus.is_some() {
             for (name, method) in &self.methods {

@@ -17,6 +17,7 @@ use super::{
 use crate::{
     codec::Codec,
     consumer::{Attempt, Context, Count, Disposition, MiddlewareStack, Process, catch_panic},
+    deprecated::key_stores::RequestKeys,
     error::{ErrorClass, HandlerError, codes},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
@@ -39,6 +40,7 @@ pub(super) struct Processor {
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     /// The same store, if it is durable.
     pub(super) durable_keys: Option<DurableIdempotencyStore>,
+    pub(super) old_keys: RequestKeys,
     pub(super) calls: Arc<ActiveCalls>,
     pub(super) instance: Instance,
     pub(super) clock_tolerance: Duration,
@@ -138,18 +140,25 @@ impl Processor {
     }
 
     fn idempotency_key(&self, request: &Request<'_>) -> Option<IdempotencyKey> {
-        let Request { message, method, command_id, .. } = *request;
+        let Request { method, command_id, .. } = *request;
         match self.replies.bus {
             None => {
-                let text = |name| message.headers.get(name).and_then(HeaderValue::as_text);
-                let key = text(headers::IDEMPOTENCY_KEY)?;
-                let caller = text(headers::CALLER).unwrap_or_default();
+                let (caller, key) = self.caller_and_key(request)?;
                 Some(request_key(&self.service, method, caller, key))
             }
             Some(Bus::Commands) => {
                 Some(IdempotencyKey::new(["command", &self.service, method, command_id?]))
             }
             Some(Bus::Queries) => None,
+        }
+    }
+
+    fn caller_and_key<'a>(&self, request: &Request<'a>) -> Option<(&'a str, &'a str)> {
+        let Request { message, method, .. } = *request;
+        let text = |name| message.headers.get(name).and_then(HeaderValue::as_text);
+        match text(headers::IDEMPOTENCY_KEY) {
+            Some(key) => Some((text(headers::CALLER).unwrap_or_default(), key)),
+            None => Some(("", self.old_keys.message_id(method, message)?)),
         }
     }
 
@@ -239,7 +248,11 @@ impl Run<'_> {
     /// Returns the stored reply to a repeated request. Otherwise calls the handler and stores its
     /// reply.
     async fn reply_once(&self, handler: &Handler<Bytes>, claim: Claim) -> Disposition {
-        let mut claim = ClaimGuard::new(&*self.server.idempotency_store, claim);
+        let Self { server, request, .. } = self;
+        let key = || server.caller_and_key(request);
+        let inbox = server.old_keys.store(&server.service, request.method, key);
+        let store = inbox.as_deref().unwrap_or(&*server.idempotency_store);
+        let mut claim = ClaimGuard::new(store, claim);
         let remaining = self.context.remaining().unwrap_or(Duration::MAX);
         let stored = tokio::select! {
             biased;

@@ -1,7 +1,10 @@
 use postrider_core::{ConnectionState, MissingResource};
 use serde_json::{Value, json};
 
-use crate::service::{PartHealth, PartState, ServiceHealth, ServicePhase};
+use crate::{
+    deprecated::admin::with_old_keys,
+    service::{PartHealth, PartState, ServiceHealth, ServicePhase},
+};
 
 pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
     json!({
@@ -11,7 +14,7 @@ pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
         "ready": health.is_ready(),
         "connection": connection(health.connection),
         "missing": health.missing.iter().map(missing).collect::<Vec<_>>(),
-        "parts": health.parts.iter().map(part).collect::<Vec<_>>(),
+        "parts": health.parts.iter().map(part).map(with_old_keys).collect::<Vec<_>>(),
     })
 }
 

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     consumer::{self, ConsumerPlan, Context, Counters, LoopControl, Running},
+    deprecated::Overrides,
     error::HandlerError,
     middleware::Defaults,
     streaming::{budget::Budget, limits},
@@ -41,6 +42,7 @@ pub struct StreamReceiver {
     settings: Settings,
     handler: Option<Handler>,
     sweeps: Vec<(PathBuf, Duration)>,
+    pub(crate) overrides: Overrides,
 }
 
 impl StreamReceiver {
@@ -60,6 +62,7 @@ impl StreamReceiver {
             },
             handler: None,
             sweeps: Vec::new(),
+            overrides: Overrides::default(),
         }
     }
 
@@ -131,6 +134,7 @@ impl StreamReceiver {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
+        let transport = &self.overrides.on(transport);
         self.checked()?;
         let settings = consumer::Settings {
             concurrency: self.settings.concurrency,
@@ -161,6 +165,7 @@ impl StreamReceiver {
     /// directory that cannot be swept, and errors of [`Transport::declare`], [`Transport::publisher`] and
     /// [`Transport::consumer`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
+        let transport = &self.overrides.on(transport);
         let (handler, budget) = self.checked()?;
         let Self { service, settings, sweeps, .. } = self;
         let naming = Defaults::of(transport).naming;

@@ -47,9 +47,9 @@ struct Inner {
 }
 
 #[derive(Debug, Clone)]
-struct Settings {
-    naming: Naming,
-    codec: Codec,
+pub(crate) struct Settings {
+    pub(crate) naming: Naming,
+    pub(crate) codec: Codec,
     chunk_size: u32,
     window: u32,
     memory: u64,
@@ -161,7 +161,7 @@ impl StreamSender {
 pub struct StreamSenderBuilder {
     transport: Arc<dyn Transport>,
     name: String,
-    settings: Settings,
+    pub(crate) settings: Settings,
 }
 
 impl StreamSenderBuilder {
