@@ -41,6 +41,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub mod behaviour;
 mod context;
 pub mod corpus;
+mod deprecated;
 #[cfg(feature = "rabbitmq")]
 pub mod differential;
 #[cfg(feature = "patterns")]
@@ -67,6 +68,21 @@ pub mod world;
 use context::{TestConsumer, TestContext};
 #[cfg(feature = "patterns")]
 pub use services::Harness;
+
+/// The crates whose types appear in this API, in the versions that it uses.
+pub mod reexports {
+    pub use mockall;
+    #[cfg(feature = "tls")]
+    pub use postrider_amqp;
+    pub use postrider_core;
+    pub use postrider_core::reexports::*;
+    #[cfg(feature = "patterns")]
+    pub use postrider_patterns;
+    #[cfg(feature = "patterns")]
+    pub use postrider_transport_inmemory;
+    #[cfg(feature = "patterns")]
+    pub use serde_json;
+}
 
 /// Locks a mutex, also after a panic in another test.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -41,6 +41,10 @@ use crate::{
     raw::RawLogin,
 };
 
+#[doc(hidden)]
+#[allow(deprecated, reason = "old names")]
+pub use crate::deprecated::compare;
+
 const BROKERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/brokers");
 
 const ALARM: &str = "{resource_limit, memory, node()}";
@@ -349,6 +353,10 @@ impl Broker {
 impl TestBroker for Broker {
     async fn connect(&self) -> Result<Connection> {
         self.connect_with(&ConnectOptions::default()).await
+    }
+
+    async fn connect_by(&self, options: &ConnectOptions) -> Result<Connection> {
+        self.connect_with(options).await
     }
 
     async fn connect_with(&self, options: &ConnectOptions) -> Result<Connection> {

@@ -39,7 +39,8 @@ use futures_util::future::LocalBoxFuture;
 #[cfg(feature = "patterns")]
 use postrider_core::ReplyMode;
 
-pub(crate) use self::need::Need;
+#[doc(hidden)]
+pub use self::need::Need;
 use crate::{
     TestContext,
     harness::{BrokerHarness, Fault},
@@ -56,7 +57,8 @@ pub fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
     runner::main(harnesses)
 }
 
-pub(crate) struct Behaviour {
+#[doc(hidden)]
+pub struct Behaviour {
     name: String,
     needs: Vec<Need>,
     run: Arc<dyn Fn(TestContext) -> LocalBoxFuture<'static, ()> + Send + Sync>,
@@ -92,11 +94,11 @@ impl Behaviour {
         }
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.name
     }
 
-    pub(crate) fn needs(&self) -> &[Need] {
+    pub fn needs(&self) -> &[Need] {
         &self.needs
     }
 
@@ -117,7 +119,8 @@ impl Behaviour {
     }
 }
 
-pub(crate) fn behaviours() -> Vec<Behaviour> {
+#[doc(hidden)]
+pub fn behaviours() -> Vec<Behaviour> {
     [
         publishing::behaviours(),
         message_size::behaviours(),

@@ -15,7 +15,9 @@ pub(super) const MALFORMED_MESSAGES: &[Need] =
 
 /// A capability of the broker, or a fault that the harness can cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need {
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum Need {
     Topology,
     DelayedPublish,
     DelayedRetry,
@@ -33,7 +35,7 @@ pub(crate) enum Need {
 }
 
 impl Need {
-    pub(crate) fn is_met(&self, capabilities: &Capabilities, faults: &[Fault]) -> bool {
+    pub fn is_met(&self, capabilities: &Capabilities, faults: &[Fault]) -> bool {
         match self {
             Self::Topology => capabilities.topology,
             Self::DelayedPublish => capabilities.delayed_publish != Delay::None,

@@ -18,3 +18,7 @@ mod run;
 mod shrink;
 
 pub use run::{Protocol, run};
+
+#[doc(hidden)]
+#[allow(deprecated, reason = "old names")]
+pub use crate::deprecated::differences::{DIFFERENCES, KnownDifference};
