@@ -12,6 +12,7 @@
 //! Run one shop at a time per broker, because the queue names are fixed.
 
 mod customers;
+mod deprecated;
 mod output;
 mod processes;
 mod services;
@@ -24,7 +25,7 @@ use std::{
 
 use clap::Parser;
 use indicatif::ProgressBar;
-use postrider::{HandlerError, Running, Store, Transport, core::Env};
+use postrider::{Codec, Defaults, HandlerError, Running, Store, Transport, core::Env};
 use postrider_examples::{
     BrokerArgs,
     input::{Input, Purchase},
@@ -32,6 +33,7 @@ use postrider_examples::{
 
 use crate::{
     customers::{Results, place_orders, wait_for_records},
+    deprecated::WithOldKeys,
     output::{RunInfo, Summary},
     processes::Processes,
     services::{
@@ -74,6 +76,9 @@ struct Args {
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
+    /// The codec of messages.
+    #[arg(long, default_value_t, hide = true)]
+    codec: Codec,
 }
 
 #[tokio::main]
@@ -89,7 +94,7 @@ async fn main() -> ExitCode {
 
 async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     if let (Some(service), Some(store_url)) = (args.service, &args.store) {
-        return run_service(service, &args.broker, store_url).await;
+        return run_service(service, &args.broker, store_url, args.codec).await;
     }
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("shop.db");
@@ -100,10 +105,12 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
         return Err("other processes cannot use memory: URLs; set --broker and --store".into());
     }
     let input = read_input(args.orders)?;
-    let transport = args.broker.connect().await?;
+    let transport = Defaults::new().codec(args.codec).on(&args.broker.connect().await?);
     let store = postrider::store(&store_url).await?;
     let (services, _processes) = match args.processes {
-        true => (Vec::new(), Some(Processes::start(args.broker.url(), &store_url).await?)),
+        true => {
+            (Vec::new(), Some(Processes::start(args.broker.url(), &store_url, args.codec).await?))
+        }
         false => (start_services(&transport, &store).await?, None),
     };
 
@@ -122,6 +129,7 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     let elapsed = env.now() - started;
     let done = bar.position();
     bar.finish_and_clear();
+    let duplicates = services.iter().map(|service| service.stats().replayed).sum();
     for service in services.into_iter().rev() {
         service.stop(SHUTDOWN_TIMEOUT).await;
     }
@@ -141,7 +149,7 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     };
     let summary = Summary::read(&*store, &run_id, &results, info).await?;
     let text = match args.json {
-        true => serde_json::to_string(&summary)? + "\n",
+        true => serde_json::to_string(&WithOldKeys::new(&summary, args.codec, duplicates))? + "\n",
         false => summary.table(),
     };
     std::io::stdout().write_all(text.as_bytes())?;
@@ -153,8 +161,10 @@ async fn run_service(
     service: Service,
     broker: &BrokerArgs,
     store_url: &str,
+    codec: Codec,
 ) -> Result<ExitCode, Box<dyn Error>> {
     let (transport, store) = (broker.connect().await?, postrider::store(store_url).await?);
+    let transport = Defaults::new().codec(codec).on(&transport);
     let running = [service.start(&transport, &store).await?];
     println!("{}", processes::READY);
     tokio::select! {

@@ -32,19 +32,19 @@ pub(crate) fn progress_bar(orders: u64) -> ProgressBar {
 /// The result of a run, printed as a table or as JSON. The amounts are read from the store.
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
-    orders: u64,
-    completed: u64,
-    rejected_by_inventory: u64,
-    rejected_by_payment: u64,
+    pub(crate) orders: u64,
+    pub(crate) completed: u64,
+    pub(crate) rejected_by_inventory: u64,
+    pub(crate) rejected_by_payment: u64,
     /// Steps of rejected orders that were undone.
-    steps_undone: u64,
+    pub(crate) steps_undone: u64,
     revenue_cents: u64,
     cds_shipped: u64,
     emails_sent: u64,
     reports: u64,
     orders_per_second: u64,
     #[serde(flatten)]
-    info: RunInfo,
+    pub(crate) info: RunInfo,
     #[serde(skip)]
     best_day: Option<(Cents, String)>,
 }

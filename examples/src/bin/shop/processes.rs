@@ -9,6 +9,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use postrider::Codec;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -30,13 +31,14 @@ pub(crate) struct Processes(JoinSet<()>);
 
 impl Processes {
     /// Starts a process for each service. If it is killed, it is started again, and its orders continue.
-    pub(crate) async fn start(broker: &str, store: &str) -> io::Result<Self> {
+    pub(crate) async fn start(broker: &str, store: &str, codec: Codec) -> io::Result<Self> {
         let mut processes = Self(JoinSet::new());
         for service in Service::ALL {
             let name = service.to_possible_value().expect("no service is skipped");
             let mut command = Command::new(env::current_exe()?);
             command
                 .args(["--service", name.get_name(), "--broker", broker, "--store", store])
+                .args(["--codec", &codec.to_string()])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .kill_on_drop(true);
