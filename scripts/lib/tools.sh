@@ -8,7 +8,8 @@ install_deny() {
     if command -v cargo-deny >/dev/null; then return; fi
     echo "installing cargo-deny" >&2
     # conda-forge has a binary; compiling takes minutes.
-    if micromamba create --yes --quiet --prefix "$tools/deny" --channel conda-forge cargo-deny 2>/dev/null; then
+    if [[ -x $tools/deny/bin/cargo-deny ]] ||
+        micromamba create --yes --quiet --prefix "$tools/deny" --channel conda-forge cargo-deny 2>/dev/null; then
         mkdir -p "$tools/bin"
         ln -sf "$tools/deny/bin/cargo-deny" "$tools/bin"
     else
