@@ -72,7 +72,7 @@ mod tag_campaign {
             return;
         }
         let test = async |url| {
-            run("tag_campaign::crash_campaign_on_postgres", url, &["4.3", "postgres"]).await
+            run("tag_campaign::crash_campaign_on_postgres", url, &["4.3", "postgres"]).await;
         };
         with_database(test).await;
     }

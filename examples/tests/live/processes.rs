@@ -257,7 +257,8 @@ async fn dead_letters_a_task_that_crashes_its_workers(target: Target) {
     // SIGKILL, because the worker may not handle signals yet.
     worker.signal("KILL").await;
     assert_eq!(worker.ended().await, None);
-    workers.queue_is_empty().await;
+    // The queue need not be empty: a task that has finished may not have been acknowledged yet.
+    workers.dead_letter().await;
     let dead = workers.dead_letters().peek(10).await.expect("dead letters");
     assert_eq!(dead.len(), 1, "other tasks are not dead-lettered: {dead:?}");
     assert_eq!(dead[0].reason(), DeadReason::DeliveryLimit);
