@@ -9,7 +9,9 @@ use postrider_core::{Error, ErrorKind, Result, Transport};
 
 use crate::{proxy::FaultProxy, raw::RawLogin};
 
+// Unless their hidden path is deprecated, cargo-semver-checks takes these traits for sealed.
 #[doc(hidden)]
+#[deprecated]
 #[allow(deprecated, reason = "old names")]
 pub use crate::deprecated::{Harness, Route, Wire};
 

@@ -36,7 +36,7 @@ const MAX_FAILURES: usize = 5;
 
 /// RabbitMQ does not confirm settlements, so a busy broker can lag behind the [`PAUSE`]. One program in so
 /// many may therefore need the [`LONG_PAUSE`].
-const PROGRAMS_PER_RERUN: usize = 10;
+const PROGRAMS_PER_RERUN: usize = 20;
 
 const MAX_SHRINK_RUNS: usize = 150;
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
@@ -64,7 +64,7 @@ pub enum Protocol {
 /// # Panics
 ///
 /// If results differ or RabbitMQ is not available. A program with different results runs once more, with longer
-/// pauses for the broker; at most one in ten may need that.
+/// pauses for the broker; at most one in twenty may need that.
 pub fn run(release: Release, protocol: Protocol, connect: Connect) {
     let name = release.name();
     let login = release.login().unwrap_or_else(|error| panic!("{name}: {error}"));
