@@ -21,8 +21,12 @@ tests! {
         reads_exported_dead_letters;
 }
 
-async fn declare_old_dead_letter_queue(transport: &dyn Transport, source: &str) -> String {
-    let name = format!("dead_letter_{source}");
+async fn declare_old_dead_letter_queue(
+    world: &World,
+    transport: &dyn Transport,
+    source: &str,
+) -> String {
+    let name = world.naming().dead_letter_queue(source);
     declare_queue(transport, Queue::durable(name.clone()).without_delivery_limit()).await;
     name
 }
@@ -30,7 +34,7 @@ async fn declare_old_dead_letter_queue(transport: &dyn Transport, source: &str) 
 async fn starts_on_dead_letter_queues_without_a_size_limit(world: &World) {
     let (old, input) = (world.transport().await, world.name("input"));
     for source in [&world.job_queue(), &world.naming().rpc_queue("users"), &input] {
-        let queue = declare_old_dead_letter_queue(&*old, source).await;
+        let queue = declare_old_dead_letter_queue(world, &*old, source).await;
         publish(&*old, Address::queue(queue), Message::new("old")).await;
     }
 
@@ -64,7 +68,7 @@ async fn parked_keys_stay_blocked_and_are_drained_in_order(world: &World) {
     let (transport, naming) = (world.transport().await, world.naming());
     let partition =
         naming.partition_queue(&naming.durable_subscription_queue("billing", "orders"), 0);
-    let queue = declare_old_dead_letter_queue(&*transport, &partition).await;
+    let queue = declare_old_dead_letter_queue(world, &*transport, &partition).await;
     for (number, code) in [(1, "KEY_PARKED"), (0, "INVALID")] {
         let id = format!("old-{number}");
         let body = json!({"event_id": id, "event_type": "order.created", "aggregate_id": "7",
