@@ -14,7 +14,7 @@ use self::source::Source;
 use crate::Result;
 
 /// `.env` files hold the passwords of brokers.
-const IGNORED: &str = "target\n.env\n.env.*\n";
+const IGNORED: &str = "target\n.env\n.env.*\n!.env.example\n";
 
 #[derive(Args)]
 pub(crate) struct Arguments {

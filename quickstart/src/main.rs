@@ -10,6 +10,7 @@ use postrider::{
     TaskWithResult, Transport, WorkQueue, Worker,
 };
 use serde::{Deserialize, Serialize};
+use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 
 #[derive(Serialize, Deserialize)]
 struct Greet {
@@ -54,7 +55,8 @@ fn service(transport: &Arc<dyn Transport>) -> Service {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().init();
+    let filter: Targets = env::var("RUST_LOG").as_deref().unwrap_or("info").parse()?;
+    tracing_subscriber::registry().with(filter).with(fmt::layer()).init();
     let Ok(broker) = env::var("BROKER") else { return demo().await };
     let transport = postrider::connect(&broker).await?;
     service(&transport).start().await?.run_until_signal().await?;

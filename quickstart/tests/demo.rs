@@ -12,3 +12,11 @@ fn shows_a_reply_a_retry_and_a_finished_task() {
     let places = expected.map(|text| output.find(text));
     assert!(places[0].is_some() && places.is_sorted(), "{output}");
 }
+
+#[test]
+fn filters_logs_by_rust_log() {
+    let mut demo = Command::new(env!("CARGO_BIN_EXE_quickstart"));
+    let output = demo.env_remove("BROKER").env("RUST_LOG", "warn").output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    assert!(output.contains("handler failed") && !output.contains("service started"), "{output}");
+}
