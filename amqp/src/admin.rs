@@ -5,7 +5,10 @@ use postrider_core::{
     Target, Topology, check_name,
 };
 
-use crate::{Client, Connection, FoundQueue, difference, protocol::Call, queue_arguments};
+use crate::{
+    Client, Connection, FoundQueue, arguments::with_existing_limit, difference, protocol::Call,
+    queue_arguments,
+};
 
 /// Runs administrative calls over one connection, within one deadline.
 pub(crate) struct Admin<'a> {
@@ -45,8 +48,21 @@ impl<'a> Admin<'a> {
     }
 
     pub(crate) async fn declare_queue(&self, queue: &Queue) -> Result<()> {
-        let arguments = queue_arguments(queue, self.connection.version());
-        let declared = self.connection.declare_queue(self.call, queue, arguments).await;
+        let version = self.connection.version();
+        let arguments = queue_arguments(queue, version);
+        let mut declared = self.connection.declare_queue(self.call, queue, arguments).await;
+        if let Err(error) = &declared
+            && let Some(arguments) = with_existing_limit(queue, version, error.message())
+        {
+            declared = self.connection.declare_queue(self.call, queue, arguments).await;
+            if declared.is_ok() && version.drops_at_negative_limit() {
+                tracing::warn!(
+                    queue = &*queue.name,
+                    "RabbitMQ 3 drops messages that return to a queue with the delivery limit -1; \
+                     move its messages away and delete it"
+                );
+            }
+        }
         declared.map_err(|error| error.with_context("queue", queue.name.clone()))
     }
 

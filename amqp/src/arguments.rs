@@ -4,6 +4,14 @@ use postrider_core::{Difference, Exchange, Overflow, Queue, QueueKind};
 
 use crate::version::Version;
 
+const DELIVERY_LIMIT: &str = "x-delivery-limit";
+
+/// The delivery limit that stands for none, from RabbitMQ 4.0 on.
+const NO_LIMIT: i64 = -1;
+
+/// The same for RabbitMQ 3. Without the argument, an upgrade to 4.0 would apply its default of 20.
+const UNREACHABLE_LIMIT: i64 = i32::MAX as i64;
+
 /// The value of an argument of a queue or exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Argument {
@@ -64,8 +72,9 @@ pub fn queue_arguments(queue: &Queue, version: Version) -> Vec<(&'static str, Ar
         }
     }
     if queue.kind == QueueKind::Quorum {
-        let limit = queue.delivery_limit.map_or(-1, i64::from);
-        arguments.push(("x-delivery-limit", Argument::Number(limit)));
+        let none = if version.drops_at_negative_limit() { UNREACHABLE_LIMIT } else { NO_LIMIT };
+        let limit = queue.delivery_limit.map_or(none, i64::from);
+        arguments.push((DELIVERY_LIMIT, Argument::Number(limit)));
     }
     if let Some(delay) = queue.retry_delay.filter(|_| version.delays_retries()) {
         arguments.push(("x-delayed-retry-type", text("failed")));
@@ -79,6 +88,23 @@ pub fn queue_arguments(queue: &Queue, version: Version) -> Vec<(&'static str, Ar
         arguments.push(("x-single-active-consumer", Argument::Bool(true)));
     }
     arguments
+}
+
+/// Returns the arguments of an existing queue without a delivery limit, if the broker's `reply` to its
+/// declaration shows that it has the other value for "none".
+pub(crate) fn with_existing_limit(
+    queue: &Queue,
+    version: Version,
+    reply: &str,
+) -> Option<Vec<(&'static str, Argument)>> {
+    let difference = difference(reply).filter(|it| it.argument == field(DELIVERY_LIMIT))?;
+    let found = difference.found.parse().ok()?;
+    if queue.delivery_limit.is_some() || ![NO_LIMIT, UNREACHABLE_LIMIT].contains(&found) {
+        return None;
+    }
+    let mut arguments = queue_arguments(queue, version);
+    arguments.iter_mut().find(|(name, _)| *name == DELIVERY_LIMIT)?.1 = Argument::Number(found);
+    Some(arguments)
 }
 
 /// Returns the arguments to declare an exchange with.

@@ -53,6 +53,11 @@ impl Version {
         self.converts_reply_addresses()
     }
 
+    /// See [`Capabilities::drops_at_negative_limit`].
+    pub(crate) const fn drops_at_negative_limit(self) -> bool {
+        self.major < 4
+    }
+
     /// The capabilities that both protocols support.
     #[must_use]
     pub fn capabilities(self) -> Capabilities {
@@ -60,7 +65,12 @@ impl Version {
         capabilities.topology = true;
         capabilities.delayed_publish = Delay::Queues;
         capabilities.delayed_retry = Delay::Queues;
-        capabilities.priority_levels = if self.counts_failures_separately() { 32 } else { 2 };
+        capabilities.priority_levels = match self.major {
+            ..4 => 0,
+            _ if self.counts_failures_separately() => 32,
+            _ => 2,
+        };
+        capabilities.drops_at_negative_limit = self.drops_at_negative_limit();
         capabilities.delivery_limit = true;
         capabilities.uncounted_release = self.counts_failures_separately();
         capabilities.exact_attempts = false;

@@ -49,6 +49,7 @@ mod death;
 mod filter;
 mod fixture;
 mod message;
+mod negative_limit;
 mod redrive;
 mod scan;
 

@@ -39,6 +39,7 @@ impl<'a> Scan<'a> {
         let consumer = if window == 0 {
             None
         } else {
+            dead_letters.refuse_negative_limit().await?;
             let options = ConsumerOptions::default().with_prefetch(window);
             Some(dead_letters.transport.consumer(&dead_letters.queue, options).await?)
         };

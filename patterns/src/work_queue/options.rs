@@ -18,7 +18,7 @@ pub struct SubmitOptions {
     /// [`DEFAULT_PRIORITY`](super::DEFAULT_PRIORITY).
     ///
     /// Brokers with priorities accept 0 to 9, and higher ones below [`Capabilities::priority_levels`]. RabbitMQ
-    /// before 4.3 has two levels, 0 to 4 and 5 to 9.
+    /// 4.0 to 4.2 has two levels, 0 to 4 and 5 to 9.
     pub priority: Option<u8>,
     /// Time after which a waiting task is dead-lettered, in whole milliseconds. On RabbitMQ, it cannot be combined with
     /// a delay. Default: the time to live of the queue, if any.

@@ -6,5 +6,6 @@ mod differential;
 mod login;
 mod rabbitmq;
 mod streams;
+mod tag_foreign;
 #[cfg(feature = "tls")]
 mod tls;
