@@ -1,10 +1,12 @@
 //! Parses files of purchases.
 //!
 //! A line has the columns customer, customer in the sample, date, CDs and dollars. The second column is
-//! optional. Empty lines and a heading in the first line are skipped. Other lines are reported as
-//! invalid. A price of 0.00 is valid.
+//! optional. Empty lines and a heading before the purchases are skipped. Other lines are reported
+//! as invalid. A price of 0.00 is valid.
+//!
+//! Columns are separated by spaces, tabs, semicolons or commas. A file is UTF-8, or UTF-16 with a byte order mark.
 
-use std::{collections::HashSet, fmt};
+use std::{borrow::Cow, collections::HashSet, fmt};
 
 use crate::units::{Cents, Day, digits};
 
@@ -50,8 +52,10 @@ impl Input {
     #[must_use]
     pub fn parse(contents: &[u8]) -> Self {
         let mut input = Self::default();
-        for (number, line) in (1..).zip(contents.split(|byte| *byte == b'\n')) {
-            match parse_line(line, number == 1) {
+        let contents = to_utf8(contents);
+        let line_end = if contents.contains(&b'\n') { b'\n' } else { b'\r' };
+        for (number, line) in (1..).zip(contents.split(|byte| *byte == line_end)) {
+            match parse_line(line, input.purchases.is_empty()) {
                 Ok(Some(purchase)) => input.purchases.push(purchase),
                 Ok(None) => {}
                 Err(problem) => input.invalid_lines.push(InvalidLine { number, problem }),
@@ -69,13 +73,38 @@ impl Input {
     }
 }
 
+/// Converts UTF-16, which PowerShell and spreadsheets write. Damaged characters make their line invalid.
+fn to_utf8(contents: &[u8]) -> Cow<'_, [u8]> {
+    let unit: fn([u8; 2]) -> u16 = match contents {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return contents.into(),
+    };
+    let units: Vec<u16> =
+        contents.chunks(2).map(|pair| pair.try_into().map_or(0xfffd, unit)).collect();
+    String::from_utf16_lossy(&units).into_bytes().into()
+}
+
+fn columns(line: &str) -> Vec<&str> {
+    // Each of several concatenated files may begin with a byte order mark.
+    let line = line.trim_start_matches('\u{feff}');
+    // Fewer commas than a line needs are part of a number.
+    match [';', ','].into_iter().find(|separator| line.matches(*separator).count() >= 3) {
+        Some(separator) => {
+            let line = line.trim_end().trim_end_matches(separator);
+            line.split_terminator(separator).map(|column| column.trim().trim_matches('"')).collect()
+        }
+        None => line.split_whitespace().collect(),
+    }
+}
+
 /// Returns `None` for an empty line or a heading.
-fn parse_line(line: &[u8], is_first: bool) -> Result<Option<Purchase>, String> {
+fn parse_line(line: &[u8], may_be_heading: bool) -> Result<Option<Purchase>, String> {
     let line = str::from_utf8(line).map_err(|_| "invalid UTF-8".to_owned())?;
-    let columns: Vec<&str> = line.split_whitespace().collect();
+    let columns = columns(line);
     let (customer, day, cds, price) = match columns[..] {
         [] => return Ok(None),
-        ["customer_id", ..] if is_first => return Ok(None),
+        ["customer_id", ..] if may_be_heading => return Ok(None),
         [customer, day, cds, price] => (customer, day, cds, price),
         [customer, _in_sample, day, cds, price] => (customer, day, cds, price),
         _ => return Err(format!("expected 4 or 5 columns, found {}", columns.len())),
@@ -140,6 +169,28 @@ mod tests {
         };
         assert_eq!(parse_one(" 00004 0001 19970118  2   29.73").unwrap(), expected);
         assert_eq!(parse_one(" 00004 19970118  2   29.73\r\n").unwrap(), expected);
+    }
+
+    #[test]
+    fn reads_files_as_editors_and_spreadsheets_save_them() {
+        let file = "1 19970101 1 11.77\n2 19970102 3 40.00\n";
+        let marked = format!("\u{feff}{file}");
+        for contents in [
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            marked.into_bytes(),
+            format!("\u{feff}\ncustomer_id date cds dollars\n{file}").into_bytes(),
+            file.replace('\n', "\r").into_bytes(),
+            file.replace(' ', ",").into_bytes(),
+            (file.replace(' ', ";") + ";;;\n").into_bytes(),
+        ] {
+            let input = Input::parse(&contents);
+            assert_eq!(input.invalid_lines, []);
+            assert_eq!(input.purchases, Input::parse(file.as_bytes()).purchases);
+        }
+        for line in ["1 19970101 1 11,77", "1;19970101;1;11,77", "1,19970101,1,11,77"] {
+            parse_one(line).unwrap_err();
+        }
     }
 
     #[test]

@@ -139,6 +139,13 @@ fn accepts_an_empty_file() {
 }
 
 #[test]
+fn fails_if_no_line_is_valid() {
+    let output = shop(&["--orders", &file("letter.txt", b"Dear shop,\nthank you\n")]);
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), ""));
+    assert!(text(&output.stderr).contains("letter.txt has no valid order"), "{output:?}");
+}
+
+#[test]
 fn reports_a_missing_file() {
     let output = shop(&["--orders", "no/such/file.txt"]);
     assert_eq!(output.status.code(), Some(1));
