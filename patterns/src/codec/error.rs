@@ -39,4 +39,11 @@ pub enum CodecError {
     /// The body continues after the value.
     #[error("the body has more bytes after its {0} value")]
     TrailingBytes(Codec),
+    /// A body in gzip exceeds [`Limits::max_body_bytes`](super::Limits::max_body_bytes) after inflating.
+    #[error("the gzip body inflates to more than the limit of {limit} bytes")]
+    #[non_exhaustive]
+    InflatedTooLarge {
+        /// The limit in bytes.
+        limit: usize,
+    },
 }

@@ -1,7 +1,8 @@
 //! Encodes and decodes message bodies: MessagePack by default, or JSON.
 //!
 //! The content type selects the [`Codec`] of the receiver, so both formats can share a queue.
-//! [`Limits`] bound the size of bodies, and [`MAX_DEPTH`] their nesting.
+//! [`Limits`] bound the size of bodies, and [`MAX_DEPTH`] their nesting. Received bodies may be
+//! compressed with gzip, and JSON may begin with a byte order mark.
 //!
 //! # Example
 //!
@@ -20,19 +21,29 @@
 //! # }
 //! ```
 
+mod checked;
+pub(crate) mod compact;
+mod either_form;
 mod error;
+mod layout;
+mod scalar;
+mod shape;
+mod unpack;
+pub(crate) mod value;
 
-use std::{fmt, io::ErrorKind, str::FromStr};
+use std::{fmt, io::ErrorKind, marker::PhantomData, str::FromStr};
 
 use bytes::Bytes;
 use serde::{
     Deserialize, Serialize,
-    de::{DeserializeOwned, IgnoredAny},
+    de::{DeserializeOwned, DeserializeSeed, IgnoredAny},
 };
 
+use self::checked::Checked;
 pub use self::error::CodecError;
+pub(crate) use self::{checked::to_json_value, layout::Layout, scalar::Scalar, unpack::is_gzip};
 
-/// The maximum nesting depth of lists and maps in a decoded body.
+/// The nesting depth of lists and maps at which a body is neither encoded nor decoded.
 pub const MAX_DEPTH: usize = 128;
 
 /// The format of a body.
@@ -50,7 +61,7 @@ pub enum Codec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// The maximum size of a body in bytes. Default: 16 MiB.
+    /// The maximum size of a body in bytes, also after inflating. Default: 16 MiB.
     pub max_body_bytes: usize,
 }
 
@@ -90,8 +101,8 @@ impl Codec {
     ///
     /// # Errors
     ///
-    /// [`CodecError::Encode`] if the format does not support the value, and
-    /// [`CodecError::TooLarge`].
+    /// [`CodecError::Encode`] if the format does not support the value, such as infinity or NaN in
+    /// JSON, or if the value reaches [`MAX_DEPTH`]; and [`CodecError::TooLarge`].
     pub fn encode<T: Serialize + ?Sized>(self, value: &T) -> Result<Bytes, CodecError> {
         self.encode_within(value, Limits::default())
     }
@@ -106,6 +117,7 @@ impl Codec {
         value: &T,
         limits: Limits,
     ) -> Result<Bytes, CodecError> {
+        let value = &Checked::new(value, self);
         let body = match self {
             Self::MessagePack => encode_msgpack(value)?,
             Self::Json => serde_json::to_vec(value)
@@ -120,8 +132,8 @@ impl Codec {
     /// # Errors
     ///
     /// - [`CodecError::UnknownContentType`]
-    /// - [`CodecError::Decode`] if the body is invalid, has another type, or exceeds [`MAX_DEPTH`]
-    /// - [`CodecError::TooLarge`] and [`CodecError::TrailingBytes`]
+    /// - [`CodecError::Decode`] if the body is invalid, has another type, or reaches [`MAX_DEPTH`]
+    /// - [`CodecError::TooLarge`], [`CodecError::InflatedTooLarge`] and [`CodecError::TrailingBytes`]
     pub fn decode<T: DeserializeOwned>(
         content_type: Option<&str>,
         body: &[u8],
@@ -145,20 +157,21 @@ impl Codec {
     /// Returns the codec for a content type, or without one, for the first byte of a body.
     ///
     /// Parameters are ignored, and the suffixes `+json` and `+msgpack` are supported.
+    /// `text/plain` selects JSON.
     ///
     /// # Errors
     ///
     /// [`CodecError::UnknownContentType`].
     pub fn of(content_type: Option<&str>, body: &[u8]) -> Result<Self, CodecError> {
         let Some(content_type) = content_type.map(str::trim).filter(|text| !text.is_empty()) else {
-            return Ok(match body.first() {
-                Some(0x80..=0x8f | 0xde | 0xdf) => Self::MessagePack,
+            return Ok(match unpack::first_byte(body) {
+                Some(byte) if Self::MessagePack.is_map(&[byte]) => Self::MessagePack,
                 _ => Self::Json,
             });
         };
         let media_type = content_type.split(';').next().unwrap_or_default().trim_end();
         let is = |names: &[&str]| names.iter().any(|name| media_type.eq_ignore_ascii_case(name));
-        if is(&["application/json"]) || ends_with_ignore_case(media_type, "+json") {
+        if is(&["application/json", "text/plain"]) || ends_with_ignore_case(media_type, "+json") {
             Ok(Self::Json)
         } else if is(&["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"])
             || ends_with_ignore_case(media_type, "+msgpack")
@@ -169,17 +182,72 @@ impl Codec {
         }
     }
 
-    /// Decodes a value that may borrow from the body.
-    pub(crate) fn read<'de, T: Deserialize<'de>>(
+    /// Decodes a body as it was received.
+    pub(crate) fn read<T: DeserializeOwned>(
         self,
-        body: &'de [u8],
+        body: &[u8],
         limits: Limits,
     ) -> Result<T, CodecError> {
-        limits.check(body.len())?;
-        match self {
-            Self::MessagePack => decode_msgpack(body),
-            Self::Json => decode_json(body),
+        self.parse_either_form(&self.unpack(body, limits)?, PhantomData::<T>)
+    }
+
+    /// Decodes an [unpacked](Self::unpack) body, from which the value may borrow.
+    pub(crate) fn parse<'de, T: Deserialize<'de>>(self, body: &'de [u8]) -> Result<T, CodecError> {
+        self.parse_seed(body, PhantomData)
+    }
+
+    /// Decodes fields of the envelope from an unpacked body. Only a map has any.
+    pub(crate) fn parse_head<'de, T: Deserialize<'de> + Default>(
+        self,
+        body: &'de [u8],
+    ) -> Result<T, CodecError> {
+        if self.is_map(body) {
+            self.parse(body)
+        } else {
+            self.parse(body).map(|IgnoredAny| T::default())
         }
+    }
+
+    fn parse_seed<'de, S: DeserializeSeed<'de>>(
+        self,
+        body: &'de [u8],
+        seed: S,
+    ) -> Result<S::Value, CodecError> {
+        match self {
+            Self::MessagePack => decode_msgpack(body, seed),
+            Self::Json => decode_json(body, seed),
+        }
+    }
+
+    fn parse_either_form<T, S>(self, body: &[u8], seed: S) -> Result<T, CodecError>
+    where
+        S: for<'de> DeserializeSeed<'de, Value = T> + Copy,
+    {
+        match self.parse_seed(body, seed) {
+            Err(CodecError::Decode { codec: Self::MessagePack, source }) => {
+                self.parse::<IgnoredAny>(body)?;
+                let decoded = match self.parse(body) {
+                    Ok(tree) => either_form::decode(&tree, seed),
+                    Err(_too_many_values) => Err(format!("{source}. {}", either_form::ADVICE)),
+                };
+                decoded.map_err(|reason| self.decode_error(reason))
+            }
+            decoded => decoded,
+        }
+    }
+
+    pub(crate) fn is_map(self, body: &[u8]) -> bool {
+        match self {
+            Self::MessagePack => matches!(body.first(), Some(0x80..=0x8f | 0xde | 0xdf)),
+            Self::Json => body.trim_ascii_start().starts_with(b"{"),
+        }
+    }
+
+    pub(crate) fn decode_error(
+        self,
+        source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> CodecError {
+        CodecError::Decode { codec: self, source: source.into() }
     }
 }
 
@@ -208,7 +276,7 @@ impl FromStr for Codec {
 pub(crate) fn read_or_default<T: DeserializeOwned>(value: Option<T>) -> Result<T, CodecError> {
     match value {
         Some(value) => Ok(value),
-        None => decode_json(b"null").or_else(|_| decode_json(b"{}")),
+        None => Codec::Json.parse(b"null").or_else(|_| Codec::Json.parse(b"{}")),
     }
 }
 
@@ -220,11 +288,14 @@ fn encode_msgpack<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecErro
     Ok(body)
 }
 
-fn decode_msgpack<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T, CodecError> {
+fn decode_msgpack<'de, S: DeserializeSeed<'de>>(
+    body: &'de [u8],
+    seed: S,
+) -> Result<S::Value, CodecError> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(body);
     reader.set_max_depth(MAX_DEPTH);
-    let value = T::deserialize(&mut reader)
-        .map_err(|error| CodecError::Decode { codec: Codec::MessagePack, source: error.into() })?;
+    let value =
+        seed.deserialize(&mut reader).map_err(|error| Codec::MessagePack.decode_error(error))?;
     // At the end, the reader fails to read another marker.
     match IgnoredAny::deserialize(&mut reader) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(end))
@@ -237,12 +308,28 @@ fn decode_msgpack<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T, CodecE
 }
 
 /// `serde_json` limits the depth itself.
-fn decode_json<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T, CodecError> {
+fn decode_json<'de, S: DeserializeSeed<'de>>(
+    body: &'de [u8],
+    seed: S,
+) -> Result<S::Value, CodecError> {
     let mut reader = serde_json::Deserializer::from_slice(body);
-    let value = T::deserialize(&mut reader)
-        .map_err(|error| CodecError::Decode { codec: Codec::Json, source: error.into() })?;
+    let value = seed.deserialize(&mut reader).map_err(json_error)?;
     reader.end().map_err(|_| CodecError::TrailingBytes(Codec::Json))?;
     Ok(value)
+}
+
+/// JSON writes the keys of maps as text. Where serde buffers a value, it does not read them as numbers again.
+fn json_error(error: serde_json::Error) -> CodecError {
+    let reason = error.to_string();
+    let found =
+        reason.strip_prefix("invalid type: string \"").and_then(|rest| rest.split_once('"'));
+    if found.is_none_or(|(text, _)| text.parse::<i128>().is_err()) {
+        return Codec::Json.decode_error(error);
+    }
+    Codec::Json.decode_error(format!(
+        "{reason}. If this is the key of a map in a tagged enum or a flattened field, \
+         send it with `Defaults::codec(Codec::MessagePack)`"
+    ))
 }
 
 fn ends_with_ignore_case(text: &str, suffix: &str) -> bool {
@@ -275,7 +362,7 @@ mod tests {
         for msgpack in ["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"] {
             assert_eq!(of(msgpack), Some(Codec::MessagePack), "{msgpack}");
         }
-        for unknown in ["text/plain", "application/octet-stream", "+json", "json"] {
+        for unknown in ["text/html", "application/octet-stream", "+json", "json"] {
             assert_eq!(of(unknown), None, "{unknown}");
         }
     }

@@ -3,7 +3,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Aggregate, Entity, Repository};
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Codec, CodecError},
     store::{Changes, ItemChange, Store},
 };
 
@@ -56,7 +56,7 @@ fn encode<A: Aggregate + Serialize>(entity: &Entity<A>) -> Result<bytes::Bytes, 
 }
 
 fn decode<A: Aggregate + DeserializeOwned>(data: &[u8]) -> Option<(A, u64)> {
-    let snapshot: Snapshot<A> = Codec::MessagePack.read(data, Limits::default()).ok()?;
+    let snapshot: Snapshot<A> = Codec::MessagePack.parse(data).ok()?;
     let is_current = snapshot.snapshot_version == A::SNAPSHOT_VERSION;
     is_current.then_some((snapshot.state, snapshot.version))
 }

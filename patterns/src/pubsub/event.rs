@@ -69,7 +69,7 @@ impl RawEvent {
     pub(super) fn read(envelope: &Arc<Envelope>, limits: Limits) -> Result<Self, CodecError> {
         let message = &envelope.message;
         let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-        let mut head: EventHead = codec.read(&message.body, limits)?;
+        let mut head = wire::decode_head(codec, limits, &message.body)?;
         if head.event_type.is_none() {
             let event_type = message.message_type.as_deref();
             let event_type = event_type.unwrap_or_else(|| envelope.address.routing_key());
@@ -121,7 +121,7 @@ impl RawEvent {
         self.head.version.unwrap_or(1)
     }
 
-    /// Decodes the data.
+    /// Decodes the data, or the whole body if it has no envelope.
     ///
     /// # Errors
     ///

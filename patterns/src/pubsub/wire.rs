@@ -1,9 +1,19 @@
 //! Encoding of event bodies.
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
-use crate::codec::{Codec, CodecError, Limits, read_or_default};
+use crate::codec::{Codec, CodecError, Layout, Limits, Scalar, read_or_default};
+
+const LAYOUT: Layout = Layout {
+    marker: "event_type",
+    payload: "data",
+    others: &["event_id", "aggregate_id", "timestamp", "version", "metadata"],
+    may_be_flat: true,
+};
 
 /// The encoded body. The order of the fields is part of the wire format.
 #[derive(Serialize)]
@@ -36,35 +46,64 @@ pub(super) fn encode<T: Serialize>(
 }
 
 /// The fields that are read before the data. The timestamp is not read, so it may have any type.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone)]
 pub(super) struct EventHead {
-    #[serde(default, deserialize_with = "text_or_number")]
     pub(super) event_id: Option<String>,
-    #[serde(default)]
     pub(super) event_type: Option<String>,
-    #[serde(default, deserialize_with = "text_or_number")]
     pub(super) aggregate_id: Option<String>,
-    #[serde(default)]
     pub(super) version: Option<u32>,
 }
 
-/// IDs are text, but plain AMQP clients also send numbers.
-fn text_or_number<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Id {
-        Text(String),
-        Number(i64),
-    }
-    Ok(Option::<Id>::deserialize(from)?.map(|id| match id {
-        Id::Text(text) => text,
-        Id::Number(number) => number.to_string(),
-    }))
+#[derive(Default, Deserialize)]
+#[serde(default, bound(deserialize = "'de: 'a"))]
+struct HeadFields<'a> {
+    event_id: Scalar<'a>,
+    event_type: Scalar<'a>,
+    aggregate_id: Scalar<'a>,
+    version: Scalar<'a>,
+    data: Option<IgnoredAny>,
 }
 
-#[derive(Deserialize)]
-struct Data<T> {
-    data: Option<T>,
+pub(super) fn decode_head(
+    codec: Codec,
+    limits: Limits,
+    body: &[u8],
+) -> Result<EventHead, CodecError> {
+    let body = codec.unpack(body, limits)?;
+    let fields: HeadFields<'_> = codec.parse_head(&body)?;
+    let head = EventHead {
+        event_id: id(&fields.event_id),
+        event_type: fields.event_type.as_text().map(str::to_owned),
+        aggregate_id: id(&fields.aggregate_id),
+        version: match fields.version {
+            Scalar::Number(number) => u32::try_from(number).ok(),
+            _ => None,
+        },
+    };
+    for (field, is_valid, rule) in [
+        (&fields.event_id, head.event_id.is_some(), "`event_id` must be text or an integer"),
+        (&fields.event_type, head.event_type.is_some(), "`event_type` must be text"),
+        (
+            &fields.aggregate_id,
+            head.aggregate_id.is_some(),
+            "`aggregate_id` must be text or an integer",
+        ),
+        (&fields.version, head.version.is_some(), "`version` must be an unsigned 32-bit integer"),
+    ] {
+        // A plain body may use these names for other things.
+        if !is_valid && !matches!(field, Scalar::Null) && fields.data.is_some() {
+            return Err(codec.decode_error(rule));
+        }
+    }
+    Ok(head)
+}
+
+/// IDs are text, but plain AMQP clients also send numbers.
+fn id(field: &Scalar<'_>) -> Option<String> {
+    match field {
+        Scalar::Number(number) => Some(number.to_string()),
+        other => other.as_text().map(str::to_owned),
+    }
 }
 
 pub(super) fn decode_data<T: DeserializeOwned>(
@@ -72,8 +111,7 @@ pub(super) fn decode_data<T: DeserializeOwned>(
     limits: Limits,
     body: &[u8],
 ) -> Result<T, CodecError> {
-    let body: Data<T> = codec.read(body, limits)?;
-    read_or_default(body.data)
+    LAYOUT.read(codec, limits, body)
 }
 
 #[derive(Deserialize)]
@@ -86,6 +124,10 @@ pub(super) fn decode_metadata<T: DeserializeOwned>(
     limits: Limits,
     body: &[u8],
 ) -> Result<T, CodecError> {
-    let body: MetadataOf<T> = codec.read(body, limits)?;
+    let body = codec.unpack(body, limits)?;
+    if !codec.is_map(&body) {
+        return read_or_default(None);
+    }
+    let body: MetadataOf<T> = codec.read(&body, limits)?;
     read_or_default(body.metadata)
 }

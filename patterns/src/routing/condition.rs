@@ -3,7 +3,7 @@ use std::cmp::Ordering;
 use postrider_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
-use super::{field::Field, field_value::FieldValue, inbound::Inbound, value::Value};
+use super::{Value, field::Field, field_value::FieldValue, inbound::Inbound};
 use crate::{error::HandlerError, pubsub::matches_pattern};
 
 /// Maximum number and depth of nested conditions. Each value of [`Condition::OneOf`] counts as a condition.

@@ -3,7 +3,7 @@ use std::{fmt, str::FromStr};
 use postrider_core::{ErrorKind, Message};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::{field_value::FieldValue, inbound::Inbound, value::Value};
+use super::{Value, field_value::FieldValue, inbound::Inbound};
 use crate::error::HandlerError;
 
 /// A field of a message. It is serialized as text:
@@ -121,7 +121,7 @@ impl Field {
                 inbound.spend(headers.len())?;
                 headers.get(name).map(FieldValue::from)
             }
-            Self::Body(path) => in_body(path, inbound)?.map(FieldValue::from),
+            Self::Body(path) => in_body(path, inbound)?.map(FieldValue::in_body),
         })
     }
 

@@ -2,8 +2,8 @@ use std::{borrow::Cow, cmp::Ordering};
 
 use postrider_core::HeaderValue;
 
-use super::value::Value;
-use crate::message::format_time;
+use super::Value;
+use crate::{codec::compact, message::format_time};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum FieldValue<'a> {
@@ -19,6 +19,12 @@ pub(super) enum FieldValue<'a> {
 impl<'a> FieldValue<'a> {
     pub(super) fn text(text: &'a str) -> Self {
         Self::Text(Cow::Borrowed(text))
+    }
+
+    /// UUIDs and addresses are text, so that a message takes the same route in both codecs.
+    pub(super) fn in_body(value: &'a Value) -> Self {
+        let text = compact::uuid(value).or_else(|| compact::tagged_address(value));
+        text.map_or_else(|| value.into(), |text| Self::Text(text.into()))
     }
 
     pub(super) fn as_text(&self) -> Option<&str> {

@@ -6,9 +6,9 @@ use std::sync::{
 use postrider_core::{Address, DeliveryInfo, Envelope, HeaderValue, MAX_NAME_BYTES, Message};
 use serde::de::DeserializeOwned;
 
-use super::value::Value;
+use super::Value;
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Codec, CodecError, Limits, is_gzip},
     error::{HandlerError, codes},
     message::headers,
 };
@@ -20,6 +20,7 @@ pub struct Inbound {
     info: DeliveryInfo,
     pub(super) limits: Limits,
     body: OnceLock<Result<Value, HandlerError>>,
+    body_bytes: OnceLock<usize>,
     left: AtomicU64,
 }
 
@@ -27,7 +28,7 @@ impl Inbound {
     pub(super) fn new(envelope: &Arc<Envelope>, info: &DeliveryInfo, limits: Limits) -> Self {
         let (envelope, info) = (Arc::clone(envelope), info.clone());
         let (body, left) = (OnceLock::new(), AtomicU64::new(u64::MAX));
-        Self { envelope, info, limits, body, left }
+        Self { envelope, info, limits, body, body_bytes: OnceLock::new(), left }
     }
 
     /// A step is a condition, a searched entry, or a decoded or searched byte. Default: no limit.
@@ -72,7 +73,7 @@ impl Inbound {
     /// nesting, or more than 100,000 values. Return the error to dead-letter the message.
     pub fn body(&self) -> Result<&Value, HandlerError> {
         if self.body.get().is_none() {
-            self.spend(self.message().body.len())?;
+            self.spend(self.decoding_steps())?;
         }
         let decoded = self
             .body
@@ -114,8 +115,24 @@ impl Inbound {
         ids.into_iter().flatten().find(|id| id.len() <= MAX_NAME_BYTES)
     }
 
+    /// The size of a compressed body is unknown before the work, so it counts as the largest.
+    pub(super) fn decoding_steps(&self) -> usize {
+        let body = &self.message().body;
+        if is_gzip(body) { self.limits.max_body_bytes } else { body.len() }
+    }
+
+    /// Counts a decoded body with its size after inflating, because it stays in memory. The first result is kept, so
+    /// that an aggregator releases as much as it has counted.
     pub(super) fn size(&self) -> usize {
-        self.message().body.len() + self.message().headers.wire_bytes()
+        let body = &self.message().body;
+        let bytes = self.body_bytes.get_or_init(|| {
+            if !is_gzip(body) || self.body.get().is_none() {
+                return body.len();
+            }
+            let inflated = self.codec().and_then(|codec| codec.unpack(body, self.limits));
+            body.len() + inflated.map_or(0, |inflated| inflated.len())
+        });
+        bytes + self.message().headers.wire_bytes()
     }
 
     pub(super) fn hops(&self) -> i64 {

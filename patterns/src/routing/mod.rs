@@ -66,7 +66,6 @@ mod router_process;
 mod splitter;
 mod table;
 mod tap;
-mod value;
 
 pub use aggregator::{Aggregator, Completion, Group, Incomplete};
 pub use change::Change;
@@ -81,7 +80,7 @@ pub use route::Route;
 pub use router::Router;
 pub use splitter::Splitter;
 pub use table::{Matching, Otherwise, RoutingTable, Rule};
-pub use value::Value;
 
+pub use crate::codec::value::Value;
 #[doc(hidden)]
 pub use crate::deprecated::paths::routing::*;

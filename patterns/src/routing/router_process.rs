@@ -106,7 +106,7 @@ impl RouterProcess {
             inbound.allow(MAX_INLINE_STEPS as u64);
             max_steps = self.limits.max_body_bytes.saturating_add(MAX_STEPS) as u64;
         }
-        if self.selector.recipients.is_none() || inbound.message().body.len() <= MAX_INLINE_STEPS {
+        if self.selector.recipients.is_none() || inbound.decoding_steps() <= MAX_INLINE_STEPS {
             match self.selector.choose(&table, inbound) {
                 Err(error) if error.code() == codes::TOO_COSTLY => {}
                 chosen => return chosen,

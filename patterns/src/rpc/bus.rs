@@ -15,7 +15,7 @@ use super::{
     wire::{self, RequestHead},
 };
 use crate::{
-    codec::{Codec, CodecError, Limits, read_or_default},
+    codec::{Codec, CodecError, Layout, Limits},
     consumer::Context,
     message::{Naming, format_time, headers},
 };
@@ -90,15 +90,26 @@ struct QueryHead<'a> {
     query_type: Cow<'a, str>,
 }
 
-#[derive(Deserialize)]
-struct CommandData<P> {
-    data: Option<P>,
-}
+const COMMAND: Layout = Layout {
+    marker: "command_type",
+    payload: "data",
+    others: &["command_id", "aggregate_id", "timestamp", "metadata"],
+    may_be_flat: false,
+};
 
-#[derive(Deserialize)]
-struct QueryParameters<P> {
-    parameters: Option<P>,
-}
+const QUERY: Layout = Layout {
+    marker: "query_type",
+    payload: "parameters",
+    others: &["query_id", "timestamp"],
+    may_be_flat: false,
+};
+
+const REPLY: Layout = Layout {
+    marker: "success",
+    payload: "data",
+    others: &["error", "timestamp", "cached"],
+    may_be_flat: false,
+};
 
 #[derive(Serialize)]
 struct ReplyBody<'a, R> {
@@ -147,29 +158,51 @@ pub(super) struct Format {
 }
 
 impl Format {
-    pub(super) fn decode_head(self, body: &[u8]) -> Result<RequestHead<'_>, CodecError> {
+    fn layout(self) -> &'static Layout {
         match self.bus {
-            None => self.codec.read(body, self.limits),
+            None => &wire::REQUEST,
+            Some(Bus::Commands) => &COMMAND,
+            Some(Bus::Queries) => &QUERY,
+        }
+    }
+
+    /// The method of a plain body is the type property. Commands need their envelope, which has their ID.
+    pub(super) fn decode_head(self, request: &Message) -> Result<RequestHead<'_>, CodecError> {
+        let body = self.codec.unpack(&request.body, self.limits)?;
+        let head = match &body {
+            Cow::Borrowed(body) => self.parse_head(body),
+            Cow::Owned(body) => self.parse_head(body).map(RequestHead::into_owned),
+        };
+        if head.is_err()
+            && self.bus != Some(Bus::Commands)
+            && let Some(method) = request.message_type.as_deref()
+            && self.layout().is_unmarked(self.codec, &body)
+        {
+            return Ok(RequestHead { method: method.into(), command_id: None });
+        }
+        head
+    }
+
+    fn parse_head(self, body: &[u8]) -> Result<RequestHead<'_>, CodecError> {
+        // serde would take the items of a list for the fields.
+        if !self.codec.is_map(body) {
+            return Err(self.codec.decode_error("the request is not a map"));
+        }
+        match self.bus {
+            None => self.codec.parse(body),
             Some(Bus::Commands) => {
-                let head: CommandHead<'_> = self.codec.read(body, self.limits)?;
+                let head: CommandHead<'_> = self.codec.parse(body)?;
                 Ok(RequestHead { method: head.command_type, command_id: Some(head.command_id) })
             }
             Some(Bus::Queries) => {
-                let head: QueryHead<'_> = self.codec.read(body, self.limits)?;
+                let head: QueryHead<'_> = self.codec.parse(body)?;
                 Ok(RequestHead { method: head.query_type, command_id: None })
             }
         }
     }
 
     pub(super) fn decode_params<P: DeserializeOwned>(self, body: &[u8]) -> Result<P, CodecError> {
-        let params = match self.bus {
-            None => return wire::decode_params(self.codec, self.limits, body),
-            Some(Bus::Commands) => self.codec.read::<CommandData<P>>(body, self.limits)?.data,
-            Some(Bus::Queries) => {
-                self.codec.read::<QueryParameters<P>>(body, self.limits)?.parameters
-            }
-        };
-        read_or_default(params)
+        self.layout().read(self.codec, self.limits, body)
     }
 
     pub(super) fn encode_success<R: Serialize>(
@@ -213,8 +246,7 @@ pub(super) fn decode_reply<R: DeserializeOwned>(
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
     let head: ReplyHead = codec.read(&message.body, limits)?;
     if head.success {
-        let body: CommandData<R> = codec.read(&message.body, limits)?;
-        return Ok(read_or_default(body.data)?);
+        return Ok(REPLY.read(codec, limits, &message.body)?);
     }
     let code = message.headers.get(headers::ERROR_CODE).and_then(HeaderValue::as_text);
     let code = code.map(str::to_owned);

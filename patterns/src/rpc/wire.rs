@@ -7,10 +7,16 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{RejectionDetail, RpcError};
 use crate::{
-    codec::{Codec, CodecError, Limits, read_or_default},
+    codec::{Codec, CodecError, Layout, Limits},
     error::{ErrorClass, HandlerError},
     message::{format_time, headers},
 };
+
+pub(super) const REQUEST: Layout =
+    Layout { marker: "method", payload: "params", others: &["timestamp"], may_be_flat: false };
+
+const REPLY: Layout =
+    Layout { marker: "status", payload: "data", others: &["message", "code"], may_be_flat: false };
 
 #[derive(Serialize)]
 struct RequestBody<'a, P: ?Sized> {
@@ -40,19 +46,11 @@ pub(super) struct RequestHead<'a> {
     pub(super) command_id: Option<Cow<'a, str>>,
 }
 
-#[derive(Deserialize)]
-struct RequestParams<P> {
-    params: Option<P>,
-}
-
-/// The parameters may be missing if the method takes none.
-pub(super) fn decode_params<P: DeserializeOwned>(
-    codec: Codec,
-    limits: Limits,
-    body: &[u8],
-) -> Result<P, CodecError> {
-    let body: RequestParams<P> = codec.read(body, limits)?;
-    read_or_default(body.params)
+impl RequestHead<'_> {
+    pub(super) fn into_owned(self) -> RequestHead<'static> {
+        let command_id = self.command_id.map(|id| id.into_owned().into());
+        RequestHead { method: self.method.into_owned().into(), command_id }
+    }
 }
 
 #[derive(Serialize)]
@@ -127,22 +125,15 @@ enum Code {
     Number(i64),
 }
 
-#[derive(Deserialize)]
-struct ReplyData<R> {
-    data: Option<R>,
-}
-
 pub(super) fn decode_reply<R: DeserializeOwned>(
     message: &Message,
     limits: Limits,
 ) -> Result<R, RpcError> {
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-    let head: ReplyHead<'_> = codec.read(&message.body, limits)?;
+    let body = codec.unpack(&message.body, limits)?;
+    let head: ReplyHead<'_> = codec.parse(&body)?;
     match &*head.status {
-        "success" => {
-            let body: ReplyData<R> = codec.read(&message.body, limits)?;
-            Ok(read_or_default(body.data)?)
-        }
+        "success" => Ok(REPLY.read(codec, limits, &body)?),
         "error" => {
             let code = head.code.map(|code| match code {
                 Code::Text(code) => code,
@@ -236,9 +227,9 @@ mod tests {
         let limits = Limits::default();
         for body in [r#"{"method":"m"}"#, r#"{"method":"m","params":null}"#] {
             let body = body.as_bytes();
-            decode_params::<()>(Codec::Json, limits, body).unwrap();
-            decode_params::<None>(Codec::Json, limits, body).unwrap();
-            assert!(decode_params::<u32>(Codec::Json, limits, body).is_err());
+            REQUEST.read::<()>(Codec::Json, limits, body).unwrap();
+            REQUEST.read::<None>(Codec::Json, limits, body).unwrap();
+            assert!(REQUEST.read::<u32>(Codec::Json, limits, body).is_err());
         }
     }
 }

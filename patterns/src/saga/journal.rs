@@ -6,7 +6,10 @@ use chrono::{DateTime, Utc, serde::ts_milliseconds};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::error::{HandlerError, truncate};
+use crate::{
+    codec::to_json_value,
+    error::{HandlerError, truncate},
+};
 
 const MAX_DISPLAYED_BYTES: usize = 300;
 
@@ -137,7 +140,7 @@ impl Call {
         method: &str,
         params: &impl Serialize,
     ) -> Result<Self, HandlerError> {
-        let params = serde_json::to_value(params).map_err(|error| {
+        let params = to_json_value(params).map_err(|error| {
             HandlerError::invalid(format!("cannot encode the call {service}.{method}: {error}"))
         })?;
         Ok(Self { service: service.to_owned(), method: method.to_owned(), params })

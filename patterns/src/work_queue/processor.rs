@@ -111,7 +111,8 @@ impl Process for TaskProcessor {
         cancellation: &CancellationToken,
     ) -> Disposition {
         let message = &envelope.message;
-        let Head { codec, task_type, submitted } = match wire::decode_head(message, self.limits) {
+        let head = wire::decode_head(message, self.limits, |name| self.handlers.contains_key(name));
+        let Head { codec, task_type, submitted } = match head {
             Ok(head) => head,
             Err(error) => return Disposition::DeadLetter(HandlerError::undecodable(&error)),
         };

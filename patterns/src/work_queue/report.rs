@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{TaskProgress, TaskStatus};
 use crate::{
-    codec::{Codec, CodecError, Limits, read_or_default},
+    codec::{Codec, CodecError, Layout, Limits},
     error::{ErrorClass, HandlerError, shorten},
 };
 
@@ -158,18 +158,19 @@ pub(super) fn within_bounds(fraction: f64) -> f64 {
     if fraction.is_nan() { 0.0 } else { fraction.clamp(0.0, 1.0) }
 }
 
-#[derive(Deserialize)]
-struct Outcome<R> {
-    result: Option<R>,
-}
+const LAYOUT: Layout = Layout {
+    marker: "state",
+    payload: "result",
+    others: &["attempt", "progress", "message", "error"],
+    may_be_flat: false,
+};
 
 pub(super) fn decode_result<R: DeserializeOwned>(
     message: &Message,
     limits: Limits,
 ) -> Result<R, CodecError> {
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-    let outcome: Outcome<R> = codec.read(&message.body, limits)?;
-    read_or_default(outcome.result)
+    LAYOUT.read(codec, limits, &message.body)
 }
 
 #[cfg(test)]

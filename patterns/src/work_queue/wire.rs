@@ -1,11 +1,21 @@
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::Message;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use crate::{
-    codec::{Codec, CodecError, Limits, read_or_default},
+    codec::{Codec, CodecError, Layout, Limits, Scalar},
     message::format_time,
+};
+
+const LAYOUT: Layout = Layout {
+    marker: "type",
+    payload: "params",
+    others: &["timestamp", "priority"],
+    may_be_flat: true,
 };
 
 #[derive(Serialize)]
@@ -30,12 +40,14 @@ pub(super) fn encode<P: Serialize>(
     )
 }
 
-#[derive(Deserialize)]
-struct TaskHead {
-    #[serde(default)]
-    r#type: Option<String>,
-    #[serde(default)]
-    timestamp: Option<String>,
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TaskHead<'a> {
+    #[serde(borrow)]
+    r#type: Scalar<'a>,
+    #[serde(borrow)]
+    timestamp: Scalar<'a>,
+    params: Option<IgnoredAny>,
 }
 
 /// The fields that are read before the parameters.
@@ -47,18 +59,24 @@ pub(super) struct Head {
     pub(super) submitted: Option<DateTime<Utc>>,
 }
 
-pub(super) fn decode_head(message: &Message, limits: Limits) -> Result<Head, CodecError> {
+pub(super) fn decode_head(
+    message: &Message,
+    limits: Limits,
+    has_handler: impl Fn(&str) -> bool,
+) -> Result<Head, CodecError> {
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-    let head: TaskHead = codec.read(&message.body, limits)?;
-    let named = || message.message_type.as_deref().map(str::to_owned);
-    let in_body = head.timestamp.and_then(|text| DateTime::parse_from_rfc3339(&text).ok());
+    let body = codec.unpack(&message.body, limits)?;
+    let head: TaskHead<'_> = codec.parse_head(&body)?;
+    let task_type = match (head.r#type.as_text(), message.message_type.as_deref()) {
+        // A plain body may have a field `type` of its own.
+        (Some(field), Some(property)) if head.params.is_none() && !has_handler(field) => {
+            Some(property)
+        }
+        (field, property) => field.or(property),
+    };
+    let in_body = head.timestamp.as_text().and_then(|text| DateTime::parse_from_rfc3339(text).ok());
     let submitted = in_body.map(|moment| moment.to_utc()).or(message.timestamp);
-    Ok(Head { codec, task_type: head.r#type.or_else(named), submitted })
-}
-
-#[derive(Deserialize)]
-struct TaskParams<P> {
-    params: Option<P>,
+    Ok(Head { codec, task_type: task_type.map(str::to_owned), submitted })
 }
 
 pub(super) fn decode_params<P: DeserializeOwned>(
@@ -66,6 +84,5 @@ pub(super) fn decode_params<P: DeserializeOwned>(
     limits: Limits,
     body: &[u8],
 ) -> Result<P, CodecError> {
-    let body: TaskParams<P> = codec.read(body, limits)?;
-    read_or_default(body.params)
+    LAYOUT.read(codec, limits, body)
 }

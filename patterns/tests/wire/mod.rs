@@ -1,16 +1,19 @@
 //! The wire formats, byte by byte. Clients in other languages depend on them.
 
+mod bodies;
 mod config;
 mod cqrs;
 mod discovery;
 mod event_sourcing;
 mod events;
 mod names;
+mod payloads;
 mod routing;
 mod rpc;
 mod sagas;
 mod streams;
 mod tasks;
+mod values;
 
 use std::sync::Arc;
 

@@ -135,7 +135,7 @@ impl Processor {
     ) -> Result<(Codec, RequestHead<'a>), HandlerError> {
         let codec = Codec::of(request.content_type.as_deref(), &request.body);
         codec
-            .and_then(|codec| Ok((codec, self.replies.format(codec).decode_head(&request.body)?)))
+            .and_then(|codec| Ok((codec, self.replies.format(codec).decode_head(request)?)))
             .map_err(|error| HandlerError::undecodable(&error))
     }
 

@@ -12,6 +12,7 @@ use super::{
     storage::{FINISHED, PAGE, UNFINISHED, commit, read_journal},
 };
 use crate::{
+    codec::to_json_value,
     error::{ErrorClass, HandlerError},
     saga::{
         Action, JournalEntry, Progress, StepId, StepStatus,
@@ -272,7 +273,7 @@ impl SagaClient {
 }
 
 pub(super) fn to_value(value: &impl Serialize) -> Result<Value> {
-    serde_json::to_value(value).map_err(|error| {
+    to_json_value(value).map_err(|error| {
         Error::new(ErrorKind::Invalid, "encode", "JSON cannot represent the value")
             .with_source(error)
     })

@@ -9,7 +9,7 @@ use serde::{
 };
 
 /// Millions of values in a few megabytes would need many times their size in memory.
-pub(super) const MAX_VALUES: usize = 100_000;
+const MAX_VALUES: usize = 100_000;
 
 /// A decoded JSON or MessagePack value. Decoding fails above 100,000 values.
 #[derive(Debug, Clone, PartialEq)]
@@ -56,11 +56,11 @@ impl Value {
     }
 
     /// Returns the number of entries that [`step`](Self::step) may compare.
-    pub(super) fn width(&self) -> usize {
+    pub(crate) fn width(&self) -> usize {
         if let Self::Map(entries) = self { entries.len() } else { 1 }
     }
 
-    pub(super) fn step(&self, step: &str) -> Option<&Self> {
+    pub(crate) fn step(&self, step: &str) -> Option<&Self> {
         match self {
             Self::List(items) => items.get(step.parse::<usize>().ok()?),
             Self::Map(entries) => {

@@ -1,0 +1,301 @@
+//! Decodes MessagePack that has text where a type expects its compact form, or the reverse.
+//!
+//! Types such as `Uuid` choose their form by `is_human_readable`. `rmp_serde` has one answer for the whole body, but
+//! here each value has its own. This is slower, so it runs only after `rmp_serde` has failed.
+//!
+//! serde buffers the contents of tagged and untagged enums and of flattened fields. Its buffer always asks for text,
+//! and is filled before the type is known. Four numbers may be an address or a list, so both readings are tried.
+
+use std::{
+    any::type_name,
+    cell::{Cell, RefCell},
+};
+
+use serde::de::{
+    DeserializeSeed, Deserializer, IntoDeserializer, Visitor,
+    value::{Error, MapAccessDeserializer, MapDeserializer, SeqDeserializer},
+};
+
+use super::{compact, value::Value};
+
+/// Each group doubles the number of attempts.
+const MAX_GROUPS: usize = 5;
+
+pub(super) const ADVICE: &str = "If the value has a compact form in MessagePack, as UUIDs and addresses do, \
+     send it with `Defaults::codec(Codec::Json)`";
+
+pub(super) fn decode<T, S>(body: &Value, seed: S) -> Result<T, String>
+where
+    S: for<'de> DeserializeSeed<'de, Value = T> + Copy,
+{
+    let search = Search::default();
+    let mut reason = String::new();
+    // Counting up tries each set of groups after its subsets, so no group is converted without need.
+    while search.converted.get() < 1 << search.groups.borrow().len() {
+        match seed.deserialize(Node { value: body, field: "", is_key: false, search: &search }) {
+            Ok(value) => return Ok(value),
+            // An error about an unconverted address would hide the real one.
+            Err(error) if reason.is_empty() || reason.ends_with(" address") => {
+                reason = error.to_string();
+            }
+            Err(_) => {}
+        }
+        search.converted.set(search.converted.get() + 1);
+    }
+    Err(if search.may_be_compact.get() { format!("{reason}. {ADVICE}") } else { reason })
+}
+
+#[derive(Default)]
+struct Search {
+    /// Buffered values that may be addresses. Lists are grouped by the name of their field, and `None` stands for all
+    /// values with the tag `V4` or `V6`.
+    groups: RefCell<Vec<Option<String>>>,
+    /// One bit for each group that this attempt converts to text.
+    converted: Cell<u32>,
+    /// Whether a value that is not text went to a type that may need text.
+    may_be_compact: Cell<bool>,
+}
+
+impl Search {
+    fn converts(&self, group: Option<&str>) -> bool {
+        let mut groups = self.groups.borrow_mut();
+        let index = groups.iter().position(|known| known.as_deref() == group);
+        if index.is_none() && groups.len() < MAX_GROUPS {
+            groups.push(group.map(str::to_owned));
+        }
+        index.is_some_and(|index| self.converted.get() & (1 << index) != 0)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Node<'de> {
+    value: &'de Value,
+    /// The name of the nearest field around the value.
+    field: &'de str,
+    is_key: bool,
+    search: &'de Search,
+}
+
+impl<'de> Node<'de> {
+    /// Presents the value as it was sent.
+    fn visit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(*value),
+            Value::Int(number) => match u64::try_from(*number) {
+                Ok(number) => visitor.visit_u64(number),
+                Err(_) => visitor.visit_i64(*number),
+            },
+            Value::Large(number) => visitor.visit_u64(*number),
+            Value::Float(number) => visitor.visit_f64(*number),
+            Value::Text(text) => visitor.visit_borrowed_str(text),
+            Value::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+            Value::List(items) => SeqDeserializer::new(self.items(items)).deserialize_any(visitor),
+            Value::Map(map) => MapDeserializer::new(self.entries(map)).deserialize_any(visitor),
+            Value::Extension(kind, bytes) => {
+                let parts = [ExtensionPart::Kind(*kind), ExtensionPart::Bytes(bytes)];
+                visitor.visit_newtype_struct(SeqDeserializer::new(parts.into_iter()))
+            }
+        }
+    }
+
+    fn items(self, items: &'de [Value]) -> impl Iterator<Item = Self> {
+        items.iter().map(move |value| Self { value, is_key: false, ..self })
+    }
+
+    fn entries(self, entries: &'de [(Value, Value)]) -> impl Iterator<Item = (Self, Self)> {
+        entries.iter().map(move |(key, value)| {
+            let field = key.as_text().filter(|name| !matches!(*name, "V4" | "V6"));
+            let value = Self { value, field: field.unwrap_or(self.field), is_key: false, ..self };
+            (Self { value: key, is_key: true, ..self }, value)
+        })
+    }
+
+    /// Returns the text of an address that this attempt converts.
+    fn address(self) -> Option<String> {
+        match compact::tagged_address(self.value) {
+            Some(text) => self.search.converts(None).then_some(text),
+            None => {
+                compact::bare_address(self.value).filter(|_| self.search.converts(Some(self.field)))
+            }
+        }
+    }
+
+    /// Returns the text that a key of another type has in JSON.
+    fn key_text(self) -> Option<String> {
+        match self.value {
+            _ if !self.is_key => None,
+            Value::Bool(value) => Some(value.to_string()),
+            Value::Int(number) => Some(number.to_string()),
+            Value::Large(number) => Some(number.to_string()),
+            key => compact::uuid(key).or_else(|| compact::tagged_address(key)),
+        }
+    }
+
+    /// `rmp_serde` writes integers of 128 bits as bytes.
+    fn wide_integer(self) -> Option<[u8; 16]> {
+        let Value::Bytes(bytes) = self.value else { return None };
+        bytes[..].try_into().ok()
+    }
+
+    fn note_compact(self) {
+        if matches!(self.value, Value::Bytes(_) | Value::List(_) | Value::Extension(..)) {
+            self.search.may_be_compact.set(true);
+        }
+    }
+}
+
+macro_rules! forward {
+    ($target:ident: $($method:ident($($type:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(self, $(_: $type,)* visitor: V) -> Result<V::Value, Error> {
+            self.$target(visitor)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Node<'de> {
+    type Error = Error;
+
+    fn is_human_readable(&self) -> bool {
+        matches!(self.value, Value::Text(_))
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.note_compact();
+        // Only this type needs a substitute for bytes. `TypeId` would require `'static`.
+        let is_json = type_name::<V::Value>() == type_name::<serde_json::Value>();
+        match if is_json { compact::uuid(self.value) } else { self.address() } {
+            Some(text) => visitor.visit_string(text),
+            None if is_json => self.deserialize_seq(visitor),
+            None => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.note_compact();
+        match self.key_text().or_else(|| compact::tagged_address(self.value)) {
+            Some(text) => visitor.visit_string(text),
+            None => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Bytes(bytes) => {
+                SeqDeserializer::new(bytes.iter().copied()).deserialize_any(visitor)
+            }
+            _ => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.wide_integer() {
+            Some(bytes) => visitor.visit_i128(i128::from_be_bytes(bytes)),
+            None => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.wide_integer() {
+            Some(bytes) => visitor.visit_u128(u128::from_be_bytes(bytes)),
+            None => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Null => visitor.visit_none(),
+            _ => visitor.visit_some(self),
+        }
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.value.as_list() {
+            Some([]) => visitor.visit_unit(),
+            _ => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match name {
+            rmp_serde::MSGPACK_EXT_STRUCT_NAME => self.visit(visitor),
+            _ => visitor.visit_newtype_struct(self),
+        }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Text(name) => visitor.visit_enum(name.as_str().into_deserializer()),
+            Value::Map(map) if map.len() == 1 => {
+                let variant = MapDeserializer::new(self.entries(map));
+                visitor.visit_enum(MapAccessDeserializer::new(variant))
+            }
+            _ => self.visit(visitor),
+        }
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    forward! { deserialize_str: deserialize_string() }
+    forward! { deserialize_seq: deserialize_tuple(usize) deserialize_tuple_struct(&'static str, usize) }
+    forward! {
+        visit: deserialize_bool() deserialize_char() deserialize_f32() deserialize_f64()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
+        deserialize_bytes() deserialize_byte_buf() deserialize_unit() deserialize_identifier()
+        deserialize_map() deserialize_struct(&'static str, &'static [&'static str])
+    }
+}
+
+impl<'de> IntoDeserializer<'de> for Node<'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+/// `rmp_serde` presents an extension as a list of these two.
+enum ExtensionPart<'de> {
+    Kind(i8),
+    Bytes(&'de [u8]),
+}
+
+impl<'de> Deserializer<'de> for ExtensionPart<'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self {
+            Self::Kind(kind) => visitor.visit_i8(kind),
+            Self::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+impl<'de> IntoDeserializer<'de> for ExtensionPart<'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
