@@ -5,7 +5,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{handle::Saga, journal::Outcome};
-use crate::{codec::to_json_value, consumer::catch_panic, error::HandlerError};
+use crate::{consumer::catch_panic, error::HandlerError};
 
 /// The work of a [`Saga::run`] step. It receives the idempotency key of the step. Panics become errors.
 pub type StepClosure = Box<dyn Fn(String) -> BoxFuture<'static, Outcome> + Send>;
@@ -54,7 +54,7 @@ where
 }
 
 fn encode(result: impl Serialize) -> Outcome {
-    to_json_value(&result)
+    serde_json::to_value(result)
         .map_err(|error| HandlerError::internal(format!("cannot encode the result: {error}")))
 }
 

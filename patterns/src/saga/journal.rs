@@ -6,10 +6,7 @@ use chrono::{DateTime, Utc, serde::ts_milliseconds};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{
-    codec::to_json_value,
-    error::{HandlerError, truncate},
-};
+use crate::error::{HandlerError, truncate};
 
 const MAX_DISPLAYED_BYTES: usize = 300;
 
@@ -140,7 +137,7 @@ impl Call {
         method: &str,
         params: &impl Serialize,
     ) -> Result<Self, HandlerError> {
-        let params = to_json_value(params).map_err(|error| {
+        let params = serde_json::to_value(params).map_err(|error| {
             HandlerError::invalid(format!("cannot encode the call {service}.{method}: {error}"))
         })?;
         Ok(Self { service: service.to_owned(), method: method.to_owned(), params })

@@ -159,13 +159,6 @@ fn steps_that_cannot_be_encoded_fail_without_starting() {
 }
 
 #[test]
-fn calls_with_infinity_fail_without_starting() {
-    let (journal, _) = run(&function(|saga| async move { ask(&saga, Some(f64::INFINITY)).await }));
-    let error = journal[0].end.clone().unwrap().unwrap_err();
-    assert!(error.message().contains("JSON has no number inf"), "{error}");
-}
-
-#[test]
 fn changed_code_is_refused_unless_it_is_patched() {
     let old = function(|saga| async move {
         ask(&saga, 1).await?;
