@@ -13,6 +13,10 @@ use crate::delay::{DELIVERY_TIME, remove_delay_deaths, take_counts, take_first_f
 /// properties.
 pub fn take_properties(message: &mut Message) {
     let headers = &mut message.headers;
+    // If the property of a copy were set, the copy would have its header twice.
+    headers.retain(|name, value| {
+        !(value.is_null() && [CAUSATION_ID_HEADER, KEY_HEADER, DEADLINE_HEADER].contains(&name))
+    });
     message.causation_id = take_text(headers, CAUSATION_ID_HEADER);
     message.key = take_text(headers, KEY_HEADER);
     let deadline = headers.get(DEADLINE_HEADER).and_then(HeaderValue::as_int);

@@ -40,6 +40,8 @@ pub enum HeaderValue {
     List(Vec<Self>),
     /// A table, with the same limitation as [`List`](Self::List).
     Map(Headers),
+    /// No value, such as `None` from Python. Patterns treat the header as missing, but copy it.
+    Null,
 }
 
 impl HeaderValue {
@@ -50,6 +52,7 @@ impl HeaderValue {
             // Each item has a type byte.
             Self::List(items) => items.iter().map(|item| item.wire_bytes() + 1).sum(),
             Self::Map(headers) => headers.wire_bytes(),
+            Self::Null => 0,
             _ => 8,
         }
     }
@@ -80,6 +83,12 @@ impl HeaderValue {
             Self::Map(headers) => headers.too_long_name(),
             _ => None,
         }
+    }
+
+    /// Whether the value is [`Null`](Self::Null).
+    #[must_use]
+    pub const fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
     }
 
     /// Returns the value of [`Text`](Self::Text).

@@ -64,6 +64,14 @@ pub struct Message {
     pub deadline: Option<DateTime<Utc>>,
     /// Application-defined headers.
     pub headers: Headers,
+    /// How the body is compressed or otherwise encoded, for example `gzip`. Setting it does not
+    /// change the body.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub content_encoding: Option<Cow<'static, str>>,
+    /// The application that created the message. Over AMQP 1.0 it is the `group-id`, as RabbitMQ
+    /// converts it; other brokers may deliver a group to a single consumer.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub app_id: Option<Cow<'static, str>>,
 }
 
 impl Message {
@@ -84,6 +92,8 @@ impl Message {
             key: None,
             deadline: None,
             headers: Headers::new(),
+            content_encoding: None,
+            app_id: None,
         }
     }
 
@@ -119,6 +129,20 @@ impl Message {
     #[must_use]
     pub fn with_content_type(mut self, content_type: impl Into<Cow<'static, str>>) -> Self {
         self.content_type = Some(content_type.into());
+        self
+    }
+
+    /// Sets [`content_encoding`](Self::content_encoding).
+    #[must_use]
+    pub fn with_content_encoding(mut self, encoding: impl Into<Cow<'static, str>>) -> Self {
+        self.content_encoding = Some(encoding.into());
+        self
+    }
+
+    /// Sets [`app_id`](Self::app_id).
+    #[must_use]
+    pub fn with_app_id(mut self, id: impl Into<Cow<'static, str>>) -> Self {
+        self.app_id = Some(id.into());
         self
     }
 
@@ -183,7 +207,7 @@ impl Message {
     }
 
     /// The approximate size of the headers in bytes, including properties that are sent as headers.
-    pub(crate) fn header_bytes(&self) -> usize {
+    fn header_bytes(&self) -> usize {
         let as_headers = [&self.causation_id, &self.key];
         self.headers.wire_bytes()
             + as_headers.iter().filter_map(|text| text.as_deref()).map(str::len).sum::<usize>()
@@ -213,7 +237,9 @@ impl Message {
             ("correlation_id", &self.correlation_id),
             ("reply_to", &self.reply_to),
             ("content_type", &self.content_type),
+            ("content_encoding", &self.content_encoding),
             ("message_type", &self.message_type),
+            ("app_id", &self.app_id),
         ];
         let too_long = texts
             .iter()

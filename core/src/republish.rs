@@ -32,11 +32,17 @@ impl Message {
         let short = |text: &Option<Cow<'static, str>>| {
             text.clone().filter(|text| text.len() <= MAX_NAME_BYTES)
         };
+        let mut room = MAX_HEADER_BYTES.saturating_sub(headers.wire_bytes());
+        // These properties are sent as headers, so they can be longer than the others.
+        let [key, causation_id] = [&self.key, &self.causation_id].map(|text| {
+            room = room.checked_sub(text.as_ref()?.len())?;
+            text.clone()
+        });
         let mut copy = Self {
             body: self.body.clone(),
             message_id: short(&self.message_id),
             correlation_id: short(&self.correlation_id),
-            causation_id: short(&self.causation_id),
+            causation_id,
             reply_to: short(&self.reply_to),
             content_type: short(&self.content_type),
             message_type: short(&self.message_type),
@@ -44,12 +50,12 @@ impl Message {
             ttl: self.ttl,
             priority: self.priority,
             durable: self.durable,
-            key: short(&self.key),
+            key,
             deadline: self.deadline,
-            headers: headers.clone(),
+            headers: self.headers.clone(),
+            content_encoding: short(&self.content_encoding),
+            app_id: short(&self.app_id),
         };
-        let mut room = MAX_HEADER_BYTES.saturating_sub(copy.header_bytes());
-        copy.headers = self.headers.clone();
         copy.headers.retain(|name, value| {
             let is_kept = !BROKER_HEADERS.contains(&name)
                 && headers.get(name).is_none()
@@ -91,6 +97,8 @@ mod tests {
         let hostile = Message::new("body")
             .with_message_id(long.clone())
             .with_key(long.clone())
+            .with_app_id(long.clone())
+            .with_content_encoding(long.clone())
             .with_type("order.created")
             .with_header("CC", "audit")
             .with_header("deep", deep)
@@ -104,6 +112,17 @@ mod tests {
         let names: Vec<&str> = copy.headers.iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["tenant", "postrider-code"]);
         assert_eq!((copy.message_id, copy.message_type.as_deref()), (None, Some("order.created")));
+    }
+
+    #[test]
+    fn keeps_long_keys_and_causation_ids_that_fit() {
+        let long = Message::new("").with_key("k".repeat(300)).with_causation_id("c".repeat(300));
+        assert_eq!(long.republished(&Headers::new(), &Capabilities::minimal()), long);
+
+        let full = long.with_causation_id("c".repeat(MAX_HEADER_BYTES - 300));
+        let copy = full.republished(&extra_headers(), &Capabilities::minimal());
+        copy.check("publish").unwrap();
+        assert_eq!((copy.key, copy.causation_id), (full.key, None));
     }
 
     #[test]

@@ -192,7 +192,7 @@ fn header_value(value: &HeaderValue) -> AMQPValue {
             items.iter().map(header_value).collect::<Vec<_>>(),
         )),
         HeaderValue::Map(headers) => AMQPValue::FieldTable(header_table(headers)),
-        // AMQP 0.9.1 has no type for other values.
+        // Null, and values for which AMQP 0.9.1 has no type.
         _ => AMQPValue::Void,
     }
 }

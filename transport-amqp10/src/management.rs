@@ -51,7 +51,7 @@ const CORRELATION_ID: usize = 5;
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) status: u16,
-    /// `None` if the body is null. Arguments that cannot be represented are left out.
+    /// `None` if there is no body. Arguments that cannot be represented are left out.
     pub(crate) body: Option<HeaderValue>,
 }
 

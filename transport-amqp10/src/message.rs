@@ -60,6 +60,8 @@ pub(crate) fn check_size(
         &message.content_type,
         &message.message_type,
         &message.key,
+        &message.content_encoding,
+        &message.app_id,
     ];
     let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
     let address = envelope.address.exchange_name().len() + envelope.address.routing_key().len();
@@ -99,10 +101,13 @@ pub(crate) fn encode(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
         });
         writer.optional(message.correlation_id.as_deref(), Writer::string);
         writer.optional(message.content_type.as_deref(), Writer::symbol);
-        writer.null();
+        writer.optional(message.content_encoding.as_deref(), Writer::symbol);
         writer.null();
         writer.optional(message.timestamp, Writer::timestamp);
-        10
+        // RabbitMQ converts between the group ID and the application ID of AMQP 0.9.1.
+        let Some(group_id) = &message.app_id else { return 10 };
+        writer.string(group_id);
+        11
     });
     writer.map_section(Section::ApplicationProperties, |writer| properties(writer, message));
     writer.section(Section::Data);

@@ -68,7 +68,10 @@ fn headers_match(arguments: &Headers, headers: &Headers) -> bool {
     let mut required = arguments
         .iter()
         .filter(|(name, _)| *name != "x-match" && (rule.with_x || !name.starts_with("x-")));
-    let has = |(name, value): (&str, &HeaderValue)| headers.get(name) == Some(value);
+    // As in RabbitMQ, a null argument only requires that the header exists.
+    let has = |(name, value): (&str, &HeaderValue)| {
+        headers.get(name).is_some_and(|found| value.is_null() || found == value)
+    };
     if rule.all { required.all(has) } else { required.any(has) }
 }
 
@@ -77,6 +80,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn null_argument_matches_any_value_of_its_header() {
+        let arguments = Headers::from_iter([("tenant", HeaderValue::Null)]);
+        assert!(headers_match(&arguments, &Headers::from_iter([("tenant", "north")])));
+        assert!(!headers_match(&arguments, &Headers::new()));
+    }
 
     #[test]
     fn topic_patterns_match_words() {

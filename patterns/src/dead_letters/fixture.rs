@@ -6,6 +6,11 @@ use postrider_core::{Address, Envelope, HeaderValue, Headers, Message};
 use serde::{Deserialize, Serialize};
 
 use super::DeadMessage;
+use crate::store::nulls::{has_null, without_nulls};
+
+// These properties are saved as headers, because older versions reject unknown fields of a fixture.
+const CONTENT_ENCODING: &str = "postrider-content-encoding";
+const APP_ID: &str = "postrider-app-id";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -58,6 +63,9 @@ struct Header {
     name: String,
     #[serde(flatten)]
     value: Value,
+    /// Replaces `value`, in which older versions would reject a null. They ignore this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    with_nulls: Option<Value>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,11 +79,18 @@ enum Value {
     Timestamp(DateTime<Utc>),
     List(Vec<Self>),
     Map(Vec<Header>),
+    Null,
 }
 
 impl From<DeadMessage> for Fixture {
     fn from(dead: DeadMessage) -> Self {
-        let message = dead.message().clone();
+        let mut message = dead.message().clone();
+        for (name, text) in [(CONTENT_ENCODING, message.content_encoding), (APP_ID, message.app_id)]
+        {
+            if let Some(text) = text {
+                message.headers.set(name, HeaderValue::Text(text));
+            }
+        }
         Self {
             _summary: Some(dead.to_string()),
             body: match std::str::from_utf8(&message.body) {
@@ -94,7 +109,7 @@ impl From<DeadMessage> for Fixture {
             ttl_ms: message.ttl.and_then(|ttl| u64::try_from(ttl.as_millis()).ok()),
             priority: message.priority,
             durable: message.durable,
-            headers: write_headers(&message.headers),
+            headers: message.headers.iter().map(write_header).collect(),
         }
     }
 }
@@ -120,14 +135,31 @@ impl TryFrom<Fixture> for DeadMessage {
         message.priority = fixture.priority;
         message.durable = fixture.durable;
         message.headers = read_headers(fixture.headers)?;
+        message.content_encoding = take_text(&mut message.headers, CONTENT_ENCODING);
+        message.app_id = take_text(&mut message.headers, APP_ID);
         Ok(Self::new(Arc::new(Envelope::new(Address::queue(""), message))))
     }
 }
 
-fn write_headers(headers: &Headers) -> Vec<Header> {
+fn take_text(headers: &mut Headers, name: &str) -> Option<Cow<'static, str>> {
+    let text = headers.get(name)?.as_text()?.to_owned();
+    headers.remove(name);
+    Some(text.into())
+}
+
+fn write_header((name, value): (&str, &HeaderValue)) -> Header {
+    Header {
+        name: name.to_owned(),
+        value: write_value(&without_nulls(value).unwrap_or_else(|| "".into())),
+        with_nulls: has_null(value).then(|| write_value(value)),
+    }
+}
+
+fn write_map(headers: &Headers) -> Vec<Header> {
     let write = |(name, value): (&str, &HeaderValue)| Header {
         name: name.to_owned(),
         value: write_value(value),
+        with_nulls: None,
     };
     headers.iter().map(write).collect()
 }
@@ -141,13 +173,16 @@ fn write_value(value: &HeaderValue) -> Value {
         HeaderValue::Bytes(bytes) => Value::Bytes(encode_hex(bytes)),
         HeaderValue::Timestamp(time) => Value::Timestamp(*time),
         HeaderValue::List(items) => Value::List(items.iter().map(write_value).collect()),
-        HeaderValue::Map(headers) => Value::Map(write_headers(headers)),
+        HeaderValue::Map(headers) => Value::Map(write_map(headers)),
+        HeaderValue::Null => Value::Null,
         other => Value::Text(format!("{other:?}")),
     }
 }
 
 fn read_headers(headers: Vec<Header>) -> Result<Headers, InvalidHex> {
-    headers.into_iter().map(|header| Ok((header.name, read_value(header.value)?))).collect()
+    let read =
+        |Header { name, value, with_nulls }| Ok((name, read_value(with_nulls.unwrap_or(value))?));
+    headers.into_iter().map(read).collect()
 }
 
 fn read_value(value: Value) -> Result<HeaderValue, InvalidHex> {
@@ -162,6 +197,7 @@ fn read_value(value: Value) -> Result<HeaderValue, InvalidHex> {
             HeaderValue::List(items.into_iter().map(read_value).collect::<Result<_, _>>()?)
         }
         Value::Map(headers) => HeaderValue::Map(read_headers(headers)?),
+        Value::Null => HeaderValue::Null,
     })
 }
 
@@ -204,6 +240,8 @@ mod tests {
             .with_deadline(Env::system().timestamp())
             .with_ttl(Duration::from_millis(1_500))
             .with_priority(9)
+            .with_content_encoding("gzip")
+            .with_app_id("shop")
             .transient();
         let values = [
             HeaderValue::Bool(true),
@@ -214,6 +252,8 @@ mod tests {
             Env::system().timestamp().into(),
             HeaderValue::List(vec![HeaderValue::Int(1), "two".into()]),
             map.into(),
+            HeaderValue::Null,
+            Headers::from_iter([("null", HeaderValue::Null)]).into(),
         ];
         for (number, value) in values.into_iter().enumerate() {
             message.headers.set(format!("header-{number}"), value);
@@ -230,6 +270,31 @@ mod tests {
             let read: DeadMessage = serde_json::from_str(&json).unwrap();
             assert_eq!(read.message(), dead.message(), "{json}");
         }
+    }
+
+    #[test]
+    fn writes_only_fields_and_values_that_older_versions_accept() {
+        let message = Message::new("")
+            .with_app_id("shop")
+            .with_content_encoding("gzip")
+            .with_header("a", HeaderValue::Null)
+            .with_header("b", vec![HeaderValue::Null]);
+        let dead = DeadMessage::new(Arc::new(Envelope::new(Address::queue("dead"), message)));
+        let expected = serde_json::json!({
+            "summary": dead.to_string(),
+            "body": {"text": ""},
+            "durable": true,
+            "headers": [
+                {"name": "a", "text": "", "with_nulls": "null"},
+                {"name": "b", "list": [], "with_nulls": {"list": ["null"]}},
+                {"name": "postrider-content-encoding", "text": "gzip"},
+                {"name": "postrider-app-id", "text": "shop"},
+            ],
+        });
+        assert_eq!(serde_json::to_value(&dead).unwrap(), expected);
+
+        let unknown = r#"{"name": "a", "text": "", "unknown": "null"}"#;
+        assert_eq!(serde_json::from_str::<Header>(unknown).unwrap().name, "a");
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl Field {
             Self::Header(name) => {
                 let headers = &inbound.message().headers;
                 inbound.spend(headers.len())?;
-                headers.get(name).map(FieldValue::from)
+                headers.get(name).filter(|value| !value.is_null()).map(FieldValue::from)
             }
             Self::Body(path) => in_body(path, inbound)?.map(FieldValue::in_body),
         })

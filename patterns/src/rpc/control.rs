@@ -120,8 +120,8 @@ pub(super) fn count_header(count: u64) -> HeaderValue {
 }
 
 pub(super) fn is_keep_alive(message: &Message) -> bool {
-    message.headers.get(headers::STREAM_RUN).is_some()
-        && message.headers.get(headers::STREAM_SEQ).is_none()
+    let has = |name| message.headers.get(name).is_some_and(|value| !value.is_null());
+    has(headers::STREAM_RUN) && !has(headers::STREAM_SEQ)
 }
 
 fn control_message(kind: &'static str) -> Message {

@@ -1,5 +1,20 @@
-use postrider_core::{Envelope, Error, ErrorKind, Result};
-use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
+
+use postrider_core::{Address, Envelope, Error, ErrorKind, Headers, Message, Result};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::nulls::{has_null, headers_without_nulls};
+
+/// The fields of an [`Envelope`], and one that older versions ignore.
+#[derive(Serialize, Deserialize)]
+struct StoredEnvelope {
+    address: Address,
+    message: Message,
+    delay: Duration,
+    /// Replaces the headers of `message`, which have no nulls.
+    #[serde(default)]
+    headers_with_nulls: Option<Headers>,
+}
 
 /// Encodes an envelope for a database, as MessagePack.
 ///
@@ -8,11 +23,21 @@ use serde::{Serialize, de::DeserializeOwned};
 /// [`ErrorKind::Invalid`] if headers are nested too deeply. [`Changes::check`](super::Changes::check) rejects them
 /// earlier.
 pub fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>> {
-    encode(envelope)
+    let headers = &envelope.message.headers;
+    if !headers.iter().any(|(_, value)| has_null(value)) {
+        return encode(envelope);
+    }
+    let Envelope { address, mut message, delay, .. } = envelope.clone();
+    message.headers = headers_without_nulls(headers);
+    encode(&StoredEnvelope { address, message, delay, headers_with_nulls: Some(headers.clone()) })
 }
 
 pub(crate) fn decode_envelope(data: &[u8]) -> Result<Envelope> {
-    decode(data)
+    let StoredEnvelope { address, mut message, delay, headers_with_nulls } = decode(data)?;
+    if let Some(headers) = headers_with_nulls {
+        message.headers = headers;
+    }
+    Ok(Envelope::new(address, message).after(delay))
 }
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
@@ -31,11 +56,9 @@ pub(crate) fn decode<T: DeserializeOwned>(data: &[u8]) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use bytes::Bytes;
     use chrono::{DateTime, Utc};
-    use postrider_core::{Address, HeaderValue, Headers, MAX_HEADER_LEVELS, Message};
+    use postrider_core::{HeaderValue, MAX_HEADER_LEVELS};
 
     use super::*;
 
@@ -77,12 +100,28 @@ mod tests {
             .with_ttl(Duration::new(1, 999_999_999))
             .with_priority(255)
             .transient()
+            .with_content_encoding("gzip")
+            .with_app_id("shop")
             .with_key("key")
             .with_deadline(DateTime::<Utc>::MIN_UTC);
         message.headers = headers();
         let address = Address::exchange("event_bus", "order.created");
         assert_restored(&Envelope::new(address, message).after(Duration::from_nanos(1)));
         assert_restored(&Envelope::new(Address::queue("q"), Message::new("")));
+    }
+
+    #[test]
+    fn restores_nulls_and_hides_them_from_older_versions() {
+        let map = Headers::from_iter([("null", HeaderValue::Null)]);
+        let message = Message::new("")
+            .with_header("null", HeaderValue::Null)
+            .with_header("list", vec![HeaderValue::Null, map.into()]);
+        let envelope = Envelope::new(Address::queue("q"), message).after(Duration::from_secs(1));
+        assert_restored(&envelope);
+
+        let older: Envelope = decode(&encode_envelope(&envelope).unwrap()).unwrap();
+        let list = vec![HeaderValue::Map(Headers::new())];
+        assert_eq!(older.message.headers, Headers::from_iter([("list", list)]));
     }
 
     #[test]

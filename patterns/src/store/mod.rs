@@ -38,6 +38,7 @@ mod event;
 mod in_memory;
 mod item;
 mod lease;
+pub(crate) mod nulls;
 
 use std::{fmt, time::Duration};
 

@@ -20,6 +20,8 @@ const EXPIRATION: u16 = 1 << 8;
 const MESSAGE_ID: u16 = 1 << 7;
 const TIMESTAMP: u16 = 1 << 6;
 const TYPE: u16 = 1 << 5;
+const USER_ID: u16 = 1 << 4;
+const APP_ID: u16 = 1 << 3;
 
 const PERSISTENT: u8 = 2;
 const TRANSIENT: u8 = 1;
@@ -68,7 +70,7 @@ fn read_properties(reader: &mut Reader<'_>, content: &mut Content) -> Option<()>
     };
     message.content_type = text(reader, CONTENT_TYPE, "content type")?;
     if flags & CONTENT_ENCODING != 0 {
-        reader.short()?;
+        message.content_encoding = label(reader.short()?);
     }
     let table = if flags & HEADERS != 0 { reader.long()? } else { &[] };
     if flags & DELIVERY_MODE != 0 {
@@ -92,7 +94,19 @@ fn read_properties(reader: &mut Reader<'_>, content: &mut Content) -> Option<()>
     let id = message.headers.remove(PUBLISH_ID_HEADER).and_then(|id| id.as_int());
     *publish_id = id.map(i64::cast_unsigned);
     take_properties(message);
+    if flags & USER_ID != 0 {
+        // RabbitMQ would refuse a copy with the ID of another user.
+        reader.short()?;
+    }
+    if flags & APP_ID != 0 {
+        message.app_id = label(reader.short()?);
+    }
     Some(())
+}
+
+/// Decodes a property that patterns do not need, so that it cannot make a message malformed.
+fn label(bytes: &[u8]) -> Option<Cow<'static, str>> {
+    std::str::from_utf8(bytes).ok().map(|text| text.to_owned().into())
 }
 
 pub(crate) fn write_properties(buffer: &mut BytesMut, message: &Message, publish_id: Option<u64>) {
@@ -103,6 +117,7 @@ pub(crate) fn write_properties(buffer: &mut BytesMut, message: &Message, publish
         || message.deadline.is_some();
     let flags = [
         (message.content_type.is_some(), CONTENT_TYPE),
+        (message.content_encoding.is_some(), CONTENT_ENCODING),
         (has_headers, HEADERS),
         (true, DELIVERY_MODE),
         (message.priority.is_some(), PRIORITY),
@@ -112,6 +127,7 @@ pub(crate) fn write_properties(buffer: &mut BytesMut, message: &Message, publish
         (message.message_id.is_some(), MESSAGE_ID),
         (message.timestamp.is_some(), TIMESTAMP),
         (message.message_type.is_some(), TYPE),
+        (message.app_id.is_some(), APP_ID),
     ];
     buffer.put_u16(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
     let text = |buffer: &mut BytesMut, text: &Option<Cow<'static, str>>| {
@@ -120,6 +136,7 @@ pub(crate) fn write_properties(buffer: &mut BytesMut, message: &Message, publish
         }
     };
     text(buffer, &message.content_type);
+    text(buffer, &message.content_encoding);
     if has_headers {
         write_sized(buffer, |buffer| write_headers(buffer, message, publish_id));
     }
@@ -137,6 +154,7 @@ pub(crate) fn write_properties(buffer: &mut BytesMut, message: &Message, publish
         buffer.put_u64(time.timestamp().cast_unsigned());
     }
     text(buffer, &message.message_type);
+    text(buffer, &message.app_id);
 }
 
 fn write_headers(buffer: &mut BytesMut, message: &Message, publish_id: Option<u64>) {
@@ -179,6 +197,9 @@ mod tests {
             .with_reply_to("replies")
             .with_content_type("application/json")
             .with_type("order.created")
+            .with_content_encoding("gzip")
+            .with_app_id("shop")
+            .with_header("null", HeaderValue::Null)
             .with_key("key")
             .with_deadline(DateTime::from_timestamp_millis(1_767_225_600_123).unwrap())
             .with_timestamp(DateTime::from_timestamp(-5, 0).unwrap())
@@ -204,6 +225,16 @@ mod tests {
         assert!(content.problem.unwrap().starts_with("the message ID 'caf"));
         let cut = read_content(&payload[..payload.len() - 2]);
         assert!(cut.problem.is_some());
+    }
+
+    #[test]
+    fn skips_the_user_id_and_an_encoding_that_is_not_utf8() {
+        let mut payload = BytesMut::from(&[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0][..]);
+        payload.put_u16(CONTENT_ENCODING | USER_ID | APP_ID);
+        payload.put_slice(b"\x01\xe9\x05guest\x04shop");
+        let content = read_content(&payload);
+        assert_eq!(content.message, Message::new("").transient().with_app_id("shop"));
+        assert_eq!(content.problem, None);
     }
 
     #[test]

@@ -73,7 +73,7 @@ fn read_entries(bytes: &[u8], levels: usize, problem: &mut Option<String>) -> He
         };
         match value {
             Value::Read(value) => headers.push((name.to_owned(), value)),
-            Value::Null => {}
+            Value::OutOfRange => {}
             Value::TooDeep => {
                 problem.get_or_insert_with(|| {
                     format!("the header '{name}' has more than {MAX_HEADER_LEVELS} levels")
@@ -92,8 +92,8 @@ fn read_entries(bytes: &[u8], levels: usize, problem: &mut Option<String>) -> He
 #[derive(Debug, PartialEq)]
 enum Value {
     Read(HeaderValue),
-    /// Equivalent to no header.
-    Null,
+    /// A timestamp that no date can represent. It is left out.
+    OutOfRange,
     /// Nested too deeply. Later values can be read.
     TooDeep,
     /// Unknown type or wrong length. Later values cannot be read either.
@@ -128,11 +128,11 @@ fn read_value(reader: &mut Reader<'_>, levels: usize, problem: &mut Option<Strin
             b'T' => {
                 match reader.u64().map(|seconds| DateTime::from_timestamp(seconds.cast_signed(), 0))
                 {
-                    Some(None) => return Value::Null,
+                    Some(None) => return Value::OutOfRange,
                     time => time.flatten().map(HeaderValue::Timestamp),
                 }
             }
-            b'V' => return Value::Null,
+            b'V' => Some(HeaderValue::Null),
             b'A' | b'F' => {
                 let Some(bytes) = reader.long() else { return Value::Unreadable };
                 let Some(below) = levels.checked_sub(1).filter(|below| *below > 0) else {
@@ -154,7 +154,7 @@ fn read_list(bytes: &[u8], levels: usize, problem: &mut Option<String>) -> Value
     while !reader.0.is_empty() {
         match read_value(&mut reader, levels, problem) {
             Value::Read(item) => items.push(item),
-            Value::Null => {}
+            Value::OutOfRange => {}
             // The end of the list is known, so later headers can be read.
             Value::TooDeep | Value::Unreadable => return Value::TooDeep,
         }
@@ -236,7 +236,7 @@ fn write_value(buffer: &mut BytesMut, value: &HeaderValue) {
             buffer.put_u8(b'F');
             write_sized(buffer, |buffer| write_entries(buffer, headers));
         }
-        // AMQP 0.9.1 has no type for other values.
+        // Null, and values for which AMQP 0.9.1 has no type.
         _ => buffer.put_u8(b'V'),
     }
 }

@@ -39,7 +39,7 @@ impl<'a> HeaderDecoder<'a> {
     fn value(&mut self, value: Encoded<'_>, levels: usize) -> Option<HeaderValue> {
         let Some(levels) = levels.checked_sub(1) else { return self.leave_out(Problem::TooDeep) };
         match value.constructor {
-            NULL => None,
+            NULL => Some(HeaderValue::Null),
             STRING_8 | STRING_32 | SYMBOL_8 | SYMBOL_32 => {
                 self.spend(value.data.len())?;
                 match std::str::from_utf8(value.data) {

@@ -111,7 +111,7 @@ impl Received {
     }
 
     fn properties(&mut self, list: Encoded<'_>) -> Result<(), Problem> {
-        for (index, field) in list.fields()?.enumerate().take(10) {
+        for (index, field) in list.fields()?.enumerate().take(11) {
             let field = field?;
             match index {
                 _ if field.is_null() => {}
@@ -119,12 +119,14 @@ impl Received {
                 4 => self.message.reply_to = self.text("the reply address", field),
                 5 => self.message.correlation_id = self.text("the correlation ID", field),
                 6 => self.message.content_type = self.text("the content type", field),
+                7 => self.message.content_encoding = label(field),
                 9 if field.constructor == TIMESTAMP => {
                     self.message.timestamp = DateTime::from_timestamp_millis(signed(field.data));
                     if self.message.timestamp.is_none() {
                         self.report("the creation time", Problem::OutOfRange);
                     }
                 }
+                10 => self.message.app_id = label(field),
                 _ => {}
             }
         }
@@ -176,6 +178,11 @@ impl Received {
     fn report(&mut self, part: impl fmt::Display, problem: Problem) {
         self.malformed.get_or_insert_with(|| format!("{part} {problem}").into());
     }
+}
+
+/// Decodes a property that patterns do not need, so that it cannot make a message malformed.
+fn label(value: Encoded<'_>) -> Option<Cow<'static, str>> {
+    value.as_text()?.ok().map(|text| text.to_owned().into())
 }
 
 /// The body of a message in one or more sections.

@@ -27,6 +27,7 @@ fn text() -> impl Strategy<Value = String> {
 
 fn simple_value() -> impl Strategy<Value = HeaderValue> {
     prop_oneof![
+        Just(HeaderValue::Null),
         any::<bool>().prop_map(HeaderValue::from),
         any::<i64>().prop_map(HeaderValue::from),
         prop::num::f64::NORMAL.prop_map(HeaderValue::from),
@@ -53,7 +54,7 @@ fn time() -> impl Strategy<Value = DateTime<chrono::Utc>> {
 prop_compose! {
     fn message()(
         body in vec(any::<u8>(), 0..600),
-        texts in prop::array::uniform7(option::of("\\PC{0,80}")),
+        texts in prop::array::uniform9(option::of("\\PC{0,80}")),
         (timestamp, deadline) in (option::of(time()), option::of(time())),
         ttl in option::of(any::<u32>()),
         priority in option::of(any::<u8>()),
@@ -62,7 +63,7 @@ prop_compose! {
         nested in vec((text(), value()), 0..6),
     ) -> Message {
         let mut message = Message::new(body);
-        let [id, correlation, causation, content_type, kind, key, reply_to] =
+        let [id, correlation, causation, content_type, kind, key, reply_to, encoding, app_id] =
             texts.map(|text| text.map(Cow::Owned));
         message.message_id = id;
         message.correlation_id = correlation;
@@ -70,6 +71,7 @@ prop_compose! {
         message.content_type = content_type;
         message.message_type = kind;
         message.key = key;
+        (message.content_encoding, message.app_id) = (encoding, app_id);
         message.reply_to = reply_to;
         (message.timestamp, message.deadline) = (timestamp, deadline);
         message.ttl = ttl.map(|millis| Duration::from_millis(millis.into()));
@@ -155,6 +157,7 @@ fn decodes_ids_and_values_of_other_types() {
             ("small", 7.into()),
             ("char", "é".into()),
             ("decimal", 1.23.into()),
+            ("none", HeaderValue::Null),
         ]
         .into_iter()
         .collect();

@@ -62,7 +62,7 @@ impl ControlSender {
 
     /// Cancels the stream to which a late reply belongs.
     pub(super) fn cancel_stream(&self, frame: &Message) {
-        if frame.headers.get(headers::STREAM_RUN).is_some()
+        if frame.headers.get(headers::STREAM_RUN).is_some_and(|run| !run.is_null())
             && let (Some(queue), Some(id)) = (&frame.reply_to, &frame.correlation_id)
         {
             let (control_queue, correlation_id) = (queue.to_string(), id.to_string());
