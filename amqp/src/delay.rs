@@ -116,6 +116,9 @@ pub(crate) fn retry(
     now: DateTime<Utc>,
     capabilities: &Capabilities,
 ) -> Retry {
+    // The failed message may itself be a copy.
+    let original = envelope.message.original_address(&envelope.address);
+    let original = original.as_ref().unwrap_or(&envelope.address);
     let failures = info.failures.saturating_add(1);
     let limit = queue.filter(|queue| queue.delivery_limit.is_some_and(|limit| failures > limit));
     let Some(queue) = limit else {
@@ -125,17 +128,17 @@ pub(crate) fn retry(
             (FAILURES_HEADER, HeaderValue::from(failures)),
             (FIRST_FAILED, HeaderValue::from(first_failed)),
         ]);
-        let mut message = envelope.message.republished(&counters, capabilities);
+        let mut copy =
+            envelope.message.republished_to_queue(&info.queue, original, counters, capabilities);
         // The time to live could end the delay early.
-        message.ttl = None;
-        let copy = Envelope::new(Address::queue(info.queue.to_string()), message);
+        copy.message.ttl = None;
         return Retry::Copy(copy.after(delay.min(MAX_DELAY)));
     };
     let Some(dead_letter) = &queue.dead_letter else { return Retry::Drop };
     let mut message = envelope.message.republished(&Headers::new(), capabilities);
     message.ttl = None;
-    add_death(&mut message.headers, &info.queue, &envelope.address, now);
-    let key = dead_letter.routing_key.as_deref().unwrap_or(envelope.address.routing_key());
+    add_death(&mut message.headers, &info.queue, original, now);
+    let key = dead_letter.routing_key.as_deref().unwrap_or(original.routing_key());
     let address = Address::exchange(dead_letter.exchange.clone(), key.to_owned());
     Retry::DeadLetter(Envelope::new(address, message))
 }

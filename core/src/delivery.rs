@@ -127,6 +127,7 @@ impl Delivery {
         tag: u64,
         sink: Arc<dyn SettlementSink>,
     ) -> Self {
+        let envelope = crate::original_address::restored(envelope);
         Self { envelope, info, settle: Settle { tag, sink: Some(sink) } }
     }
 
@@ -136,7 +137,8 @@ impl Delivery {
         &self.envelope.message
     }
 
-    /// The address that the message was last routed to.
+    /// The address that the message was last routed to. Retries and redrives to a queue
+    /// [keep it](Message::republished_to_queue).
     #[must_use]
     pub fn address(&self) -> &Address {
         &self.envelope.address

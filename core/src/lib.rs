@@ -43,6 +43,7 @@ mod event;
 mod headers;
 mod message;
 mod name;
+mod original_address;
 mod publisher;
 mod replies;
 mod republish;
@@ -62,6 +63,7 @@ pub use event::{
 pub use headers::{CAUSATION_ID_HEADER, DEADLINE_HEADER, HeaderValue, Headers, KEY_HEADER};
 pub use message::{MAX_HEADER_BYTES, MAX_HEADER_LEVELS, Message};
 pub use name::{MAX_NAME_BYTES, check_declared_name, check_name, is_reserved_name};
+pub use original_address::COPY_HEADERS;
 pub use publisher::{Publisher, PublisherExt, PublisherOptions};
 pub use replies::{Replies, ReplyAddress, ReplyAddressSender, ReplyOptions};
 pub use topology::{

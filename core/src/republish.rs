@@ -2,7 +2,9 @@ use std::borrow::Cow;
 
 use crate::headers::wire_bytes;
 use crate::message::MAX_HEADER_LEVELS;
-use crate::{Capabilities, HeaderValue, Headers, MAX_HEADER_BYTES, MAX_NAME_BYTES, Message};
+use crate::{
+    COPY_HEADERS, Capabilities, HeaderValue, Headers, MAX_HEADER_BYTES, MAX_NAME_BYTES, Message,
+};
 
 /// Headers that brokers interpret: additional recipients, and delays of plugins and quorum queues.
 const BROKER_HEADERS: [&str; 5] = ["CC", "BCC", "x-cc", "x-delay", "x-opt-delivery-time"];
@@ -13,7 +15,7 @@ impl Message {
     ///
     /// To be publishable, the copy leaves out
     ///
-    /// - headers that brokers interpret, such as `CC`,
+    /// - headers that brokers interpret, such as `CC`, and the [`COPY_HEADERS`] of an earlier copy,
     /// - headers and properties that the protocol or broker does not support,
     /// - headers that do not fit within [`MAX_HEADER_BYTES`].
     ///
@@ -58,6 +60,7 @@ impl Message {
         };
         copy.headers.retain(|name, value| {
             let is_kept = !BROKER_HEADERS.contains(&name)
+                && !COPY_HEADERS.contains(&name)
                 && headers.get(name).is_none()
                 && is_accepted(name, value, capabilities)
                 && wire_bytes(name, value) <= room;

@@ -1,7 +1,7 @@
 use std::{fmt, sync::Arc};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Address, Envelope, HeaderValue, Message};
+use postrider_core::{Address, COPY_HEADERS, Envelope, HeaderValue, Message};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -90,7 +90,7 @@ impl DeadMessage {
     #[must_use]
     pub fn original(&self) -> Message {
         let mut message = self.message().clone();
-        for name in POSTRIDER_HEADERS.iter().chain(&BROKER_HEADERS) {
+        for name in POSTRIDER_HEADERS.iter().chain(&BROKER_HEADERS).chain(&COPY_HEADERS) {
             message.headers.remove(name);
         }
         if self.code() == Some(codes::TOO_MANY_HOPS) {
@@ -154,11 +154,13 @@ impl DeadMessage {
         let (exchange, key) = header(headers::ORIGIN_EXCHANGE)
             .zip(header(headers::ORIGIN_KEY))
             .or_else(|| self.last_death().map(|death| (death.exchange, death.routing_key)))?;
-        Some(if exchange.is_empty() {
+        let address = if exchange.is_empty() {
             Address::queue(key)
         } else {
             Address::exchange(exchange, key)
-        })
+        };
+        // For a retried or redriven message, the broker and older versions record its queue.
+        self.message().original_address(&address).or(Some(address))
     }
 
     /// The timestamp of the publisher, over AMQP 0.9.1 in seconds.

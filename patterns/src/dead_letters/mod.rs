@@ -56,7 +56,8 @@ mod scan;
 use std::sync::Arc;
 
 use postrider_core::{
-    Address, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions, Result, Transport,
+    Address, COPY_HEADERS, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions,
+    Result, Transport,
 };
 use tokio::time::Instant;
 
@@ -230,7 +231,10 @@ impl DeadLetters {
         declare(&*self.transport, &dead_letter_topology(&self.naming, &self.source_queue)).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         let capabilities = self.transport.capabilities();
-        let message = dead.message().republished(&Headers::new(), capabilities);
+        // A dead letter of the broker can have its original address in these headers.
+        let header = |name| Some((name, dead.message().headers.get(name)?.clone()));
+        let address: Headers = COPY_HEADERS.into_iter().filter_map(header).collect();
+        let message = dead.message().republished(&address, capabilities);
         publisher.publish(Envelope::new(Address::queue(self.queue.clone()), message)).await
     }
 }

@@ -46,6 +46,9 @@ pub(crate) fn is_drain_request(message: &Message) -> bool {
 #[non_exhaustive]
 pub struct RedriveOptions {
     /// The destination. Default: the queue in which each message failed.
+    ///
+    /// Sent to a queue, a message is delivered with its original exchange and routing key. Sent to
+    /// an exchange, it has this address.
     pub address: Option<Address>,
     /// The maximum number of messages a second, or of drained keys. Default: no limit.
     pub per_second: Option<u32>,
@@ -219,9 +222,7 @@ impl<'a> Redrive<'a> {
             return Ok(());
         };
         self.wait_for_pace().await;
-        let capabilities = self.dead_letters.transport.capabilities();
-        let copy = dead.original().republished(&Headers::new(), capabilities);
-        match self.publisher.send(Envelope::new(address, copy)).await {
+        match self.publisher.send(self.copy(dead, address)).await {
             Ok(confirm) => self.unconfirmed.push_back((confirm, letter)),
             Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Closed) => {
                 self.scan.keep(letter);
@@ -230,6 +231,19 @@ impl<'a> Redrive<'a> {
             Err(error) => self.fail(letter, error),
         }
         Ok(())
+    }
+
+    fn copy(&self, dead: &DeadMessage, to: Address) -> Envelope {
+        let (message, capabilities) = (dead.original(), self.dead_letters.transport.capabilities());
+        match dead.origin_address() {
+            Some(origin) if to.exchange_name().is_empty() => message.republished_to_queue(
+                to.routing_key(),
+                &origin,
+                Headers::new(),
+                capabilities,
+            ),
+            _ => Envelope::new(to, message.republished(&Headers::new(), capabilities)),
+        }
     }
 
     async fn wait_for_pace(&mut self) {

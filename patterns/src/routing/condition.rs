@@ -270,6 +270,7 @@ mod tests {
         let body = r#"{"order":{"total":1177,"note":null,"lines":[{"sku":"cd-1"}]},"rate":0.5}"#;
         let message = Message::new(body).with_content_type("application/json");
         let message = message.with_type("order.placed").with_priority(7).with_key("customer-4");
+        let message = message.with_header("note", postrider_core::HeaderValue::Null);
         inbound(message.with_header("tenant", "north").with_header("tries", 3))
     }
 
@@ -294,6 +295,7 @@ mod tests {
             (r#"{"equals":["header.tries",3]}"#, true),
             (r#"{"exists":"header.tenant"}"#, true),
             (r#"{"exists":"header.other"}"#, false),
+            (r#"{"exists":"header.note"}"#, false),
             (r#"{"exists":"body.order"}"#, true),
             (r#"{"exists":"body.order.note"}"#, false),
             (r#"{"one_of":["header.tenant",["south","north"]]}"#, true),

@@ -1,5 +1,6 @@
 //! What the consumers of all patterns share: retries, dead letters, middleware.
 
+mod copies;
 mod dead_letter_queue;
 mod dead_letters;
 mod malformed;
@@ -17,6 +18,8 @@ pub(crate) const MODULES: &[&[Test]] = &[
     state::TESTS,
     old_messages::TESTS,
     old_programs::TESTS,
+    copies::addresses::TESTS,
+    copies::properties::TESTS,
     dead_letter_queue::TESTS,
     dead_letters::inspecting::TESTS,
     dead_letters::moving::TESTS,
