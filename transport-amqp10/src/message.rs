@@ -115,6 +115,12 @@ pub(crate) fn encode(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
     writer.into_bytes()
 }
 
+/// RabbitMQ 4.0 and 4.3 accept a null annotation, but then end the connection of each AMQP 1.0
+/// consumer of the message. They deliver a null application property of any name.
+fn is_annotation((name, value): &(&str, &HeaderValue)) -> bool {
+    name.starts_with(ANNOTATION) && !value.is_null()
+}
+
 /// Encodes the message annotations and returns their number.
 fn annotations(writer: &mut Writer, message: &Message) -> u32 {
     let mut count = 0;
@@ -128,7 +134,7 @@ fn annotations(writer: &mut Writer, message: &Message) -> u32 {
         writer.ubyte(TRANSIENT);
         count += 1;
     }
-    for (name, value) in message.headers.iter().filter(|(name, _)| name.starts_with(ANNOTATION)) {
+    for (name, value) in message.headers.iter().filter(is_annotation) {
         if name != PUBLISH_ID_HEADER {
             writer.symbol(name);
             writer.header_value(value);
@@ -141,7 +147,7 @@ fn annotations(writer: &mut Writer, message: &Message) -> u32 {
 /// Encodes the application properties and returns their number.
 fn properties(writer: &mut Writer, message: &Message) -> u32 {
     let mut count = 0;
-    for (name, value) in message.headers.iter().filter(|(name, _)| !name.starts_with(ANNOTATION)) {
+    for (name, value) in message.headers.iter().filter(|header| !is_annotation(header)) {
         // Only simple values are allowed: part 3, section 3.2.5.
         let is_nested = matches!(value, HeaderValue::List(_) | HeaderValue::Map(_));
         if !is_nested && name != PUBLISH_ID_HEADER {

@@ -165,6 +165,14 @@ fn decodes_ids_and_values_of_other_types() {
     }
 }
 
+#[test]
+fn encodes_no_null_annotations() {
+    let message = Message::new("").with_header("x-null", HeaderValue::Null);
+    let received = Received::decode(&encoded(&message).into());
+    assert_eq!(received.annotations, []);
+    assert_eq!(received.application_properties, [("x-null".to_owned(), HeaderValue::Null)]);
+}
+
 /// RabbitMQ encodes the death history as an array of maps.
 #[test]
 fn decodes_an_array_of_maps() {
