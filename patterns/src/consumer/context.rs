@@ -98,6 +98,16 @@ impl Context {
         }))
     }
 
+    /// Adds retries in this process, which the broker does not count. Has no effect on a clone.
+    pub(super) fn after_retries(mut self, retries: u32) -> Self {
+        if retries > 0
+            && let Some(inner) = Arc::get_mut(&mut self.0)
+        {
+            inner.info.attempt = inner.info.attempt.saturating_add(retries);
+        }
+        self
+    }
+
     /// Has no effect on a clone.
     pub(crate) fn with_deadline(mut self, deadline: Option<DateTime<Utc>>) -> Self {
         if let Some(inner) = Arc::get_mut(&mut self.0) {
@@ -170,7 +180,7 @@ impl Context {
         &self.0.info.queue
     }
 
-    /// The delivery attempt, starting at 1. See [`DeliveryInfo::attempt`].
+    /// The attempt, starting at 1: [`DeliveryInfo::attempt`] plus the retries within this process.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.0.info.attempt

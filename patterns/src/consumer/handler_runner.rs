@@ -51,7 +51,12 @@ impl HandlerRunner {
     where
         F: Future<Output = Result<(), HandlerError>> + Send,
     {
-        let attempt = || self.attempt(abort, middleware, &context, &handler);
+        let (context, handler, mut attempts) = (&context, &handler, 0);
+        let attempt = move || {
+            let retries = attempts;
+            attempts += 1;
+            self.attempt(retries, abort, middleware, context, handler)
+        };
         self.retry(info, abort, attempt).await
     }
 
@@ -60,7 +65,7 @@ impl HandlerRunner {
         &self,
         info: &DeliveryInfo,
         abort: &CancellationToken,
-        attempt: impl Fn() -> F,
+        mut attempt: impl FnMut() -> F,
     ) -> Disposition
     where
         F: Future<Output = Result<(), HandlerError>>,
@@ -99,6 +104,7 @@ impl HandlerRunner {
     /// The timeout does not include time spent in middleware.
     async fn attempt<F>(
         &self,
+        retries: u32,
         abort: &CancellationToken,
         middleware: &MiddlewareStack,
         context: &impl Fn(&CancellationToken) -> Context,
@@ -109,7 +115,7 @@ impl HandlerRunner {
     {
         let own_token = self.handler_timeout.map(|_| abort.child_token());
         let token = own_token.as_ref().unwrap_or(abort);
-        let context = context(token);
+        let context = context(token).after_retries(retries);
         let attempt = Attempt::start(&context);
         let handler = with_timeout(self.handler_timeout, token, handler(context.clone()));
         let result = if middleware.is_empty() {

@@ -17,6 +17,7 @@ use crate::{
 
 tests! {
     any_broker:
+        ephemeral_subscriptions_count_their_attempts,
         dead_letters_or_ignores_unknown_events,
         dead_letters_undecodable_events_without_retry,
         failing_events_do_not_affect_others,
@@ -298,4 +299,18 @@ async fn events_of_a_newer_version_can_be_redriven_after_a_rolling_deploy(world:
     assert!(report.done > 0, "the old version received some of them");
     let handled = eventually(|| log.items(), |orders| orders.len() as u64 == EVENTS).await;
     assert_eq!(sorted(handled), (0..EVENTS).collect::<Vec<_>>());
+}
+
+async fn ephemeral_subscriptions_count_their_attempts(world: &World) {
+    let (transport, attempts) = (world.transport().await, Log::default());
+    let log = attempts.clone();
+    let subscription = Subscription::ephemeral("screen").retry(three_attempts());
+    let subscription = subscription.on(move |_: Created, context| {
+        log.push(context.attempt());
+        async { Err(HandlerError::transient("busy")) }
+    });
+    let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
+    world.bus(&transport).await.publish(&Created { order: 1 }).await.unwrap();
+    eventually(|| running.stats(), |stats| stats.dead_lettered == 1).await;
+    assert_eq!(attempts.items(), [1, 2, 3]);
 }
