@@ -8,8 +8,8 @@ use std::{
 
 use futures_util::Stream;
 use postrider_core::{
-    ConsumerHealth, ConsumerOptions, Delivery, Error, ErrorKind, ReplyAddressSender, ReplyMode,
-    Result, StreamStart, TransportEvent,
+    ConsumerHealth, ConsumerOptions, Delivery, Error, ErrorKind, QueueKind, ReplyAddressSender,
+    ReplyMode, Result, StreamStart, TransportEvent,
 };
 use tokio::time::Instant;
 
@@ -109,6 +109,14 @@ impl ConsumerState {
     #[must_use]
     pub const fn options(&self) -> &ConsumerOptions {
         &self.options
+    }
+
+    /// The consumer timeout to request from a queue of this kind, in milliseconds. Only quorum queues have one.
+    #[must_use]
+    pub fn timeout_millis(&self, kind: Option<QueueKind>) -> Option<u32> {
+        let timeout =
+            self.options.timeout.filter(|_| kind.is_none_or(|kind| kind == QueueKind::Quorum))?;
+        Some(u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX))
     }
 
     /// Returns the queue to consume. Temporary reply queues have a new name on each connection, because the previous

@@ -1,9 +1,10 @@
 use std::{
     fmt, mem,
     sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
 };
 
-use postrider_core::{Settlement, SettlementSink, TransportEvent};
+use postrider_core::{Revocation, Settlement, SettlementSink, TransportEvent};
 use tokio::sync::Notify;
 
 use crate::{Ack, Client, ClientHandle, Delivered, lock, unacked::UnackedDeliveries};
@@ -20,6 +21,7 @@ pub struct Subscription {
     state: Mutex<State>,
     changed: Notify,
     flushed: Notify,
+    revocation: Revocation,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,7 @@ impl Subscription {
             state: Mutex::default(),
             changed: Notify::new(),
             flushed: Notify::new(),
+            revocation: Revocation::default(),
         });
         subscription.client().add_subscription(&subscription);
         subscription
@@ -102,6 +105,7 @@ impl Subscription {
     }
 
     pub(crate) fn add(&self, deliveries: &[(u64, Delivered)]) {
+        let now = self.client().env().now();
         let mut state = self.state();
         // The offset to continue from is that of the first unsettled delivery.
         if state.is_lost {
@@ -110,7 +114,7 @@ impl Subscription {
         for (tag, delivered) in deliveries {
             let next_offset = delivered.info.offset.map(|offset| offset + 1);
             state.next_offset = next_offset.or(state.next_offset);
-            state.unacked.add(*tag, delivered.clone());
+            state.unacked.add(*tag, delivered.clone(), now);
         }
     }
 
@@ -119,6 +123,7 @@ impl Subscription {
     pub fn take_changes(&self, settlements: &mut Vec<(u64, Settlement)>) -> Changes {
         let mut state = self.state();
         state.is_busy = true;
+        state.unacked.measure(self.client().env().now());
         settlements.append(&mut state.settlements);
         Changes {
             is_stopping: mem::take(&mut state.is_stopping),
@@ -219,6 +224,28 @@ impl Subscription {
         self.notify_flushed();
     }
 
+    /// The tags of the unsettled deliveries, the oldest first.
+    #[must_use]
+    pub fn open_tags(&self) -> Vec<u64> {
+        self.state().unacked.tags()
+    }
+
+    /// The longest time that a delivery has been unsettled; zero after [`lose`](Self::lose).
+    #[must_use]
+    pub fn longest_hold(&self) -> Duration {
+        self.state().unacked.measure(self.client().env().now())
+    }
+
+    /// Ends the subscription, and revokes its deliveries, because one was unsettled for `after`.
+    pub fn revoke(&self, after: Duration) {
+        self.lose();
+        self.revocation.revoke(after);
+        tracing::warn!(
+            queue = %self.queue, ?after,
+            "consumer timeout exceeded; the broker redelivers all unsettled messages"
+        );
+    }
+
     // For the consumer
 
     /// `false` if the subscription is lost.
@@ -276,6 +303,10 @@ impl Subscription {
 }
 
 impl SettlementSink for Subscription {
+    fn revocation(&self) -> Option<&Revocation> {
+        Some(&self.revocation)
+    }
+
     fn settle(&self, tag: u64, settlement: Settlement) {
         let queue = || self.queue.to_string();
         if settlement == Settlement::Abandon {

@@ -106,6 +106,12 @@ impl AmqpTransport {
     ) -> Result<Consumer> {
         let call = self.client().call("consume");
         let connection = self.client().connection(call).await?;
+        if options.timeout.is_some() && !connection.version().cancels_slow_consumers() {
+            let why = "a consumer can set its consumer timeout only on RabbitMQ 4.3 or later; remove the \
+                       option, and set the timeout on the broker";
+            return Err(Error::new(ErrorKind::Unsupported, "consume", why)
+                .with_context("queue", queue.to_owned()));
+        }
         let consumer = ConsumerState::new(&self.0, queue, options, replies);
         // Stops the consumer if this call is cancelled.
         let deliveries = Deliveries::new(self.0.clone(), consumer.clone());

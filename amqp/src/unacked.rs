@@ -1,6 +1,7 @@
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use postrider_core::{DeliveryInfo, Envelope};
+use tokio::time::Instant;
 
 /// A delivery from the broker.
 #[derive(Debug, Clone)]
@@ -25,15 +26,18 @@ pub struct Ack {
 /// Finished ones are removed at once, so that a delivery that stays open for hours does not keep the later ones in memory.
 #[derive(Debug, Default)]
 pub(crate) struct UnackedDeliveries {
-    /// Delivered and not settled.
-    open: BTreeMap<u64, Delivered>,
+    /// Delivered and not settled, with the time of arrival.
+    open: BTreeMap<u64, (Delivered, Instant)>,
     /// Acknowledged by the application, but not sent to the broker.
     acked: Vec<u64>,
+    /// The earliest arrival of those that were finished since the last measurement. Saves reading the clock for each.
+    unmeasured: Option<Instant>,
+    longest_hold: Duration,
 }
 
 impl UnackedDeliveries {
-    pub(crate) fn add(&mut self, tag: u64, delivered: Delivered) {
-        self.open.insert(tag, delivered);
+    pub(crate) fn add(&mut self, tag: u64, delivered: Delivered, now: Instant) {
+        self.open.insert(tag, (delivered, now));
     }
 
     /// Returns `false` if the delivery is settled already.
@@ -47,15 +51,32 @@ impl UnackedDeliveries {
 
     /// Returns `false` if the delivery is settled already.
     pub(crate) fn finish(&mut self, tag: u64) -> bool {
-        self.open.remove(&tag).is_some()
+        let Some((_, arrived)) = self.open.remove(&tag) else { return false };
+        self.unmeasured = Some(self.unmeasured.map_or(arrived, |other| other.min(arrived)));
+        true
+    }
+
+    /// Returns the longest time that any delivery has been unsettled. Call this soon after finishing deliveries.
+    ///
+    /// Finished ones count, because a settlement can cross the broker's notice of its timeout.
+    pub(crate) fn measure(&mut self, now: Instant) -> Duration {
+        let oldest_open = self.open.values().next().map(|(_, arrived)| *arrived);
+        if let Some(arrived) = self.unmeasured.take().into_iter().chain(oldest_open).min() {
+            self.longest_hold = self.longest_hold.max(now - arrived);
+        }
+        self.longest_hold
+    }
+
+    pub(crate) fn tags(&self) -> Vec<u64> {
+        self.open.keys().copied().collect()
     }
 
     pub(crate) fn get(&self, tag: u64) -> Option<&Delivered> {
-        self.open.get(&tag)
+        self.open.get(&tag).map(|(delivered, _)| delivered)
     }
 
     pub(crate) fn first(&self) -> Option<&Delivered> {
-        self.open.values().next()
+        self.open.values().next().map(|(delivered, _)| delivered)
     }
 
     pub(crate) fn open(&self) -> usize {
@@ -81,7 +102,7 @@ impl UnackedDeliveries {
 
 #[cfg(test)]
 mod tests {
-    use postrider_core::{Address, Message};
+    use postrider_core::{Address, Env, Message};
 
     use super::*;
 
@@ -92,7 +113,8 @@ mod tests {
 
     fn unacked(deliveries: u64) -> UnackedDeliveries {
         let mut unacked = UnackedDeliveries::default();
-        (1..=deliveries).for_each(|tag| unacked.add(tag, delivered()));
+        let now = Env::system().now();
+        (1..=deliveries).for_each(|tag| unacked.add(tag, delivered(), now));
         unacked
     }
 
@@ -100,6 +122,17 @@ mod tests {
         let mut acks = Vec::new();
         unacked.take_acks(&mut acks);
         acks.into_iter().map(|ack| (ack.tag, ack.multiple)).collect()
+    }
+
+    #[test]
+    fn measures_open_and_finished_deliveries() {
+        let (start, second) = (Env::system().now(), Duration::from_secs(1));
+        let mut unacked = UnackedDeliveries::default();
+        unacked.add(1, delivered(), start);
+        unacked.add(2, delivered(), start + 5 * second);
+        unacked.ack(1);
+        let holds = [6, 7, 12].map(|now| unacked.measure(start + now * second).as_secs());
+        assert_eq!(holds, [6, 6, 7]);
     }
 
     #[test]

@@ -1,8 +1,10 @@
 use std::{
     borrow::Cow,
     fmt,
+    ops::RangeInclusive,
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use chrono::{DateTime, Utc};
@@ -12,6 +14,10 @@ use futures_util::{
 };
 
 use crate::{Delivery, Error, ErrorKind, Result, check_name};
+
+/// RabbitMQ takes the milliseconds as a 32-bit number.
+const TIMEOUTS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(49 * 24 * 3_600);
 
 /// The position from which a stream queue is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,11 +49,17 @@ pub struct ConsumerOptions {
     /// Where to start reading a stream. After a lost connection, the consumer continues from the
     /// first unsettled message. Default: [`StreamStart::Next`].
     pub start: Option<StreamStart>,
+    /// The consumer timeout: how long a delivery from a quorum queue may stay unsettled before it is
+    /// [revoked](crate::Revocation), from 1 second to 49 days. Time in the prefetch counts. Default: that of the queue or
+    /// the broker, 30 minutes in RabbitMQ.
+    ///
+    /// It needs RabbitMQ 4.3 or the in-memory broker. On others, consuming fails with [`ErrorKind::Unsupported`].
+    pub timeout: Option<Duration>,
 }
 
 impl Default for ConsumerOptions {
     fn default() -> Self {
-        Self { prefetch: 200, name: None, exclusive: false, start: None }
+        Self { prefetch: 200, name: None, exclusive: false, start: None, timeout: None }
     }
 }
 
@@ -73,15 +85,26 @@ impl ConsumerOptions {
         self
     }
 
+    /// Sets [`timeout`](Self::timeout).
+    #[must_use]
+    pub const fn with_timeout(mut self, limit: Duration) -> Self {
+        self.timeout = Some(limit);
+        self
+    }
+
     /// Checks the options. For transports.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] for a prefetch of zero, and those of [`check_name`].
+    /// [`ErrorKind::Invalid`] for a prefetch of zero or a timeout out of range, and those of [`check_name`].
     pub fn check(&self) -> Result<()> {
         check_name("consume", self.name.as_deref().unwrap_or_default())?;
         if self.prefetch == 0 {
             let why = "the prefetch is 0; set at least 1";
+            return Err(Error::new(ErrorKind::Invalid, "consume", why));
+        }
+        if let Some(timeout) = self.timeout.filter(|timeout| !TIMEOUTS.contains(timeout)) {
+            let why = format!("the consumer timeout is {timeout:?}; set 1 second to 49 days");
             return Err(Error::new(ErrorKind::Invalid, "consume", why));
         }
         Ok(())

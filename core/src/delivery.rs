@@ -2,7 +2,7 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 
-use crate::{Address, Envelope, Message};
+use crate::{Address, Envelope, Message, Revocation};
 
 /// The maximum delay that brokers support.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(u32::MAX as u64);
@@ -39,6 +39,11 @@ pub trait SettlementSink: fmt::Debug + Send + Sync {
     /// Settles the delivery with this tag. If its connection was lost, this only sends
     /// [`TransportEvent::StaleSettlement`](crate::TransportEvent::StaleSettlement).
     fn settle(&self, tag: u64, settlement: Settlement);
+
+    /// The signal for the consumer timeout of these deliveries. Default: `None`, for brokers without one.
+    fn revocation(&self) -> Option<&Revocation> {
+        None
+    }
 }
 
 /// Information about a delivery from the broker.
@@ -154,6 +159,18 @@ impl Delivery {
     #[must_use]
     pub const fn info(&self) -> &DeliveryInfo {
         &self.info
+    }
+
+    /// The signal for the consumer timeout of this delivery; `None` if the transport reports none.
+    #[must_use]
+    pub fn revocation(&self) -> Option<&Revocation> {
+        self.settle.sink.as_ref()?.revocation()
+    }
+
+    /// Whether the broker has taken the message back after its consumer timeout. See [`Revocation`].
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.revocation().is_some_and(Revocation::is_revoked)
     }
 
     /// Removes the message from the queue. Call this when its effects are durable.

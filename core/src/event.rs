@@ -45,7 +45,8 @@ pub enum TransportEvent {
         /// The cause.
         cause: String,
     },
-    /// A delivery was settled after its connection was lost. The broker delivers the message again.
+    /// A delivery was settled after its connection was lost or it was [revoked](crate::Revocation). The broker delivers
+    /// the message again.
     StaleSettlement {
         /// The queue.
         queue: String,

@@ -47,6 +47,7 @@ mod original_address;
 mod publisher;
 mod replies;
 mod republish;
+mod revocation;
 mod topology;
 mod transport;
 
@@ -66,6 +67,7 @@ pub use name::{MAX_NAME_BYTES, check_declared_name, check_name, is_reserved_name
 pub use original_address::COPY_HEADERS;
 pub use publisher::{Publisher, PublisherExt, PublisherOptions};
 pub use replies::{Replies, ReplyAddress, ReplyAddressSender, ReplyOptions};
+pub use revocation::Revocation;
 pub use topology::{
     Action, Binding, DeadLetter, Difference, Entity, Exchange, ExchangeKind, Overflow, Plan, Queue,
     QueueInfo, QueueKind, RetryDelay, Step, Target, Topology,

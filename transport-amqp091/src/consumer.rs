@@ -14,8 +14,9 @@ use lapin::{
     types::{AMQPValue, FieldTable, LongString},
 };
 use postrider_amqp::{
-    Ack, Call, Connection, ConsumerState, Delivered, Subscription, Version, connection_lost,
-    delay::take_count, queue_retry_delay, resume, retry_later, set_counters, wait_until,
+    Ack, Administration, Call, Connection, ConsumerState, Delivered, Subscription, Version,
+    connection_lost, delay::take_count, queue_retry_delay, resume, retry_later, set_counters,
+    wait_until,
 };
 use postrider_core::{
     Address, DeliveryInfo, Envelope, Error, ErrorKind, Headers, QueueKind, Result, Settlement,
@@ -30,7 +31,7 @@ use tokio::{
 use crate::{
     codec::{write_ack, write_nack, write_reject},
     connection::Amqp091Connection,
-    error::channel_error,
+    error::{channel_error, is_consumer_timeout},
     wire::{ChannelHandler, RawDelivery},
 };
 
@@ -41,6 +42,14 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for cancelling a consumer before its connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout for checking whether the queue of a cancelled consumer exists.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The shortest consumer timeout that a broker is assumed to have.
+const MIN_CONSUMER_TIMEOUT: Duration = Duration::from_secs(1);
+
+const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
 
 /// Counter of quorum queues: failures, or before 4.3 all returns. Missing if zero.
 const DELIVERY_COUNT: &str = "x-delivery-count";
@@ -59,8 +68,8 @@ pub(crate) async fn consume(
     let queue = &consumer.source(connection.status().epoch());
     let in_context = |error: Error| error.with_context("queue", queue.to_string());
     let declared = client.client().record().queue(queue).cloned();
-    let is_stream = consumer.options().start.is_some()
-        || declared.as_ref().is_some_and(|queue| queue.kind == QueueKind::Stream);
+    let kind = declared.as_ref().map(|queue| queue.kind);
+    let is_stream = consumer.options().start.is_some() || kind == Some(QueueKind::Stream);
     let options = consumer.options();
     let channel = connection.consuming_channel(call).await.map_err(in_context)?;
     let qos = channel.basic_qos(options.prefetch, BasicQosOptions::default());
@@ -83,7 +92,7 @@ pub(crate) async fn consume(
     let consume_options =
         BasicConsumeOptions { exclusive: options.exclusive, ..BasicConsumeOptions::default() };
     let name = options.name.as_deref().unwrap_or_default();
-    let arguments = consume_arguments(consumer.start());
+    let arguments = consume_arguments(consumer.start(), consumer.timeout_millis(kind));
     let consuming =
         channel.basic_consume((&**queue).into(), name.into(), consume_options, arguments);
     let handle = match connection.wait_for(call, consuming).await {
@@ -110,6 +119,8 @@ pub(crate) async fn consume(
         end,
         is_consuming: true,
         keeps_order: declared.is_some_and(|queue| queue.single_active_consumer),
+        is_cancelled_if_slow: connection.version().cancels_slow_consumers()
+            && kind.is_none_or(|kind| kind == QueueKind::Quorum),
         flush_at: None,
         retries: JoinSet::new(),
         acks: Vec::new(),
@@ -119,7 +130,7 @@ pub(crate) async fn consume(
     Ok(())
 }
 
-fn consume_arguments(start: Option<StreamStart>) -> FieldTable {
+fn consume_arguments(start: Option<StreamStart>, timeout_millis: Option<u32>) -> FieldTable {
     let text = |text: &str| AMQPValue::LongString(LongString::from(text.as_bytes()));
     let mut table = FieldTable::default();
     let offset = start.map(|start| match start {
@@ -135,6 +146,9 @@ fn consume_arguments(start: Option<StreamStart>) -> FieldTable {
     });
     if let Some(offset) = offset {
         table.insert(STREAM_OFFSET.into(), offset);
+    }
+    if let Some(millis) = timeout_millis {
+        table.insert(CONSUMER_TIMEOUT.into(), AMQPValue::LongLongInt(millis.into()));
     }
     table
 }
@@ -244,6 +258,8 @@ struct ConsumerTask {
     /// Set for a single active consumer. Cancelling it would activate the next one before its messages return. It
     /// therefore stays active until its deliveries are settled, and closing its channel returns the others in order.
     keeps_order: bool,
+    /// Whether the broker may cancel the consumer because of the consumer timeout.
+    is_cancelled_if_slow: bool,
     flush_at: Option<Instant>,
     /// Delayed retries until their copies are confirmed.
     retries: JoinSet<(u64, Result<()>)>,
@@ -315,7 +331,7 @@ impl ConsumerTask {
                 biased;
                 () = &mut lost => return Outcome::ConnectionLost,
                 Ok(error) = &mut self.end => {
-                    self.warn_if_slow(&error);
+                    self.revoke_if_timed_out(&error).await;
                     return Outcome::Ended(error);
                 }
                 () = self.subscription.changed() => {}
@@ -327,15 +343,37 @@ impl ConsumerTask {
         }
     }
 
-    /// RabbitMQ 4.3 and later cancels consumers of quorum queues with an unsettled delivery after the consumer timeout,
-    /// 30 minutes by default. The error is the same as for a deleted queue.
-    fn warn_if_slow(&self, error: &Error) {
-        let may_be_slow = self.connection.version().cancels_slow_consumers()
-            && self.subscription.open_deliveries() > 0;
-        if may_be_slow && error.kind() == ErrorKind::NotFound {
-            let queue = self.subscription.queue();
-            tracing::warn!(%queue, "consumer with unsettled deliveries cancelled by the broker");
+    /// Revokes the deliveries if the broker has ended the consumer because of the consumer timeout.
+    async fn revoke_if_timed_out(&mut self, error: &Error) {
+        let held = self.subscription.longest_hold();
+        if is_consumer_timeout(&error.to_string()) {
+            return self.subscription.revoke(held);
         }
+        // RabbitMQ 4.3 cancels the consumer without a reason, as it does for a deleted queue.
+        let shortest = self.consumer.options().timeout.unwrap_or(MIN_CONSUMER_TIMEOUT);
+        let is_cancelled = error.kind() == ErrorKind::NotFound && self.channel.status().connected();
+        if !(self.is_cancelled_if_slow && is_cancelled && held >= shortest / 2) {
+            return;
+        }
+        self.flush();
+        let open = self.subscription.open_tags();
+        self.subscription.lose();
+        // The successor of a single active consumer may have the messages already, so there is no time to check.
+        if open.is_empty() || (!self.keeps_order && self.is_queue_deleted().await) {
+            return;
+        }
+        self.subscription.revoke(held);
+        // Closing the channel would count a failure for those that have not timed out. The oldest has, and while it is
+        // unsettled, the broker sends no more messages to this channel.
+        for tag in open.into_iter().skip(1) {
+            self.requeue(tag);
+        }
+    }
+
+    async fn is_queue_deleted(&self) -> bool {
+        let call =
+            Call { operation: "consume", deadline: self.connection.env.deadline(LOOKUP_TIMEOUT) };
+        matches!(self.connection.find_queue(call, self.subscription.queue()).await, Ok(None))
     }
 
     async fn apply_changes(&mut self) -> Result<()> {

@@ -50,6 +50,11 @@ pub(crate) fn handshake_error(wire: &Wire, status: &ConnectionStatus, error: Err
     }
 }
 
+/// Whether this is the reason with which RabbitMQ before 4.3 closes a channel after the consumer timeout.
+pub(crate) fn is_consumer_timeout(text: &str) -> bool {
+    text.contains("delivery acknowledgement on channel")
+}
+
 fn kind_of(code: u16, text: &str) -> ErrorKind {
     match code {
         311 => ErrorKind::Invalid,
@@ -60,8 +65,7 @@ fn kind_of(code: u16, text: &str) -> ErrorKind {
         404 => ErrorKind::NotFound,
         405 => ErrorKind::Locked,
         406 if text.contains("inequivalent arg") => ErrorKind::Mismatch,
-        // The consumer timeout expired.
-        406 if text.contains("delivery acknowledgement on channel") => ErrorKind::Unavailable,
+        406 if is_consumer_timeout(text) => ErrorKind::Unavailable,
         406 => ErrorKind::Invalid,
         // Opening a virtual host.
         530 if text.contains("not found") => ErrorKind::NotFound,

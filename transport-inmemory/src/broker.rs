@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Env, Envelope, Settlement, TransportEvent, Verdict};
+use postrider_core::{Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict};
 
 use crate::{
     connection::Connection,
@@ -71,6 +71,7 @@ pub(crate) struct Shared {
     next_connection: AtomicU64,
     stopped: AtomicBool,
     recorder: Recorder,
+    consumer_timeout: Mutex<Option<Duration>>,
 }
 
 impl Broker {
@@ -92,6 +93,7 @@ impl Broker {
             next_connection: AtomicU64::new(1),
             stopped: AtomicBool::new(false),
             recorder: Recorder::default(),
+            consumer_timeout: Mutex::default(),
         }))
     }
 
@@ -123,6 +125,16 @@ impl Broker {
     /// memory in steps of 64 KiB.
     pub fn set_memory_limit(&self, bytes: usize) {
         self.0.announce(self.0.flow.set_memory_limit(bytes));
+    }
+
+    /// Sets how long a delivery may stay unsettled before it is [revoked](postrider_core::Revocation), at least a second.
+    /// Default: no limit.
+    ///
+    /// It applies to consumers that start later, unless they have their [own](postrider_core::ConsumerOptions::timeout),
+    /// or their queue is exclusive or auto-delete.
+    pub fn set_consumer_timeout(&self, limit: Duration) {
+        let limit = limit.max(Duration::from_secs(1));
+        *self.0.consumer_timeout.lock().unwrap_or_else(PoisonError::into_inner) = Some(limit);
     }
 
     /// Returns the memory used by queues in bytes, including overhead; 0 if all queues are empty.
@@ -188,6 +200,18 @@ impl Shared {
 
     pub(crate) const fn flow(&self) -> &FlowControl {
         &self.flow
+    }
+
+    pub(crate) fn consumer_timeout(
+        &self,
+        queue: &Queue,
+        requested: Option<Duration>,
+    ) -> Option<Duration> {
+        if queue.spec.exclusive || queue.spec.auto_delete {
+            return None;
+        }
+        let default = *self.consumer_timeout.lock().unwrap_or_else(PoisonError::into_inner);
+        requested.filter(|_| queue.spec.kind == QueueKind::Quorum).or(default)
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -221,6 +221,14 @@ impl Connection {
         Ok(consumer)
     }
 
+    /// Attaches a consumer again after its timeout. While the connection is down, restoring it does so.
+    pub(crate) fn resubscribe(self: &Arc<Self>, consumer: &ConsumerState) {
+        let _guard = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.phase.get() == ConnectionPhase::Up {
+            consumer.reattach(self);
+        }
+    }
+
     pub(crate) const fn subscriptions(&self) -> &WeakList<Subscription> {
         &self.subscriptions
     }

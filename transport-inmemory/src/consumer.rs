@@ -7,18 +7,19 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 
 use futures_util::Stream;
 use postrider_core::{
-    ConsumerOptions, Delivery, DeliveryInfo, Error, ErrorKind, EventSender, Result, Settlement,
-    SettlementSink, TransportEvent,
+    ConsumerOptions, Delivery, DeliveryInfo, Error, ErrorKind, EventSender, Result, Revocation,
+    Settlement, SettlementSink, TransportEvent,
 };
 
 use crate::{
     broker::Shared,
     connection::Connection,
-    queue::{AckCounter, Delivered, Queue, Settled},
+    queue::{AckCounter, ConsumerTimeout, Delivered, Queue, Settled},
 };
 
 /// Messages that a stream takes from its queue under one lock.
@@ -35,6 +36,8 @@ pub(crate) struct Subscription {
     acks: Arc<AckCounter>,
     /// Deliveries handed to the application, and the flag [`STOPPED`].
     handed_out: AtomicU64,
+    /// `None` without a consumer timeout.
+    revocation: Option<Revocation>,
 }
 
 impl fmt::Debug for Subscription {
@@ -44,6 +47,10 @@ impl fmt::Debug for Subscription {
 }
 
 impl Subscription {
+    fn is_revoked(&self) -> bool {
+        self.revocation.as_ref().is_some_and(Revocation::is_revoked)
+    }
+
     /// Returns `None` if the subscription is stopped.
     fn next_tag(&self) -> Option<u64> {
         let tag = self.handed_out.fetch_add(1, Ordering::AcqRel);
@@ -84,6 +91,10 @@ impl Subscription {
 }
 
 impl SettlementSink for Subscription {
+    fn revocation(&self) -> Option<&Revocation> {
+        self.revocation.as_ref()
+    }
+
     fn settle(&self, tag: u64, settlement: Settlement) {
         let shared = self.connection.broker().shared();
         if settlement == Settlement::Ack
@@ -131,6 +142,7 @@ pub(crate) struct ConsumerState {
     queue: String,
     prefetch: u16,
     exclusive: bool,
+    timeout: Option<Duration>,
     inner: Mutex<Inner>,
 }
 
@@ -140,6 +152,7 @@ impl ConsumerState {
             queue: queue.to_owned(),
             prefetch: options.prefetch,
             exclusive: options.exclusive,
+            timeout: options.timeout,
             inner: Mutex::new(Inner { phase: Phase::Detached, waker: None }),
         })
     }
@@ -151,9 +164,11 @@ impl ConsumerState {
     pub(crate) fn attach(&self, connection: &Arc<Connection>) -> Result<()> {
         let queue = connection.existing_queue("consume", &self.queue)?;
         let shared = connection.broker().shared();
+        let timeout = shared.consumer_timeout(&queue, self.timeout).map(ConsumerTimeout::new);
+        let revocation = timeout.as_ref().map(|timeout| timeout.revocation().clone());
         let (consumer_id, acks) = shared
             .update(&queue, |state, effects| {
-                state.add_consumer(self.prefetch, self.exclusive, shared.env(), effects)
+                state.add_consumer(self.prefetch, self.exclusive, timeout, shared.env(), effects)
             })
             .map_err(|error| error.with_context("queue", &*self.queue))?;
         let subscription = Arc::new(Subscription {
@@ -162,6 +177,7 @@ impl ConsumerState {
             consumer_id,
             acks,
             handed_out: AtomicU64::new(0),
+            revocation,
         });
         connection.subscriptions().add(&subscription);
         if !self.leave_detached(Phase::Attached(subscription.clone())) {
@@ -254,11 +270,11 @@ impl Deliveries {
         Self { connection, consumer, subscription: None, buffer: VecDeque::new(), ended: false }
     }
 
-    /// The buffer of a stopped subscription is dropped, because its messages were requeued.
+    /// The buffer of a stopped or revoked subscription is dropped, because its messages were requeued.
     fn next_buffered(&mut self) -> Option<Delivery> {
         let subscription = self.subscription.as_ref()?;
         let delivered = self.buffer.pop_front()?;
-        let Some(tag) = subscription.next_tag() else {
+        let Some(tag) = subscription.next_tag().filter(|_| !subscription.is_revoked()) else {
             self.subscription = None;
             self.buffer.clear();
             return None;
@@ -303,17 +319,20 @@ impl Deliveries {
         }
     }
 
-    /// If the queue was deleted, the consumer ends.
+    /// If the queue was deleted, the consumer ends. After its timeout, it is attached again.
     fn drop_subscription(&mut self, is_deleted: bool) {
         let Some(subscription) = self.subscription.take() else { return };
         let mut inner = self.consumer.inner();
         let is_current =
             matches!(&inner.phase, Phase::Attached(current) if Arc::ptr_eq(current, &subscription));
-        if !(is_current && is_deleted) {
-            return;
+        if is_current && is_deleted {
+            let error = queue_deleted(&subscription.queue.name, self.connection.events());
+            inner.phase = Phase::Ended { error: Some(error) };
+        } else if is_current && subscription.is_revoked() {
+            inner.phase = Phase::Detached;
+            drop(inner);
+            self.connection.resubscribe(&self.consumer);
         }
-        let error = queue_deleted(&subscription.queue.name, self.connection.events());
-        inner.phase = Phase::Ended { error: Some(error) };
     }
 }
 

@@ -249,8 +249,9 @@ impl Context {
     /// - in a worker, when the task is [cancelled](crate::WorkQueue::cancel)
     /// - when the handler exceeds its timeout, or is still running at the deadline of
     ///   [`Running::stop`](crate::Running::stop)
+    /// - when the broker [revokes](postrider_core::Revocation) the deliveries of the consumer
     ///
-    /// In the last case the handler is also dropped, so only tasks that it has spawned can react.
+    /// In the last two cases the handler is also dropped, so only tasks that it has spawned can react.
     #[must_use]
     pub fn cancellation(&self) -> &CancellationToken {
         self.0.cancellation.get_or_init(|| self.0.abort.child_token())

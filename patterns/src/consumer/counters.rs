@@ -36,6 +36,9 @@ pub struct RunStats {
     /// Events without a handler that were [ignored](crate::Subscription::ignore_unknown_events).
     /// Subscriptions only.
     pub ignored: u64,
+    /// Handlers that were cancelled because the broker took their message back after its consumer timeout. These
+    /// messages also count as released.
+    pub revoked: u64,
 }
 
 impl RunStats {
@@ -51,6 +54,7 @@ impl RunStats {
             replayed: self.replayed + other.replayed,
             duplicates: self.duplicates + other.duplicates,
             ignored: self.ignored + other.ignored,
+            revoked: self.revoked + other.revoked,
         }
     }
 
@@ -110,12 +114,13 @@ pub(crate) enum Count {
     Replayed,
     Duplicates,
     Ignored,
+    Revoked,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     queue: metrics::Queue,
-    counts: [AtomicU64; 11],
+    counts: [AtomicU64; 12],
     unfinished: Mutex<Vec<String>>,
     is_sequential: AtomicBool,
     pub(crate) paused: PausedQueues,
@@ -140,6 +145,7 @@ impl Counters {
             Count::Replayed => metrics::skipped(&self.queue, "replayed"),
             Count::Duplicates => metrics::skipped(&self.queue, "duplicates"),
             Count::Ignored => metrics::skipped(&self.queue, "ignored"),
+            Count::Revoked => metrics::skipped(&self.queue, "revoked"),
         }
         self.counts[count as usize].fetch_add(1, Ordering::Relaxed);
     }
@@ -167,6 +173,7 @@ impl Counters {
             replayed: self.get(Count::Replayed),
             duplicates: self.get(Count::Duplicates),
             ignored: self.get(Count::Ignored),
+            revoked: self.get(Count::Revoked),
         }
     }
 

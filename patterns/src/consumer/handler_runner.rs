@@ -39,6 +39,10 @@ impl HandlerRunner {
         Self { policy, env, mode, handler_timeout }
     }
 
+    pub(crate) const fn policy(&self) -> &RetryPolicy {
+        &self.policy
+    }
+
     /// `context` creates the context of each attempt.
     pub(crate) async fn run<F>(
         &self,

@@ -5,6 +5,7 @@
 //! - A failed message is retried as its [`RetryPolicy`] says, and then dead-lettered. For tasks and
 //!   durable subscriptions, the broker counts and delays retries, so they continue after a restart.
 //!   Messages that crash the process are dead-lettered at the delivery limit of the queue.
+//! - If the broker takes a message back after its consumer timeout, the handler is cancelled or not started.
 //! - [`Running::stop`] lets running handlers finish. Messages that are not finished at its deadline
 //!   return to the queue.
 //!
@@ -43,10 +44,12 @@ mod dead_letter_writer;
 mod defaults;
 mod handler_runner;
 pub(crate) mod middleware;
+mod overruns;
 mod paused;
 mod retry;
 mod runner;
 mod running;
+mod scope;
 mod settings;
 mod state;
 
@@ -60,6 +63,7 @@ pub(crate) use self::{
     paused::PausedQueues,
     runner::{Disposition, Process, Runner},
     running::{Gauge, LoopControl, State},
+    scope::{Scope, Scopes},
     settings::{ConsumerPlan, Settings},
 };
 pub use self::{

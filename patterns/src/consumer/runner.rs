@@ -1,4 +1,5 @@
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -14,14 +15,16 @@ use postrider_core::{
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
-    Counters, DeadLetterWriter, MiddlewareStack, Outcome, Running, Settings,
+    Count, Counters, DeadLetterWriter, MiddlewareStack, Outcome, RetryPolicy, Running, Scope,
+    Scopes, Settings,
     dead_letter_writer::is_refused,
+    overruns::Overruns,
     running::{LoopControl, State},
 };
 use crate::{error::HandlerError, telemetry};
@@ -51,8 +54,8 @@ pub(crate) trait Process: Send + Sync + 'static {
         abort: &CancellationToken,
     ) -> impl Future<Output = Disposition> + Send;
 
-    /// Called for a message that cannot be represented as it was sent.
-    fn malformed(
+    /// Called instead of `process` for a message that is malformed, or has exceeded the consumer timeout too often.
+    fn refuse(
         &self,
         _envelope: &Arc<Envelope>,
         error: HandlerError,
@@ -69,6 +72,14 @@ pub(crate) trait Process: Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send {
         async {}
     }
+
+    /// Limits the attempts that exceed the consumer timeout. Without a policy, there is one.
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        None
+    }
+
+    /// Called after `process` was dropped or skipped, because the broker has revoked its delivery.
+    fn revoked(&self) {}
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
         None
@@ -96,6 +107,7 @@ pub(crate) struct Runner<P> {
     pub(crate) settings: Settings,
     pub(crate) counters: Arc<Counters>,
     pub(crate) control: LoopControl,
+    overruns: Overruns,
 }
 
 impl<P: Process> Runner<P> {
@@ -118,6 +130,7 @@ impl<P: Process> Runner<P> {
             dead_letters,
             settings,
             control: LoopControl::default(),
+            overruns: Overruns::default(),
         }
     }
 
@@ -170,6 +183,8 @@ impl<P: Process> Runner<P> {
             consumer,
             source,
             is_sequential: false,
+            prefetch: self.settings.prefetch(),
+            scopes: Scopes::default(),
             runner: Arc::new(self),
         };
         Running::spawn(queue, counters, Some(capacity), &control, consume_loop.run())
@@ -179,6 +194,45 @@ impl<P: Process> Runner<P> {
     /// headers are ignored, because they can be forged.
     fn is_suspect(&self, delivery: &Delivery) -> bool {
         self.settings.max_failures.is_some_and(|max| delivery.info().queue_failures() > max)
+    }
+
+    /// Returns the error of a message that has exceeded the consumer timeout too often.
+    pub(crate) fn take_exhausted(
+        &self,
+        envelope: &Envelope,
+        info: &DeliveryInfo,
+    ) -> Option<HandlerError> {
+        self.overruns.take_exhausted(envelope, info, self.process.retry_policy())
+    }
+
+    /// Keep the guard while the message is handled.
+    pub(crate) fn start_handling<'a>(
+        &'a self,
+        scope: &'a Scope,
+        envelope: &'a Envelope,
+        info: &'a DeliveryInfo,
+    ) -> HandlingGuard<'a, P> {
+        HandlingGuard {
+            runner: self,
+            scope,
+            envelope,
+            info,
+            started: self.dead_letters.env().now(),
+        }
+    }
+
+    async fn decide(
+        &self,
+        scope: &Scope,
+        envelope: &Arc<Envelope>,
+        info: &DeliveryInfo,
+    ) -> Disposition {
+        let malformed = info.malformed.as_deref().map(HandlerError::malformed);
+        if let Some(error) = malformed.or_else(|| self.take_exhausted(envelope, info)) {
+            return self.process.refuse(envelope, error).await;
+        }
+        let _handling = self.start_handling(scope, envelope, info);
+        self.process.process(envelope, info, &scope.abort).await
     }
 
     pub(crate) fn record_received(&self, delivery: &Delivery) {
@@ -200,6 +254,30 @@ impl<P: Process> Runner<P> {
         if self.active_loops.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.process.stopping();
         }
+    }
+}
+
+/// Counts and logs a handler whose delivery is revoked when the guard is dropped.
+pub(crate) struct HandlingGuard<'a, P> {
+    runner: &'a Runner<P>,
+    scope: &'a Scope,
+    envelope: &'a Envelope,
+    info: &'a DeliveryInfo,
+    started: Instant,
+}
+
+impl<P> Drop for HandlingGuard<'_, P> {
+    fn drop(&mut self) {
+        let Some(consumer_timeout) = self.scope.revoked_after() else { return };
+        let ran = self.runner.dead_letters.env().now() - self.started;
+        if self.runner.overruns.add(self.envelope, self.info, ran, consumer_timeout) {
+            self.scope.set_overrun();
+        }
+        self.runner.counters.add(Count::Revoked);
+        tracing::warn!(
+            queue = %self.info.queue, ?ran, ?consumer_timeout,
+            "handler cancelled by the broker's consumer timeout; raise it, or lower the prefetch"
+        );
     }
 }
 
@@ -233,6 +311,9 @@ struct ConsumeLoop<P: Process> {
     /// Whether messages are handled one at a time: if one crashes the process, the others count as
     /// failed, too.
     is_sequential: bool,
+    /// The prefetch unless the loop is sequential.
+    prefetch: u16,
+    scopes: Scopes,
     handlers: JoinSet<()>,
     slots: Arc<Semaphore>,
 }
@@ -267,6 +348,15 @@ impl<P: Process> ConsumeLoop<P> {
                 delivery.release();
                 return None;
             }
+            let (scope, revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
+            if revoked.is_some_and(|revoked| !revoked.has_overrun()) && self.lower_prefetch() {
+                self.consumer = Consumer::new(stream::empty());
+                delivery.release();
+                if let Err(error) = stop.run_until_cancelled(self.replace_consumer()).await? {
+                    return Some(Arc::new(error));
+                }
+                continue;
+            }
             let is_suspect = self.runner.is_suspect(&delivery);
             let switches_mode = self.source.is_some() && is_suspect != self.is_sequential;
             if switches_mode && is_suspect {
@@ -275,7 +365,7 @@ impl<P: Process> ConsumeLoop<P> {
                 let _finished = stop.run_until_cancelled(finished).await?;
                 delivery.release();
             } else {
-                self.handle(delivery, slot);
+                self.handle(delivery, scope, slot);
             }
             if switches_mode
                 && let Err(error) =
@@ -287,25 +377,40 @@ impl<P: Process> ConsumeLoop<P> {
         }
     }
 
-    fn handle(&mut self, delivery: Delivery, slot: impl Send + 'static) {
+    fn handle(&mut self, delivery: Delivery, scope: Arc<Scope>, slot: impl Send + 'static) {
         self.runner.record_received(&delivery);
         let span = Runner::<P>::span(&delivery);
         let active = ActiveDelivery { runner: Arc::clone(&self.runner), delivery: Some(delivery) };
         let handling = async move {
-            active.handle().await;
+            active.handle(&scope).await;
             drop(slot);
         };
         self.handlers.spawn(handling.instrument(span));
     }
 
+    /// Lowers the prefetch so that no message waits for a handler. Returns whether it has changed.
+    fn lower_prefetch(&mut self) -> bool {
+        let Settings { concurrency, adapts_prefetch, .. } = self.runner.settings;
+        let prefetch = u16::try_from(concurrency).unwrap_or(u16::MAX);
+        let Some(Source { queue, .. }) = &self.source else { return false };
+        if !adapts_prefetch || prefetch >= self.prefetch {
+            return false;
+        }
+        tracing::warn!(queue, prefetch, "prefetch lowered to stay within the consumer timeout");
+        self.prefetch = prefetch;
+        true
+    }
+
     async fn set_sequential(&mut self, is_sequential: bool) -> Result<()> {
-        let Some(source) = &self.source else { return Ok(()) };
         self.is_sequential = is_sequential;
         self.runner.counters.set_sequential(is_sequential);
-        let mut options = self.runner.settings.options();
-        if is_sequential {
-            options.prefetch = 1;
-        }
+        self.replace_consumer().await
+    }
+
+    async fn replace_consumer(&mut self) -> Result<()> {
+        let Some(source) = &self.source else { return Ok(()) };
+        let prefetch = if self.is_sequential { 1 } else { self.prefetch };
+        let options = self.runner.settings.options().with_prefetch(prefetch);
         self.consumer = source.consume(options).await?;
         Ok(())
     }
@@ -322,16 +427,15 @@ struct ActiveDelivery<P: Process> {
 }
 
 impl<P: Process> ActiveDelivery<P> {
-    async fn handle(self) {
+    async fn handle(self, scope: &Scope) {
         let Some(delivery) = &self.delivery else { return };
         let (envelope, info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
         let runner = &*self.runner;
-        let disposition = match &info.malformed {
-            Some(reason) => {
-                runner.process.malformed(&envelope, HandlerError::malformed(reason)).await
-            }
-            None => runner.process.process(&envelope, &info, &runner.control.abort).await,
+        let decided = {
+            let deciding = pin!(runner.decide(scope, &envelope, &info));
+            scope.run(deciding).await
         };
+        let Some(disposition) = decided else { return runner.process.revoked() };
         match disposition {
             Disposition::Ack => self.settle(Outcome::Acked, Delivery::ack),
             Disposition::Retry(delay) => {

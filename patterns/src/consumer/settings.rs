@@ -10,13 +10,23 @@ pub(crate) struct Settings {
     pub(crate) concurrency: usize,
     pub(crate) prefetch: Option<u16>,
     pub(crate) handler_timeout: Option<Duration>,
+    pub(crate) consumer_timeout: Option<Duration>,
+    /// Whether the consumer is replaced by one with a lower prefetch if waiting messages exceed the consumer timeout.
+    pub(crate) adapts_prefetch: bool,
     /// The maximum number of failures of a message that has not crashed its worker.
     pub(crate) max_failures: Option<u32>,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { concurrency: 16, prefetch: None, handler_timeout: None, max_failures: None }
+        Self {
+            concurrency: 16,
+            prefetch: None,
+            handler_timeout: None,
+            consumer_timeout: None,
+            adapts_prefetch: false,
+            max_failures: None,
+        }
     }
 }
 
@@ -36,7 +46,9 @@ impl Settings {
     }
 
     pub(crate) fn options(self) -> ConsumerOptions {
-        ConsumerOptions::default().with_prefetch(self.prefetch())
+        let mut options = ConsumerOptions::default().with_prefetch(self.prefetch());
+        options.timeout = self.consumer_timeout;
+        options
     }
 
     pub(crate) fn check(self) -> Result<()> {

@@ -38,6 +38,8 @@ pub const DELIVERY_LIMIT: &str = "DELIVERY_LIMIT";
 pub const PANIC: &str = "PANIC";
 /// A handler exceeded its timeout.
 pub const HANDLER_TIMEOUT: &str = "HANDLER_TIMEOUT";
+/// A handler exceeded the consumer timeout of the broker.
+pub const CONSUMER_TIMEOUT: &str = "CONSUMER_TIMEOUT";
 /// A middleware returned the message to its queue.
 pub const RELEASED: &str = "RELEASED";
 /// A middleware refused a request, or delayed it until its deadline.

@@ -342,6 +342,7 @@ impl Inner {
         let mut settings = subscription.settings;
         if retry_mode == RetryMode::ByCaller {
             let capabilities = self.transport.capabilities();
+            settings.adapts_prefetch = settings.prefetch.is_none();
             settings.max_failures = subscription.retry.max_failures(capabilities);
         }
         let counters = Arc::new(Counters::new(&queue));

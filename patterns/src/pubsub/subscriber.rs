@@ -9,7 +9,8 @@ use super::{RawEvent, subscription::RegisteredHandler};
 use crate::{
     codec::Limits,
     consumer::{
-        Context, Count, Counters, Disposition, HandlerRunner, MiddlewareStack, Process, catch_panic,
+        Context, Count, Counters, Disposition, HandlerRunner, MiddlewareStack, Process,
+        RetryPolicy, catch_panic,
     },
     error::{HandlerError, codes},
     idempotency::SharedMessage,
@@ -53,6 +54,10 @@ impl Process for Subscriber {
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
         Some(&self.middleware)
+    }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
     }
 }
 

@@ -227,9 +227,16 @@ impl Subscription {
     /// After the timeout, the handler is dropped at its next `await`, [`Context::cancellation`] is cancelled, and
     /// the attempt fails with [`DeadlineExceeded`](crate::ErrorClass::DeadlineExceeded) and the code
     /// [`HANDLER_TIMEOUT`](crate::codes::HANDLER_TIMEOUT). Independently of this option, RabbitMQ requeues a
-    /// message after its consumer timeout (30 minutes by default).
+    /// message after its [consumer timeout](Self::consumer_timeout) (30 minutes by default).
     pub fn handler_timeout(mut self, limit: Duration) -> Self {
         self.settings.handler_timeout = Some(limit);
+        self
+    }
+
+    /// Sets how long an event may stay unacknowledged, as [`Worker::consumer_timeout`](crate::Worker::consumer_timeout)
+    /// describes. Default: the broker's consumer timeout. Only for durable subscriptions.
+    pub fn consumer_timeout(mut self, limit: Duration) -> Self {
+        self.settings.consumer_timeout = Some(limit);
         self
     }
 

@@ -16,7 +16,7 @@ use super::{
     inbound::Inbound,
 };
 use crate::{
-    consumer::{Disposition, HandlerRunner, Process, catch_panic},
+    consumer::{Disposition, HandlerRunner, Process, RetryPolicy, catch_panic},
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     middleware::Defaults,
@@ -101,9 +101,18 @@ impl Process for AggregatorProcess {
         }
     }
 
+    /// Releases open groups, because the task that would end one may be gone.
+    fn revoked(&self) {
+        self.groups.release_open_groups();
+    }
+
     /// Releases incomplete groups, because no more messages will arrive.
     fn stopping(&self) {
         self.groups.close();
+    }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
     }
 }
 

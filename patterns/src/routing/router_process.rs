@@ -10,7 +10,9 @@ use tokio_util::sync::CancellationToken;
 use super::{forwarder::Forwarder, inbound::Inbound, table::RoutingTable, tap::TapInlet};
 use crate::{
     codec::Limits,
-    consumer::{Context, Disposition, HandlerRunner, MiddlewareStack, Process, catch_panic},
+    consumer::{
+        Context, Disposition, HandlerRunner, MiddlewareStack, Process, RetryPolicy, catch_panic,
+    },
     error::{HandlerError, codes},
     message::Naming,
 };
@@ -85,6 +87,10 @@ impl Process for RouterProcess {
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
         Some(&self.middleware)
+    }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     consumer::{
         ConsumerPlan, Context, Disposition, HandlerRunner, Middleware, MiddlewareStack, Process,
-        catch_panic,
+        RetryPolicy, catch_panic,
     },
     error::{HandlerError, codes},
     message::{derived_id, headers},
@@ -192,6 +192,10 @@ impl Process for SplitterProcess {
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
         Some(&self.middleware)
+    }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
     }
 }
 

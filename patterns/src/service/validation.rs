@@ -74,6 +74,7 @@ fn unsafe_limits((name, plan): &NamedPlan, limit: Duration) -> Option<String> {
             "'{name}': the prefetch of {prefetch} is lower than the concurrency of {concurrency}"
         ));
     }
+    let limit = settings.consumer_timeout.unwrap_or(limit);
     let requeued = format!(
         "exceeds the consumer timeout of {limit:?}, after which the broker requeues messages"
     );
@@ -118,6 +119,15 @@ mod tests {
             .map(|exchange| Topology::new().exchange(exchange));
         assert!(why(&[part("a", topic.clone()), part("b", direct.clone())]).contains("kind"));
         assert!(why(&[part("a", topic.and(direct))]).contains("twice"));
+    }
+
+    #[test]
+    fn prefers_the_consumer_timeout_of_a_part() {
+        let mut parts = [part("a", Topology::new())];
+        parts[0].1.settings.handler_timeout = Some(2 * LIMIT);
+        assert!(why(&parts).contains("consumer timeout"));
+        parts[0].1.settings.consumer_timeout = Some(3 * LIMIT);
+        assert_eq!(why(&parts), "");
     }
 
     #[test]

@@ -19,7 +19,8 @@ use super::{
 use crate::{
     codec::{Codec, CodecError, Limits},
     consumer::{
-        Context, Count, Counters, Disposition, HandlerRunner, MiddlewareStack, Process, catch_panic,
+        Context, Count, Counters, Disposition, HandlerRunner, MiddlewareStack, Process,
+        RetryPolicy, catch_panic,
     },
     error::{HandlerError, codes},
     idempotency::{ClaimGuard, IdempotencyStore},
@@ -224,6 +225,10 @@ impl Process for TaskProcessor {
             // The task is dead-lettered in any case.
             let _outcome = reporter.report_end(TaskEvent::Failed(error)).await;
         }
+    }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
     }
 }
 

@@ -128,6 +128,19 @@ impl Worker {
         self
     }
 
+    /// Sets how long a task may stay unacknowledged, from 1 second to 49 days. Default: the broker's consumer timeout,
+    /// 30 minutes in RabbitMQ.
+    ///
+    /// Time in the [prefetch](Self::prefetch) counts. After the timeout, all tasks of this worker return to the queue, and
+    /// their handlers are dropped. A task that uses up the timeout is repeated as often as the [retry policy](Self::retry)
+    /// allows, and then dead-lettered with the code [`CONSUMER_TIMEOUT`](crate::codes::CONSUMER_TIMEOUT).
+    ///
+    /// This option needs RabbitMQ 4.3 or the in-memory broker. On others, starting fails with [`ErrorKind::Unsupported`].
+    pub fn consumer_timeout(mut self, limit: Duration) -> Self {
+        self.settings.consumer_timeout = Some(limit);
+        self
+    }
+
     /// Sets the retry policy. Default: [`RetryPolicy::default`].
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.retry = policy;
@@ -201,7 +214,7 @@ impl Worker {
     /// - [`ErrorKind::Invalid`] for a worker without handlers, a task type with two handlers or another queue, a
     ///   middleware that was added twice but [must not be](crate::Middleware::resource_id), or options out of
     ///   range.
-    /// - [`ErrorKind::Unsupported`] if the broker does not support the retry policy.
+    /// - [`ErrorKind::Unsupported`] if the broker does not support the retry policy or the consumer timeout.
     /// - [`ErrorKind::Mismatch`] if the queue exists with another delivery limit or time to live.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
@@ -233,6 +246,7 @@ impl Worker {
             limits: *limits,
             counters: Arc::clone(&counters),
         };
+        self.settings.adapts_prefetch = self.settings.prefetch.is_none();
         self.settings.max_failures = self.retry.max_failures(capabilities);
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
         let process = TaskProcessor {

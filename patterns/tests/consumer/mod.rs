@@ -1,5 +1,6 @@
 //! What the consumers of all patterns share: retries, dead letters, middleware.
 
+mod consumer_timeout;
 mod copies;
 mod dead_letter_queue;
 mod dead_letters;
@@ -15,6 +16,7 @@ use crate::support::Test;
 
 pub(crate) const MODULES: &[&[Test]] = &[
     retries::TESTS,
+    consumer_timeout::TESTS,
     state::TESTS,
     old_messages::TESTS,
     old_programs::TESTS,

@@ -20,6 +20,8 @@ tests! {
         dead_letters_groups_that_cannot_be_combined,
         dead_letters_parts_if_the_result_is_unroutable,
         rejects_invalid_aggregators;
+    in_memory:
+        groups_start_again_after_the_consumer_timeout;
 }
 
 async fn group_is_complete_by_count_or_by_a_condition(world: &World) {
@@ -161,4 +163,19 @@ async fn rejects_invalid_aggregators(world: &World) {
         assert!(error.to_string().contains(reason), "{error}");
     }
     assert_eq!(transport.queue_info(&world.name("parts")).await.unwrap(), None);
+}
+
+async fn groups_start_again_after_the_consumer_timeout(world: &World) {
+    world.memory_transport().broker().set_consumer_timeout(6 * SECOND);
+    let transport = world.transport().await;
+    world.declare(&*transport, "whole").await;
+    let _aggregator = aggregator(world).timeout(600 * SECOND).start(&transport).await.unwrap();
+    for group in ["late", "incomplete"] {
+        world.put(&*transport, "parts", part(group, 0, 2)).await;
+    }
+    tokio::time::sleep(8 * SECOND).await;
+    world.put(&*transport, "parts", part("late", 1, 2)).await;
+    assert_eq!(value(&world.take(&*transport, "whole").await), json!([0, 1]));
+    let dead = world.dead_letter(&*transport, "parts").await;
+    assert_eq!((id(&dead), code(&dead)), ("incomplete/0", codes::CONSUMER_TIMEOUT));
 }

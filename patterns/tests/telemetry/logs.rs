@@ -1,4 +1,4 @@
-use std::{cell::RefCell, io};
+use std::{cell::RefCell, future::pending, io};
 
 use postrider_core::{Address, Message};
 use postrider_patterns::{
@@ -8,11 +8,14 @@ use postrider_patterns::{
 use tracing::Subscriber;
 use tracing_subscriber::{Layer, registry::LookupSpan};
 
-use crate::support::{Job, Log, Paid, Patterns, World, eventually, publish, take, tests, text};
+use crate::support::{
+    Job, Log, Paid, Patterns, SECOND, World, eventually, publish, take, tests, text,
+};
 
 tests! {
     in_memory:
         each_line_about_a_failure_names_the_message,
+        a_cancelled_handler_is_logged_with_the_consumer_timeout,
         a_received_trace_continues_in_all_messages_that_a_handler_causes;
 }
 
@@ -65,6 +68,18 @@ async fn each_line_about_a_failure_names_the_message(world: &World) {
             assert!(line.contains(part), "no {part} in {line}");
         }
     }
+}
+
+async fn a_cancelled_handler_is_logged_with_the_consumer_timeout(world: &World) {
+    LINES.take();
+    let transport = world.transport().await;
+    let worker = world.worker().consumer_timeout(6 * SECOND).on(|_: Job, _| pending());
+    let running = worker.start(&transport).await.unwrap();
+    let id = world.work_queue(&transport).await.submit(&Job { number: 1 }).await.unwrap();
+    eventually(|| running.stats(), |stats| stats.revoked == 1).await;
+    let lines = LINES.take();
+    let parts = ["WARN", id.as_str(), "consumer timeout", "consumer_timeout=6s"];
+    assert!(lines.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{lines}");
 }
 
 async fn a_received_trace_continues_in_all_messages_that_a_handler_causes(world: &World) {

@@ -136,6 +136,7 @@ async fn resumes_after_the_consumer_timeout() {
     // The consumer is cancelled and attached again.
     let redelivered = next(&mut consumer).await;
     assert!(redelivered.info().redelivered, "{:?}", redelivered.info());
+    assert!(unsettled.is_revoked() && !redelivered.is_revoked());
     redelivered.ack();
     unsettled.ack();
     let event = timeout(TIMEOUT, events.next()).await.unwrap().unwrap();

@@ -35,6 +35,9 @@ pub(crate) const OUTCOMES: [&str; 4] =
 /// The name and descriptor of the filter with the start position in a stream.
 const STREAM_START: &str = "rabbitmq:stream-offset-spec";
 
+/// A link property, in milliseconds. RabbitMQ ignores it unless its type is `uint`.
+const CONSUMER_TIMEOUT: &str = "rabbitmq:consumer-timeout";
+
 pub(crate) async fn consume(
     connection: Arc<Amqp10Connection>,
     call: Call,
@@ -53,7 +56,7 @@ pub(crate) async fn consume(
         }
     };
     let slot = connection.session_slot(call).await.map_err(in_context)?;
-    let attaching = connection.wait_for(call, attach(&connection, consumer, &queue, &slot));
+    let attaching = connection.wait_for(call, attach(&connection, consumer, &queue, kind, &slot));
     let attached = attaching.await.and_then(|attached| attached);
     if attached.is_err() {
         // Older brokers also end the session of a refused link, a moment later.
@@ -128,6 +131,7 @@ async fn attach(
     connection: &Amqp10Connection,
     consumer: &ConsumerState,
     queue: &str,
+    kind: Option<QueueKind>,
     slot: &SessionSlot,
 ) -> Result<(Receiver, Inbox)> {
     let id = connection.env().new_id().simple();
@@ -144,12 +148,16 @@ async fn attach(
         }
     };
     source.filter = consumer.start().map(stream_filter);
-    let receiver = Receiver::builder()
+    let mut receiver = Receiver::builder()
         .name(name)
         .source(source)
         .sender_settle_mode(settle_mode)
         .receiver_settle_mode(ReceiverSettleMode::First)
         .credit_mode(CreditMode::Manual);
+    if let Some(millis) = consumer.timeout_millis(kind) {
+        let timeout = (Symbol::from(CONSUMER_TIMEOUT), Value::Uint(millis));
+        receiver = receiver.properties([timeout].into_iter().collect());
+    }
     let attached = slot.attach("consume", |session| Box::pin(receiver.attach(session))).await?;
     Ok((attached.map_err(|error| receiver_error("consume", &error))?, inbox))
 }

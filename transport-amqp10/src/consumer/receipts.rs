@@ -3,6 +3,8 @@ use std::{collections::BTreeMap, mem};
 use fe2o3_amqp::link::delivery::DeliveryInfo as Receipt;
 use postrider_amqp::Ack;
 
+use crate::wire::ReleasedRange;
+
 /// The receipts that the client library needs to settle deliveries, by tags that start at 1.
 #[derive(Debug, Default)]
 pub(super) struct Receipts {
@@ -18,6 +20,10 @@ impl Receipts {
             self.receipts.insert(self.last_tag, receipt);
         }
         self.last_tag
+    }
+
+    pub(super) fn has_any(&self, range: ReleasedRange) -> bool {
+        self.receipts.values().any(|receipt| range.contains(receipt.delivery_id()))
     }
 
     pub(super) fn take(&mut self, tag: u64) -> Option<Receipt> {

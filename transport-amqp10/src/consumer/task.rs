@@ -18,7 +18,7 @@ use postrider_amqp::{
     delay::{DELIVERY_TIME, FIRST_FAILED},
     no_answer, queue_retry_delay, resume, retry_later, wait_until,
 };
-use postrider_core::{DeliveryInfo, Error, Result, Settlement};
+use postrider_core::{DeliveryInfo, Error, ErrorKind, Result, Settlement};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
@@ -30,7 +30,7 @@ use crate::{
     error::receive_error,
     message,
     sessions::SessionSlot,
-    wire::{CreditEcho, ECHO_REQUEST, Inbox},
+    wire::{CreditEcho, ECHO_REQUEST, Inbox, ReleasedRange},
 };
 
 /// How long a small batch of acknowledgements waits for more.
@@ -167,6 +167,7 @@ impl ConsumerTask {
                 () = &mut lost => return Outcome::ConnectionLost,
                 () = self.subscription.changed() => Ok(()),
                 Some(Ok((tag, copied))) = self.retries.join_next() => self.finish_retry(tag, copied).await,
+                Some(range) = self.inbox.released() => self.revoke(range).await,
                 received = self.receiver.recv::<Data>() => self.receive(received),
                 () = wait_until(flush_at) => self.flush().await,
                 () = confirmed(self.initial_credit.as_ref()) => {
@@ -188,6 +189,18 @@ impl ConsumerTask {
                 return self.outcome(error);
             }
         }
+    }
+
+    /// Ends the link if deliveries in `range` are its own. Detaching returns the later ones too, so that they are not
+    /// handled before the released ones, and counts no failures.
+    async fn revoke(&mut self, range: ReleasedRange) -> Result<()> {
+        self.flush().await?;
+        if !self.receipts.has_any(range) {
+            return Ok(());
+        }
+        self.subscription.revoke(self.subscription.longest_hold());
+        let why = "a delivery exceeded the consumer timeout";
+        Err(Error::new(ErrorKind::Unavailable, "consume", why))
     }
 
     /// A link may report the loss of its connection first.

@@ -21,6 +21,7 @@ use serde_amqp::{from_slice, to_vec};
 use super::{
     WireState,
     inbox::{DeliveryNumber, InboxSender},
+    released::ReleasedRange,
     transfer::Transfer,
 };
 use crate::codec::Cursor;
@@ -53,6 +54,7 @@ const BEGIN: u64 = 0x11;
 const ATTACH: u64 = 0x12;
 const FLOW: u64 = 0x13;
 const TRANSFER: u64 = 0x14;
+const DISPOSITION: u64 = 0x15;
 const DETACH: u64 = 0x16;
 const END: u64 = 0x17;
 const CLOSE: u64 = 0x18;
@@ -229,6 +231,14 @@ impl FrameRewriter {
                     }
                     remove_link_state(&mut flow);
                     return encode(&flow).map(Some);
+                }
+            }
+            (Direction::Incoming, DISPOSITION) => {
+                if let Some(range) = ReleasedRange::read(body) {
+                    let links = self.links.iter().filter(|((other, _), _)| *other == channel);
+                    for inbox in links.filter_map(|(_, link)| link.inbox.as_ref()) {
+                        inbox.release(range);
+                    }
                 }
             }
             (Direction::Incoming, DETACH) => {

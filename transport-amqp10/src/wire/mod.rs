@@ -2,6 +2,7 @@
 
 mod frames;
 mod inbox;
+mod released;
 mod state;
 mod transfer;
 
@@ -23,6 +24,7 @@ use self::frames::{Direction, FrameRewriter};
 pub(crate) use self::{
     frames::{ECHO_REQUEST, MANAGEMENT_LINK, MANAGEMENT_RECEIVER, MAX_FRAME_BYTES},
     inbox::{DeliveryNumber, Inbox},
+    released::ReleasedRange,
     state::{CreditEcho, WireState},
 };
 

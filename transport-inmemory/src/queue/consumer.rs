@@ -1,9 +1,10 @@
 use std::{collections::VecDeque, sync::Arc, task::Waker};
 
 use chrono::{DateTime, Utc};
-use postrider_core::Envelope;
+use postrider_core::{Env, Envelope};
+use tokio::time::Instant;
 
-use super::{ack_counter::AckCounter, ready::Entry};
+use super::{ack_counter::AckCounter, consumer_timeout::ConsumerTimeout, ready::Entry};
 
 #[derive(Debug)]
 pub(crate) struct Delivered {
@@ -32,10 +33,16 @@ pub(crate) struct QueueConsumer {
     outstanding: usize,
     waker: Option<Waker>,
     acks: Arc<AckCounter>,
+    pub(super) timeout: Option<ConsumerTimeout>,
 }
 
 impl QueueConsumer {
-    pub(crate) fn new(id: u64, prefetch: u16, exclusive: bool) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        prefetch: u16,
+        exclusive: bool,
+        timeout: Option<ConsumerTimeout>,
+    ) -> Self {
         Self {
             id,
             exclusive,
@@ -47,6 +54,7 @@ impl QueueConsumer {
             outstanding: 0,
             waker: None,
             acks: AckCounter::new(),
+            timeout,
         }
     }
 
@@ -85,10 +93,21 @@ impl QueueConsumer {
     }
 
     /// Returns the waker of a waiting stream.
-    pub(crate) fn assign(&mut self, entry: Entry) -> Option<Waker> {
+    pub(crate) fn assign(&mut self, entry: Entry, env: &Env) -> Option<Waker> {
+        if let Some(timeout) = &mut self.timeout {
+            timeout.start(self.first_tag + self.unsettled.len() as u64, env.now());
+        }
         self.unsettled.push_back(Some(entry));
         self.outstanding += 1;
         self.waker.take()
+    }
+
+    /// When the oldest unsettled message exceeds the consumer timeout.
+    pub(crate) fn deadline(&mut self) -> Option<Instant> {
+        self.timeout.as_mut()?.next_deadline(|tag| {
+            let index = tag.checked_sub(self.first_tag);
+            index.is_some_and(|index| matches!(self.unsettled.get(index as usize), Some(Some(_))))
+        })
     }
 
     /// Copies messages to the stream, or stores its waker if there are none.

@@ -6,6 +6,7 @@
 
 mod ack_counter;
 mod consumer;
+mod consumer_timeout;
 mod delayed;
 mod envelope_pool;
 mod ready;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 pub(crate) use self::{
     ack_counter::AckCounter,
     consumer::Delivered,
+    consumer_timeout::ConsumerTimeout,
     ready::Entry,
     state::{Admission, QueueState, Settled},
 };

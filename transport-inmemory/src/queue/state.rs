@@ -10,6 +10,7 @@ use super::{
     DeadMessage, Delivered, Effects,
     ack_counter::AckCounter,
     consumer::QueueConsumer,
+    consumer_timeout::ConsumerTimeout,
     delayed::DelayedMessages,
     envelope_pool::EnvelopePool,
     ready::{Entry, ReadyMessages},
@@ -196,7 +197,7 @@ impl QueueState {
                 continue;
             }
             entry.attempts = entry.attempts.saturating_add(1);
-            effects.wakers.extend(self.consumers[index].assign(entry));
+            effects.wakers.extend(self.consumers[index].assign(entry, env));
             self.next_index = index + 1;
         }
     }
@@ -252,6 +253,7 @@ impl QueueState {
         &mut self,
         prefetch: u16,
         exclusive: bool,
+        timeout: Option<ConsumerTimeout>,
         env: &Env,
         effects: &mut Effects,
     ) -> Result<(u64, Arc<AckCounter>)> {
@@ -272,7 +274,8 @@ impl QueueState {
         let id = self.next_consumer_id;
         self.next_consumer_id += 1;
         self.had_consumer = true;
-        let consumer = QueueConsumer::new(id, prefetch, exclusive);
+        self.has_timers |= timeout.is_some();
+        let consumer = QueueConsumer::new(id, prefetch, exclusive, timeout);
         let acks = consumer.acks().clone();
         self.consumers.push(consumer);
         self.dispatch(env, effects);
@@ -467,9 +470,32 @@ impl QueueState {
                 self.enqueue(delayed.entry, env, effects);
             }
         }
+        self.revoke_overdue(now, env, effects);
         self.expire(now, effects);
         if self.expiry().is_some_and(|expiry| expiry <= now) {
             self.close(effects);
+        }
+    }
+
+    /// Removes the consumers that have exceeded their timeout. As in RabbitMQ 4.3, this counts no failures.
+    fn revoke_overdue(&mut self, now: Instant, env: &Env, effects: &mut Effects) {
+        let mut overdue = Vec::new();
+        for index in 0..self.consumers.len() {
+            if self.consumers[index].timeout.is_some() {
+                self.collect(index);
+            }
+            let consumer = &mut self.consumers[index];
+            if consumer.deadline().is_some_and(|deadline| deadline <= now)
+                && let Some(timeout) = &consumer.timeout
+            {
+                // Under the lock, so that it precedes the redeliveries.
+                timeout.revoke(&self.spec.name);
+                consumer.cancel();
+                overdue.push(consumer.id);
+            }
+        }
+        for consumer in overdue {
+            self.remove_consumer(consumer, false, env, effects);
         }
     }
 
@@ -499,7 +525,8 @@ impl QueueState {
     /// Must be called after each change.
     pub(crate) fn report(&mut self, effects: &mut Effects) {
         if self.has_timers && !self.deleted {
-            let next = [self.ready.next_expiry(), self.delayed.next_due(), self.expiry()];
+            let timeout = self.consumers.iter_mut().filter_map(QueueConsumer::deadline).min();
+            let next = [self.ready.next_expiry(), timeout, self.delayed.next_due(), self.expiry()];
             if let Some(next) = next.into_iter().flatten().min()
                 && self.next_tick.is_none_or(|next_tick| next < next_tick)
             {

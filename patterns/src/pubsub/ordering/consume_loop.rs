@@ -1,7 +1,7 @@
 //! The consume loop of ordered subscriptions.
 //!
 //! After a lost connection, running handlers are aborted, because the broker may deliver the
-//! messages of their keys to another instance.
+//! messages of their keys to another instance. After a consumer timeout, the same holds for one partition.
 
 use std::{collections::HashMap, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
 use tracing::Instrument;
 
 use super::{blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues};
-use crate::consumer::{Count, Outcome, Process, Runner, Running, State};
+use crate::consumer::{Count, Outcome, Process, Runner, Running, Scope, Scopes, State};
 
 /// A stop expects no more messages after this time without one.
 const QUIET_TIME: Duration = Duration::from_millis(50);
@@ -43,6 +43,7 @@ pub(crate) fn run_in_order<P: Process>(
         events,
         order,
         deliveries: KeyQueues::default(),
+        scopes: Scopes::default(),
         handlers: JoinSet::new(),
     };
     Running::spawn(queue, counters, None, &control, consume_loop.run())
@@ -53,7 +54,8 @@ struct OrderedLoop<P> {
     consumer: Consumer,
     events: BoxStream<'static, TransportEvent>,
     order: Order,
-    deliveries: KeyQueues<Delivery>,
+    deliveries: KeyQueues<(Delivery, Arc<Scope>)>,
+    scopes: Scopes,
     handlers: JoinSet<(u64, Outcome)>,
     slots: Arc<Semaphore>,
 }
@@ -74,7 +76,8 @@ impl<P: Process> OrderedLoop<P> {
             && let Ok(Some(Ok(delivery))) = timeout(QUIET_TIME, self.consumer.recv()).await
         {
             runner.counters.add(Count::Received);
-            self.deliveries.push(None, delivery);
+            let (scope, _revoked) = self.scopes.enter(&delivery, &control.abort);
+            self.deliveries.push(None, (delivery, scope));
         }
         // The consumer would receive released messages again.
         self.consumer = Consumer::new(stream::empty());
@@ -137,7 +140,7 @@ impl<P: Process> OrderedLoop<P> {
     }
 
     fn release_all(&mut self) {
-        for delivery in self.deliveries.drain() {
+        for (delivery, _) in self.deliveries.drain() {
             self.runner.record(delivery.envelope(), delivery.info(), Outcome::Released);
             delivery.release();
         }
@@ -148,29 +151,56 @@ impl<P: Process> OrderedLoop<P> {
         while let Some(Some(event)) = self.events.next().now_or_never() {
             self.handle_event(&event).await;
         }
+        let (scope, revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
+        if revoked.is_some() {
+            let stop = self.runner.control.stop.clone();
+            stop.run_until_cancelled(self.reset_partition(&delivery.info().queue)).await;
+        }
         self.runner.record_received(&delivery);
         let key = (self.order.key)(delivery.envelope());
-        if let Some(number) = self.deliveries.push(key, delivery) {
-            self.start_handler(number);
+        let is_takeover = key.is_some() && delivery.info().redelivered;
+        if let Some(number) = self.deliveries.push(key, (delivery, scope)) {
+            self.start_handler(number, is_takeover);
         }
     }
 
-    fn start_handler(&mut self, number: u64) {
+    /// Waits until revoked handlers have ended, and forgets the blocked keys, which another instance may have changed.
+    async fn reset_partition(&mut self, queue: &str) {
+        while self.has_revoked()
+            && let Some(result) = self.handlers.join_next().await
+        {
+            if let Ok((number, outcome)) = result {
+                self.settle(number, outcome);
+            }
+        }
+        if let Some(partition) = self.order.partitions.get(queue) {
+            partition.reset().await;
+        }
+    }
+
+    fn has_revoked(&self) -> bool {
+        self.deliveries.values().any(|(delivery, _)| delivery.is_revoked())
+    }
+
+    fn start_handler(&mut self, number: u64, is_takeover: bool) {
         let Some(item) = self.deliveries.get(number) else { return };
-        let (envelope, info) = (Arc::clone(item.value.envelope()), item.value.info().clone());
+        let (delivery, scope) = &item.value;
+        let (envelope, info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
         let Some(partition) = self.order.partitions.get(&*info.queue) else { return };
         let handler = OrderedHandler {
             runner: Arc::clone(&self.runner),
             key: item.key.clone(),
             partition: Arc::clone(partition),
             slots: Arc::clone(&self.slots),
+            scope: Arc::clone(scope),
         };
         let handling = async move {
-            let outcome = AssertUnwindSafe(handler.handle(&envelope, info)).catch_unwind().await;
+            let outcome =
+                AssertUnwindSafe(handler.handle(&envelope, info, is_takeover)).catch_unwind().await;
             // The broker dead-letters the message at the delivery limit.
             (number, outcome.unwrap_or(Outcome::Retried))
         };
-        self.handlers.spawn(handling.instrument(Runner::<P>::span(&item.value)));
+        self.handlers.spawn(handling.instrument(Runner::<P>::span(delivery)));
     }
 
     fn settle(&mut self, number: u64, outcome: Outcome) {
@@ -179,7 +209,7 @@ impl<P: Process> OrderedLoop<P> {
         if outcome == Outcome::Released && is_stopped {
             return;
         }
-        let Some((delivery, next)) = self.deliveries.remove(number) else { return };
+        let Some(((delivery, _), next)) = self.deliveries.remove(number) else { return };
         self.runner.record(delivery.envelope(), delivery.info(), outcome);
         match outcome {
             Outcome::Acked | Outcome::DeadLettered => delivery.ack(),
@@ -189,7 +219,7 @@ impl<P: Process> OrderedLoop<P> {
         if let Some(next) = next
             && !is_stopped
         {
-            self.start_handler(next);
+            self.start_handler(next, false);
         }
     }
 }

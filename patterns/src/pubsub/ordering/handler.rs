@@ -1,4 +1,4 @@
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use postrider_core::{Address, DeliveryInfo, Envelope};
 use tokio::{sync::Semaphore, time::sleep};
@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
 use crate::{
-    consumer::{Count, Disposition, Outcome, Process, Runner},
+    consumer::{Count, Disposition, Outcome, Process, Runner, Scope},
     dead_letters::{DeadMessage, is_drain_request},
     error::{HandlerError, codes},
     telemetry,
@@ -17,6 +17,10 @@ pub(crate) const MAX_TOTAL_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// The pause after middleware has released a message, for example because a circuit was open for too long.
 const RELEASE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The broker redelivers a message at the moment that it notifies the previous instance, which needs time to cancel its
+/// handler.
+const TAKEOVER_PAUSE: Duration = Duration::from_millis(100);
 
 /// A drain is repeated if more dead letters arrive.
 const MAX_DRAIN_ROUNDS: usize = 100;
@@ -31,11 +35,24 @@ pub(super) struct OrderedHandler<P> {
     pub(super) key: Option<Arc<str>>,
     pub(super) partition: Arc<BlockedKeys>,
     pub(super) slots: Arc<Semaphore>,
+    pub(super) scope: Arc<Scope>,
 }
 
 impl<P: Process> OrderedHandler<P> {
-    pub(super) async fn handle(&self, envelope: &Arc<Envelope>, info: DeliveryInfo) -> Outcome {
-        self.try_handle(envelope, info).await.unwrap_or(Outcome::Released)
+    /// With `is_takeover`, another instance may have handled the key until now.
+    pub(super) async fn handle(
+        &self,
+        envelope: &Arc<Envelope>,
+        info: DeliveryInfo,
+        is_takeover: bool,
+    ) -> Outcome {
+        let handling = pin!(async {
+            if is_takeover {
+                self.unless_stopped(sleep(TAKEOVER_PAUSE)).await?;
+            }
+            self.try_handle(envelope, info).await
+        });
+        self.scope.run(handling).await.flatten().unwrap_or(Outcome::Released)
     }
 
     async fn try_handle(&self, envelope: &Arc<Envelope>, info: DeliveryInfo) -> Option<Outcome> {
@@ -79,11 +96,23 @@ impl<P: Process> OrderedHandler<P> {
         mut info: DeliveryInfo,
     ) -> Option<Result<(), (HandlerError, DeliveryInfo)>> {
         let runner = &self.runner;
+        if let Some(error) = runner.take_exhausted(envelope, &info) {
+            return Some(Err((error, info)));
+        }
+        let delivered = info.clone();
+        // Spans all retries, because they start again after a revocation.
+        let mut handling = None;
         let mut remaining_delay = MAX_TOTAL_DELAY;
         loop {
             let slot = self.unless_stopped(self.slots.acquire()).await?;
-            let disposition = runner.process.process(envelope, &info, &runner.control.abort).await;
+            handling
+                .get_or_insert_with(|| runner.start_handling(&self.scope, envelope, &delivered));
+            let disposition = runner.process.process(envelope, &info, &self.scope.abort).await;
             drop(slot);
+            // The result may be the reaction to the cancellation.
+            if self.scope.revoked_after().is_some() {
+                return None;
+            }
             let delay = match disposition {
                 Disposition::Ack => {
                     if info.failures > 0 {
@@ -93,6 +122,7 @@ impl<P: Process> OrderedHandler<P> {
                 }
                 // Released to the queue, it would come back behind later messages of its key.
                 Disposition::Release => {
+                    handling = None;
                     self.unless_stopped(sleep(RELEASE_PAUSE)).await?;
                     continue;
                 }

@@ -42,6 +42,10 @@ impl<T> KeyQueues<T> {
         self.items.get(&number)
     }
 
+    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
+        self.items.values().map(|item| &item.value)
+    }
+
     /// Returns the item, and the number of the next one of its key.
     pub(super) fn remove(&mut self, number: u64) -> Option<(T, Option<u64>)> {
         let Item { value, key } = self.items.remove(&number)?;

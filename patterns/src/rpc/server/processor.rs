@@ -115,7 +115,7 @@ impl Process for Processor {
         }
     }
 
-    async fn malformed(&self, envelope: &Arc<Envelope>, error: HandlerError) -> Disposition {
+    async fn refuse(&self, envelope: &Arc<Envelope>, error: HandlerError) -> Disposition {
         self.reject_undecodable(&envelope.message, error).await
     }
 

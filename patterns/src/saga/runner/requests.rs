@@ -114,6 +114,10 @@ impl Process for RequestProcessor {
             backoff.wait().await;
         }
     }
+
+    fn retry_policy(&self) -> Option<&RetryPolicy> {
+        Some(self.handler_runner.policy())
+    }
 }
 
 impl RequestProcessor {

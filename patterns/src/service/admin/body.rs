@@ -53,6 +53,7 @@ fn part(part: &PartHealth) -> Value {
         "replayed": stats.replayed,
         "duplicates": stats.duplicates,
         "ignored": stats.ignored,
+        "revoked": stats.revoked,
     })
 }
 

@@ -182,6 +182,9 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     let window = shared.budget.window(shared.settings.window, open.chunk_size);
     let share = shared.kill.run_until_cancelled(shared.budget.share(window, open.chunk_size));
     let Some(share) = share.await else { return };
+    if offer.is_revoked() {
+        return offer.release();
+    }
 
     let open = Arc::new(open);
     let (begin_sender, begin) = oneshot::channel();

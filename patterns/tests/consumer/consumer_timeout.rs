@@ -1,0 +1,239 @@
+//! The broker takes deliveries back after its consumer timeout.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use postrider_core::{Address, ConsumerOptions, ErrorKind, Message, Queue};
+use postrider_patterns::{
+    CallOptions, Context, HandlerError, RetryPolicy, RpcClient, RpcServer, Subscription, Worker,
+    codes,
+};
+use tokio::{sync::Mutex, time::sleep};
+
+use crate::support::{
+    Created, HOUR, Job, Log, Patterns, SECOND, World, declare_queue, eventually, in_time, publish,
+    sorted, tests, three_attempts, wait_for_dead_letters, wait_until,
+};
+
+tests! {
+    any_broker:
+        refuses_a_timeout_that_the_broker_cannot_apply;
+    not_rabbitmq_4_0:
+        revokes_deliveries_and_continues,
+        cancels_and_dead_letters_a_task_that_never_ends,
+        another_instance_takes_over_an_ordered_key;
+    in_memory:
+        a_backlog_completes_each_task_once,
+        two_instances_never_handle_one_key_at_once,
+        a_hanging_task_does_not_use_up_the_retries_of_others,
+        attempts_of_other_instances_count,
+        an_ordered_event_that_never_ends_blocks_its_key,
+        a_worker_can_ask_for_a_longer_timeout,
+        a_call_that_never_ends_is_answered_with_the_cause;
+}
+
+const LIMIT: Duration = Duration::from_secs(6);
+
+/// Each job takes its number of seconds.
+fn sleeping(worker: Worker, completed: &Log<u32>) -> Worker {
+    let completed = completed.clone();
+    worker.on(move |job: Job, _| {
+        let completed = completed.clone();
+        async move {
+            sleep(job.number * SECOND).await;
+            completed.push(job.number);
+            Ok(())
+        }
+    })
+}
+
+fn ordered() -> Subscription {
+    Subscription::durable("billing", "orders").ordered_by_key(1)
+}
+
+async fn refuses_a_timeout_that_the_broker_cannot_apply(world: &World) {
+    let transport = world.transport().await;
+    // Both came with RabbitMQ 4.3.
+    let unsupported =
+        (!transport.capabilities().uncounted_release).then_some(ErrorKind::Unsupported);
+    let invalid = Some(ErrorKind::Invalid);
+    for (limit, expected) in
+        [(Duration::ZERO, invalid), (Duration::MAX, invalid), (49 * 24 * HOUR, unsupported)]
+    {
+        let worker = sleeping(world.worker().consumer_timeout(limit), &Log::default());
+        let error = worker.start(&transport).await.err();
+        assert_eq!(error.map(|error| error.kind()), expected, "{limit:?}");
+    }
+}
+
+async fn revokes_deliveries_and_continues(world: &World) {
+    let (transport, queue) = (world.transport().await, world.name("slow"));
+    declare_queue(&*transport, Queue::durable(queue.clone())).await;
+    publish(&*transport, Address::queue(queue.clone()), Message::new("x")).await;
+    let options = ConsumerOptions::default().with_timeout(2 * SECOND);
+    let mut consumer = transport.consumer(&queue, options).await.unwrap();
+    let first = in_time(consumer.recv()).await.unwrap().unwrap();
+    in_time(first.revocation().unwrap().revoked()).await;
+    let second = in_time(consumer.recv()).await.unwrap().unwrap();
+    assert_ne!(first.revocation(), second.revocation());
+    assert_eq!((second.info().attempt, second.info().failures), (2, 0));
+    second.ack();
+}
+
+async fn cancels_and_dead_letters_a_task_that_never_ends(world: &World) {
+    let (transport, contexts) = (world.transport().await, Log::default());
+    let log = contexts.clone();
+    let worker = world.worker().retry(RetryPolicy::never()).consumer_timeout(2 * SECOND);
+    let worker = worker.on(move |_: Job, context| {
+        log.push(context);
+        pending()
+    });
+    let running = worker.start(&transport).await.unwrap();
+    world.submit(&transport, [1]).await;
+    let dead = wait_for_dead_letters(&world.dead_letters(&transport, &world.job_queue()), 1).await;
+    assert_eq!(dead[0].code(), Some(codes::CONSUMER_TIMEOUT));
+    let revoked = running.stats().revoked;
+    assert!(revoked > 0);
+    let is_cancelled = |context: &Context| context.cancellation().is_cancelled();
+    assert_eq!(contexts.items().into_iter().filter(is_cancelled).count() as u64, revoked);
+}
+
+async fn another_instance_takes_over_an_ordered_key(world: &World) {
+    let (transport, contexts) = (world.transport().await, Log::default());
+    let log = contexts.clone();
+    let stuck = ordered().consumer_timeout(2 * SECOND).on(move |_: Created, context| {
+        log.push(context);
+        pending()
+    });
+    let stuck = world.bus(&transport).await.subscribe(stuck).await.unwrap();
+    let bus = world.bus(&transport).await;
+    for _ in 0..3 {
+        bus.publish(&Created { order: 1 }).await.unwrap();
+    }
+    wait_until(|| contexts.len() > 0).await;
+    let next = ordered().on(|_: Created, _| async { Ok(()) });
+    let next = world.bus(&transport).await.subscribe(next).await.unwrap();
+    eventually(|| next.stats(), |stats| stats.acked == 3).await;
+    eventually(|| stuck.stats(), |stats| stats.revoked > 0).await;
+    let contexts = contexts.items();
+    assert!(contexts[0].cancellation().is_cancelled());
+    assert!(contexts.iter().all(|context| context.message_id() == contexts[0].message_id()));
+}
+
+async fn a_backlog_completes_each_task_once(world: &World) {
+    let transport = world.transport().await;
+    let worker = || world.worker().retry(RetryPolicy::never()).concurrency(1);
+    // Only the default prefetch is lowered.
+    for (worker, revoked) in [(worker(), 1), (worker().prefetch(3), 5)] {
+        let completed = Log::default();
+        let worker = worker.consumer_timeout(LIMIT).handler_timeout(5 * SECOND);
+        let running = sleeping(worker, &completed).start(&transport).await.unwrap();
+        world.submit(&transport, [4; 6]).await;
+        eventually(|| running.stats(), |stats| stats.acked == 6).await;
+        sleep(2 * LIMIT).await;
+        assert_eq!((completed.len(), running.stats().revoked), (6, revoked));
+        running.stop(SECOND).await;
+    }
+}
+
+async fn two_instances_never_handle_one_key_at_once(world: &World) {
+    let (transport, completed) = (world.transport().await, Log::default());
+    let (key, mut instances) = (Arc::new(Mutex::new(())), Vec::new());
+    for _ in 0..2 {
+        let (key, log) = (Arc::clone(&key), completed.clone());
+        let subscription = ordered().retry(RetryPolicy::never()).consumer_timeout(LIMIT);
+        let subscription = subscription.on(move |_: Created, context| {
+            let (key, log) = (Arc::clone(&key), log.clone());
+            async move {
+                let _alone = key.try_lock()?;
+                sleep(SECOND).await;
+                log.push(context.message_id().unwrap().to_owned());
+                Ok(())
+            }
+        });
+        instances
+            .push(world.bus(&world.transport().await).await.subscribe(subscription).await.unwrap());
+    }
+    let (bus, mut published) = (world.bus(&transport).await, Vec::new());
+    for _ in 0..15 {
+        published.push(bus.publish(&Created { order: 1 }).await.unwrap().to_string());
+    }
+    let mut completed =
+        eventually(|| completed.items(), |ids| ids.last() == published.last()).await;
+    // The sixth event ends at the very moment of the timeout.
+    completed.dedup();
+    assert_eq!(completed, published);
+    assert!(instances.iter().all(|instance| instance.stats().acked > 0));
+}
+
+async fn a_hanging_task_does_not_use_up_the_retries_of_others(world: &World) {
+    let (transport, completed) = (world.transport().await, Log::default());
+    let worker = world.worker().retry(RetryPolicy::never()).consumer_timeout(LIMIT);
+    let running = sleeping(worker, &completed).start(&transport).await.unwrap();
+    world.submit(&transport, [1_000]).await;
+    sleep(3 * SECOND).await;
+    world.submit(&transport, [4, 5]).await;
+    let stats = eventually(|| running.stats(), |stats| stats.acked == 2).await;
+    assert_eq!((stats.revoked, stats.dead_lettered), (3, 1));
+    assert_eq!(sorted(completed.items()), [4, 5]);
+}
+
+async fn attempts_of_other_instances_count(world: &World) {
+    let (transport, mut instances) = (world.transport().await, Vec::new());
+    for _ in 0..2 {
+        let worker = sleeping(world.worker().consumer_timeout(LIMIT), &Log::default());
+        instances.push(worker.start(&transport).await.unwrap());
+    }
+    world.submit(&transport, [1_000]).await;
+    wait_for_dead_letters(&world.dead_letters(&transport, &world.job_queue()), 1).await;
+    // The second instance has not seen the first of the three attempts.
+    assert_eq!(instances.iter().map(|instance| instance.stats().revoked).sum::<u64>(), 4);
+}
+
+async fn an_ordered_event_that_never_ends_blocks_its_key(world: &World) {
+    let transport = world.transport().await;
+    let subscription = ordered().retry(three_attempts()).consumer_timeout(LIMIT);
+    let running = world
+        .bus(&transport)
+        .await
+        .subscribe(subscription.on(|_: Created, _| pending()))
+        .await
+        .unwrap();
+    let bus = world.bus(&transport).await;
+    for _ in 0..2 {
+        bus.publish(&Created { order: 1 }).await.unwrap();
+    }
+    let partition = world.naming().partition_queue(running.queue(), 0);
+    let dead = wait_for_dead_letters(&world.dead_letters(&transport, &partition), 2).await;
+    assert_eq!(
+        [dead[0].code(), dead[1].code()],
+        [codes::CONSUMER_TIMEOUT, codes::KEY_BLOCKED].map(Some)
+    );
+    assert_eq!(running.stats().revoked, 3);
+}
+
+async fn a_worker_can_ask_for_a_longer_timeout(world: &World) {
+    world.memory_transport().broker().set_consumer_timeout(LIMIT);
+    let transport = world.transport().await;
+    for (worker, expected) in
+        [(world.worker(), (0, 3)), (world.worker().consumer_timeout(HOUR), (1, 0))]
+    {
+        let running = sleeping(worker, &Log::default()).start(&transport).await.unwrap();
+        world.submit(&transport, [10]).await;
+        let stats =
+            eventually(|| running.stats(), |stats| stats.acked + stats.dead_lettered == 1).await;
+        assert_eq!((stats.acked, stats.revoked), expected);
+        running.stop(SECOND).await;
+    }
+}
+
+async fn a_call_that_never_ends_is_answered_with_the_cause(world: &World) {
+    world.memory_transport().broker().set_consumer_timeout(LIMIT);
+    let transport = world.transport().await;
+    let hang = |_: u32, _: Context| pending::<Result<u32, HandlerError>>();
+    let running =
+        RpcServer::new("math").method_named("hang", hang).start(&transport).await.unwrap();
+    let client = RpcClient::new(&transport).await.unwrap();
+    let options = CallOptions::default().with_timeout(HOUR);
+    let error = client.call_named::<u32, u32>("math", "hang", &1, options).await.unwrap_err();
+    assert_eq!((error.code(), running.stats().revoked), (codes::CONSUMER_TIMEOUT, 1));
+}
