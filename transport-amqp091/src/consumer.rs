@@ -355,11 +355,14 @@ impl ConsumerTask {
         if !(self.is_cancelled_if_slow && is_cancelled && held >= shortest / 2) {
             return;
         }
+        // The next single active consumer has messages already. Settling one that has timed out would make both active.
+        if self.keeps_order {
+            return self.subscription.revoke(held);
+        }
         self.flush();
         let open = self.subscription.open_tags();
         self.subscription.lose();
-        // The successor of a single active consumer may have the messages already, so there is no time to check.
-        if open.is_empty() || (!self.keeps_order && self.is_queue_deleted().await) {
+        if open.is_empty() || self.is_queue_deleted().await {
             return;
         }
         self.subscription.revoke(held);

@@ -194,7 +194,10 @@ impl ConsumerTask {
     /// Ends the link if deliveries in `range` are its own. Detaching returns the later ones too, so that they are not
     /// handled before the released ones, and counts no failures.
     async fn revoke(&mut self, range: ReleasedRange) -> Result<()> {
-        self.flush().await?;
+        // Settling a released delivery would make a single active consumer active again, beside its successor.
+        if !self.requeues_on_detach {
+            self.flush().await?;
+        }
         if !self.receipts.has_any(range) {
             return Ok(());
         }
@@ -377,6 +380,9 @@ impl ConsumerTask {
         let mut receipts = Vec::with_capacity(count);
         for ack in self.acks.drain(..) {
             self.receipts.take_acked(ack, &mut receipts);
+        }
+        if self.requeues_on_detach {
+            self.receipts.remember(&receipts);
         }
         self.dispose(receipts, Accepted {}).await?;
         self.subscription.finish_acks(count);
