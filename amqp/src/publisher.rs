@@ -9,8 +9,8 @@ use std::{
 
 use async_trait::async_trait;
 use postrider_core::{
-    Confirm, ConfirmSender, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result,
-    Verdict,
+    Confirm, ConfirmSender, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherOptions,
+    Result, Verdict,
 };
 use tokio::{
     sync::{Notify, Semaphore},
@@ -155,7 +155,7 @@ impl PublisherState {
                 Err(error) if error.kind() == ErrorKind::Unauthorized => break Err(error),
                 Err(error) if self.client.env().now() >= deadline => break Err(error),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot open a link for publishing; retrying");
+                    tracing::debug!(error = %Escaped(&error), "cannot open a link for publishing; retrying");
                     sleep(LINK_PAUSE).await;
                 }
             }

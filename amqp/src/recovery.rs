@@ -9,7 +9,9 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, join, join_all},
 };
-use postrider_core::{Binding, Env, Error, ErrorKind, Exchange, Queue, ReplyMode, Result, Target};
+use postrider_core::{
+    Binding, Env, Error, ErrorKind, Escaped, Exchange, Queue, ReplyMode, Result, Target,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -110,7 +112,7 @@ async fn retry_until_restored<'a>(
     client.start_restoring(entity);
     let mut pause = FIRST_PAUSE;
     while let Err(error) = attempt().await {
-        tracing::debug!(entity, %error, "not restored yet; retrying");
+        tracing::debug!(entity, error = %Escaped(&error), "not restored yet; retrying");
         client.set_missing(entity, &error);
         sleep(jittered(client.env(), pause)).await;
         pause = (pause * 2).min(MAX_PAUSE);
@@ -318,7 +320,7 @@ async fn attach_after_end(
         consumer.fail_deleted();
         return;
     }
-    tracing::warn!(%queue, %error, "consumer lost; resubscribing");
+    tracing::warn!(%queue, error = %Escaped(&error), "consumer lost; resubscribing");
     let entity = missing_consumer(queue);
     if quick_ends >= MAX_QUICK_ENDS && consumer.is_detached() {
         client.set_missing(&entity, error);

@@ -1,5 +1,6 @@
 use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
+use postrider_core::Escaped;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -83,7 +84,10 @@ async fn reconnect(client: &Client, epoch: u64, unstable: u32) -> Option<Arc<dyn
         match client.connector().connect(epoch).await {
             Ok(connection) => return Some(connection),
             Err(error) => {
-                tracing::warn!(%error, ?pause, url = client.url(), "cannot reconnect; retrying");
+                tracing::warn!(
+                    error = %Escaped(&error), ?pause, url = client.url(),
+                    "cannot reconnect; retrying"
+                );
             }
         }
         wait(client, pause).await?;

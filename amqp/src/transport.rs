@@ -3,7 +3,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use postrider_core::{
-    Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Health, Plan,
+    Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Health, Plan,
     Publisher, PublisherOptions, QueueInfo, QueueKind, Replies, ReplyAddress, ReplyAddressSender,
     ReplyMode, ReplyOptions, Result, Topology, Transport, TransportEvent, check_name,
 };
@@ -42,7 +42,7 @@ async fn connect_first(
                 sleep(RESET_PAUSE.mul_f64(1.0 + env.random_unit())).await;
             }
             Err(error) if error.kind() == ErrorKind::Unavailable && env.now() < deadline => {
-                tracing::warn!(%error, ?pause, url, "cannot connect; retrying");
+                tracing::warn!(error = %Escaped(&error), ?pause, url, "cannot connect; retrying");
                 sleep(jittered(env, pause)).await;
                 pause = (pause * 2).min(options.max_reconnect_pause.max(FIRST_PAUSE));
             }
@@ -175,7 +175,7 @@ impl Transport for AmqpTransport {
         };
         if needs_pruning && let Err(error) = prune_record(self.client(), &connection).await {
             // The next declaration tries it again.
-            tracing::debug!(%error, "cannot check for deleted queues and exchanges");
+            tracing::debug!(error = %Escaped(&error), "cannot check for deleted queues and exchanges");
         }
         Ok(())
     }

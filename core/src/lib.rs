@@ -39,6 +39,7 @@ mod delivery;
 mod deprecated;
 mod env;
 mod error;
+mod escaped;
 mod event;
 mod headers;
 mod message;
@@ -58,6 +59,7 @@ pub use consumer::{Consumer, ConsumerOptions, StreamStart};
 pub use delivery::{Delivery, DeliveryInfo, Settlement, SettlementSink};
 pub use env::Env;
 pub use error::{Error, ErrorKind, Result};
+pub use escaped::Escaped;
 pub use event::{
     ConnectionState, ConsumerHealth, EventSender, Health, MissingResource, TransportEvent,
 };

@@ -4,7 +4,7 @@ use deadpool_postgres::{
     Hook, HookError, Manager, ManagerConfig, Object, Pool, PoolError, QueueMode, RecyclingMethod,
     Runtime, Timeouts,
 };
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::time::timeout;
 use tokio_postgres::{Config, Row, types::ToSql};
 
@@ -131,7 +131,7 @@ impl Database {
             Err(_) => return,
         };
         if let Err(error) = result {
-            tracing::warn!(%error, "cannot vacuum the outbox");
+            tracing::warn!(error = %Escaped(&error), "cannot vacuum the outbox");
         }
     }
 }

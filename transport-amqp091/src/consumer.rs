@@ -19,8 +19,8 @@ use postrider_amqp::{
     wait_until,
 };
 use postrider_core::{
-    Address, DeliveryInfo, Envelope, Error, ErrorKind, Headers, QueueKind, Result, Settlement,
-    StreamStart,
+    Address, DeliveryInfo, Envelope, Error, ErrorKind, Escaped, Headers, QueueKind, Result,
+    Settlement, StreamStart,
 };
 use tokio::{
     sync::oneshot,
@@ -482,7 +482,10 @@ impl ConsumerTask {
             Ok(()) => self.subscription.ack(tag),
             Err(error) => {
                 let queue = self.subscription.queue();
-                tracing::warn!(%queue, %error, "cannot delay a retry; requeueing the message at once");
+                tracing::warn!(
+                    %queue, error = %Escaped(&error),
+                    "cannot delay a retry; requeueing the message at once"
+                );
                 self.fail(tag);
             }
         }

@@ -18,7 +18,7 @@ use fe2o3_amqp_types::{
     primitives::{Symbol, Value},
 };
 use postrider_amqp::{Call, Connection, connection_lost, no_answer, wait_until};
-use postrider_core::{Env, Error, ErrorKind, HeaderValue, Headers, Result};
+use postrider_core::{Env, Error, ErrorKind, Escaped, HeaderValue, Headers, Result};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{timeout, timeout_at},
@@ -332,7 +332,10 @@ impl Links {
                     let _cancelled = request.response.send(Ok(response));
                 }
             }
-            Err(problem) => tracing::warn!(%problem, "cannot decode a management response"),
+            Err(problem) => tracing::warn!(
+                problem = %Escaped(&problem),
+                "cannot decode a management response"
+            ),
         }
     }
 
@@ -351,7 +354,10 @@ impl Links {
         for (_, mut request) in pending {
             let is_unauthorized = cause.kind() == ErrorKind::Unauthorized;
             if !is_lost && !is_unauthorized && !request.is_retry && request.is_idempotent() {
-                tracing::warn!(%cause, path = request.path, "management session ended; retrying the request");
+                tracing::warn!(
+                    cause = %Escaped(&cause), path = request.path,
+                    "management session ended; retrying the request"
+                );
                 request.is_retry = true;
                 retries.push(request);
                 continue;

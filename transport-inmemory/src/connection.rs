@@ -9,7 +9,7 @@ use std::{
 
 use postrider_core::{
     Capabilities, ConnectionState, ConsumerHealth, ConsumerOptions, Delay, Env, Error, ErrorKind,
-    EventSender, Health, ReplyMode, Result, TransportEvent,
+    Escaped, EventSender, Health, ReplyMode, Result, TransportEvent,
 };
 use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::timeout};
 
@@ -266,7 +266,7 @@ impl Connection {
         }
         let temporary = self.record().temporary();
         for (entity, cause) in self.restore_topology(&temporary) {
-            tracing::error!(%entity, %cause, "resource not restored after reconnecting");
+            tracing::error!(%entity, cause = %Escaped(&cause), "resource not restored after reconnecting");
             self.events.send(TransportEvent::NotRestored { entity, cause });
         }
         for consumer in self.consumers.alive() {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Error, ErrorKind, Queue, Result, Topology, Transport};
+use postrider_core::{Error, ErrorKind, Escaped, Queue, Result, Topology, Transport};
 use tokio::time::{Instant, sleep};
 
 pub(super) const LOCK_EXPIRY: Duration = Duration::from_secs(30);
@@ -56,7 +56,9 @@ impl PublishLock {
                 Err(error) if matches!(error.kind(), ErrorKind::Locked | ErrorKind::Closed) => {
                     return;
                 }
-                Err(error) => tracing::debug!(%error, "lock not released; retrying"),
+                Err(error) => {
+                    tracing::debug!(error = %Escaped(&error), "lock not released; retrying");
+                }
             }
         }
     }

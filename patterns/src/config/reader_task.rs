@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
-use postrider_core::{Envelope, Message, Result, Transport};
+use postrider_core::{Envelope, Escaped, Message, Result, Transport};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -65,7 +65,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
                     match retained {
                         Ok(Some(retained)) => self.update(&retained.message),
                         Ok(None) => {}
-                        Err(error) => tracing::debug!(%error, "cannot read the retained value"),
+                        Err(error) => tracing::debug!(
+                            error = %Escaped(&error),
+                            "cannot read the retained value"
+                        ),
                     }
                 }
                 () = sleep_until(refresh_at) => {
@@ -114,7 +117,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
         match self.setting.report(&report, left, self.codec) {
             Ok(envelope) => self.background.publish(envelope),
             // The size of all fields is limited.
-            Err(error) => tracing::error!(%error, "cannot encode a report"),
+            Err(error) => tracing::error!(error = %Escaped(&error), "cannot encode a report"),
         }
     }
 

@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{ConsumerOptions, Envelope, Error, ErrorKind, Result, Transport};
+use postrider_core::{ConsumerOptions, Envelope, Error, ErrorKind, Escaped, Result, Transport};
 use tokio::time::timeout;
 
 /// Time without a delivery before the message count is read. The count alone is not reliable, because a message that
@@ -37,7 +37,10 @@ pub(super) async fn peek(
                 delivery.release();
                 if let Some(reason) = malformed {
                     // The next published value replaces it.
-                    tracing::warn!(queue = retained_queue, %reason, "malformed configuration value ignored");
+                    tracing::warn!(
+                        queue = retained_queue, reason = %Escaped(&reason),
+                        "malformed configuration value ignored"
+                    );
                     return Ok(None);
                 }
                 return Ok(Some(envelope));

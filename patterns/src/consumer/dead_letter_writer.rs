@@ -7,8 +7,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Headers, Publisher, PublisherExt,
-    Result, Topology, Transport,
+    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher,
+    PublisherExt, Result, Topology, Transport,
 };
 
 use super::{
@@ -128,7 +128,7 @@ impl DeadLetterWriter {
             }
             let dead_letter_queue = &*self.dead_letter_queue;
             tracing::error!(
-                queue = %info.queue, dead_letter_queue, %error, %failed,
+                queue = %info.queue, dead_letter_queue, error = %Escaped(&error), failed = %Escaped(&failed),
                 "dead letter not stored; the queue is paused until it is"
             );
             pause.get_or_insert_with(|| self.pause(info, &failed));
@@ -142,7 +142,7 @@ impl DeadLetterWriter {
     async fn declare(&self) {
         if let Err(failed) = declare(&*self.transport, &self.topology).await {
             let dead_letter_queue = &*self.dead_letter_queue;
-            tracing::error!(dead_letter_queue, %failed, "dead-letter queue not declared");
+            tracing::error!(dead_letter_queue, failed = %Escaped(&failed), "dead-letter queue not declared");
         }
     }
 

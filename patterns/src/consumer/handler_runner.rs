@@ -1,7 +1,7 @@
 use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
 use futures_util::FutureExt;
-use postrider_core::{DeliveryInfo, Env};
+use postrider_core::{DeliveryInfo, Env, Escaped};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -90,7 +90,10 @@ impl HandlerRunner {
                 return Disposition::Release;
             }
             let decision = self.policy.decide(&error, failures, self.env.random_unit());
-            tracing::warn!(queue = %info.queue, %error, failures, ?decision, "handler failed");
+            tracing::warn!(
+                queue = %info.queue, error = %Escaped(&error), failures, ?decision,
+                "handler failed"
+            );
             let delay = match decision {
                 Decision::RetryNow => Duration::ZERO,
                 Decision::RetryAfter(delay) => delay,

@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::{TryStreamExt, stream};
 use postrider_core::{
-    Consumer, ConsumerOptions, Delivery, DeliveryInfo, Envelope, Error, ErrorKind, Result,
+    Consumer, ConsumerOptions, Delivery, DeliveryInfo, Envelope, Error, ErrorKind, Escaped, Result,
     Transport,
 };
 use tokio::{
@@ -338,7 +338,7 @@ impl<P: Process> ConsumeLoop<P> {
             let delivery = match stop.run_until_cancelled(self.consumer.recv()).await?? {
                 Ok(delivery) => delivery,
                 Err(error) => {
-                    tracing::error!(%error, "consumer failed");
+                    tracing::error!(error = %Escaped(&error), "consumer failed");
                     return Some(Arc::new(error));
                 }
             };
@@ -445,12 +445,18 @@ impl<P: Process> ActiveDelivery<P> {
             Disposition::DeadLetter(error) => {
                 match runner.dead_letters.store(&envelope, &info, &error).await {
                     Ok(()) => {
-                        tracing::error!(queue = %info.queue, %error, "message dead-lettered");
+                        tracing::error!(
+                            queue = %info.queue, error = %Escaped(&error),
+                            "message dead-lettered"
+                        );
                         runner.process.dead_lettered(&envelope, &info, &error).await;
                         self.settle(Outcome::DeadLettered, Delivery::ack);
                     }
                     Err(refused) if is_refused(refused.kind()) => {
-                        tracing::error!(queue = %info.queue, %error, %refused, "message dropped");
+                        tracing::error!(
+                            queue = %info.queue, error = %Escaped(&error), refused = %Escaped(&refused),
+                            "message dropped"
+                        );
                         self.settle(Outcome::Acked, Delivery::ack);
                     }
                     Err(_closed) => drop(self),

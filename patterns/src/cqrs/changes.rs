@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::Result;
+use postrider_core::{Escaped, Result};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -92,7 +92,7 @@ async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>) {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "events not read; cached answers may be outdated");
+                tracing::warn!(error = %Escaped(&error), "events not read; cached answers may be outdated");
                 backoff.wait().await;
                 continue;
             }

@@ -5,8 +5,8 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Confirm, Envelope, Error, ErrorKind, Headers, Message, Publisher, PublisherExt,
-    PublisherOptions, Result,
+    Address, Confirm, Envelope, Error, ErrorKind, Escaped, Headers, Message, Publisher,
+    PublisherExt, PublisherOptions, Result,
 };
 use tokio::time::{Instant, sleep_until};
 
@@ -274,7 +274,7 @@ impl<'a> Redrive<'a> {
     fn fail(&mut self, letter: Letter, error: Error) {
         let message = letter.delivery.message();
         let (id, message_type) = (message.message_id.as_deref(), message.message_type.as_deref());
-        tracing::warn!(%error, id, message_type, "dead letter not redriven");
+        tracing::warn!(error = %Escaped(&error), id, message_type, "dead letter not redriven");
         self.report.failed += 1;
         self.report.failure.get_or_insert(error);
         self.scan.keep(letter);

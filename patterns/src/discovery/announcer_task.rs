@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use postrider_core::{Address, Env, Envelope, Message, Result};
+use postrider_core::{Address, Env, Envelope, Escaped, Message, Result};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -119,7 +119,7 @@ impl AnnouncerTask {
             Ok(message) => Some(message),
             Err(error) => {
                 // The size was checked by `start` and `set_health`.
-                tracing::error!(%error, "cannot encode an announcement");
+                tracing::error!(error = %Escaped(&error), "cannot encode an announcement");
                 None
             }
         }

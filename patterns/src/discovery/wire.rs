@@ -1,7 +1,7 @@
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use postrider_core::{
-    Address, Binding, Envelope, Exchange, HeaderValue, Message, Queue, Result, Topology,
+    Address, Binding, Envelope, Escaped, Exchange, HeaderValue, Message, Queue, Result, Topology,
 };
 use semver::Version;
 use serde::{Deserialize, Serialize};
@@ -226,7 +226,7 @@ pub(super) fn read(message: &Message) -> Result<DiscoveryMessage, InvalidMessage
 fn body(message: &Message) -> Result<Body<'_>, InvalidMessage> {
     let content_type = message.content_type.as_deref();
     Codec::decode_within(content_type, &message.body, LIMITS).map_err(|error| {
-        tracing::debug!(%error, "cannot decode an announcement");
+        tracing::debug!(error = %Escaped(&error), "cannot decode an announcement");
         InvalidMessage::Undecodable
     })
 }

@@ -1,4 +1,4 @@
-use postrider_core::Result;
+use postrider_core::{Escaped, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Aggregate, Entity, Repository};
@@ -39,7 +39,7 @@ impl<A: Aggregate + Serialize + DeserializeOwned> Repository<A> {
             Ok(match encode(entity) {
                 Ok(data) => Changes::new().item(ItemChange::put(KIND, stream, data)),
                 Err(error) => {
-                    tracing::warn!(stream, %error, "snapshot cannot be encoded");
+                    tracing::warn!(stream, error = %Escaped(&error), "snapshot cannot be encoded");
                     Changes::new()
                 }
             })

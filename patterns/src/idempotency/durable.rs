@@ -7,7 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use postrider_core::{Env, ErrorKind};
+use postrider_core::{Env, ErrorKind, Escaped};
 use tokio::{runtime::Handle, time::Instant};
 
 use super::{
@@ -124,7 +124,10 @@ impl DurableIdempotencyStore {
         let keys = self.clone();
         runtime.spawn(async move {
             if let Err(error) = keys.update(key, change).await {
-                tracing::warn!(%error, "idempotency key not released; its lease will expire");
+                tracing::warn!(
+                    error = %Escaped(&error),
+                    "idempotency key not released; its lease will expire"
+                );
             }
         });
     }
@@ -251,7 +254,7 @@ impl IdempotencyStore for DurableIdempotencyStore {
             let keys = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = keys.clean_up().await {
-                    tracing::warn!(%error, "old idempotency keys not deleted");
+                    tracing::warn!(error = %Escaped(&error), "old idempotency keys not deleted");
                 }
             });
         }

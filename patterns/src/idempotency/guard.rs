@@ -1,5 +1,6 @@
 use std::{pin::pin, time::Duration};
 
+use postrider_core::Escaped;
 use tokio::time::sleep;
 
 use super::{Claim, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply, Withdrawal};
@@ -82,7 +83,7 @@ impl<'a> ClaimGuard<'a> {
         if !is_paused()
             && let Err(error) = self.store.claim(&self.claim, LEASE).await
         {
-            tracing::warn!(%error, "lease of an idempotency key not extended");
+            tracing::warn!(error = %Escaped(&error), "lease of an idempotency key not extended");
         }
     }
 

@@ -1,7 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Confirm, Envelope, ErrorKind, Publisher, PublisherOptions, Result, Transport, Verdict,
+    Confirm, Envelope, ErrorKind, Escaped, Publisher, PublisherOptions, Result, Transport, Verdict,
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -56,7 +56,7 @@ async fn run(publisher: Arc<dyn Publisher>, mut jobs: mpsc::Receiver<Job>) {
     while let Some(Job { envelope, outcome }) = jobs.recv().await {
         let Some(outcome) = outcome else {
             if let Err(error) = publisher.send(envelope).await.map(drop::<Confirm>) {
-                tracing::debug!(%error, "message not published");
+                tracing::debug!(error = %Escaped(&error), "message not published");
             }
             continue;
         };

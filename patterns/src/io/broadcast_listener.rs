@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
-    Consumer, ConsumerOptions, Delivery, Envelope, ErrorKind, Result, Topology, Transport,
+    Consumer, ConsumerOptions, Delivery, Envelope, ErrorKind, Escaped, Result, Topology, Transport,
     TransportEvent,
 };
 use tokio::{
@@ -104,7 +104,10 @@ impl ListenerTask {
                 delivery = consumer.recv() => match delivery? {
                     Ok(delivery) => self.forward(delivery).await?,
                     Err(error) => {
-                        tracing::warn!(queue = %self.queue, %error, "resubscribing after an error");
+                        tracing::warn!(
+                            queue = %self.queue, error = %Escaped(&error),
+                            "resubscribing after an error"
+                        );
                         drop(consumer);
                         consumer = self.restore().await?;
                     }
@@ -130,7 +133,10 @@ impl ListenerTask {
             TransportEvent::Restored { .. } => {
                 sleep(REBIND_DELAY).await;
                 if let Err(error) = self.transport.declare(&self.topology).await {
-                    tracing::warn!(queue = %self.queue, %error, "bindings not declared again");
+                    tracing::warn!(
+                        queue = %self.queue, error = %Escaped(&error),
+                        "bindings not declared again"
+                    );
                 }
                 self.send(BroadcastEvent::Restored).await
             }
@@ -152,7 +158,10 @@ impl ListenerTask {
                     return Some(consumer);
                 }
                 Err(error) if error.kind() == ErrorKind::Closed => return None,
-                Err(error) => tracing::warn!(queue = %self.queue, %error, "cannot resubscribe yet"),
+                Err(error) => tracing::warn!(
+                    queue = %self.queue, error = %Escaped(&error),
+                    "cannot resubscribe yet"
+                ),
             }
             let jitter = 0.5 + 0.5 * self.transport.env().random_unit();
             sleep(backoff.next_delay().mul_f64(jitter)).await;

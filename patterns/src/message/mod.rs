@@ -18,7 +18,7 @@ mod key_hash;
 mod naming;
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use postrider_core::Delivery;
+use postrider_core::{Delivery, Escaped};
 
 pub use self::{
     dead_letter_queue::{dead_letter_route, dead_letter_topology},
@@ -43,7 +43,7 @@ pub(crate) fn well_formed(delivery: Delivery) -> Option<Delivery> {
     let (queue, message) = (&*info.queue, delivery.message());
     let (message_id, message_type) =
         (message.message_id.as_deref(), message.message_type.as_deref());
-    tracing::warn!(queue, message_id, message_type, %reason, "malformed message dropped");
+    tracing::warn!(queue, message_id, message_type, reason = %Escaped(&reason), "malformed message dropped");
     delivery.ack();
     None
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use postrider_core::HeaderValue;
+use postrider_core::{Escaped, HeaderValue};
 
 use super::{Middleware, Next};
 use crate::{
@@ -161,7 +161,10 @@ impl Middleware for Deduplicate {
             return if is_done { Ok(()) } else { Err(error) };
         }
         if let Err(error) = guard.complete(None).await {
-            tracing::warn!(queue, key, %error, "idempotency key not stored; duplicates will be handled");
+            tracing::warn!(
+                queue, key, error = %Escaped(&error),
+                "idempotency key not stored; duplicates will be handled"
+            );
         }
         Ok(())
     }

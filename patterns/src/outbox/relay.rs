@@ -1,6 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Env, Error, ErrorKind, Publisher, PublisherOptions, Result, Transport};
+use postrider_core::{
+    Env, Error, ErrorKind, Escaped, Publisher, PublisherOptions, Result, Transport,
+};
 
 use super::session::Session;
 use crate::{
@@ -118,7 +120,7 @@ impl RelayTask {
         let result = control.abort.run_until_cancelled(relay).await;
         let error = result.flatten().and_then(Result::err);
         if let Some(error) = &error {
-            tracing::error!(%error, "outbox relay ended");
+            tracing::error!(error = %Escaped(&error), "outbox relay ended");
         }
         control.state.send_replace(State::Ended(error.map(Arc::new)));
         lease.release().await;

@@ -1,6 +1,6 @@
 use std::{future::pending, mem, time::Duration};
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::{
     sync::watch,
     task::{JoinError, JoinSet},
@@ -160,9 +160,9 @@ impl<'a> Session<'a> {
         self.count(Count::Retried);
         // While the broker is unavailable, many keys fail.
         if is_first && self.buffer.failing_keys() == 1 {
-            tracing::warn!(%error, key, "message of the outbox not published; retrying");
+            tracing::warn!(error = %Escaped(&error), key, "message of the outbox not published; retrying");
         } else {
-            tracing::debug!(%error, key, "message of the outbox not published; retrying");
+            tracing::debug!(error = %Escaped(&error), key, "message of the outbox not published; retrying");
         }
         Ok(())
     }
@@ -181,7 +181,10 @@ impl<'a> Session<'a> {
         };
         let moved = moved.await;
         if self.check(moved).await.is_some() {
-            tracing::error!(%error, key, id, "cannot publish a message of the outbox; see `postrider messages list`");
+            tracing::error!(
+                error = %Escaped(&error), key, id,
+                "cannot publish a message of the outbox; see `postrider messages list`"
+            );
             self.count(Count::DeadLettered);
             self.buffer.end_pause(key);
         }
@@ -204,7 +207,7 @@ impl<'a> Session<'a> {
                 Some(value)
             }
             Err(error) => {
-                tracing::warn!(%error, "outbox not available; retrying");
+                tracing::warn!(error = %Escaped(&error), "outbox not available; retrying");
                 self.store_backoff.wait().await;
                 None
             }

@@ -8,7 +8,7 @@ use futures_util::{
     future::BoxFuture,
     stream::{BoxStream, Stream},
 };
-use postrider_core::{Env, TransportEvent};
+use postrider_core::{Env, Escaped, TransportEvent};
 use tokio_util::sync::CancellationToken;
 
 use crate::{consumer::catch_panic, error::HandlerError};
@@ -50,7 +50,7 @@ pub(super) async fn report(
         let mut gaps = std::pin::pin!(gaps(events, queue, env));
         while let Some(gap) = gaps.next().await {
             if let Err(error) = catch_panic(handler(gap)).await {
-                tracing::error!(%error, "gap handler failed");
+                tracing::error!(error = %Escaped(&error), "gap handler failed");
             }
         }
     };

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use postrider_core::{Address, Capabilities, Envelope, Headers, Publisher, PublisherExt};
+use postrider_core::{Address, Capabilities, Envelope, Escaped, Headers, Publisher, PublisherExt};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::JoinHandle,
@@ -104,7 +104,9 @@ async fn send(mut waiting: mpsc::Receiver<PendingCopy>, publisher: Arc<dyn Publi
         async move {
             match publisher.publish(copy.envelope.clone()).await {
                 Ok(()) => copy.delivered(),
-                Err(error) => tracing::warn!(%error, "copy for the wire tap dropped"),
+                Err(error) => {
+                    tracing::warn!(error = %Escaped(&error), "copy for the wire tap dropped");
+                }
             }
         }
     });

@@ -2,7 +2,7 @@ use std::{borrow::Cow, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{HeaderValue, Message};
+use postrider_core::{Escaped, HeaderValue, Message};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{RejectionDetail, RpcError};
@@ -94,7 +94,10 @@ pub(super) fn with_error_headers(
     match error.detail().map(|detail| detail.header(codec)) {
         Some(Ok(detail)) => message.headers.set(headers::ERROR_DETAIL, detail),
         Some(Err(failed)) => {
-            tracing::error!(%error, %failed, "domain error sent without its value");
+            tracing::error!(
+                error = %Escaped(&error), failed = %Escaped(&failed),
+                "domain error sent without its value"
+            );
         }
         None => {}
     }

@@ -1,7 +1,7 @@
 use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use postrider_core::{Error, ErrorKind, Result, Transport};
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
 
 use super::part::{Part, Started};
 use crate::{
@@ -39,7 +39,7 @@ impl Background {
             let error = match abort.run_until_cancelled(catch_panic(future)).await {
                 Some(Ok(())) => None,
                 Some(Err(error)) => {
-                    tracing::error!(part, %error, "part failed");
+                    tracing::error!(part, error = %Escaped(&error), "part failed");
                     Some(Arc::new(Error::new(ErrorKind::Internal, "run", error.to_string())))
                 }
                 None => {

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use postrider_core::Escaped;
 use tokio::{task::JoinHandle, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -58,7 +59,10 @@ async fn report_health(announcer: Announcer, monitor: ServiceMonitor, stop: Canc
                 if let Err(error) =
                     result.or_else(|_| announcer.set_health(with_short_reason(&health)))
                 {
-                    tracing::warn!(%error, "health not announced: the announcement is too large");
+                    tracing::warn!(
+                        error = %Escaped(&error),
+                        "health not announced: the announcement is too large"
+                    );
                 }
                 announced = Some(health);
             }
@@ -67,7 +71,7 @@ async fn report_health(announcer: Announcer, monitor: ServiceMonitor, stop: Canc
     };
     stop.run_until_cancelled(updating).await;
     if let Err(error) = announcer.leave().await {
-        tracing::warn!(%error, "announcement not removed; it expires with its lease");
+        tracing::warn!(error = %Escaped(&error), "announcement not removed; it expires with its lease");
     }
 }
 

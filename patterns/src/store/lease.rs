@@ -1,7 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use chrono::DateTime;
-use postrider_core::{Env, ErrorKind, Result};
+use postrider_core::{Env, ErrorKind, Escaped, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -59,7 +59,10 @@ impl Lease {
             match self.try_acquire(&mut exists).await {
                 Ok(true) => return end,
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, kind = self.kind, "lease not available"),
+                Err(error) => tracing::warn!(
+                    error = %Escaped(&error), kind = self.kind,
+                    "lease not available"
+                ),
             }
             sleep(PAUSE).await;
         }
@@ -94,7 +97,9 @@ impl Lease {
             let end = self.env.deadline(self.duration);
             match self.try_renew().await {
                 Ok(is_owner) => return is_owner.then_some(end),
-                Err(error) => tracing::warn!(%error, kind = self.kind, "lease not renewed"),
+                Err(error) => {
+                    tracing::warn!(error = %Escaped(&error), kind = self.kind, "lease not renewed");
+                }
             }
             sleep(PAUSE).await;
         }
@@ -109,7 +114,7 @@ impl Lease {
     /// Lets another process take over at once.
     pub(crate) async fn release(&self) {
         if let Err(error) = self.store.renew(&self.kind, self.owner, Duration::ZERO).await {
-            tracing::debug!(%error, kind = self.kind, "lease not released");
+            tracing::debug!(error = %Escaped(&error), kind = self.kind, "lease not released");
         }
     }
 }

@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Address, Binding, Consumer, Envelope, Exchange, Message, Queue, Topology};
+use postrider_core::{
+    Address, Binding, Consumer, Envelope, Escaped, Exchange, Message, Queue, Topology,
+};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -51,7 +53,7 @@ pub(super) async fn listen(
         let delivery = match received {
             Ok(delivery) => delivery,
             Err(error) => {
-                tracing::error!(%error, "worker no longer receives cancellations");
+                tracing::error!(error = %Escaped(&error), "worker no longer receives cancellations");
                 return;
             }
         };

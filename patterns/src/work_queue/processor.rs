@@ -5,7 +5,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use postrider_core::{DeliveryInfo, Env, Envelope, HeaderValue, Message};
+use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -185,7 +185,10 @@ impl Process for TaskProcessor {
                     let body = report.as_ref().and_then(|report| report.as_ref().ok().cloned());
                     let completion = id.zip(body).map(|(id, body)| unique::completion(id, body));
                     if let Err(error) = claim.complete(completion).await {
-                        tracing::warn!(%error, "unique key not stored; duplicates may be handled");
+                        tracing::warn!(
+                            error = %Escaped(&error),
+                            "unique key not stored; duplicates may be handled"
+                        );
                     }
                 }
                 if let Some((reporter, report)) = reporter.as_ref().zip(report)

@@ -5,8 +5,8 @@ use std::{
 
 use bytes::Bytes;
 use postrider_core::{
-    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Message, Publisher, PublisherExt,
-    Result,
+    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Message, Publisher,
+    PublisherExt, Result,
 };
 use tokio::time::Instant;
 
@@ -87,7 +87,7 @@ impl Reporter {
     pub(super) fn report(&self, event: TaskEvent<'_>) {
         match report::encode(self.codec, self.reports.limits, self.attempt, event) {
             Ok(body) => self.reports.background.publish(self.envelope(body)),
-            Err(error) => tracing::debug!(%error, "cannot encode a task report"),
+            Err(error) => tracing::debug!(error = %Escaped(&error), "cannot encode a task report"),
         }
     }
 
@@ -100,7 +100,7 @@ impl Reporter {
             },
             Err(error) => {
                 self.reports.counters.add(Count::RepliesDropped);
-                tracing::error!(%error, "cannot encode the final report of a task");
+                tracing::error!(error = %Escaped(&error), "cannot encode the final report of a task");
                 ReportOutcome::Done
             }
         }
@@ -135,7 +135,10 @@ impl Reporter {
             };
             match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::TimedOut | ErrorKind::Unknown => {
-                    tracing::warn!(task = %self.id, %error, "final report not published; retrying");
+                    tracing::warn!(
+                        task = %Escaped(&self.id), error = %Escaped(&error),
+                        "final report not published; retrying"
+                    );
                 }
                 _ => return Err(error),
             }
@@ -148,7 +151,7 @@ impl Reporter {
             return ReportOutcome::Closed;
         }
         self.reports.counters.add(Count::RepliesDropped);
-        tracing::debug!(task = %self.id, %error, "final report dropped");
+        tracing::debug!(task = %Escaped(&self.id), error = %Escaped(&error), "final report dropped");
         ReportOutcome::Done
     }
 

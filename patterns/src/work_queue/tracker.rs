@@ -12,8 +12,8 @@ use std::{
 
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
-    Envelope, Error, ErrorKind, Publisher, Replies, ReplyAddress, ReplyOptions, Result, Transport,
-    TransportEvent,
+    Envelope, Error, ErrorKind, Escaped, Publisher, Replies, ReplyAddress, ReplyOptions, Result,
+    Transport, TransportEvent,
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -288,7 +288,7 @@ async fn listen(
             },
         }
     };
-    tracing::debug!(%cause, "receiver of task reports ended");
+    tracing::debug!(cause = %Escaped(&cause), "receiver of task reports ended");
     table.state().closed = true;
     table.set_unknown(&cause);
 }
@@ -316,11 +316,13 @@ fn receive(
                 let publisher = Arc::clone(publisher);
                 tokio::spawn(async move {
                     if let Err(error) = publisher.send(cancel).await.map(drop) {
-                        tracing::debug!(%error, "cancellation not sent");
+                        tracing::debug!(error = %Escaped(&error), "cancellation not sent");
                     }
                 });
             }
         }
-        Err(error) => tracing::warn!(%error, task = id, "cannot decode a task report"),
+        Err(error) => {
+            tracing::warn!(error = %Escaped(&error), task = id, "cannot decode a task report");
+        }
     }
 }

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_core::{HeaderValue, Headers};
+use postrider_core::{Escaped, HeaderValue, Headers};
 
 use crate::{
     idempotency::{Claim, ClaimGuard, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply},
@@ -37,7 +37,10 @@ pub(super) async fn claim<'a>(
         }
         Ok(_duplicate) => Err(None),
         Err(error) => {
-            tracing::warn!(queue, task_id, %error, "unique key not checked; the task is handled");
+            tracing::warn!(
+                queue, task_id, error = %Escaped(&error),
+                "unique key not checked; the task is handled"
+            );
             Ok(guard)
         }
     }

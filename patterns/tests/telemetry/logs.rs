@@ -14,6 +14,7 @@ use crate::support::{
 
 tests! {
     in_memory:
+        text_of_a_message_cannot_forge_lines,
         each_line_about_a_failure_names_the_message,
         a_cancelled_handler_is_logged_with_the_consumer_timeout,
         a_received_trace_continues_in_all_messages_that_a_handler_causes;
@@ -80,6 +81,26 @@ async fn a_cancelled_handler_is_logged_with_the_consumer_timeout(world: &World) 
     let lines = LINES.take();
     let parts = ["WARN", id.as_str(), "consumer timeout", "consumer_timeout=6s"];
     assert!(lines.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{lines}");
+}
+
+async fn text_of_a_message_cannot_forge_lines(world: &World) {
+    const TEXT: &str = "a\r\nFORGED \x1b[2J";
+    LINES.take();
+    let transport = world.transport().await;
+    let worker = world.worker().on(|_: Job, _| async { Err(HandlerError::invalid(TEXT)) });
+    let running = worker.start(&transport).await.unwrap();
+    let messages = [
+        Message::new(r#"{"type":"job","params":{"number":1}}"#).with_message_id(TEXT),
+        Message::new(r#"{"params":{}}"#).with_type(TEXT),
+        Message::new("{}").with_content_type(TEXT),
+    ];
+    for message in messages {
+        publish(&*transport, Address::queue("job"), message).await;
+    }
+    eventually(|| running.stats(), |stats| stats.dead_lettered == 3).await;
+    let lines = LINES.take();
+    assert!(lines.contains(r"a\r\nFORGED \u{1b}[2J"), "{lines:?}");
+    assert!(!lines.contains(['\r', '\x1b']) && !lines.contains("\nFORGED"), "{lines:?}");
 }
 
 async fn a_received_trace_continues_in_all_messages_that_a_handler_causes(world: &World) {

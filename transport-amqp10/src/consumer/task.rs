@@ -18,7 +18,7 @@ use postrider_amqp::{
     delay::{DELIVERY_TIME, FIRST_FAILED},
     no_answer, queue_retry_delay, resume, retry_later, wait_until,
 };
-use postrider_core::{DeliveryInfo, Error, ErrorKind, Result, Settlement};
+use postrider_core::{DeliveryInfo, Error, ErrorKind, Escaped, Result, Settlement};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
@@ -344,7 +344,10 @@ impl ConsumerTask {
             return Ok(());
         };
         let queue = self.subscription.queue();
-        tracing::warn!(%queue, %error, "cannot delay a retry; requeueing the message at once");
+        tracing::warn!(
+            %queue, error = %Escaped(&error),
+            "cannot delay a retry; requeueing the message at once"
+        );
         let delivered = self.subscription.unsettled_delivery(tag);
         let first_failed = delivered.and_then(|delivered| delivered.info.first_failed);
         self.fail(tag, Duration::ZERO, first_failed).await

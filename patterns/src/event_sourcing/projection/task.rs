@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::Result;
+use postrider_core::{Escaped, Result};
 use tokio::time::sleep;
 
 use super::{Checkpoint, Handler};
@@ -46,7 +46,10 @@ impl ProjectionTask {
                     () = stop.cancelled() => {}
                 },
                 Err(error) => {
-                    tracing::warn!(%error, projection = self.name, "projection failed; retrying");
+                    tracing::warn!(
+                        error = %Escaped(&error), projection = self.name,
+                        "projection failed; retrying"
+                    );
                     stop.run_until_cancelled(backoff.wait()).await;
                 }
             }

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{DeliveryInfo, Envelope, ErrorKind, HeaderValue, Result};
+use postrider_core::{DeliveryInfo, Envelope, ErrorKind, Escaped, HeaderValue, Result};
 use tokio::{
     sync::{MappedMutexGuard, Mutex, MutexGuard, Notify},
     time::{Instant, sleep, timeout},
@@ -309,7 +309,7 @@ impl BlockedKeys {
                 }
                 Err(error) => {
                     requests.store(0, Ordering::Relaxed);
-                    tracing::warn!(%error, "handled dead letters not removed yet");
+                    tracing::warn!(error = %Escaped(&error), "handled dead letters not removed yet");
                 }
             }
             sleep(RETRY_PAUSE).await;
@@ -402,7 +402,9 @@ impl BlockedKeys {
             };
             match letters {
                 Ok(letters) => return letters,
-                Err(error) => tracing::warn!(queue, %error, "dead letters not read yet"),
+                Err(error) => {
+                    tracing::warn!(queue, error = %Escaped(&error), "dead letters not read yet");
+                }
             }
             sleep(RETRY_PAUSE).await;
         }

@@ -9,7 +9,7 @@ use futures_util::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
-use postrider_core::{Consumer, Delivery, Envelope, Error, TransportEvent};
+use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEvent};
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
 use tracing::Instrument;
 
@@ -100,7 +100,7 @@ impl<P: Process> OrderedLoop<P> {
                 delivery = self.consumer.recv() => match delivery? {
                     Ok(delivery) => self.accept(delivery).await,
                     Err(error) => {
-                        tracing::error!(%error, "consumer failed");
+                        tracing::error!(error = %Escaped(&error), "consumer failed");
                         return Some(Arc::new(error));
                     }
                 },

@@ -1,6 +1,6 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use postrider_core::{Address, DeliveryInfo, Envelope};
+use postrider_core::{Address, DeliveryInfo, Envelope, Escaped};
 use tokio::{sync::Semaphore, time::sleep};
 use tracing::Instrument;
 
@@ -167,7 +167,7 @@ impl<P: Process> OrderedHandler<P> {
             }
         };
         partition.store(number, key, envelope, info, error).await.ok()?;
-        tracing::error!(queue = %info.queue, %error, "message dead-lettered");
+        tracing::error!(queue = %info.queue, error = %Escaped(&error), "message dead-lettered");
         self.runner.process.dead_lettered(envelope, info, error).await;
         Some(true)
     }
@@ -246,9 +246,12 @@ impl<P: Process> OrderedHandler<P> {
         let outcome = match self.attempt(&envelope, delivery).instrument(span.clone()).await {
             Some(Ok(())) => Outcome::Acked,
             Some(Err((error, _))) => {
-                span.in_scope(
-                    || tracing::error!(queue = %info.queue, key, %error, "key stays blocked"),
-                );
+                span.in_scope(|| {
+                    tracing::error!(
+                        queue = %info.queue, key, error = %Escaped(&error),
+                        "key stays blocked"
+                    );
+                });
                 Outcome::DeadLettered
             }
             None => Outcome::Released,

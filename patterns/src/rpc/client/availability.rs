@@ -11,7 +11,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared, WeakShared},
 };
-use postrider_core::{Env, Publisher, Transport, Verdict};
+use postrider_core::{Env, Escaped, Publisher, Transport, Verdict};
 use tokio::time::Instant;
 
 use super::{call::Call, control_sender::ControlSender};
@@ -177,7 +177,7 @@ impl Checker {
             Ok(None) => Availability::NoQueue,
             // The request itself will fail if the service is not available.
             Err(error) => {
-                tracing::debug!(%queue, %error, "availability of the service not checked");
+                tracing::debug!(%queue, error = %Escaped(&error), "availability of the service not checked");
                 Availability::Available
             }
         }

@@ -10,8 +10,8 @@ use std::{
 
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
-    Error, ErrorKind, PublisherOptions, Replies, ReplyMode, ReplyOptions, Result, Transport,
-    TransportEvent,
+    Error, ErrorKind, Escaped, PublisherOptions, Replies, ReplyMode, ReplyOptions, Result,
+    Transport, TransportEvent,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -209,6 +209,6 @@ async fn receive(
             }
         }
     };
-    tracing::debug!(%cause, "client receives no more replies");
+    tracing::debug!(cause = %Escaped(&cause), "client receives no more replies");
     pending.close(&cause);
 }

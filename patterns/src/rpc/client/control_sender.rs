@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Address, Message, Publisher, ReplyAddress, Result, Transport};
+use postrider_core::{Address, Escaped, Message, Publisher, ReplyAddress, Result, Transport};
 use tokio::{sync::mpsc, time::Instant};
 
 use super::pending_calls::PendingGuard;
@@ -81,7 +81,7 @@ impl ControlSender {
 
     fn send(&self, job: Job) {
         if let Err(error) = self.jobs.try_send(job) {
-            tracing::debug!(%error, "control message dropped");
+            tracing::debug!(error = %Escaped(&error), "control message dropped");
         }
     }
 
@@ -128,7 +128,7 @@ async fn run(
             Err(error) => Err(error),
         };
         if let Err(error) = sent {
-            tracing::debug!(%error, "control message not sent");
+            tracing::debug!(error = %Escaped(&error), "control message not sent");
         }
     }
 }

@@ -1,7 +1,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use postrider_core::{Address, Envelope, HeaderValue, Headers, Verdict};
+use postrider_core::{Address, Envelope, Escaped, HeaderValue, Headers, Verdict};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout_at;
 
@@ -288,7 +288,7 @@ impl Inner {
             let reply = match replies.recv().await {
                 Ok(reply) => reply,
                 Err(cause) => {
-                    tracing::debug!(%cause, "remaining answers lost");
+                    tracing::debug!(cause = %Escaped(&cause), "remaining answers lost");
                     return;
                 }
             };

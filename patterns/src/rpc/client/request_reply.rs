@@ -14,7 +14,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{
-    Address, Confirm, Env, Envelope, Message, Publisher, ReplyAddress, Transport, Verdict,
+    Address, Confirm, Env, Envelope, Escaped, Message, Publisher, ReplyAddress, Transport, Verdict,
 };
 use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
@@ -193,7 +193,7 @@ impl Inner {
             if let Some(unknown) = unknown.take_if(|_| is_last) {
                 return Err(unknown);
             }
-            tracing::debug!(service = %call.service, "outcome unknown; retrying the call");
+            tracing::debug!(service = %Escaped(&call.service), "outcome unknown; retrying the call");
             sleep(delay).await;
             self.retries.fetch_add(1, Ordering::Relaxed);
         }

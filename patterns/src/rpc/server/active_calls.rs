@@ -3,7 +3,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use postrider_core::{Consumer, Envelope};
+use postrider_core::{Consumer, Envelope, Escaped};
 use tokio::sync::watch;
 
 use crate::{
@@ -98,7 +98,10 @@ pub(super) async fn receive_control(mut consumer: Consumer, calls: Arc<ActiveCal
                 calls.handle_control(delivery.envelope());
                 delivery.ack();
             }
-            Err(error) => tracing::error!(%error, "server no longer receives cancellations"),
+            Err(error) => tracing::error!(
+                error = %Escaped(&error),
+                "server no longer receives cancellations"
+            ),
         }
     }
 }

@@ -20,8 +20,8 @@ use std::{
 
 use futures_util::{Stream, StreamExt, stream};
 use postrider_core::{
-    Binding, Consumer, ConsumerOptions, Error, ErrorKind, Exchange, Overflow, PublisherOptions,
-    Queue, Result, Topology, Transport,
+    Binding, Consumer, ConsumerOptions, Error, ErrorKind, Escaped, Exchange, Overflow,
+    PublisherOptions, Queue, Result, Topology, Transport,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::sync::CancellationToken;
@@ -393,7 +393,10 @@ impl RpcServer {
         // The server continues without requests to all servers.
         Ok(Consumer::new(broadcast.take_while(|delivery| {
             if let Err(error) = delivery {
-                tracing::error!(%error, "server no longer receives requests to all servers");
+                tracing::error!(
+                    error = %Escaped(&error),
+                    "server no longer receives requests to all servers"
+                );
             }
             ready(delivery.is_ok())
         })))

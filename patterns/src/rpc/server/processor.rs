@@ -2,7 +2,7 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Envelope, HeaderValue, Message};
+use postrider_core::{DeliveryInfo, Envelope, Escaped, HeaderValue, Message};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::Span;
@@ -299,7 +299,10 @@ impl Run<'_> {
             let stored = StoredReply::new(content_type, reply.body.clone(), reply.headers.clone());
             // Before the reply is published, so that it is not lost in a crash.
             if let Err(error) = claim.complete(Some(stored)).await {
-                tracing::error!(%error, "reply not stored; a repeated request will be handled again");
+                tracing::error!(
+                    error = %Escaped(&error),
+                    "reply not stored; a repeated request will be handled again"
+                );
             }
         }
         drop(claim);

@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use postrider_core::{
-    Address, Confirm, Env, Envelope, Error, ErrorKind, HeaderValue, Message, Publisher, Result,
-    Transport, is_reserved_name,
+    Address, Confirm, Env, Envelope, Error, ErrorKind, Escaped, HeaderValue, Message, Publisher,
+    Result, Transport, is_reserved_name,
 };
 
 use crate::{
@@ -52,7 +52,7 @@ impl ReplyPublisher {
     fn encode_error(&self, codec: Codec, error: &HandlerError) -> Option<Message> {
         let is_internal = error.class() == ErrorClass::Internal;
         if is_internal {
-            tracing::error!(%error, "request failed");
+            tracing::error!(error = %Escaped(&error), "request failed");
         }
         let message = if is_internal && !self.expose_details {
             "internal error; see the log of the service"
@@ -70,7 +70,10 @@ impl ReplyPublisher {
             }
             Err(failed) => {
                 self.counters.add(Count::RepliesDropped);
-                tracing::error!(%error, %failed, "error reply not encoded");
+                tracing::error!(
+                    error = %Escaped(&error), failed = %Escaped(&failed),
+                    "error reply not encoded"
+                );
                 None
             }
         }
@@ -168,10 +171,13 @@ impl ReplyPublisher {
                 | ErrorKind::Internal
         );
         if must_retry {
-            tracing::warn!(%error, "reply not published; the request will be handled again");
+            tracing::warn!(
+                error = %Escaped(&error),
+                "reply not published; the request will be handled again"
+            );
         } else {
             self.counters.add(Count::RepliesDropped);
-            tracing::debug!(%error, "reply dropped");
+            tracing::debug!(error = %Escaped(&error), "reply dropped");
         }
         must_retry
     }

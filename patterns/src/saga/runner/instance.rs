@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
 use serde_json::Value;
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -160,7 +160,7 @@ impl Instance {
         let (mut work, mut count) = (self.store.subscribe(), self.slots.watch_count());
         while !self.stop.is_cancelled() {
             let has_more = self.claim().await.unwrap_or_else(|error| {
-                tracing::warn!(%error, "no sagas claimed; retrying");
+                tracing::warn!(error = %Escaped(&error), "no sagas claimed; retrying");
                 false
             });
             tokio::select! {
@@ -204,7 +204,7 @@ impl Instance {
             sleep(self.options.lease / 3).await;
             let lease = self.options.lease;
             if let Err(error) = self.store.renew(UNFINISHED, self.owner, lease).await {
-                tracing::warn!(%error, "leases of sagas not renewed; retrying");
+                tracing::warn!(error = %Escaped(&error), "leases of sagas not renewed; retrying");
             }
         }
     }
@@ -219,7 +219,7 @@ impl Instance {
             self.wait_for_sagas().await;
             sleep(WATCH_INTERVAL).await;
             if let Err(error) = self.read_items().await {
-                tracing::warn!(%error, "commands for sagas not read; retrying");
+                tracing::warn!(error = %Escaped(&error), "commands for sagas not read; retrying");
             }
         }
     }
@@ -250,7 +250,7 @@ impl Instance {
         loop {
             sleep(CLEANUP_INTERVAL).await;
             if let Err(error) = self.delete_due_sagas().await {
-                tracing::warn!(%error, "finished sagas not deleted; retrying");
+                tracing::warn!(error = %Escaped(&error), "finished sagas not deleted; retrying");
             }
         }
     }

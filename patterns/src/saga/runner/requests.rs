@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use postrider_core::{
-    Binding, DeliveryInfo, Envelope, ErrorKind, Exchange, Message, PublisherOptions, Queue, Result,
-    Topology, Transport,
+    Binding, DeliveryInfo, Envelope, ErrorKind, Escaped, Exchange, Message, PublisherOptions,
+    Queue, Result, Topology, Transport,
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -107,7 +107,7 @@ impl Process for RequestProcessor {
         let Ok(Some(reply)) = ReplyAddress::of(&envelope.message) else { return };
         let mut backoff = Backoff::new(FIRST_DELAY, MAX_DELAY);
         while let Err(failed) = self.send(&reply, encode_error(error)).await {
-            tracing::warn!(%error, %failed, "error reply not stored");
+            tracing::warn!(error = %Escaped(&error), failed = %Escaped(&failed), "error reply not stored");
             if !failed.is_retryable() {
                 return;
             }

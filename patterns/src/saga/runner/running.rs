@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -187,7 +187,10 @@ impl RunningSagas {
         abort.cancel();
         let _is_aborted = timeout(ABORT_TIMEOUT, tasks.wait()).await;
         if let Err(error) = store.renew(UNFINISHED, *owner, Duration::ZERO).await {
-            tracing::warn!(%error, "sagas not handed over; other instances continue them after the lease");
+            tracing::warn!(
+                error = %Escaped(&error),
+                "sagas not handed over; other instances continue them after the lease"
+            );
         }
         // The relay, which publishes the last events, is the first.
         let running = mem::take(&mut *self.tasks());

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
-use postrider_core::Env;
+use postrider_core::{Env, Escaped};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -167,7 +167,10 @@ impl Attempts {
                 return Done { effect, outcome: Err(error), was_sent, was_cancelled };
             }
             retries = retries.saturating_add(1);
-            tracing::warn!(saga = self.saga, ?effect, retries, %error, "saga step failed; retrying");
+            tracing::warn!(
+                saga = self.saga, ?effect, retries, error = %Escaped(&error),
+                "saga step failed; retrying"
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, Escaped, Result};
 use tokio::time::sleep;
 
 use super::{
@@ -62,7 +62,10 @@ impl Instance {
         loop {
             match self.try_load(saga_id).await {
                 Ok(saga) => return saga,
-                Err(error) => tracing::warn!(saga = saga_id, %error, "saga not loaded; retrying"),
+                Err(error) => tracing::warn!(
+                    saga = saga_id, error = %Escaped(&error),
+                    "saga not loaded; retrying"
+                ),
             }
             backoff.wait().await;
         }
@@ -74,7 +77,10 @@ impl Instance {
             Err(error) if error.kind() == ErrorKind::Unsupported => error,
             saga => return saga.map(Some),
         };
-        tracing::error!(saga = saga_id, %error, "saga not loaded; another instance can claim it");
+        tracing::error!(
+            saga = saga_id, error = %Escaped(&error),
+            "saga not loaded; another instance can claim it"
+        );
         let change = ItemChange::put(UNFINISHED, item.key, item.data)
             .expect(Expected::Version(item.version))
             .due_at(self.env.timestamp_after(UNREADABLE_RETRY));
@@ -177,7 +183,10 @@ impl Task<'_> {
                 }
             }
             if error.kind() != ErrorKind::Conflict {
-                tracing::warn!(saga = self.slot.saga_id, %error, "saga not stored; retrying");
+                tracing::warn!(
+                    saga = self.slot.saga_id, error = %Escaped(&error),
+                    "saga not stored; retrying"
+                );
             }
             backoff.wait().await;
         }

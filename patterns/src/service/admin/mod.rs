@@ -14,7 +14,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -55,7 +55,7 @@ impl Listener {
             .with_graceful_shutdown(ended.clone().cancelled_owned());
         let task = tokio::spawn(async move {
             if let Err(error) = serve.await {
-                tracing::error!(%error, "admin endpoint failed");
+                tracing::error!(error = %Escaped(&error), "admin endpoint failed");
             }
         });
         Endpoint { address, task, ended: ended.drop_guard(), close: close.drop_guard() }

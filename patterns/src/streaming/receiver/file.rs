@@ -4,6 +4,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use postrider_core::Escaped;
 use serde::{Deserialize, Serialize};
 use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 use uuid::Uuid;
@@ -150,7 +151,10 @@ impl PartFile {
                 file.flush().await?;
                 // The transfer continues, but cannot be resumed from here.
                 if let Err(error) = self.save_state().await {
-                    tracing::warn!(path = %self.state.display(), %error, "state of the transfer not saved");
+                    tracing::warn!(
+                        path = %Escaped(&self.state.display()), error = %Escaped(&error),
+                        "state of the transfer not saved"
+                    );
                     self.saved_until = self.written;
                 }
             }
@@ -196,7 +200,10 @@ impl PartFile {
             fs::rename(part, &target)?;
             // The file is complete, so an old state file does no harm.
             if let Err(error) = remove_if_there(&state) {
-                tracing::warn!(path = %state.display(), %error, "temporary file not removed");
+                tracing::warn!(
+                    path = %Escaped(&state.display()), error = %Escaped(&error),
+                    "temporary file not removed"
+                );
             }
             sync_directory(&target)
         });
@@ -221,7 +228,10 @@ impl Drop for PartFile {
         }
         for path in [&self.part, &self.state] {
             if let Err(error) = remove_if_there(path) {
-                tracing::warn!(path = %path.display(), %error, "temporary file not removed");
+                tracing::warn!(
+                    path = %Escaped(&path.display()), error = %Escaped(&error),
+                    "temporary file not removed"
+                );
             }
         }
     }

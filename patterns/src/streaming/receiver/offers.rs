@@ -6,7 +6,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Address, Consumer, Delivery, Envelope, Error, ErrorKind, Publisher, Transport,
+    Address, Consumer, Delivery, Envelope, Error, ErrorKind, Escaped, Publisher, Transport,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
@@ -132,7 +132,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut consumer: Consumer, state: watc
                 }
             }
             Some(Err(error)) => {
-                tracing::error!(%error, "stream receiver lost its queue");
+                tracing::error!(error = %Escaped(&error), "stream receiver lost its queue");
                 break Some(Arc::new(error));
             }
             None => break None,
@@ -203,7 +203,7 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
             return offer.ack();
         }
         Err(error) => {
-            tracing::warn!(%id, %error, "offer returned; cannot start the transfer");
+            tracing::warn!(%id, error = %Escaped(&error), "offer returned; cannot start the transfer");
             session.remove_queue().await;
             return return_offer(&shared, offer, &error).await;
         }
@@ -266,7 +266,7 @@ impl Shared {
         reply_to: String,
         error: &StreamError,
     ) {
-        tracing::warn!(%id, %error, "stream rejected");
+        tracing::warn!(%id, error = %Escaped(&error), "stream rejected");
         // Senders ignore frames without a reply address.
         let from = offer.info().queue.to_string();
         let refusal = ToSender::Fail(Fail::of(error, false));
@@ -288,7 +288,7 @@ impl Shared {
         let envelope = Envelope::new(Address::queue(reply_to), message);
         match self.publisher.send(envelope).await {
             Ok(confirm) => drop(confirm.await),
-            Err(error) => tracing::debug!(%id, %error, "frame not published"),
+            Err(error) => tracing::debug!(%id, error = %Escaped(&error), "frame not published"),
         }
     }
 }

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
-    Address, Consumer, ConsumerOptions, Delivery, Envelope, Queue, Result as CoreResult, Topology,
-    TransportEvent, Verdict,
+    Address, Consumer, ConsumerOptions, Delivery, Envelope, Escaped, Queue, Result as CoreResult,
+    Topology, TransportEvent, Verdict,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -200,7 +200,7 @@ impl Session {
 
     pub(super) async fn remove_queue(&self) {
         if let Err(error) = self.shared.transport.remove(&self.topology()).await {
-            tracing::debug!(queue = %self.queue, %error, "queue of a stream not removed");
+            tracing::debug!(queue = %self.queue, error = %Escaped(&error), "queue of a stream not removed");
         }
     }
 
@@ -232,7 +232,7 @@ impl Session {
                 again: false,
             }),
             (Err(error), _) => {
-                tracing::warn!(id = %self.id, %error, "stream handler failed");
+                tracing::warn!(id = %self.id, error = %Escaped(&error), "stream handler failed");
                 ToSender::Fail(Fail {
                     code: error.code().to_owned(),
                     class: error.class(),
@@ -247,7 +247,7 @@ impl Session {
         if self.complete.is_some() || self.outcome.is_some() {
             return;
         }
-        tracing::warn!(id = %self.id, %error, "stream failed");
+        tracing::warn!(id = %self.id, error = %Escaped(&error), "stream failed");
         self.outcome = Some(ToSender::Fail(Fail::of(&error, error.is_resumable())));
         self.end_reader(error);
     }
@@ -333,7 +333,9 @@ impl Session {
         self.last_sent = self.shared.transport.env().now();
         match self.shared.publisher.send(self.envelope(frame)).await {
             Ok(_verdict) => {}
-            Err(error) => tracing::debug!(id = %self.id, %error, "frame not published"),
+            Err(error) => {
+                tracing::debug!(id = %self.id, error = %Escaped(&error), "frame not published");
+            }
         }
     }
 
@@ -446,7 +448,7 @@ impl Session {
                         codes::UNKNOWN_STREAM => StreamError::Interrupted(reason),
                         _ => StreamError::Aborted { reason },
                     };
-                    tracing::debug!(id = %self.id, %error, "stream aborted by the sender");
+                    tracing::debug!(id = %self.id, error = %Escaped(&error), "stream aborted by the sender");
                     self.end_reader(error);
                 }
             }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ pub(super) async fn sweep(directory: PathBuf, age: Duration, now: SystemTime) ->
             .with_source(error)
     })?;
     if removed > 0 {
-        tracing::info!(directory = %shown, removed, "old temporary files removed");
+        tracing::info!(directory = %Escaped(&shown), removed, "old temporary files removed");
     }
     Ok(())
 }

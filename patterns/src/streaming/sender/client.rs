@@ -1,8 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, Consumer, ConsumerOptions, Delivery, Envelope, Publisher, PublisherOptions, Queue,
-    Result, Topology, Transport, check_name,
+    Address, Consumer, ConsumerOptions, Delivery, Envelope, Escaped, Publisher, PublisherOptions,
+    Queue, Result, Topology, Transport, check_name,
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -243,7 +243,7 @@ async fn receive(mut consumer: Consumer, routes: Routes, publisher: Arc<dyn Publ
                 delivery.ack();
             }
             Err(error) => {
-                tracing::error!(%error, "reply queue of the stream sender lost");
+                tracing::error!(error = %Escaped(&error), "reply queue of the stream sender lost");
                 break;
             }
         }
@@ -261,7 +261,7 @@ async fn hand_out(delivery: &Delivery, routes: &Routes, publisher: &dyn Publishe
         Ok(Some(frame)) => frame,
         Ok(None) => return,
         Err(error) => {
-            tracing::debug!(%id, %error, "invalid frame dropped");
+            tracing::debug!(%id, error = %Escaped(&error), "invalid frame dropped");
             return;
         }
     };
@@ -284,6 +284,6 @@ async fn answer(id: Uuid, unknown_frame: ReceivedFrame, publisher: &dyn Publishe
     let message = answer.message(id, Codec::default());
     let envelope = Envelope::new(Address::queue(unknown_frame.from), message);
     if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, publisher.send(envelope)).await {
-        tracing::debug!(%id, %error, "receiver not answered");
+        tracing::debug!(%id, error = %Escaped(&error), "receiver not answered");
     }
 }

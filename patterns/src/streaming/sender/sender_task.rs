@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use postrider_core::{Address, Env, Envelope, Message, Publisher, Verdict};
+use postrider_core::{Address, Env, Envelope, Escaped, Message, Publisher, Verdict};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until, timeout_at},
@@ -272,7 +272,7 @@ impl SenderTask {
             ToSender::Credit(credit) => self.credit(&credit).await?,
             ToSender::Done { length, hash } => return self.done(length, hash).await.map(Some),
             ToSender::Fail(fail) if fail.again => {
-                tracing::debug!(id = %self.plan.id, ?fail, "offering the stream again");
+                tracing::debug!(id = %self.plan.id, fail = %Escaped(format!("{fail:?}")), "offering the stream again");
                 if let Some(session) = self.session.take() {
                     self.send_farewell(session.queue, &ToReceiver::Bye).await;
                     if session.has_started {
@@ -453,7 +453,9 @@ impl SenderTask {
             let published = async { publisher.send(envelope).await?.await.into_result() };
             match timeout_at(until, published).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%id, %error, "last frame not published"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%id, error = %Escaped(&error), "last frame not published");
+                }
                 Err(_late) => tracing::debug!(%id, "last frame not published in time"),
             }
         }
