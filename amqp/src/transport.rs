@@ -115,7 +115,15 @@ impl AmqpTransport {
         let consumer = ConsumerState::new(&self.0, queue, options, replies);
         // Stops the consumer if this call is cancelled.
         let deliveries = Deliveries::new(self.0.clone(), consumer.clone());
-        let attached = attach(&connection, call, &consumer).await;
+        // In a task, because only a consumer that is fully attached returns its messages when it stops.
+        let attaching = tokio::spawn({
+            let connection = connection.clone();
+            async move { attach(&connection, call, &consumer).await }
+        });
+        let attached = attaching.await.map_err(|error| {
+            Error::new(ErrorKind::Internal, "consume", "the task of the consumer has ended")
+                .with_source(error)
+        })?;
         // After a loss, the supervisor attaches the consumer.
         if !was_interrupted(&*connection, &attached).await {
             attached?;

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{task::Poll, time::Duration};
 
 use futures_util::future;
 use postrider_core::{ConsumerOptions, PublisherExt, Queue, Topology};
@@ -8,11 +8,12 @@ use super::{
     need::TOPOLOGY,
     support::{message_to, numbers, publisher_on},
 };
-use crate::TestContext;
+use crate::{TestContext, context::assert_never_lost};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(releases_closed_consumers_and_publishers, TOPOLOGY),
+        Behaviour::new(cancelled_creation_of_a_consumer_holds_nothing, TOPOLOGY),
         Behaviour::new(deletes_unused_auto_delete_queues, TOPOLOGY),
         Behaviour::new(releases_closed_connections, TOPOLOGY),
     ]
@@ -49,6 +50,28 @@ async fn releases_closed_consumers_and_publishers(ctx: TestContext) {
     let mut bodies = ctx.consume(&queue, 100).await.bodies(10).await;
     bodies.sort();
     assert_eq!(bodies, numbers(0..10));
+}
+
+async fn cancelled_creation_of_a_consumer_holds_nothing(ctx: TestContext) {
+    let queue = ctx.classic("cancelled").await;
+    ctx.publish(&queue, numbers(0..10)).await;
+    let (transport, events) = (ctx.transport(), ctx.transport().events());
+    // Cancels the call at each of its waits for the broker.
+    for polls in 1..=8 {
+        let mut creating = transport.consumer(&queue, ConsumerOptions::default());
+        let mut remaining = polls;
+        let polling = future::poll_fn(move |cx| {
+            remaining -= 1;
+            let is_done = creating.as_mut().poll(cx).is_ready();
+            if is_done || remaining == 0 { Poll::Ready(()) } else { Poll::Pending }
+        });
+        ctx.wait_for("progress of the call", polling).await;
+    }
+    let mut bodies = ctx.consume(&queue, 100).await.bodies(10).await;
+    bodies.sort();
+    assert_eq!(bodies, numbers(0..10));
+    ctx.wait_for_consumers(&queue, 0).await;
+    assert_never_lost(events);
 }
 
 async fn deletes_unused_auto_delete_queues(ctx: TestContext) {
