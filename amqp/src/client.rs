@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Connection, ConnectionStatus, Connector, ConsumerState, Options, Subscription, closed,
-    delay_queues::DelayQueues, lock, protocol::Call, record::TopologyRecord, weak_list::WeakList,
+    delay::queues::DelayQueues, lock, protocol::Call, record::TopologyRecord, weak_list::WeakList,
 };
 
 /// The minimum time for sending acknowledgements while closing.

@@ -13,7 +13,7 @@ use postrider_core::{
 };
 use tokio::time::Instant;
 
-use crate::{ClientHandle, Delivered, Subscription, lock};
+use crate::{ClientHandle, Delivered, Subscription, delay::early::Gate, lock};
 
 #[derive(Debug)]
 struct Unread {
@@ -322,24 +322,33 @@ pub(crate) struct Deliveries {
     /// Keeps the transport open.
     _client: Arc<ClientHandle>,
     has_ended: bool,
+    gate: Gate,
 }
 
 impl Deliveries {
-    pub(crate) const fn new(client: Arc<ClientHandle>, consumer: Arc<ConsumerState>) -> Self {
-        Self { consumer, _client: client, has_ended: false }
+    pub(crate) fn new(client: Arc<ClientHandle>, consumer: Arc<ConsumerState>) -> Self {
+        Self { consumer, _client: client, has_ended: false, gate: Gate::default() }
     }
 
-    fn poll_unread(&self, waker: &Waker) -> Poll<Option<Result<Unread>>> {
+    fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Unread>>> {
         let mut inner = self.consumer.inner();
-        while let Some(unread) = inner.buffer.pop_front() {
-            if unread.subscription.hand_out() {
-                return Poll::Ready(Some(Ok(unread)));
+        while let Some(mut unread) = inner.buffer.pop_front() {
+            match self.gate.poll_due(cx, &unread.subscription, &mut unread.delivered) {
+                Poll::Pending => {
+                    inner.buffer.push_front(unread);
+                    break;
+                }
+                _ if !unread.subscription.hand_out() => {}
+                Poll::Ready(None) => return Poll::Ready(Some(Ok(unread))),
+                Poll::Ready(Some(rest)) => {
+                    self.gate.postpone(unread.subscription, unread.tag, &unread.delivered, rest);
+                }
             }
         }
         if let Phase::Ended { error } = &mut inner.phase {
             return Poll::Ready(error.take().map(Err));
         }
-        inner.waker = Some(waker.clone());
+        inner.waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }
@@ -353,7 +362,7 @@ impl Stream for Deliveries {
         }
         // Lets other tasks run even if the queue is never empty.
         let budget = ready!(tokio::task::coop::poll_proceed(cx));
-        let unread = ready!(self.poll_unread(cx.waker()));
+        let unread = ready!(self.poll_unread(cx));
         budget.made_progress();
         self.has_ended = !matches!(unread, Some(Ok(_)));
         Poll::Ready(unread.map(|unread| {

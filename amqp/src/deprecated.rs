@@ -126,7 +126,10 @@ pub mod delay {
     use std::{sync::Arc, time::Duration};
 
     use chrono::{DateTime, Utc};
-    use postrider_core::{Address, Capabilities, DeliveryInfo, Env, Envelope, Queue};
+    use postrider_core::{
+        Address, Capabilities, DeadLetter, DeliveryInfo, Env, Envelope, Overflow, Queue,
+    };
+    use uuid::Uuid;
 
     pub use crate::delay::{
         Counts, DELIVERY_TIME, FIRST_FAILED, remove_delay_deaths as hide_deaths, take_count,
@@ -134,11 +137,15 @@ pub mod delay {
     };
     use crate::{
         Argument, Delivered,
-        delay::{self, Retry},
+        delay::{
+            headers::PREFIX,
+            levels,
+            retry::{Retry, retry},
+        },
     };
 
-    pub const LONGEST: Duration = delay::MAX_DELAY;
-    pub const STRATEGY: (&str, Argument) = delay::STRATEGY;
+    pub const LONGEST: Duration = Duration::from_secs(47 * 24 * 60 * 60);
+    pub const STRATEGY: (&str, Argument) = levels::STRATEGY;
 
     #[derive(Debug)]
     pub enum Retried {
@@ -148,7 +155,20 @@ pub mod delay {
     }
 
     pub fn rung(address: &Address, delay: Duration) -> Option<Queue> {
-        delay::delay_queue(address, delay, Env::system().timestamp())
+        let millis = u64::from(u32::try_from(delay.as_nanos().div_ceil(1_000_000)).ok()?).max(1);
+        let ttl = millis.next_multiple_of((millis / 64).next_power_of_two());
+        // The queue expires a fixed time after its creation, so each period has its own.
+        let period = (ttl / 4).clamp(600_000, 86_400_000);
+        let expires = u32::try_from(ttl + period + 1_200_000).ok()?;
+        let number = Env::system().timestamp().timestamp().unsigned_abs() / (period / 1_000);
+        let (exchange, key) =
+            (address.exchange_name().to_owned(), address.routing_key().to_owned());
+        let id = Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{exchange}\0{key}").as_bytes());
+        let queue = Queue::durable(format!("{PREFIX}{ttl}.{number}.{}", id.simple()))
+            .with_message_ttl(Duration::from_millis(ttl))
+            .with_expires(Duration::from_millis(expires.into()))
+            .with_overflow(Overflow::RejectPublish);
+        Some(queue.with_dead_letter(DeadLetter::to(exchange).with_routing_key(key)))
     }
 
     pub fn retried(
@@ -161,7 +181,7 @@ pub mod delay {
         let delivered = Delivered { envelope: Arc::new(envelope.clone()), info: info.clone() };
         let mut capabilities = Capabilities::minimal();
         capabilities.nested_headers = true;
-        match delay::retry(queue, &delivered, after, now, &capabilities) {
+        match retry(queue, &delivered, after.min(LONGEST), now, &capabilities) {
             Retry::Copy(copy) => Retried::Again(copy),
             Retry::DeadLetter(letter) => Retried::Dead(letter),
             Retry::Drop => Retried::Gone,

@@ -21,7 +21,6 @@ mod arguments;
 mod client;
 mod consumer;
 pub mod delay;
-mod delay_queues;
 #[doc(hidden)]
 pub mod deprecated;
 #[cfg_attr(not(feature = "tls"), path = "no_encryption.rs")]
@@ -54,7 +53,7 @@ mod weak_list;
 pub use arguments::{Argument, difference, exchange_arguments, queue_arguments};
 pub use client::{Client, ClientHandle};
 pub use consumer::ConsumerState;
-pub use delay_queues::{queue_retry_delay, retry_later};
+pub use delay::retry::{queue_retry_delay, retry_later};
 pub use encryption::Encryption;
 pub use endpoint::{BrokerUrl, Endpoint};
 pub use error::{

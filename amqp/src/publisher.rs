@@ -50,6 +50,9 @@ impl PendingPublish {
     pub fn resolve(&self, verdict: Verdict) {
         let confirm = lock(&self.confirm).take();
         if let Some(confirm) = confirm {
+            if matches!(verdict, Verdict::Unroutable) {
+                self.publisher.client.delay_queues().note_unroutable(&self.envelope.address);
+            }
             confirm.resolve(verdict);
             self.publisher.release();
         }
@@ -379,16 +382,15 @@ impl AmqpPublisher {
             return self.sender.send(envelope).await;
         }
         let client = self.client.client();
-        let deadline = self.sender.deadline();
+        let call = Call { operation: "publish", deadline: self.sender.deadline() };
         let exchange = envelope.address.exchange_name();
         if !exchange.is_empty() {
-            let connection = client.publishing_connection(deadline).await?;
-            let call = Call { operation: "publish", deadline };
+            let connection = client.publishing_connection(call.deadline).await?;
             if !connection.has_exchange(call, exchange).await? {
                 return Ok(no_exchange(exchange));
             }
         }
-        let envelope = client.delay_queues().route(client, envelope, deadline).await?;
+        let envelope = client.delay_queues().route(client, envelope, call).await?;
         self.sender.send(envelope).await
     }
 }

@@ -7,7 +7,9 @@ use postrider_core::{
     CAUSATION_ID_HEADER, DEADLINE_HEADER, DeliveryInfo, HeaderValue, Headers, KEY_HEADER, Message,
 };
 
-use crate::delay::{DELIVERY_TIME, remove_delay_deaths, take_counts, take_first_failed};
+use crate::delay::headers::{
+    DELIVERY_TIME, remove_delay_deaths, remove_route, take_counts, take_first_failed,
+};
 
 /// Moves the causation ID, the key and the deadline of a received message from its headers to its
 /// properties.
@@ -46,6 +48,7 @@ pub fn set_counters(
 ) {
     headers.remove(DELIVERY_TIME);
     let earlier = take_counts(headers);
+    remove_route(headers);
     remove_delay_deaths(headers);
     let deliveries = deliveries.max(failures).max(u32::from(info.redelivered));
     info.failures = failures.saturating_add(earlier.failures);

@@ -1,8 +1,9 @@
 use std::{borrow::Cow, fmt, time::Duration};
 
-use crate::{
-    Capabilities, Delay, Error, ErrorKind, Message, Result, check_name, message::MAX_MILLIS,
-};
+use crate::{Capabilities, Delay, Error, ErrorKind, Message, Result, check_name};
+
+/// The longest delay of a message or a retry: 366 days.
+pub const MAX_DELAY: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
 /// The destination of a message: a queue, or an exchange with a routing key.
 ///
@@ -140,8 +141,8 @@ impl Envelope {
                 operation,
                 format!("the body has {bytes} bytes; the broker accepts at most {max}"),
             ),
-            _ if self.delay.as_millis() > MAX_MILLIS => {
-                Error::new(ErrorKind::Invalid, operation, "the delay exceeds 49 days")
+            _ if self.delay > MAX_DELAY => {
+                Error::new(ErrorKind::Invalid, operation, "the delay exceeds 366 days")
             }
             _ if !self.delay.is_zero() && capabilities.delayed_publish == Delay::None => {
                 Error::new(ErrorKind::Unsupported, operation, "this broker cannot delay messages")

@@ -2,10 +2,7 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 
-use crate::{Address, Envelope, Message, Revocation};
-
-/// The maximum delay that brokers support.
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(u32::MAX as u64);
+use crate::{Address, Envelope, MAX_DELAY, Message, Revocation};
 
 /// The outcome of handling a delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,7 +175,7 @@ impl Delivery {
         self.settle(Settlement::Ack);
     }
 
-    /// Counts a failure and delivers the message again, after at most 47 days. See
+    /// Counts a failure and delivers the message again, after at most 366 days. See
     /// [`Settlement::Retry`].
     pub fn retry(self, after: Duration) {
         self.settle(Settlement::Retry { after });
@@ -198,7 +195,7 @@ impl Delivery {
     pub fn settle(self, settlement: Settlement) {
         let Self { envelope, info, settle } = self;
         let settlement = match settlement {
-            Settlement::Retry { after } => Settlement::Retry { after: after.min(MAX_RETRY_DELAY) },
+            Settlement::Retry { after } => Settlement::Retry { after: after.min(MAX_DELAY) },
             other => other,
         };
         // First, so that the transport then holds the only reference to the message.

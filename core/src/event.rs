@@ -61,6 +61,12 @@ pub enum TransportEvent {
         /// The queue.
         queue: String,
     },
+    /// A delay queue was deleted with its messages, for example by a policy with `expires`. The transport declares it
+    /// again.
+    QueueVanished {
+        /// The queue.
+        queue: String,
+    },
 }
 
 /// Broadcasts events; for transports. A subscriber that falls 256 events behind gets

@@ -52,7 +52,7 @@ mod revocation;
 mod topology;
 mod transport;
 
-pub use address::{Address, Envelope};
+pub use address::{Address, Envelope, MAX_DELAY};
 pub use capabilities::{Capabilities, Delay, ReplyMode};
 pub use confirm::{Confirm, ConfirmSender, Verdict};
 pub use consumer::{Consumer, ConsumerOptions, StreamStart};

@@ -422,14 +422,15 @@ impl TestBroker for Broker {
     }
 
     async fn delete(&self, prefix: &str) -> Result<()> {
+        let delays = |name: &str| name.starts_with("postrider.delay.") && name.contains(prefix);
         for queue in self.management.queues().await? {
-            if queue.strip_prefix(prefix).is_some_and(|name| !has_id(name)) {
+            if delays(&queue) || queue.strip_prefix(prefix).is_some_and(|name| !has_id(name)) {
                 // Fails if the queue is exclusive.
                 let _locked = self.management.delete_queue(&queue).await;
             }
         }
         for exchange in self.management.exchanges().await? {
-            if exchange.starts_with(prefix) {
+            if delays(&exchange) || exchange.starts_with(prefix) {
                 self.management.delete_exchange(&exchange).await?;
             }
         }

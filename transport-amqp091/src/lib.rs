@@ -33,11 +33,10 @@
 //!
 //! # Delays
 //!
-//! A delayed message waits in a queue `postrider.delay.…`, which has the delay as its time to live and dead-letters to
-//! the address of the message. Delays are rounded up by at most 1/32. A message cannot have both a delay and a time
-//! to live.
+//! A delayed message waits in [queues `postrider.delay.…`](postrider_amqp::delay), the last of which dead-letters it to
+//! its address. Delays are rounded up to a multiple of 125 ms. A message cannot have both a delay and a time to live.
 //!
-//! A delayed retry publishes a copy of the message to such a queue, then acknowledges the original. The delivery limit
+//! A delayed retry publishes a copy of the message to these queues, then acknowledges the original. The delivery limit
 //! of the queue applies to these retries only if the same transport declared the queue.
 //!
 //! RabbitMQ 4.3 and later applies a [retry delay](postrider_core::Queue::with_retry_delay) itself, without copies and

@@ -34,7 +34,7 @@ async fn keeps_messages_retried_with_the_maximum_delay() {
     consumer.recv().await.expect("open").expect("a delivery").retry(Duration::MAX);
     let info = transport.queue_info("q").await.expect("queue info").expect("the queue exists");
     assert_eq!(info.delayed, Some(1));
-    let redelivered = consumer.recv().await.expect("open").expect("a delivery after 49 days");
+    let redelivered = consumer.recv().await.expect("open").expect("a delivery after a year");
     assert_eq!(redelivered.info().attempt, 2);
     redelivered.ack();
 }

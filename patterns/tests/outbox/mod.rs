@@ -273,13 +273,13 @@ async fn messages_that_cannot_be_published_are_set_aside(world: &World) {
     let mut consumer = declare(&*transport, "jobs").await;
     let store = new_store(&transport);
     let relay = OutboxRelay::new(&store).start(&transport).await.unwrap();
-    let delayed = message("jobs", "a", 1).after(Duration::from_secs(60 * 24 * 3_600));
+    let delayed = message("jobs", "a", 1).after(Duration::from_secs(400 * 24 * 3_600));
     store.commit(Changes::new().publish("a", delayed.clone())).await.unwrap();
     publish(&*store, "jobs", "a", 2).await;
     assert_eq!(receive(&mut consumer).await, ("a".to_owned(), 2));
     let [unpublished] = &unpublished(&*store).await[..] else { panic!("one message") };
     assert_eq!((&*unpublished.key, unpublished.envelope().unwrap()), ("a", delayed));
-    assert!(unpublished.reason.contains("49 days"), "{unpublished:?}");
+    assert!(unpublished.reason.contains("366 days"), "{unpublished:?}");
     assert_eq!(relay.stats().dead_lettered, 1);
 }
 
