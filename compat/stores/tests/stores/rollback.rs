@@ -8,8 +8,9 @@ use tokio::process::Command;
 use crate::{database::Database, postgres::Postgres, sqlite::Sqlite};
 
 async fn release_resumes_todays_data<D: Database>() {
-    let program = env::var("POSTRIDER_OLD_STORES")
-        .expect("POSTRIDER_OLD_STORES is not set; set it to the output of scripts/old-stores");
+    let program = env::var("POSTRIDER_OLD_STORES").expect(
+        "POSTRIDER_OLD_STORES is not set; set it to the output of scripts/old-program stores",
+    );
     let database = D::create().await;
     write(&database.url()).await;
     database.apply_unknown_addition().await;
@@ -19,13 +20,13 @@ async fn release_resumes_todays_data<D: Database>() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-stores")]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program stores")]
 async fn release_resumes_todays_data_in_sqlite() {
     release_resumes_todays_data::<Sqlite>().await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-stores")]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program stores")]
 async fn release_resumes_todays_data_in_postgres() {
     release_resumes_todays_data::<Postgres>().await;
 }

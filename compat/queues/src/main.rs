@@ -1,0 +1,102 @@
+//! A worker and a submitter, which `scripts/old-program queues` also builds with the released code.
+
+use std::{env, error::Error, io, sync::Arc, time::Duration};
+
+use postrider::{
+    Context, HandlerError, RetryPolicy, SubmitOptions, Task, Transport, WorkQueue, Worker,
+    core::Env,
+};
+use postrider_patterns::Jitter;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Semaphore, task::spawn_blocking};
+
+type Outcome = Result<(), Box<dyn Error>>;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Serialize, Deserialize)]
+struct Job {
+    number: u32,
+    text: String,
+}
+
+impl Job {
+    fn new(number: u32) -> Self {
+        Self { number, text: "x".repeat(200) }
+    }
+}
+
+impl Task for Job {
+    const TYPE: &'static str = "job";
+}
+
+/// Prints the number of each completed job, until the standard input ends. A job fails up to three times, and each
+/// hundredth always.
+async fn work(transport: &Arc<dyn Transport>) -> Outcome {
+    let retry = RetryPolicy::default()
+        .with_immediate(1)
+        .with_delayed(3)
+        .with_delay(Duration::from_millis(200), 2.0, Duration::from_secs(1))
+        .with_jitter(Jitter::None);
+    let handler = |Job { number, .. }: Job, context: Context| async move {
+        if number % 100 == 99 || context.attempt() <= number % 4 {
+            return Err(HandlerError::transient("not yet"));
+        }
+        println!("{number}");
+        Ok(())
+    };
+    let worker = Worker::new("job").retry(retry).on(handler).start(transport).await?;
+    println!("ready");
+    spawn_blocking(|| io::read_to_string(io::stdin())).await??;
+    worker.stop(STOP_TIMEOUT).await;
+    Ok(())
+}
+
+/// Submits jobs with delays of 0, 1 and 2 seconds.
+async fn submit(transport: &Arc<dyn Transport>, from: u32, to: u32) -> Outcome {
+    let queue = WorkQueue::new(transport).await?;
+    // One at a time: the release declares a delay queue for each concurrent job, and the broker rejects some of them.
+    for number in from..to {
+        let options = SubmitOptions::default().with_delay(Duration::from_secs((number % 3).into()));
+        queue.submit_with(&Job::new(number), options).await?;
+    }
+    Ok(())
+}
+
+/// Prints how many jobs a second are submitted, and then handled, with default options.
+async fn speed(transport: &Arc<dyn Transport>, count: u32) -> Outcome {
+    let jobs: Vec<Job> = (0..count).map(Job::new).collect();
+    let queue = WorkQueue::new(transport).await?;
+    let start = Env::system().now();
+    queue.submit_all(&jobs).await?;
+    let submitting = start.elapsed();
+
+    let handled = Arc::new(Semaphore::new(0));
+    let counter = handled.clone();
+    let handler = move |_: Job, _: Context| {
+        counter.add_permits(1);
+        async { Ok(()) }
+    };
+    let worker = Worker::new("job").on(handler).start(transport).await?;
+    drop(handled.acquire_many(count).await?);
+    let rate = |time: Duration| f64::from(count) / time.as_secs_f64();
+    println!("submit {:.0} handle {:.0}", rate(submitting), rate(start.elapsed() - submitting));
+    worker.stop(STOP_TIMEOUT).await;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Outcome {
+    const USAGE: &str = "usage: old-queues URL (work | submit FROM TO | speed COUNT)";
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let (url, command) = arguments.split_first().ok_or(USAGE)?;
+    let transport = postrider::connect(url).await?;
+    match command {
+        ["work"] => work(&transport).await?,
+        ["submit", from, to] => submit(&transport, from.parse()?, to.parse()?).await?,
+        ["speed", count] => speed(&transport, count.parse()?).await?,
+        _ => return Err(USAGE.into()),
+    }
+    Ok(transport.close(STOP_TIMEOUT).await?)
+}

@@ -1,0 +1,75 @@
+//! Workers of the last release and of this version on the same queues.
+
+use std::{collections::HashSet, env, process::Stdio};
+
+use tokio::{
+    io::{AsyncBufReadExt, BufReader, Lines},
+    process::{Child, ChildStdout, Command},
+};
+
+use crate::{
+    support::{soon, until},
+    virtual_host::{VirtualHost, on_both},
+};
+
+const NEW: &str = env!("CARGO_BIN_EXE_old-queues");
+
+fn old() -> String {
+    env::var("POSTRIDER_OLD_QUEUES")
+        .expect("POSTRIDER_OLD_QUEUES, the output of `scripts/old-program queues`")
+}
+
+async fn start_worker(program: &str, host: &VirtualHost) -> (Child, Lines<BufReader<ChildStdout>>) {
+    let mut command = Command::new(program);
+    command.args([&host.url(), "work"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    assert_eq!(soon(lines.next_line()).await.unwrap().as_deref(), Some("ready"));
+    (child, lines)
+}
+
+async fn submit(program: &str, host: &VirtualHost, from: usize, to: usize) {
+    let arguments = [&host.url(), "submit", &from.to_string(), &to.to_string()];
+    assert!(Command::new(program).args(arguments).status().await.unwrap().success());
+}
+
+/// `first` declares the queues. Both programs submit delayed jobs, and retry those of the other.
+async fn share_queues(first: &str, second: &str, host: &VirtualHost) {
+    let count: usize = env::var("POSTRIDER_SHARED_TASKS").map_or(1_000, |it| it.parse().unwrap());
+    let (_first, mut first_done) = start_worker(first, host).await;
+    let (_second, mut second_done) = start_worker(second, host).await;
+    let completed = async {
+        let mut open: HashSet<usize> = (0..count).filter(|number| number % 100 != 99).collect();
+        let mut shares = [0, 0];
+        while !open.is_empty() {
+            let (worker, line) = tokio::select! {
+                line = soon(first_done.next_line()) => (0, line),
+                line = second_done.next_line() => (1, line),
+            };
+            let number = line.unwrap().expect("a running worker").parse().unwrap();
+            assert!(open.remove(&number), "job {number} was completed twice");
+            shares[worker] += 1;
+        }
+        assert!(!shares.contains(&0), "{shares:?}");
+    };
+    tokio::join!(
+        completed,
+        submit(first, host, 0, count / 2),
+        submit(second, host, count / 2, count)
+    );
+    let transport = host.connect().await;
+    until(async || {
+        transport.queue_info("dead_letter_job").await.unwrap().unwrap().ready == count as u64 / 100
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shares_the_queues_of_the_last_release() {
+    on_both(async |host| share_queues(&old(), NEW, host).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_release_shares_these_queues() {
+    on_both(async |host| share_queues(NEW, &old(), host).await).await;
+}

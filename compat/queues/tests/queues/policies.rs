@@ -1,0 +1,68 @@
+//! Delays under policies for all queues.
+
+use std::future::ready;
+
+use futures_util::StreamExt;
+use postrider::core::{Address, Binding, Env, Exchange, Queue, Topology, TransportEvent};
+use serde_json::json;
+
+use crate::{
+    support::{SECOND, consume, delayed, next, publish, soon, until},
+    virtual_host::{VirtualHost, on_both},
+};
+
+async fn delays_outlast_a_time_to_live(host: &VirtualHost) {
+    host.set_policy(".*", &json!({ "message-ttl": 500 }));
+    let transport = host.connect().await;
+    // A classic queue, because RabbitMQ 4.3 can delay the retries of a quorum queue itself.
+    let mut consumer = consume(&transport, Queue::classic("q")).await;
+    let topology = Topology::new()
+        .exchange(Exchange::topic("events"))
+        .bind(Binding::queue("events", "q", "#"));
+    transport.declare(&topology).await.unwrap();
+    let (address, delay) = (Address::exchange("events", "order.due"), 4 * SECOND);
+    let now = || Env::system().timestamp().timestamp_millis();
+    let mut start = now();
+    publish(&transport, vec![delayed(address.clone(), delay)]).await.unwrap();
+    for failures in 0..2 {
+        let delivery = next(&mut consumer).await;
+        assert!(now() - start >= 4_000, "after {} ms", now() - start);
+        assert_eq!((delivery.info().attempt, delivery.info().failures), (failures + 1, failures));
+        assert_eq!(*delivery.address(), address);
+        assert!(delivery.message().headers.is_empty(), "{delivery:?}");
+        start = now();
+        delivery.retry(delay);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_to_live_does_not_shorten_a_delay() {
+    on_both(delays_outlast_a_time_to_live).await;
+}
+
+mod tag_foreign {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_time_to_live_does_not_shorten_a_delay_on_rabbitmq_3() {
+        super::delays_outlast_a_time_to_live(&super::VirtualHost::new("_310", "amqp")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_and_restores_expired_delay_queues() {
+    on_both(async |host| {
+        let transport = host.connect().await;
+        let mut consumer = consume(&transport, Queue::durable("q")).await;
+        let mut vanished = transport.events().filter_map(|event| match event {
+            TransportEvent::QueueVanished { queue } => ready(Some(queue)),
+            _ => ready(None),
+        });
+        publish(&transport, vec![delayed(Address::queue("q"), 4_096 * SECOND)]).await.unwrap();
+        host.set_policy(".*", &json!({ "expires": 1_000 }));
+        until(async || host.delay_queues().is_empty()).await;
+        host.set_policy("^none$", &json!({ "expires": 1_000 }));
+        assert!(soon(vanished.next()).await.unwrap().starts_with("postrider.delay.queue.q."));
+        publish(&transport, vec![delayed(Address::queue("q"), SECOND)]).await.unwrap();
+        next(&mut consumer).await.ack();
+    })
+    .await;
+}

@@ -1,0 +1,86 @@
+use std::{env, sync::Arc};
+
+use postrider::{Transport, core::Env};
+use serde_json::{Value, json};
+
+/// Runs a test on RabbitMQ 4.3 over both protocols at once.
+pub(crate) async fn on_both(test: impl AsyncFn(&VirtualHost)) {
+    let hosts = ["amqp", "amqp10"].map(|scheme| VirtualHost::new("", scheme));
+    tokio::join!(test(&hosts[0]), test(&hosts[1]));
+}
+
+/// A new virtual host, which is deleted when it is dropped.
+pub(crate) struct VirtualHost {
+    name: String,
+    scheme: &'static str,
+    address: String,
+    management: String,
+}
+
+impl VirtualHost {
+    /// `broker` is the suffix of the variables that `scripts/brokers env` prints.
+    pub(crate) fn new(broker: &str, scheme: &'static str) -> Self {
+        let variable =
+            |name| env::var(format!("{name}{broker}")).expect("the exports of scripts/brokers");
+        let host = Self {
+            name: format!("queues-{}", Env::system().new_id()),
+            scheme,
+            address: variable("POSTRIDER_AMQP_URL").rsplit('@').next().unwrap().to_owned(),
+            management: variable("POSTRIDER_AMQP_MANAGEMENT_URL"),
+        };
+        ureq::put(host.api("vhosts", "")).send_json(json!({})).unwrap();
+        host
+    }
+
+    fn api(&self, kind: &str, rest: &str) -> String {
+        format!("{}/api/{kind}/{}{rest}", self.management, self.name)
+    }
+
+    fn url_of(&self, user: &str) -> String {
+        format!("{}://{user}:{user}@{}/{}", self.scheme, self.address, self.name)
+    }
+
+    pub(crate) fn url(&self) -> String {
+        self.url_of("guest")
+    }
+
+    pub(crate) async fn connect(&self) -> Arc<dyn Transport> {
+        postrider::connect(&self.url()).await.unwrap()
+    }
+
+    /// Connects as a user with all permissions on the names that match `pattern`.
+    pub(crate) async fn connect_with_access(&self, pattern: &str) -> Arc<dyn Transport> {
+        let user = &self.name;
+        ureq::put(self.api("users", ""))
+            .send_json(json!({ "password": user, "tags": "" }))
+            .unwrap();
+        let permissions = json!({ "configure": pattern, "write": pattern, "read": pattern });
+        ureq::put(self.api("permissions", &format!("/{user}"))).send_json(permissions).unwrap();
+        postrider::connect(&self.url_of(user)).await.unwrap()
+    }
+
+    pub(crate) fn set_policy(&self, pattern: &str, definition: &Value) {
+        let policy = json!({ "pattern": pattern, "definition": definition, "apply-to": "queues" });
+        ureq::put(self.api("policies", "/test")).send_json(policy).unwrap();
+    }
+
+    /// Returns the delay queues as the management API lists them. Their counts lag by seconds.
+    pub(crate) fn delay_queues(&self) -> Vec<Value> {
+        let mut response = ureq::get(self.api("queues", "")).call().unwrap();
+        let mut queues: Vec<Value> = response.body_mut().read_json().unwrap();
+        queues.retain(|queue| queue["name"].as_str().unwrap().starts_with("postrider.delay."));
+        queues
+    }
+
+    pub(crate) fn delayed_messages(&self) -> u64 {
+        self.delay_queues().iter().filter_map(|queue| queue["messages"].as_u64()).sum()
+    }
+}
+
+impl Drop for VirtualHost {
+    fn drop(&mut self) {
+        for kind in ["vhosts", "users"] {
+            let _missing = ureq::delete(self.api(kind, "")).call();
+        }
+    }
+}
