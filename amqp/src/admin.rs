@@ -49,6 +49,11 @@ impl<'a> Admin<'a> {
 
     pub(crate) async fn declare_queue(&self, queue: &Queue) -> Result<()> {
         let version = self.connection.version();
+        if queue.at_least_once_dead_letters && !version.keeps_dead_letters() {
+            let why = "at-least-once dead-lettering needs RabbitMQ 3.10 or later";
+            return Err(Error::new(ErrorKind::Unsupported, self.call.operation, why)
+                .with_context("queue", queue.name.clone()));
+        }
         let arguments = queue_arguments(queue, version);
         let mut declared = self.connection.declare_queue(self.call, queue, arguments).await;
         if let Err(error) = &declared

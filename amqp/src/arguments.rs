@@ -71,6 +71,9 @@ pub fn queue_arguments(queue: &Queue, version: Version) -> Vec<(&'static str, Ar
             arguments.push(("x-dead-letter-routing-key", text(key.clone())));
         }
     }
+    if queue.at_least_once_dead_letters {
+        arguments.push(("x-dead-letter-strategy", text("at-least-once")));
+    }
     if queue.kind == QueueKind::Quorum {
         let none = if version.drops_at_negative_limit() { UNREACHABLE_LIMIT } else { NO_LIMIT };
         let limit = queue.delivery_limit.map_or(none, i64::from);
@@ -128,6 +131,7 @@ fn field(argument: &str) -> &'static str {
         "x-max-length-bytes" => "max_length_bytes",
         "x-overflow" => "overflow",
         "x-dead-letter-exchange" | "x-dead-letter-routing-key" => "dead_letter",
+        "x-dead-letter-strategy" => "at_least_once_dead_letters",
         "x-delivery-limit" => "delivery_limit",
         "x-delayed-retry-type" | "x-delayed-retry-min" | "x-delayed-retry-max" => "retry_delay",
         "x-max-priority" => "max_priority",

@@ -53,6 +53,11 @@ impl Version {
         self.converts_reply_addresses()
     }
 
+    /// Whether quorum queues can dead-letter at least once. Earlier versions ignore the argument.
+    pub(crate) const fn keeps_dead_letters(self) -> bool {
+        self.major > 3 || (self.major == 3 && self.minor >= 10)
+    }
+
     /// See [`Capabilities::drops_at_negative_limit`].
     pub(crate) const fn drops_at_negative_limit(self) -> bool {
         self.major < 4

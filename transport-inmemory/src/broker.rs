@@ -336,29 +336,42 @@ impl Shared {
         verdict
     }
 
-    /// At most once, as in RabbitMQ: if the target queue rejects the message, it is dropped.
+    /// As in RabbitMQ, a message without a target, or whose target rejects it, is dropped by default.
     fn dead_letter(
         &self,
         queue: &Arc<Queue>,
-        dead: DeadMessage,
+        mut dead: DeadMessage,
         more: &mut Vec<(Arc<Queue>, Effects)>,
     ) {
-        let DeadMessage { entry, reason, text } = dead;
+        let (reason, text) = (dead.reason, dead.text.clone());
         let Some(target) = &queue.spec.dead_letter else {
             tracing::debug!(queue = %queue.name, ?reason, "message dropped: no dead-letter exchange");
             return;
         };
         let (envelope, deaths) =
-            dead_letter(&entry, &queue.name, target, reason, text, self.env.timestamp());
+            dead_letter(&dead.entry, &queue.name, target, reason, text, self.env.timestamp());
         let targets = self.registry().route_internal(&envelope.address, &envelope.message.headers);
         let envelope = Arc::new(envelope);
-        self.recorder.record(&envelope);
+        let mut is_refused = false;
         for target in targets.iter().filter(|target| !deaths.is_cycle(&target.name)) {
+            if dead.stored_in.contains(&target.number) {
+                continue;
+            }
             let deaths: Option<Box<DeathHistory>> = Some(Box::new(deaths.clone()));
-            let (_admission, effects) = change_queue(target, |state, effects| {
+            let (admission, effects) = change_queue(target, |state, effects| {
                 state.admit(envelope.clone(), Duration::ZERO, deaths, &self.env, effects)
             });
             more.push((target.clone(), effects));
+            match admission {
+                Admission::Stored => dead.stored_in.push(target.number),
+                Admission::Refused | Admission::Deleted => is_refused = true,
+            }
+        }
+        if queue.spec.at_least_once_dead_letters && (is_refused || dead.stored_in.is_empty()) {
+            let ((), effects) = change_queue(queue, |state, _| state.keep(dead, self.env.now()));
+            more.push((queue.clone(), effects));
+        } else {
+            self.recorder.record(&envelope);
         }
     }
 

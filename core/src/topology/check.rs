@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use super::{Binding, Difference, Exchange, Queue, QueueKind, Topology};
+use super::{Binding, Difference, Exchange, Overflow, Queue, QueueKind, Topology};
 use crate::{
     Error, ErrorKind, HeaderValue, Result, check_declared_name, check_name, message::MAX_MILLIS,
 };
@@ -74,6 +74,15 @@ impl Queue {
         }
         if self.kind != QueueKind::Quorum && self.delivery_limit.is_some() {
             return invalid("delivery_limit", "only quorum queues have a delivery limit");
+        }
+        // RabbitMQ accepts some other combinations, and dead-letters at most once with them.
+        let can_keep_dead_letters = self.kind == QueueKind::Quorum
+            && self.dead_letter.is_some()
+            && self.overflow == Overflow::RejectPublish;
+        if self.at_least_once_dead_letters && !can_keep_dead_letters {
+            let why = "at-least-once dead-lettering needs a quorum queue with a dead-letter exchange \
+                       and the overflow reject-publish";
+            return invalid("at_least_once_dead_letters", why);
         }
         if let Some(delay) = self.retry_delay {
             if self.kind != QueueKind::Quorum {

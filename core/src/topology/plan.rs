@@ -138,6 +138,13 @@ impl Difference {
             .or_else(|| Self::between("auto_delete", &wanted.auto_delete, &found.auto_delete))
             .or_else(|| Self::between("message_ttl", &wanted.message_ttl, &found.message_ttl))
             .or_else(|| Self::between("expires", &wanted.expires, &found.expires))
+            .or_else(|| {
+                Self::between(
+                    "at_least_once_dead_letters",
+                    &wanted.at_least_once_dead_letters,
+                    &found.at_least_once_dead_letters,
+                )
+            })
             .or_else(|| Self::between("max_length", &wanted.max_length, &found.max_length))
             .or_else(|| {
                 Self::between("max_length_bytes", &wanted.max_length_bytes, &found.max_length_bytes)
@@ -171,12 +178,18 @@ impl Difference {
     /// Converts the difference to the error of declaring `entity`.
     #[must_use]
     pub fn into_error(self, entity: &Entity) -> Error {
+        let alternative = match self.argument {
+            "at_least_once_dead_letters" => {
+                "and use a policy to make an existing queue keep its dead letters"
+            }
+            _ => "or delete it",
+        };
         Error::new(
             ErrorKind::Mismatch,
             "declare",
             format!(
                 "{entity} exists with different arguments: {self}; \
-                 declare it with the existing arguments, or delete it"
+                 declare it with the existing arguments, {alternative}"
             ),
         )
         .with_context("argument", self.argument)

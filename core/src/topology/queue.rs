@@ -142,6 +142,10 @@ pub struct Queue {
     pub overflow: Overflow,
     /// Where dead letters go. Default: they are dropped.
     pub dead_letter: Option<DeadLetter>,
+    /// Whether the queue keeps a dead letter until a dead-letter queue has stored it. Kept messages count toward the
+    /// maximum length. Needs a quorum queue with [`dead_letter`](Self::dead_letter) and [`Overflow::RejectPublish`].
+    /// Default: false; dead letters without a destination are dropped.
+    pub at_least_once_dead_letters: bool,
     /// How often a message can fail before it is dead-lettered: with limit N it is delivered at
     /// most N + 1 times. Quorum queues only. Default: 20; `None` is unlimited.
     pub delivery_limit: Option<u32>,
@@ -171,6 +175,7 @@ impl Queue {
             max_length_bytes: None,
             overflow: Overflow::default(),
             dead_letter: None,
+            at_least_once_dead_letters: false,
             delivery_limit: None,
             retry_delay: None,
             max_priority: None,
@@ -256,6 +261,13 @@ impl Queue {
     pub fn with_dead_letter(mut self, dead_letter: DeadLetter) -> Self {
         self.dead_letter = Some(dead_letter);
         self
+    }
+
+    /// Sets [`at_least_once_dead_letters`](Self::at_least_once_dead_letters), and the overflow that it needs.
+    #[must_use]
+    pub fn with_at_least_once_dead_letters(mut self) -> Self {
+        self.at_least_once_dead_letters = true;
+        self.with_overflow(Overflow::RejectPublish)
     }
 
     /// Sets [`delivery_limit`](Self::delivery_limit).

@@ -20,15 +20,16 @@ mod naming;
 use chrono::{DateTime, SecondsFormat, Utc};
 use postrider_core::{Delivery, Escaped};
 
+pub(crate) use self::{
+    dead_letter_queue::dead_lettering_queue,
+    id::{derived_id, random_id},
+    key_hash::key_slot,
+    naming::check_name_part,
+};
 pub use self::{
     dead_letter_queue::{dead_letter_route, dead_letter_topology},
     id::MessageId,
     naming::{NameTemplate, Naming},
-};
-pub(crate) use self::{
-    id::{derived_id, random_id},
-    key_hash::key_slot,
-    naming::check_name_part,
 };
 
 /// RFC 3339 with milliseconds and `Z`.

@@ -1,13 +1,13 @@
 //! Queues and bindings of a subscription.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Binding, Error, ErrorKind, Exchange, Queue, Result, Topology, Transport};
 
 use super::{Subscription, ordering::MAX_TOTAL_DELAY, partitions::Partitions, subscription::Kind};
 use crate::{
     consumer::{ConsumerPlan, RetryMode},
-    message::{Naming, dead_letter_route, dead_letter_topology},
+    message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
 
@@ -46,29 +46,25 @@ impl SubscriptionQueues {
     }
 
     pub(super) fn topology(&self, subscription: &Subscription, naming: &Naming) -> Topology {
-        let declared = match self.retry_mode {
-            RetryMode::ByCaller => Queue::durable(self.queue.clone())
-                .with_delivery_limit(subscription.delivery_limit)
-                .with_dead_letter(dead_letter_route(naming, &self.source_queue)),
-            RetryMode::InProcess => Queue::exclusive(self.queue.clone()).auto_delete(),
+        let queue = |name: String| match subscription.kind {
+            Kind::Durable { .. } => {
+                dead_lettering_queue(naming, &name).with_delivery_limit(subscription.delivery_limit)
+            }
+            Kind::Ephemeral { .. } => Queue::exclusive(name).auto_delete(),
         };
         let keys = subscription.handlers.iter().map(|handler| handler.key.as_str());
         if let Some(partitions) = &self.partitions {
             // Each partition has its own dead-letter queue, which shows the blocked keys.
             let dead_letters = partitions.queues().iter();
             let dead_letters = dead_letters.map(|queue| dead_letter_topology(naming, queue));
-            let queue = |name: String| {
-                let mut queue = declared.clone().with_dead_letter(dead_letter_route(naming, &name));
-                queue.name = Cow::Owned(name);
-                queue
-            };
             return dead_letters
                 .fold(Topology::new(), Topology::and)
                 .and(partitions.topology(keys, queue));
         }
         let topology = dead_letter_topology(naming, &self.source_queue);
         let exchange = naming.event_exchange();
-        let mut topology = topology.exchange(Exchange::topic(exchange.clone())).queue(declared);
+        let mut topology =
+            topology.exchange(Exchange::topic(exchange.clone())).queue(queue(self.queue.clone()));
         for key in keys {
             let binding = Binding::queue(exchange.clone(), self.queue.clone(), key.to_owned());
             if !topology.bindings.contains(&binding) {

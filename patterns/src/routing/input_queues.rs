@@ -12,7 +12,7 @@ use crate::{
     },
     deprecated::Overrides,
     io::declare,
-    message::{Naming, dead_letter_route, dead_letter_topology},
+    message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
 
@@ -151,9 +151,7 @@ impl InputQueues {
             if self.declared_elsewhere {
                 return topology;
             }
-            let queue = Queue::durable(name.clone())
-                .with_delivery_limit(self.delivery_limit)
-                .with_dead_letter(dead_letter_route(naming, name));
+            let queue = dead_lettering_queue(naming, name).with_delivery_limit(self.delivery_limit);
             topology.queue(if single { queue.single_active_consumer() } else { queue })
         })
     }

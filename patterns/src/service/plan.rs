@@ -147,6 +147,7 @@ fn queue(queue: &Queue) -> String {
     fact(queue.exclusive, "exclusive".to_owned());
     fact(queue.auto_delete, "deleted with its consumer".to_owned());
     fact(queue.single_active_consumer, "single active consumer".to_owned());
+    fact(queue.at_least_once_dead_letters, "dead-letters at least once".to_owned());
     let is_unlimited = queue.kind == QueueKind::Quorum && queue.delivery_limit.is_none();
     fact(is_unlimited, "no delivery limit".to_owned());
     let limit =

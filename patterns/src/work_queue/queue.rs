@@ -14,7 +14,7 @@ use crate::{
     codec::{Codec, Limits},
     error::PublishError,
     io::declare,
-    message::{MessageId, Naming, dead_letter_route, dead_letter_topology, headers, random_id},
+    message::{MessageId, Naming, dead_letter_topology, dead_lettering_queue, headers, random_id},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::Changes,
     telemetry,
@@ -224,9 +224,7 @@ impl Default for QueueLimits {
 }
 
 pub(super) fn task_topology(naming: &Naming, queue: &str, limits: QueueLimits) -> Topology {
-    let mut tasks = Queue::durable(queue.to_owned())
-        .with_delivery_limit(limits.delivery_limit)
-        .with_dead_letter(dead_letter_route(naming, queue));
+    let mut tasks = dead_lettering_queue(naming, queue).with_delivery_limit(limits.delivery_limit);
     tasks.message_ttl = limits.ttl;
     dead_letter_topology(naming, queue).queue(tasks)
 }

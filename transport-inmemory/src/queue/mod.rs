@@ -9,6 +9,7 @@ mod consumer;
 mod consumer_timeout;
 mod delayed;
 mod envelope_pool;
+mod kept;
 mod ready;
 mod state;
 
@@ -80,4 +81,6 @@ pub(crate) struct DeadMessage {
     pub(crate) reason: Reason,
     /// From the consumer that rejected the message.
     pub(crate) text: Option<Cow<'static, str>>,
+    /// The numbers of the queues that stored it in earlier attempts.
+    pub(crate) stored_in: Vec<u64>,
 }

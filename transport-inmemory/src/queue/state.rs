@@ -13,6 +13,7 @@ use super::{
     consumer_timeout::ConsumerTimeout,
     delayed::DelayedMessages,
     envelope_pool::EnvelopePool,
+    kept::KeptDeadLetters,
     ready::{Entry, ReadyMessages},
 };
 use crate::dead_letter::{DeathHistory, Reason};
@@ -49,6 +50,7 @@ pub(crate) struct QueueState {
     spec: postrider_core::Queue,
     ready: ReadyMessages,
     delayed: DelayedMessages,
+    kept: KeptDeadLetters,
     /// Sorted by ID.
     consumers: Vec<QueueConsumer>,
     /// The next consumer in round-robin order.
@@ -73,6 +75,7 @@ impl QueueState {
             ready: ReadyMessages::new(spec.kind),
             spec,
             delayed: DelayedMessages::default(),
+            kept: KeptDeadLetters::default(),
             consumers: Vec::new(),
             next_index: 0,
             next_position: 0,
@@ -137,7 +140,8 @@ impl QueueState {
     }
 
     fn would_overflow(&self, envelope: &Envelope) -> bool {
-        let (messages, bytes) = (self.ready.len() + 1, self.ready.bytes());
+        let messages = self.ready.len() + self.kept.len() + 1;
+        let bytes = self.ready.bytes() + self.kept.bytes();
         self.exceeds(messages, bytes + envelope.message.body.len())
     }
 
@@ -348,6 +352,7 @@ impl QueueState {
                     entry,
                     reason: Reason::Rejected,
                     text: Some(reason),
+                    stored_in: Vec::new(),
                 });
             }
             _ => self.ready.requeue(entry),
@@ -470,6 +475,9 @@ impl QueueState {
                 self.enqueue(delayed.entry, env, effects);
             }
         }
+        if self.kept.next_attempt().is_some_and(|at| at <= now) {
+            effects.dead.extend(self.take_kept());
+        }
         self.revoke_overdue(now, env, effects);
         self.expire(now, effects);
         if self.expiry().is_some_and(|expiry| expiry <= now) {
@@ -526,7 +534,13 @@ impl QueueState {
     pub(crate) fn report(&mut self, effects: &mut Effects) {
         if self.has_timers && !self.deleted {
             let timeout = self.consumers.iter_mut().filter_map(QueueConsumer::deadline).min();
-            let next = [self.ready.next_expiry(), timeout, self.delayed.next_due(), self.expiry()];
+            let next = [
+                self.ready.next_expiry(),
+                timeout,
+                self.delayed.next_due(),
+                self.kept.next_attempt(),
+                self.expiry(),
+            ];
             if let Some(next) = next.into_iter().flatten().min()
                 && self.next_tick.is_none_or(|next_tick| next < next_tick)
             {
@@ -545,12 +559,29 @@ impl QueueState {
 
     fn dead_letter(&mut self, entry: Entry, reason: Reason, effects: &mut Effects) {
         self.release_memory(&entry);
-        effects.dead.push(DeadMessage { entry, reason, text: None });
+        effects.dead.push(DeadMessage { entry, reason, text: None, stored_in: Vec::new() });
+    }
+
+    /// Keeps a dead letter for another attempt.
+    pub(crate) fn keep(&mut self, dead: DeadMessage, now: Instant) {
+        if !self.deleted {
+            self.has_timers = true;
+            self.unreported += dead.entry.weight as isize;
+            self.kept.add(dead, now);
+        }
+    }
+
+    fn take_kept(&mut self) -> Vec<DeadMessage> {
+        let kept = self.kept.take();
+        for dead in &kept {
+            self.release_memory(&dead.entry);
+        }
+        kept
     }
 
     /// Returns the number of dropped messages.
     pub(crate) fn purge(&mut self) -> u64 {
-        self.drop_unless(|_| false)
+        self.drop_unless(|_| false) + self.take_kept().len() as u64
     }
 
     pub(crate) fn restart(&mut self) {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use postrider_core::{
     Binding, DeliveryInfo, Envelope, ErrorKind, Escaped, Exchange, Message, PublisherOptions,
-    Queue, Result, Topology, Transport,
+    Result, Topology, Transport,
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -20,7 +20,7 @@ use crate::{
     },
     error::{ErrorClass, HandlerError, codes},
     io::Backoff,
-    message::{Naming, dead_letter_route, dead_letter_topology},
+    message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
     saga::steps::{SagaStep, StepSaga},
     store::Changes,
@@ -75,7 +75,7 @@ pub(super) async fn consume(
 fn topology(naming: &Naming, queue: &str) -> Topology {
     let exchange = naming.saga_exchange();
     let binding = Binding::queue(exchange.clone(), queue.to_owned(), ROUTING_KEYS);
-    let queue = Queue::durable(queue.to_owned()).with_dead_letter(dead_letter_route(naming, queue));
+    let queue = dead_lettering_queue(naming, queue);
     dead_letter_topology(naming, &queue.name)
         .exchange(Exchange::topic(exchange))
         .queue(queue)
