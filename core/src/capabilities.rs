@@ -32,6 +32,9 @@ pub enum ReplyMode {
 pub struct Capabilities {
     /// Whether queues, exchanges and bindings can be declared.
     pub topology: bool,
+    /// Whether the bindings of a declared topology are known to exist; `None` if that follows from
+    /// [`topology`](Self::topology). Read it with [`has_bindings`](Self::has_bindings).
+    pub bindings: Option<bool>,
     /// How published messages are delayed.
     pub delayed_publish: Delay,
     /// How retries are delayed.
@@ -68,6 +71,7 @@ impl Capabilities {
     pub const fn minimal() -> Self {
         Self {
             topology: false,
+            bindings: None,
             delayed_publish: Delay::None,
             delayed_retry: Delay::None,
             priority_levels: 0,
@@ -82,6 +86,12 @@ impl Capabilities {
             reject_reason: false,
             drops_at_negative_limit: false,
         }
+    }
+
+    /// Returns [`bindings`](Self::bindings), or its default.
+    #[must_use]
+    pub fn has_bindings(&self) -> bool {
+        self.bindings.unwrap_or(self.topology)
     }
 
     /// See [`nested_headers`](Self::nested_headers).

@@ -103,6 +103,13 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
     /// Subscribes to future events.
     fn events(&self) -> BoxStream<'static, TransportEvent>;
 
+    /// Returns a stream that yields after a queue, exchange or binding may have been deleted, by any client.
+    ///
+    /// Default: `None`, for brokers that do not report this. Patterns then poll for their dead-letter queues.
+    fn deletions(&self) -> Option<BoxStream<'static, ()>> {
+        None
+    }
+
     /// Returns the current health.
     fn health(&self) -> Health;
 

@@ -32,6 +32,7 @@ pub(crate) struct Unmanaged {
     addresses: Addresses,
     /// See [`Profile::provisioned`].
     pub(crate) is_provisioned: bool,
+    trusts_bindings: bool,
     has_anonymous_relay: bool,
 }
 
@@ -70,6 +71,7 @@ impl Dialect {
         Ok(Self::Unmanaged(Unmanaged {
             addresses,
             is_provisioned: profile.provisioned,
+            trusts_bindings: profile.trusts_bindings,
             has_anonymous_relay: state.has_anonymous_relay(),
         }))
     }
@@ -90,7 +92,10 @@ impl Dialect {
     }
 
     pub(crate) fn capabilities(&self) -> Capabilities {
-        let Self::RabbitMq(version) = self else { return Capabilities::minimal() };
+        let version = match self {
+            Self::RabbitMq(version) => version,
+            Self::Unmanaged(broker) => return broker.capabilities(),
+        };
         let mut capabilities = version.capabilities();
         // Application properties are simple values: part 3, section 3.2.5.
         capabilities.nested_headers = false;
@@ -214,6 +219,12 @@ impl Addresses {
 }
 
 impl Unmanaged {
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = Capabilities::minimal();
+        capabilities.bindings = self.trusts_bindings.then_some(true);
+        capabilities
+    }
+
     fn queue(&self, name: &str) -> String {
         match &self.addresses {
             Addresses::V1 => format!("{V1_QUEUE}{}", v1_name(name)),

@@ -38,6 +38,7 @@ pub struct Profile {
     pub(crate) queue_address: Option<String>,
     pub(crate) exchange_address: Option<String>,
     pub(crate) provisioned: bool,
+    pub(crate) trusts_bindings: bool,
 }
 
 impl Profile {
@@ -72,12 +73,22 @@ impl Profile {
         self
     }
 
+    /// Asserts that the bindings of a [`provisioned`](Self::provisioned) topology exist, so that events and routing can
+    /// start. Messages are lost without an error if one is missing. Default: these patterns return
+    /// [`ErrorKind::Unsupported`]. RabbitMQ 4 and later ignores this.
+    #[must_use]
+    pub const fn with_trusted_bindings(mut self) -> Self {
+        self.trusts_bindings = true;
+        self
+    }
+
     pub(crate) fn overridden_by(self, other: &Self) -> Self {
         Self {
             broker: other.broker.or(self.broker),
             queue_address: other.queue_address.clone().or(self.queue_address),
             exchange_address: other.exchange_address.clone().or(self.exchange_address),
             provisioned: other.provisioned || self.provisioned,
+            trusts_bindings: other.trusts_bindings || self.trusts_bindings,
         }
     }
 

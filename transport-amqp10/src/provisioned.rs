@@ -18,8 +18,7 @@ use crate::{
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn unsupported(operation: &'static str) -> Error {
-    let why = "this broker cannot manage queues over AMQP 1.0; create them with its own tools, and add \
-               `topology=provisioned` to the URL to check them";
+    let why = "this broker cannot count, purge or delete queues over AMQP 1.0; use its own tools";
     Error::new(ErrorKind::Unsupported, operation, why)
 }
 
@@ -31,7 +30,9 @@ pub(crate) async fn plan(
 ) -> Result<Plan> {
     let dialect = connection.dialect();
     if !dialect.unmanaged().is_some_and(|broker| broker.is_provisioned) {
-        return Err(unsupported(call.operation));
+        let why = "this broker cannot declare queues over AMQP 1.0; create them with its own tools, and \
+                   add `topology=provisioned` to the URL to check them";
+        return Err(Error::new(ErrorKind::Unsupported, call.operation, why));
     }
     topology.check()?;
     let temporary = |name: &str| {

@@ -122,11 +122,13 @@ impl Uri {
             }
             "queue_address" => self.profile.queue_address = Some(value.to_owned()),
             "exchange_address" => self.profile.exchange_address = Some(value.to_owned()),
+            "bindings" if value == "trusted" => self.profile.trusts_bindings = true,
+            "bindings" => return Err(invalid("bindings must be trusted or omitted")),
             "topology" if value == "provisioned" => self.profile.provisioned = true,
             "topology" => return Err(invalid("topology must be provisioned or omitted")),
             _ => {
-                const OTHERS: &str =
-                    "heartbeat, auth_mechanism, profile, topology, queue_address, exchange_address";
+                const OTHERS: &str = "heartbeat, auth_mechanism, profile, topology, bindings, \
+                     queue_address, exchange_address";
                 set_option(options, &self.url, (option, value), OTHERS)?;
             }
         }
@@ -203,7 +205,9 @@ mod tests {
             .provisioned();
         assert_eq!(parse(text).unwrap().profile, expected);
         assert_eq!(parse("amqp10://h").unwrap().profile, Profile::default());
-        for url in ["amqp10://h?profile=kafka", "amqp10://h?topology=yes"] {
+        for url in
+            ["amqp10://h?profile=kafka", "amqp10://h?topology=yes", "amqp10://h?bindings=yes"]
+        {
             assert!(parse(url).is_err(), "{url}");
         }
     }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use postrider_core::{Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict};
+use tokio::sync::watch;
 
 use crate::{
     connection::Connection,
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     next_connection: AtomicU64,
     stopped: AtomicBool,
     recorder: Recorder,
+    deletions: watch::Sender<()>,
     consumer_timeout: Mutex<Option<Duration>>,
 }
 
@@ -93,6 +95,7 @@ impl Broker {
             next_connection: AtomicU64::new(1),
             stopped: AtomicBool::new(false),
             recorder: Recorder::default(),
+            deletions: watch::Sender::default(),
             consumer_timeout: Mutex::default(),
         }))
     }
@@ -168,6 +171,7 @@ impl Broker {
             let transient = registry.restart();
             (transient, registry.queues().cloned().collect())
         };
+        self.0.deletions.send_replace(());
         for queue in transient {
             self.0.discard_queue(&queue);
         }
@@ -196,6 +200,10 @@ impl Shared {
 
     pub(crate) const fn recorder(&self) -> &Recorder {
         &self.recorder
+    }
+
+    pub(crate) const fn deletions(&self) -> &watch::Sender<()> {
+        &self.deletions
     }
 
     pub(crate) const fn flow(&self) -> &FlowControl {
@@ -399,6 +407,7 @@ impl Shared {
 
     fn discard_queue(&self, queue: &Arc<Queue>) {
         self.update(queue, |state, effects| state.delete(effects));
+        self.deletions.send_replace(());
     }
 }
 

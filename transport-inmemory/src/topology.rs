@@ -172,6 +172,7 @@ impl Connection {
         for queue in queues {
             shared.delete_queue(&queue);
         }
+        shared.deletions().send_replace(());
         self.record().remove(topology);
         Ok(())
     }

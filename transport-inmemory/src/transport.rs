@@ -1,7 +1,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Health, Plan, Publisher,
     PublisherOptions, QueueInfo, Result, Topology, Transport, TransportEvent, check_name,
@@ -164,6 +164,13 @@ impl Transport for InMemory {
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {
         self.0.events().subscribe()
+    }
+
+    fn deletions(&self) -> Option<BoxStream<'static, ()>> {
+        let deletions = self.broker().shared().deletions().subscribe();
+        Some(Box::pin(stream::unfold(deletions, |mut deletions| async move {
+            deletions.changed().await.ok().map(|()| ((), deletions))
+        })))
     }
 
     fn health(&self) -> Health {

@@ -8,7 +8,7 @@ use std::{
 
 use postrider_core::{Delivery, Env};
 
-use super::PausedQueues;
+use super::{PausedQueues, vanished::Vanished};
 use crate::telemetry::metrics;
 
 /// The results of a server, subscription or worker since its start.
@@ -124,6 +124,7 @@ pub(crate) struct Counters {
     unfinished: Mutex<Vec<String>>,
     is_sequential: AtomicBool,
     pub(crate) paused: PausedQueues,
+    pub(crate) vanished: Vanished,
 }
 
 impl Counters {

@@ -7,19 +7,21 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher,
-    PublisherExt, Result, Topology, Transport,
+    DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher, PublisherExt,
+    Result, Transport,
 };
+use tokio_util::sync::DropGuard;
 
 use super::{
     Counters,
+    dead_letter_target::DeadLetterTarget,
     paused::{PauseGuard, PausedQueue},
 };
 use crate::{
     deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER},
     error::{HandlerError, truncate},
-    io::{Backoff, declare},
-    message::{Naming, dead_letter_topology, format_time, headers},
+    io::Backoff,
+    message::{Naming, format_time, headers},
 };
 
 const MAX_CODE_BYTES: usize = 128;
@@ -32,15 +34,15 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 pub(crate) struct DeadLetterWriter {
     transport: Arc<dyn Transport>,
     publisher: Arc<dyn Publisher>,
-    topology: Topology,
-    exchange: String,
-    dead_letter_queue: String,
+    target: Arc<DeadLetterTarget>,
+    watching: Option<Arc<DropGuard>>,
     counters: Arc<Counters>,
     may_drop: bool,
 }
 
 impl DeadLetterWriter {
-    /// Pauses `queue` in `counters` while a dead letter cannot be stored.
+    /// Pauses `queue` in `counters` while a dead letter cannot be stored. Restores a missing dead-letter queue until
+    /// the writer is dropped.
     pub(crate) fn new(
         transport: &Arc<dyn Transport>,
         publisher: Arc<dyn Publisher>,
@@ -48,12 +50,12 @@ impl DeadLetterWriter {
         queue: &str,
         counters: &Arc<Counters>,
     ) -> Self {
+        let target = Arc::new(DeadLetterTarget::new(transport, naming, queue, counters));
         Self {
             transport: Arc::clone(transport),
             publisher,
-            topology: dead_letter_topology(naming, queue),
-            exchange: naming.dead_letter_exchange(),
-            dead_letter_queue: naming.dead_letter_queue(queue),
+            watching: Some(Arc::new(Arc::clone(&target).watch())),
+            target,
             counters: Arc::clone(counters),
             may_drop: false,
         }
@@ -64,6 +66,11 @@ impl DeadLetterWriter {
     pub(crate) fn may_drop(mut self) -> Self {
         self.may_drop = true;
         self
+    }
+
+    /// For a dead-letter queue that is not meant to exist.
+    pub(crate) fn stop_watching(&mut self) {
+        self.watching = None;
     }
 
     pub(crate) fn counters(&self) -> &Arc<Counters> {
@@ -114,7 +121,7 @@ impl DeadLetterWriter {
         let (mut backoff, mut pause) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), None);
         let mut was_refused = false;
         loop {
-            let failed = match self.publisher.publish(letter.clone()).await {
+            let failed = match self.publish(letter.clone()).await {
                 Err(failed) if failed.kind() != ErrorKind::Closed => failed,
                 stored_or_closed => return stored_or_closed,
             };
@@ -123,33 +130,46 @@ impl DeadLetterWriter {
                     return Err(failed);
                 }
                 was_refused = true;
-                self.declare().await;
+                self.restore().await;
                 continue;
             }
-            let dead_letter_queue = &*self.dead_letter_queue;
+            let dead_letter_queue = &*self.target.queue;
             tracing::error!(
                 queue = %info.queue, dead_letter_queue, error = %Escaped(&error), failed = %Escaped(&failed),
                 "dead letter not stored; the queue is paused until it is"
             );
             pause.get_or_insert_with(|| self.pause(info, &failed));
             if matches!(failed.kind(), ErrorKind::Unroutable | ErrorKind::Rejected) {
-                self.declare().await;
+                self.restore().await;
             }
             backoff.wait().await;
         }
     }
 
-    async fn declare(&self) {
-        if let Err(failed) = declare(&*self.transport, &self.topology).await {
-            let dead_letter_queue = &*self.dead_letter_queue;
-            tracing::error!(dead_letter_queue, failed = %Escaped(&failed), "dead-letter queue not declared");
+    async fn publish(&self, letter: Envelope) -> Result<()> {
+        if self.target.is_provisioned() {
+            // Such a broker may confirm a message to a queue that was deleted.
+            self.check_target().await?;
+        }
+        self.publisher.publish(letter).await
+    }
+
+    /// Boxed, because this future is part of that of each delivery.
+    async fn check_target(&self) -> Result<()> {
+        Box::pin(self.target.check()).await
+    }
+
+    async fn restore(&self) {
+        if let Err(failed) = self.check_target().await {
+            let dead_letter_queue = &*self.target.queue;
+            tracing::error!(dead_letter_queue, failed = %Escaped(&failed), "check of a dead-letter queue failed");
         }
     }
 
     fn pause(&self, info: &DeliveryInfo, failed: &Error) -> PauseGuard {
         self.counters.paused.pause(PausedQueue {
             queue: Arc::clone(&info.queue),
-            dead_letter_queue: self.dead_letter_queue.clone(),
+            dead_letter_queue: self.target.queue.clone(),
             reason: failed.to_string(),
         })
     }
@@ -168,13 +188,13 @@ impl DeadLetterWriter {
         reason.set(headers::ERROR_CLASS, error.class().as_str());
         reason.set(headers::ERROR_CODE, truncate(code, MAX_CODE_BYTES).into_owned());
         reason.set(headers::ERROR_MESSAGE, truncate(text, MAX_MESSAGE_BYTES).into_owned());
-        reason.set(headers::ATTEMPTS, i64::from(info.attempt));
+        reason.set(headers::ATTEMPTS, i64::from(info.attempt) + i64::from(error.retries()));
         reason.set(headers::HOST, env.host());
         reason.set(headers::ORIGIN_QUEUE, info.queue.to_string());
         reason.set(headers::ORIGIN_EXCHANGE, envelope.address.exchange_name().to_owned());
         reason.set(headers::ORIGIN_KEY, envelope.address.routing_key().to_owned());
         // The time of an earlier failure may be unknown.
-        let is_first = info.failures == 0 && !info.redelivered;
+        let is_first = info.failures == 0 && !info.redelivered && error.retries() == 0;
         if let Some(time) = info.first_failed.or(is_first.then_some(now)) {
             reason.set(headers::FIRST_FAILED_AT, format_time(time));
         }
@@ -195,8 +215,7 @@ impl DeadLetterWriter {
         }
         message.ttl = None;
         message.durable = true;
-        let address = Address::exchange(self.exchange.clone(), self.dead_letter_queue.clone());
-        Envelope::new(address, message)
+        Envelope::new(self.target.address(), message)
     }
 }
 
@@ -207,10 +226,11 @@ pub(crate) const fn is_refused(kind: ErrorKind) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use postrider_core::{ConsumerOptions, HeaderValue, Message, PublisherOptions};
+    use postrider_core::{Address, ConsumerOptions, HeaderValue, Message, PublisherOptions};
     use postrider_transport_inmemory::InMemory;
 
     use super::*;
+    use crate::message::dead_letter_topology;
 
     async fn dead_letter(message: Message) -> Message {
         let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://").unwrap());

@@ -48,6 +48,7 @@ pub struct Defaults {
     pub(crate) middleware: Vec<Arc<dyn Middleware>>,
     pub(crate) publisher_middleware: Vec<Arc<dyn PublisherMiddleware>>,
     publish_timeout: Option<Duration>,
+    pub(super) dead_letter_check_interval: Option<Duration>,
 }
 
 impl Defaults {
@@ -88,6 +89,13 @@ impl Defaults {
     /// Sets the time limit for sending a message, and for the broker's response. Default: 30 seconds.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.publish_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how often consumers check their dead-letter queue with its exchange and binding, and declare missing ones
+    /// again. Intervals below 100 milliseconds are raised to that. Default: 30 seconds.
+    pub fn dead_letter_check_interval(mut self, interval: Duration) -> Self {
+        self.dead_letter_check_interval = Some(interval.max(Duration::from_millis(100)));
         self
     }
 
@@ -181,6 +189,10 @@ impl Transport for Configured {
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {
         self.inner.events()
+    }
+
+    fn deletions(&self) -> Option<BoxStream<'static, ()>> {
+        self.inner.deletions()
     }
 
     fn health(&self) -> Health {

@@ -1,7 +1,7 @@
 use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
 use futures_util::FutureExt;
-use postrider_core::{DeliveryInfo, Env, Escaped};
+use postrider_core::{Capabilities, DeliveryInfo, Env, Escaped, Result};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +27,29 @@ pub(crate) enum RetryMode {
     ByCaller,
     /// In this process, because the queue does not count failures.
     InProcess,
+}
+
+impl RetryMode {
+    /// A broker that counts no failures would repeat a message without end.
+    pub(crate) const fn of_durable_queue(capabilities: &Capabilities) -> Self {
+        if capabilities.delivery_limit || capabilities.exact_attempts {
+            Self::ByCaller
+        } else {
+            Self::InProcess
+        }
+    }
+
+    /// Checks the policy of a durable queue. Retries in the process need nothing from the broker.
+    pub(crate) fn check(
+        policy: &RetryPolicy,
+        delivery_limit: u32,
+        capabilities: &Capabilities,
+    ) -> Result<()> {
+        match Self::of_durable_queue(capabilities) {
+            Self::ByCaller => policy.check(delivery_limit, capabilities),
+            Self::InProcess => policy.check_factor(),
+        }
+    }
 }
 
 impl HandlerRunner {
@@ -97,6 +120,9 @@ impl HandlerRunner {
             let delay = match decision {
                 Decision::RetryNow => Duration::ZERO,
                 Decision::RetryAfter(delay) => delay,
+                Decision::DeadLetter if self.mode == RetryMode::InProcess => {
+                    return Disposition::DeadLetter(error.after_retries(failures));
+                }
                 Decision::DeadLetter => return Disposition::DeadLetter(error),
             };
             if self.mode == RetryMode::ByCaller {

@@ -40,6 +40,7 @@
 mod attempt;
 mod context;
 mod counters;
+mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod handler_runner;
@@ -52,6 +53,7 @@ mod running;
 mod scope;
 mod settings;
 mod state;
+mod vanished;
 
 pub(crate) use self::{
     attempt::Attempt,

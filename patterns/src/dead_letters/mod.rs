@@ -71,7 +71,7 @@ pub use self::{
 use self::{redrive::Redrive, scan::Scan};
 use crate::{
     consumer::Defaults,
-    io::declare,
+    io::{Need, declare},
     message::{Naming, dead_letter_topology},
 };
 
@@ -133,6 +133,7 @@ impl DeadLetters {
     ///
     /// [`ErrorKind::NotFound`] if the queue does not exist, and those of [`Transport::queue_info`].
     pub async fn count(&self) -> Result<u64> {
+        Need::QueueCounts.check(self.transport.capabilities(), "reading dead letters")?;
         match self.transport.queue_info(&self.queue).await? {
             Some(info) => Ok(info.ready),
             None => {
@@ -228,7 +229,8 @@ impl DeadLetters {
     ///
     /// Those of [`Transport::declare`] and publishing.
     pub async fn import(&self, dead: &DeadMessage) -> Result<()> {
-        declare(&*self.transport, &dead_letter_topology(&self.naming, &self.source_queue)).await?;
+        let topology = dead_letter_topology(&self.naming, &self.source_queue);
+        declare(&*self.transport, &self.naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         let capabilities = self.transport.capabilities();
         // A dead letter of the broker can have its original address in these headers.

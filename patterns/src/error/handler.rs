@@ -26,6 +26,8 @@ pub struct HandlerError {
     is_released: bool,
     #[serde(skip)]
     is_unhandled: bool,
+    #[serde(skip)]
+    retries: u32,
 }
 
 impl HandlerError {
@@ -39,6 +41,7 @@ impl HandlerError {
             detail: None,
             is_released: false,
             is_unhandled: false,
+            retries: 0,
         }
     }
 
@@ -176,6 +179,16 @@ impl HandlerError {
     /// Whether a middleware prevented the handler from running.
     pub(crate) const fn is_unhandled(&self) -> bool {
         self.is_released || self.is_unhandled
+    }
+
+    pub(crate) const fn after_retries(mut self, retries: u32) -> Self {
+        self.retries = retries;
+        self
+    }
+
+    /// The retries in this process, which the delivery does not count.
+    pub(crate) const fn retries(&self) -> u32 {
+        self.retries
     }
 
     pub(crate) const fn detail(&self) -> Option<&Detail> {

@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Backoff;
+use super::{Backoff, Need};
 use crate::message::well_formed;
 
 /// RabbitMQ 4.0 can lose bindings that are created while it cleans up an old connection, so they
@@ -45,6 +45,7 @@ impl BroadcastListener {
         topology: Topology,
         queue: &str,
     ) -> Result<Self> {
+        Need::TemporaryQueues.check(transport.capabilities(), "discovery or configuration")?;
         // First, so that no loss is missed.
         let transport_events = transport.events();
         let (sender, events) = mpsc::channel(CAPACITY);

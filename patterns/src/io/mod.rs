@@ -4,6 +4,7 @@ mod background_publisher;
 mod backoff;
 mod broadcast_listener;
 mod declare;
+mod need;
 mod publisher_middleware;
 mod recent_ids;
 
@@ -13,5 +14,6 @@ pub(crate) use self::{
     backoff::Backoff,
     broadcast_listener::{BroadcastEvent, BroadcastListener},
     declare::declare,
+    need::Need,
     recent_ids::RecentIds,
 };

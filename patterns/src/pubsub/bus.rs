@@ -14,6 +14,7 @@ use super::{
     ordering::{BlockedKeys, Order, run_in_order},
     partitions,
     subscriber::Subscriber,
+    subscription::Kind,
     topology::{self, SubscriptionQueues},
     wire::{self, EventBody, Metadata},
 };
@@ -25,7 +26,7 @@ use crate::{
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
-    io::{declare, ignore_unroutable},
+    io::{Need, declare, ignore_unroutable},
     message::{MessageId, Naming, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::Changes,
@@ -322,16 +323,17 @@ impl Inner {
     async fn subscribe(&self, subscription: Subscription) -> Result<Running> {
         topology::check(&subscription, &self.transport)?;
         let env = self.transport.env();
-        let queues =
-            SubscriptionQueues::new(&subscription, &self.naming, || env.new_id().to_string())?;
+        let (capabilities, id) = (self.transport.capabilities(), || env.new_id().to_string());
+        let queues = SubscriptionQueues::new(&subscription, &self.naming, capabilities, id)?;
         let topology = queues.topology(&subscription, &self.naming);
         let SubscriptionQueues { queue, source_queue, retry_mode, partitions } = queues;
         if let Some(partitions) = &partitions {
             partitions.check(&*self.transport).await?;
         }
+        let is_ephemeral = matches!(subscription.kind, Kind::Ephemeral { .. });
         // Listen before the queue exists, so that no lost connection is missed.
-        let events = (retry_mode == RetryMode::InProcess).then(|| self.transport.events());
-        declare(&*self.transport, &topology).await?;
+        let events = is_ephemeral.then(|| self.transport.events());
+        declare(&*self.transport, &self.naming, &topology).await?;
         let gap_reporter = events.map(|events| {
             let (stop, env) = (CancellationToken::new(), env.clone());
             let handler = subscription.on_gap.unwrap_or_else(|| log_gaps(source_queue.clone()));
@@ -341,7 +343,6 @@ impl Inner {
         let (key_failure, delivery_limit) = (subscription.key_failure, subscription.delivery_limit);
         let mut settings = subscription.settings;
         if retry_mode == RetryMode::ByCaller {
-            let capabilities = self.transport.capabilities();
             settings.adapts_prefetch = settings.prefetch.is_none();
             settings.max_failures = subscription.retry.max_failures(capabilities);
         }
@@ -362,7 +363,11 @@ impl Inner {
             counters: Arc::clone(&counters),
             _gap_reporter: gap_reporter,
         };
-        let dead_letters = self.dead_letter_writer(&source_queue, &counters);
+        let mut dead_letters = self.dead_letter_writer(&source_queue, &counters);
+        if partitions.is_some() {
+            // Each partition has its own dead-letter queue.
+            dead_letters.stop_watching();
+        }
         let runner = Runner::new(process, dead_letters, settings);
         let Some(partitions) = partitions else {
             return runner.start(&self.transport, &queue).await;
@@ -426,8 +431,10 @@ impl EventBusBuilder {
     ///
     /// # Errors
     ///
-    /// Errors of [`Transport::declare`] and [`Transport::publisher`].
+    /// [`Unsupported`](postrider_core::ErrorKind::Unsupported) without [bindings](postrider_core::Capabilities::bindings), and
+    /// errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
+        Need::Bindings.check(self.transport.capabilities(), "an event bus")?;
         let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
         let exchange = naming.event_exchange();
         let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));

@@ -2,11 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Binding, Error, ErrorKind, Exchange, Queue, Result, Topology, Transport};
+use postrider_core::{
+    Binding, Capabilities, Error, ErrorKind, Exchange, Queue, Result, Topology, Transport,
+};
 
 use super::{Subscription, ordering::MAX_TOTAL_DELAY, partitions::Partitions, subscription::Kind};
 use crate::{
     consumer::{ConsumerPlan, RetryMode},
+    io::Need,
     message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
@@ -28,12 +31,13 @@ impl SubscriptionQueues {
     pub(super) fn new(
         subscription: &Subscription,
         naming: &Naming,
+        capabilities: &Capabilities,
         id: impl FnOnce() -> String,
     ) -> Result<Self> {
         let (queue, source_queue, retry_mode) = match &subscription.kind {
             Kind::Durable { service, name } => {
                 let queue = naming.durable_subscription_queue(service, name);
-                (queue.clone(), queue, RetryMode::ByCaller)
+                (queue.clone(), queue, RetryMode::of_durable_queue(capabilities))
             }
             Kind::Ephemeral { name } => (
                 naming.ephemeral_subscription_queue(name, &id()),
@@ -88,7 +92,8 @@ pub(super) fn plan(
 ) -> Result<ConsumerPlan> {
     check(subscription, transport)?;
     let naming = &Defaults::of(transport).naming;
-    let queues = SubscriptionQueues::new(subscription, naming, || ConsumerPlan::ID.to_owned())?;
+    let id = || ConsumerPlan::ID.to_owned();
+    let queues = SubscriptionQueues::new(subscription, naming, transport.capabilities(), id)?;
     let retry_delays = subscription.retry.max_total_delay();
     let held = match (&queues.partitions, queues.retry_mode) {
         (Some(_), _) => retry_delays.min(MAX_TOTAL_DELAY),
@@ -105,11 +110,18 @@ pub(super) fn check(subscription: &Subscription, transport: &Arc<dyn Transport>)
     check_options(subscription)?;
     subscription.settings.check()?;
     subscription.middleware.inside(&Defaults::of(transport).middleware).check("subscribe")?;
+    let capabilities = transport.capabilities();
+    if subscription.partitions.is_some() {
+        Need::QueueCounts.check(capabilities, "an ordered subscription")?;
+    }
     match subscription.kind {
         Kind::Durable { .. } => {
-            subscription.retry.check(subscription.delivery_limit, transport.capabilities())
+            RetryMode::check(&subscription.retry, subscription.delivery_limit, capabilities)
         }
-        Kind::Ephemeral { .. } => subscription.retry.check_factor(),
+        Kind::Ephemeral { .. } => {
+            Need::TemporaryQueues.check(capabilities, "an ephemeral subscription")?;
+            subscription.retry.check_factor()
+        }
     }
 }
 

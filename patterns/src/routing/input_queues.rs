@@ -11,7 +11,7 @@ use crate::{
         Runner, Running, Settings,
     },
     deprecated::Overrides,
-    io::declare,
+    io::{Need, declare},
     message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
@@ -119,7 +119,7 @@ impl InputQueues {
         if self.declared_elsewhere && !capabilities.exact_attempts {
             RetryMode::InProcess
         } else {
-            RetryMode::ByCaller
+            RetryMode::of_durable_queue(capabilities)
         }
     }
 
@@ -133,7 +133,8 @@ impl InputQueues {
 
     pub(super) fn check(&self, capabilities: &Capabilities) -> Result<()> {
         self.settings.check()?;
-        self.retry.check(self.delivery_limit, capabilities)?;
+        Need::Bindings.check(capabilities, "routing")?;
+        RetryMode::check(&self.retry, self.delivery_limit, capabilities)?;
         let mut names = self.queues.clone();
         names.sort_unstable();
         names.dedup();
@@ -176,7 +177,7 @@ impl InputQueues {
         begin: Option<StartSignal>,
     ) -> Result<Vec<Running>> {
         let naming = Defaults::of(transport).naming;
-        declare(&**transport, &self.topology(&naming, single)).await?;
+        declare(&**transport, &naming, &self.topology(&naming, single)).await?;
         let mut running = Vec::new();
         let process = Arc::new(process);
         let active_loops = Arc::new(AtomicUsize::new(self.queues.len()));

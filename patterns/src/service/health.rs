@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     future::pending,
     sync::{
         Arc,
@@ -34,8 +35,12 @@ pub struct ServiceHealth {
     pub phase: ServicePhase,
     /// State of the connection.
     pub connection: ConnectionState,
-    /// Queues, exchanges, bindings and consumers that are not restored after a lost connection.
+    /// Queues, exchanges, bindings and consumers that are not restored after a lost connection, and those for dead
+    /// letters that are not restored after their deletion.
     pub missing: Vec<MissingResource>,
+    /// Dead-letter queues, exchanges and bindings that were found missing since the start, such as
+    /// `queue 'dead_letter_orders'`. They stay listed after they are restored, because dead letters may be lost.
+    pub vanished: Vec<String>,
     /// Consume loops in the order of their parts, one for each queue.
     pub parts: Vec<PartHealth>,
 }
@@ -170,11 +175,17 @@ impl ServiceMonitor {
     /// Returns the current health, without I/O.
     #[must_use]
     pub fn health(&self) -> ServiceHealth {
-        let Health { state, missing, .. } = self.transport.health();
+        let Health { state, mut missing, .. } = self.transport.health();
+        let mut vanished = BTreeSet::new();
+        for LoopMonitor { gauge, .. } in &*self.loops {
+            missing.extend(gauge.counters.vanished.missing());
+            vanished.extend(gauge.counters.vanished.since_start());
+        }
         ServiceHealth {
             phase: *self.phase.borrow(),
             connection: state,
             missing,
+            vanished: vanished.into_iter().collect(),
             parts: self.loops.iter().map(LoopMonitor::health).collect(),
         }
     }

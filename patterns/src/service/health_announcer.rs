@@ -135,6 +135,7 @@ mod tests {
             phase: ServicePhase::Running,
             connection: ConnectionState::Connected,
             missing,
+            vanished: Vec::new(),
             parts: states.into_iter().enumerate().map(part).collect(),
         })
     }

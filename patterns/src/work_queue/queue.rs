@@ -139,13 +139,21 @@ impl Inner {
             return Ok(());
         }
         let queue = self.naming.task_queue(name);
-        let info = self.transport.queue_info(&queue).await?;
-        if info.is_none() {
-            let topology = task_topology(&self.naming, &queue, QueueLimits::default());
-            declare(&*self.transport, &topology).await?;
-        }
+        let lacks_worker = if self.transport.capabilities().topology {
+            let info = self.transport.queue_info(&queue).await?;
+            if info.is_none() {
+                let topology = task_topology(&self.naming, &queue, QueueLimits::default());
+                declare(&*self.transport, &self.naming, &topology).await?;
+            }
+            info.is_none_or(|info| info.consumers == 0)
+        } else {
+            // This only checks that the queue exists. Its consumers are unknown.
+            let topology = Topology::new().queue(Queue::durable(queue.clone()));
+            self.transport.declare(&topology).await?;
+            false
+        };
         let warned = || self.without_worker.lock().unwrap_or_else(PoisonError::into_inner);
-        if info.is_none_or(|info| info.consumers == 0) && warned().insert(name) {
+        if lacks_worker && warned().insert(name) {
             tracing::warn!(
                 queue,
                 "no worker is running for this queue; tasks wait for one with the same naming"

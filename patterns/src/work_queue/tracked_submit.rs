@@ -6,7 +6,7 @@ use super::{
     SubmitOptions, Task, TaskHandle, TaskStatus, TaskWithResult, WorkQueue, cancellation,
     queue::Inner, tracker::Tracker,
 };
-use crate::{error::PublishError, message::MessageId};
+use crate::{error::PublishError, io::Need, message::MessageId};
 
 /// For late reports after the time to live of a task.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,6 +85,7 @@ impl WorkQueue {
 
     pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<bool> {
         let Inner { transport, publisher, .. } = &*self.inner;
+        Need::TemporaryQueues.check(transport.capabilities(), "cancelling a task")?;
         // Publishing to a missing exchange would be an error.
         transport.declare(&cancellation::exchange(exchange)).await?;
         let cancel = cancellation::cancel(exchange.to_owned(), id.as_str().to_owned());
@@ -106,6 +107,7 @@ impl Inner {
             return Ok(Arc::clone(open));
         }
         let Self { transport, publisher, naming, .. } = self;
+        Need::TemporaryQueues.check(transport.capabilities(), "tracking a task")?;
         let opening =
             Tracker::open(transport, &publisher.inner, naming, self.limits, self.max_handles);
         let open = Arc::new(opening.await?);

@@ -180,7 +180,11 @@ impl Worker {
         self.check(&defaults, capabilities)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID, capabilities);
         let queue = defaults.naming.task_queue(&self.queue);
-        Ok(ConsumerPlan::new(topology, vec![queue], self.settings).with_retry(&self.retry))
+        let plan = ConsumerPlan::new(topology, vec![queue], self.settings).with_retry(&self.retry);
+        Ok(match RetryMode::of_durable_queue(capabilities) {
+            RetryMode::ByCaller => plan,
+            RetryMode::InProcess => plan.held(self.retry.max_total_delay()),
+        })
     }
 
     fn topology(&self, naming: &Naming, id: &str, capabilities: &Capabilities) -> Topology {
@@ -204,7 +208,7 @@ impl Worker {
         }
         self.settings.check()?;
         self.middleware.inside(&defaults.middleware).check("start")?;
-        self.retry.check(self.queue_limits.delivery_limit, capabilities)
+        RetryMode::check(&self.retry, self.queue_limits.delivery_limit, capabilities)
     }
 
     /// Declares the queue and starts to handle its tasks. Cancellation safe.
@@ -225,7 +229,7 @@ impl Worker {
         let Defaults { naming, limits, middleware, .. } = &defaults;
         let queue = naming.task_queue(&self.queue);
         let id = transport.env().new_id().to_string();
-        declare(&**transport, &self.topology(naming, &id, capabilities)).await?;
+        declare(&**transport, naming, &self.topology(naming, &id, capabilities)).await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let env = transport.env().clone();
         let counters = Arc::new(Counters::new(&queue));
@@ -256,7 +260,7 @@ impl Worker {
             handler_runner: HandlerRunner::new(
                 self.retry,
                 env.clone(),
-                RetryMode::ByCaller,
+                RetryMode::of_durable_queue(capabilities),
                 self.settings.handler_timeout,
             ),
             env,

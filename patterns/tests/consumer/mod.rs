@@ -6,6 +6,7 @@ mod dead_letter_queue;
 mod dead_letters;
 mod malformed;
 mod middleware;
+mod missing_dead_letter_queue;
 mod missing_resources;
 mod old_messages;
 mod old_programs;
@@ -27,6 +28,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     dead_letters::moving::TESTS,
     dead_letters::connection_loss::TESTS,
     malformed::TESTS,
+    missing_dead_letter_queue::TESTS,
     missing_resources::TESTS,
     middleware::stack::TESTS,
     middleware::defaults::TESTS,

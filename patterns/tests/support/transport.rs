@@ -131,6 +131,10 @@ impl Transport for TestTransport {
         stream::select(self.inner.events(), self.events.subscribe()).boxed()
     }
 
+    fn deletions(&self) -> Option<BoxStream<'static, ()>> {
+        self.inner.deletions()
+    }
+
     fn health(&self) -> Health {
         self.inner.health().with_missing(self.missing.lock().unwrap().clone())
     }

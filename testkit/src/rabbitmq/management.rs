@@ -72,6 +72,18 @@ impl Management {
         self.put(&format!("/api/queues/%2F/{}", percent_encoded(name)), queue).await
     }
 
+    /// Sets a policy, given as the JSON of the management API.
+    pub async fn set_policy(&self, virtual_host: &str, name: &str, policy: Value) -> Result<()> {
+        let (virtual_host, name) = (percent_encoded(virtual_host), percent_encoded(name));
+        self.put(&format!("/api/policies/{virtual_host}/{name}"), policy).await
+    }
+
+    /// Returns the settings of a queue, and its statistics with a delay of seconds.
+    pub async fn queue(&self, virtual_host: &str, name: &str) -> Result<Value> {
+        let (virtual_host, name) = (percent_encoded(virtual_host), percent_encoded(name));
+        self.get(&format!("/api/queues/{virtual_host}/{name}")).await
+    }
+
     pub(super) async fn declare_classic_queue_on(&self, node: &str, name: &str) -> Result<()> {
         let arguments = json!({ "x-queue-type": "classic" });
         let queue = json!({ "durable": true, "node": node, "arguments": arguments });

@@ -6,6 +6,7 @@ mod dispositions;
 mod hostile;
 #[path = "../login/mod.rs"]
 mod login;
+mod policies;
 mod protocols;
 mod replies;
 mod tag_foreign;

@@ -2,6 +2,8 @@
 //!
 //! `scripts/brokers up --foreign` starts them.
 
+mod patterns;
+
 use std::{env, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;

@@ -20,6 +20,7 @@ use super::{
     pending_calls::PendingCalls, request_reply::Inner,
 };
 use crate::{
+    io::Need,
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
     rpc::check_limits,
@@ -116,6 +117,9 @@ impl RpcClientBuilder {
             ReplyMode::ExclusiveQueue => ReplyMode::ExclusiveQueue,
             _ => ReplyMode::TemporaryQueue,
         });
+        if mode != ReplyMode::Direct {
+            Need::TemporaryQueues.check(transport.capabilities(), "an RPC client")?;
+        }
         let mut options = ReplyOptions::new(queue.clone()).with_mode(mode);
         if mode == ReplyMode::Direct {
             let room = u16::try_from(self.max_in_flight.saturating_mul(2)).unwrap_or(u16::MAX);

@@ -40,7 +40,7 @@ use crate::{
     deprecated::{Overrides, key_stores::RequestKeys},
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore},
-    io::declare,
+    io::{Need, declare},
     message::{Naming, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::Store,
@@ -324,7 +324,9 @@ impl RpcServer {
         }
         let queue = self.queue(naming);
         let id = transport.env().new_id().to_string();
-        declare(&**transport, &self.topology(naming, &id)).await?;
+        let need = if self.bus.is_some() { Need::Bindings } else { Need::TemporaryQueues };
+        need.check(transport.capabilities(), "an RPC server")?;
+        declare(&**transport, naming, &self.topology(naming, &id)).await?;
         let instance = Instance::new(naming, &self.service, id);
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let counters = Arc::new(Counters::new(&queue));

@@ -19,7 +19,7 @@ use crate::{
         Runner, Running, Settings,
     },
     error::{ErrorClass, HandlerError, codes},
-    io::Backoff,
+    io::{Backoff, declare},
     message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
     saga::steps::{SagaStep, StepSaga},
@@ -51,7 +51,7 @@ pub(super) async fn consume(
 ) -> Result<Running> {
     let naming = &Defaults::of(transport).naming;
     let queue = naming.saga_queue();
-    transport.declare(&topology(naming, &queue)).await?;
+    declare(&**transport, naming, &topology(naming, &queue)).await?;
     let publisher = transport.publisher(PublisherOptions::default()).await?;
     let dead_letters =
         DeadLetterWriter::new(transport, publisher, naming, &queue, &Arc::default()).may_drop();

@@ -12,6 +12,7 @@ use crate::{
     codec::Codec,
     consumer::Counters,
     error::HandlerError,
+    io::Need,
     middleware::Defaults,
     outbox::OutboxRelay,
     pubsub::EventBus,
@@ -166,6 +167,7 @@ impl Sagas {
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
         let Self { transport, store, functions, options, .. } = self;
+        Need::TemporaryQueues.check(transport.capabilities(), "running sagas")?;
         // Steps are stored as JSON. MessagePack would change some of their values.
         let json = Defaults::of(&transport).codec(Codec::Json).on(&transport);
         let client = RpcClient::builder(&json).name(CLIENT_NAME).connect().await?;

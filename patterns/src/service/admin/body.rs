@@ -14,6 +14,7 @@ pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
         "ready": health.is_ready(),
         "connection": connection(health.connection),
         "missing": health.missing.iter().map(missing).collect::<Vec<_>>(),
+        "vanished": health.vanished,
         "parts": health.parts.iter().map(part).map(with_old_keys).collect::<Vec<_>>(),
     })
 }
@@ -98,12 +99,14 @@ mod tests {
             phase: ServicePhase::Running,
             connection: ConnectionState::Connected,
             missing: vec![missing],
+            vanished: vec!["queue 'dead_letter_orders'".to_owned()],
             parts: vec![part],
         };
         let body = json("shop", &health);
         assert_eq!((&body["live"], &body["ready"]), (&json!(true), &json!(false)));
         let missing = json!([{ "resource": "queue 'invoices'", "error": "locked" }]);
         assert_eq!(body["missing"], missing);
+        assert_eq!(body["vanished"], json!(["queue 'dead_letter_orders'"]));
         let part = &body["parts"][0];
         assert_eq!((&part["state"], &part["error"]), (&json!("paused"), &json!("it is full")));
         assert_eq!(part["paused_queue"], "orders");

@@ -125,6 +125,7 @@ mod tests {
             phase: ServicePhase::Running,
             connection: ConnectionState::Connected,
             missing: Vec::new(),
+            vanished: Vec::new(),
             parts: vec![part("worker a", PartState::Consuming), part("b", PartState::Stalled)],
         };
         let mut text = String::new();

@@ -15,6 +15,7 @@ use crate::{
     consumer::{self, ConsumerPlan, Context, Counters, LoopControl, Running},
     deprecated::Overrides,
     error::HandlerError,
+    io::Need,
     middleware::Defaults,
     streaming::{budget::Budget, limits},
 };
@@ -166,6 +167,7 @@ impl StreamReceiver {
     /// [`Transport::consumer`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let transport = &self.overrides.on(transport);
+        Need::TemporaryQueues.check(transport.capabilities(), "a stream receiver")?;
         let (handler, budget) = self.checked()?;
         let Self { service, settings, sweeps, .. } = self;
         let naming = Defaults::of(transport).naming;

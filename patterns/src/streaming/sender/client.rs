@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     codec::Codec,
+    io::Need,
     message::{Naming, random_id, well_formed},
     middleware::Defaults,
     streaming::{
@@ -212,6 +213,7 @@ impl StreamSenderBuilder {
     /// [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn connect(self) -> Result<StreamSender> {
         let Self { transport, name, settings } = self;
+        Need::TemporaryQueues.check(transport.capabilities(), "a stream sender")?;
         let max = transport.capabilities().max_message_size;
         limits::check_chunk_size("connect", settings.chunk_size, max)?;
         limits::check_window("connect", settings.window)?;

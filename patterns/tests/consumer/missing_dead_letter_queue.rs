@@ -1,0 +1,177 @@
+//! Dead-letter queues, exchanges and bindings that are deleted while they are needed.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::{
+    Address, DeadLetter, Envelope, ErrorKind, Message, Overflow, PublisherExt, PublisherOptions,
+    Queue, QueueKind, Topology, Transport,
+};
+use postrider_patterns::{
+    DeadReason, RpcServer, RunningService, Sagas, Service, Store, SubmitOptions, Subscription,
+    Worker, dead_letter_topology,
+    routing::{Condition, Route, Router},
+    store::InMemoryStore,
+};
+use tokio::time::sleep;
+
+use crate::support::{
+    Created, HOUR, Job, Patterns, SECOND, TestTransport, World, declare_queue, eventually, in_time,
+    ready, remove_queue, take, tests, wait_for_dead_letters,
+};
+
+tests! {
+    any_broker:
+        restores_the_queue_the_exchange_and_the_binding,
+        at_least_once_is_refused_for_an_existing_queue_with_advice;
+    in_memory:
+        all_patterns_report_and_restore_their_queues_until_they_stop,
+        all_patterns_can_dead_letter_at_least_once,
+        expired_tasks_wait_for_their_dead_letter_queue,
+        kept_dead_letters_wait_for_space_and_count_toward_the_length,
+        at_least_once_is_refused_where_it_would_have_no_effect;
+}
+
+fn worker() -> Worker {
+    Worker::new("job").on(|_: Job, _| async { Ok(()) })
+}
+
+fn at_least_once(world: &World, transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
+    world.defaults().naming(world.naming().with_at_least_once_dead_letters()).on(transport)
+}
+
+async fn start_all_patterns(world: &World, transport: &Arc<dyn Transport>) -> RunningService {
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let sagas = Sagas::new(transport, &store).accept_requests(true).start().await.unwrap();
+    let bus = world.bus(transport).await;
+    let handling = |subscription: Subscription| subscription.on(|_: Created, _| async { Ok(()) });
+    let service = Service::new("mail", transport)
+        .worker(worker())
+        .rpc(RpcServer::new("mail").method_named("ping", |(): (), _| async { Ok(()) }))
+        .subscription(&bus, handling(Subscription::durable("mail", "all")))
+        .subscription(&bus, handling(Subscription::durable("mail", "ordered").ordered_by_key(2)))
+        .subscription(&bus, handling(Subscription::ephemeral("live")))
+        .router(Router::filter("inbox", Condition::Always, Route::queue("job")))
+        .sagas(&sagas);
+    service.start().await.unwrap()
+}
+
+async fn restores_the_queue_the_exchange_and_the_binding(world: &World) {
+    let operator = world.transport().await;
+    let transport = world.defaults().dead_letter_check_interval(SECOND / 5).on(&operator);
+    let running = Service::new("mail", &transport).worker(worker()).start().await.unwrap();
+    let Topology { exchanges, queues, bindings } =
+        dead_letter_topology(&world.naming(), &world.job_queue());
+    let (exchange, queue) = (exchanges[0].name.clone(), queues[0].name.clone());
+    let letter =
+        Envelope::new(Address::exchange(exchange.clone(), queue.clone()), Message::new(""));
+    let publisher = operator.publisher(PublisherOptions::default()).await.unwrap();
+    for (deleted, entity) in [
+        (Topology { queues, ..Topology::new() }, Some(format!("queue '{queue}'"))),
+        (Topology { exchanges, ..Topology::new() }, Some(format!("exchange '{exchange}'"))),
+        (Topology { bindings, ..Topology::new() }, None),
+    ] {
+        operator.remove(&deleted).await.unwrap();
+        eventually(
+            || running.monitor().health(),
+            |health| health.is_ready() && entity.iter().all(|it| health.vanished.contains(it)),
+        )
+        .await;
+        in_time(async {
+            while publisher.publish(letter.clone()).await.is_err() {
+                sleep(SECOND / 20).await;
+            }
+        })
+        .await;
+    }
+    running.stop().await;
+}
+
+async fn all_patterns_report_and_restore_their_queues_until_they_stop(world: &World) {
+    let recording = TestTransport::new(world.transport().await);
+    let transport: Arc<dyn Transport> = recording.clone();
+    let running = start_all_patterns(world, &transport).await;
+    sleep(100 * SECOND).await;
+    assert!(running.monitor().health().vanished.is_empty());
+    let mut dead = Topology { queues: recording.declared().queues, ..Topology::new() };
+    dead.queues.retain(|queue| queue.name.starts_with("dead_letter_"));
+    assert_eq!(dead.queues.len(), 8);
+
+    transport.remove(&dead).await.unwrap();
+    sleep(31 * SECOND).await;
+    assert!(transport.plan(&dead).await.unwrap().is_up_to_date());
+    let health = running.monitor().health();
+    assert!(health.is_ready() && health.vanished.len() == 8, "{health:?}");
+
+    running.stop().await;
+    transport.remove(&dead).await.unwrap();
+    sleep(HOUR).await;
+    for queue in &dead.queues {
+        assert_eq!(transport.queue_info(&queue.name).await.unwrap(), None, "{}", queue.name);
+    }
+}
+
+async fn all_patterns_can_dead_letter_at_least_once(world: &World) {
+    let recording = TestTransport::new(world.transport().await);
+    let transport: Arc<dyn Transport> = recording.clone();
+    let _running = start_all_patterns(world, &at_least_once(world, &transport)).await;
+    let mut queues = recording.declared().queues;
+    queues.retain(|it| it.kind == QueueKind::Quorum && !it.name.starts_with("dead_letter_"));
+    assert_eq!(queues.len(), 6);
+    assert!(queues.iter().all(|queue| queue.at_least_once_dead_letters), "{queues:?}");
+}
+
+async fn expired_tasks_wait_for_their_dead_letter_queue(world: &World) {
+    let transport = at_least_once(world, &world.transport().await);
+    let options = SubmitOptions::default().with_ttl(SECOND);
+    world.work_queue(&transport).await.submit_with(&Job { number: 1 }, options).await.unwrap();
+    remove_queue(&*transport, "dead_letter_job").await;
+    sleep(HOUR).await;
+    let running = worker().start(&transport).await.unwrap();
+    sleep(HOUR).await;
+    let dead = wait_for_dead_letters(&world.dead_letters(&transport, "job"), 1).await;
+    assert_eq!((dead[0].reason(), running.stats().acked), (DeadReason::Expired, 0));
+}
+
+fn keeping(queue: Queue) -> Queue {
+    queue
+        .with_dead_letter(DeadLetter::to("").with_routing_key("dead"))
+        .with_at_least_once_dead_letters()
+}
+
+async fn kept_dead_letters_wait_for_space_and_count_toward_the_length(world: &World) {
+    let transport = world.transport().await;
+    let dead = Queue::classic("dead").with_max_length(1).with_overflow(Overflow::RejectPublish);
+    declare_queue(&*transport, dead).await;
+    let source = Queue::durable("source").with_max_length(2).with_message_ttl(Duration::ZERO);
+    declare_queue(&*transport, keeping(source)).await;
+    let publisher = transport.publisher(PublisherOptions::default()).await.unwrap();
+    for (body, is_stored) in [("a", true), ("b", true), ("c", true), ("d", false)] {
+        let envelope = Envelope::new(Address::queue("source"), Message::new(body));
+        assert_eq!(publisher.publish(envelope).await.is_ok(), is_stored, "{body}");
+    }
+    for body in ["a", "b", "c"] {
+        assert_eq!(take(&*transport, "dead").await.body, body);
+        sleep(HOUR).await;
+    }
+    assert_eq!(ready(&*transport, "dead").await, 0);
+}
+
+async fn at_least_once_is_refused_where_it_would_have_no_effect(world: &World) {
+    let transport = world.transport().await;
+    for queue in [
+        keeping(Queue::classic("source")),
+        keeping(Queue::durable("source")).with_overflow(Overflow::DropHead),
+        Queue::durable("source").with_at_least_once_dead_letters(),
+    ] {
+        let error = transport.declare(&Topology::new().queue(queue)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    }
+}
+
+async fn at_least_once_is_refused_for_an_existing_queue_with_advice(world: &World) {
+    let transport = world.transport().await;
+    world.submit(&transport, [1]).await;
+    let error = worker().start(&at_least_once(world, &transport)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Mismatch);
+    assert!(error.message().contains("use a policy"), "{error}");
+}
