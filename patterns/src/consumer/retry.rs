@@ -3,7 +3,10 @@ use std::{collections::BTreeMap, time::Duration};
 use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{ErrorClass, HandlerError};
+use crate::{
+    error::{ErrorClass, HandlerError},
+    io::Need,
+};
 
 /// Decides when a failed message is retried, and when it is dead-lettered.
 ///
@@ -242,6 +245,22 @@ impl RetryPolicy {
         Err(Error::new(ErrorKind::Invalid, "start", why))
     }
 
+    fn lacks_delays(&self, capabilities: &Capabilities) -> bool {
+        let is_delayed =
+            self.delayed > 0 || self.classes.values().any(|retries| retries.delayed > 0);
+        is_delayed && capabilities.delayed_retry == Delay::None
+    }
+
+    /// Refuses unchecked bindings. Without delayed retries it only warns, because earlier releases start such programs, and
+    /// they work if the bindings exist.
+    pub(crate) fn check_bindings(&self, capabilities: &Capabilities, pattern: &str) -> Result<()> {
+        if self.lacks_delays(capabilities) {
+            return Need::Bindings.check(capabilities, pattern);
+        }
+        Need::Bindings.warn(capabilities, pattern);
+        Ok(())
+    }
+
     pub(crate) fn check(&self, delivery_limit: u32, capabilities: &Capabilities) -> Result<()> {
         self.check_factor()?;
         let max_retries = self.max_retries();
@@ -252,9 +271,7 @@ impl RetryPolicy {
             );
             return Err(Error::new(ErrorKind::Invalid, "start", why));
         }
-        let is_delayed =
-            self.delayed > 0 || self.classes.values().any(|retries| retries.delayed > 0);
-        if is_delayed && capabilities.delayed_retry == Delay::None {
+        if self.lacks_delays(capabilities) {
             let why = "the broker does not support delayed retries; set their number to 0";
             return Err(Error::new(ErrorKind::Unsupported, "start", why));
         }

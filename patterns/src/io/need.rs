@@ -9,6 +9,13 @@ pub(crate) enum Need {
 }
 
 impl Need {
+    /// Logs what [`check`](Self::check) would return, for a pattern that earlier releases start without the feature.
+    pub(crate) fn warn(self, capabilities: &Capabilities, pattern: &str) {
+        if let Err(error) = self.check(capabilities, pattern) {
+            tracing::warn!(reason = error.message(), "messages can be lost without an error");
+        }
+    }
+
     /// Fails with [`ErrorKind::Unsupported`] if the broker lacks the feature. `pattern` is the subject of the message.
     pub(crate) fn check(self, capabilities: &Capabilities, pattern: &str) -> Result<()> {
         let lack = match self {

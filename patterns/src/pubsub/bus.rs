@@ -431,10 +431,9 @@ impl EventBusBuilder {
     ///
     /// # Errors
     ///
-    /// [`Unsupported`](postrider_core::ErrorKind::Unsupported) without [bindings](postrider_core::Capabilities::bindings), and
-    /// errors of [`Transport::declare`] and [`Transport::publisher`].
+    /// Errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
-        Need::Bindings.check(self.transport.capabilities(), "an event bus")?;
+        Need::Bindings.warn(self.transport.capabilities(), "an event bus");
         let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
         let exchange = naming.event_exchange();
         let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));

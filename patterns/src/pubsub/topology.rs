@@ -116,6 +116,7 @@ pub(super) fn check(subscription: &Subscription, transport: &Arc<dyn Transport>)
     }
     match subscription.kind {
         Kind::Durable { .. } => {
+            subscription.retry.check_bindings(capabilities, "a subscription")?;
             RetryMode::check(&subscription.retry, subscription.delivery_limit, capabilities)
         }
         Kind::Ephemeral { .. } => {

@@ -11,7 +11,7 @@ use crate::{
         Runner, Running, Settings,
     },
     deprecated::Overrides,
-    io::{Need, declare},
+    io::declare,
     message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
@@ -133,7 +133,7 @@ impl InputQueues {
 
     pub(super) fn check(&self, capabilities: &Capabilities) -> Result<()> {
         self.settings.check()?;
-        Need::Bindings.check(capabilities, "routing")?;
+        self.retry.check_bindings(capabilities, "routing")?;
         RetryMode::check(&self.retry, self.delivery_limit, capabilities)?;
         let mut names = self.queues.clone();
         names.sort_unstable();

@@ -324,8 +324,10 @@ impl RpcServer {
         }
         let queue = self.queue(naming);
         let id = transport.env().new_id().to_string();
-        let need = if self.bus.is_some() { Need::Bindings } else { Need::TemporaryQueues };
-        need.check(transport.capabilities(), "an RPC server")?;
+        match self.bus {
+            Some(_) => Need::Bindings.warn(transport.capabilities(), "a command or query handler"),
+            None => Need::TemporaryQueues.check(transport.capabilities(), "an RPC server")?,
+        }
         declare(&**transport, naming, &self.topology(naming, &id)).await?;
         let instance = Instance::new(naming, &self.service, id);
         let publisher = transport.publisher(PublisherOptions::default()).await?;

@@ -143,7 +143,11 @@ async fn other_patterns_name_what_they_need() {
     let server = RpcServer::new("mail").method_named("ping", |(): (), _| async { Ok(()) });
     let router = Router::filter("inbox", Condition::Always, Route::queue("out"));
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
-    assert_refused(EventBus::new(transport).await, "event bus needs bindings");
+    let bus = EventBus::new(transport).await.unwrap();
+    let subscription = || Subscription::durable("mail", "jobs").on(handle);
+    assert_refused(bus.subscribe(subscription()).await, "subscription needs bindings");
+    // The last release starts this one.
+    bus.subscribe(subscription().retry(RetryPolicy::never())).await.unwrap().stop(TIMEOUT).await;
     assert_refused(router.start(transport).await, "routing needs bindings");
     assert_refused(server.start(transport).await, "RPC server");
     assert_refused(RpcClient::new(transport).await, "RPC client");
