@@ -18,6 +18,7 @@
 
 mod admin;
 mod arguments;
+mod blocked_runtime;
 mod client;
 mod consumer;
 pub mod delay;

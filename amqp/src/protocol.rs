@@ -22,7 +22,7 @@
 //! }
 //! ```
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use postrider_core::{
@@ -56,6 +56,12 @@ pub struct FoundQueue {
 pub trait Connector: fmt::Debug + Send + Sync + 'static {
     /// The name of the protocol in error messages.
     fn protocol(&self) -> &'static str;
+
+    /// The time without data after which a connection counts as lost. With `None`, the default, or zero, the transport does
+    /// not warn about a blocked runtime.
+    fn heartbeat(&self) -> Option<Duration> {
+        None
+    }
 
     /// Opens a connection. `epoch` is its number, starting at 1.
     async fn connect(&self, epoch: u64) -> Result<Arc<dyn Connection>>;

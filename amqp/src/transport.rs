@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     Client, ClientHandle, Connection, Connector, ConsumerState, Options,
     admin::{Admin, prune_record},
+    blocked_runtime::warn_if_blocked,
     consumer::Deliveries,
     publisher::AmqpPublisher,
     recovery::{FIRST_PAUSE, attach, jittered},
@@ -82,8 +83,13 @@ impl AmqpTransport {
         let connection = connection.map_err(|error| error.with_context("url", &*url))?;
         let client = Client::new(url, options, connector, connection.clone());
         let supervised = client.clone();
+        let (heartbeat, opened) = (client.connector().heartbeat(), client.env().now());
         tokio::spawn(async move {
-            supervise(&supervised, connection).await;
+            tokio::select! {
+                biased;
+                () = warn_if_blocked(supervised.env(), supervised.url(), heartbeat, opened) => {}
+                () = supervise(&supervised, connection) => {}
+            }
             supervised.set_disconnected();
         });
         Ok(Self(Arc::new(ClientHandle::new(client))))

@@ -73,10 +73,8 @@ impl Amqp091Connector {
         status: &Arc<ConnectionStatus>,
     ) -> Result<BrokerConnection> {
         let socket = self.endpoint.connect().await?;
-        let heartbeat = self.broker.query.heartbeat.filter(|seconds| *seconds > 0);
-        let heartbeat = heartbeat.map(|seconds| Duration::from_secs(seconds.into()));
         let env = self.endpoint.env.clone();
-        let (wire, stream) = Wire::start(socket, status.clone(), heartbeat, env);
+        let (wire, stream) = Wire::start(socket, status.clone(), self.heartbeat(), env);
         let stream = Mutex::new(Some(stream));
         // lapin calls it in the thread that reads and writes.
         let connect = async move |_: AMQPUri, _| {
@@ -131,6 +129,11 @@ impl Amqp091Connector {
 impl Connector for Amqp091Connector {
     fn protocol(&self) -> &'static str {
         "AMQP 0.9.1"
+    }
+
+    fn heartbeat(&self) -> Option<Duration> {
+        let seconds = self.broker.query.heartbeat.filter(|seconds| *seconds > 0)?;
+        Some(Duration::from_secs(seconds.into()))
     }
 
     async fn connect(&self, epoch: u64) -> Result<Arc<dyn Connection>> {

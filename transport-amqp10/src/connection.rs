@@ -104,6 +104,10 @@ impl Connector for Amqp10Connector {
         "AMQP 1.0"
     }
 
+    fn heartbeat(&self) -> Option<Duration> {
+        Some(self.uri.heartbeat)
+    }
+
     async fn connect(&self, epoch: u64) -> Result<Arc<dyn Connection>> {
         Ok(self.endpoint.within_timeout(self.open(epoch)).await?)
     }

@@ -2,6 +2,7 @@ use std::{
     env,
     process::Command,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
 use postrider_core::Transport;
@@ -12,6 +13,7 @@ use postrider_patterns::{
 use postrider_testkit::rabbitmq::Management;
 use postrider_transport_amqp091::Amqp091;
 use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
 use tracing::{
     Level, Metadata, Subscriber,
     span::{Attributes, Id, Record},
@@ -65,8 +67,27 @@ async fn healthy_start_logs_no_warnings() {
     if env::var_os(IS_CHILD).is_some() {
         return start_on_an_empty_broker().await;
     }
-    // Other tests of this process cause warnings.
-    let name = "rabbitmq::logs::healthy_start_logs_no_warnings";
+    run_alone("rabbitmq::logs::healthy_start_logs_no_warnings");
+}
+
+#[tokio::test]
+async fn blocked_runtime_is_reported_with_the_remedy() {
+    if env::var_os(IS_CHILD).is_none() {
+        return run_alone("rabbitmq::logs::blocked_runtime_is_reported_with_the_remedy");
+    }
+    set_global_default(WarningRecorder).unwrap();
+    let _transport = Amqp091::connect(&url_with("guest:guest", "?heartbeat=4")).await.unwrap();
+    std::thread::sleep(Duration::from_secs(2));
+    let warned = async {
+        while !WARNINGS.lock().unwrap().iter().any(|warning| warning.contains("spawn_blocking")) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TIMEOUT, warned).await.expect("a warning");
+}
+
+/// Runs a test in its own process, because other tests cause warnings.
+fn run_alone(name: &str) {
     let mut child = Command::new(env::current_exe().unwrap());
     let output = child.args(["--exact", name]).env(IS_CHILD, "").output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
