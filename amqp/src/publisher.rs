@@ -14,6 +14,7 @@ use postrider_core::{
 };
 use tokio::{
     sync::{Notify, Semaphore},
+    task::yield_now,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
@@ -75,11 +76,7 @@ impl PendingPublish {
         self.is_sent.store(false, Ordering::Release);
         lock(&self.publisher.unsent).push(self.clone());
         let publisher = self.publisher.clone();
-        tokio::spawn(async move {
-            let deadline = publisher.client.env().deadline(Duration::MAX);
-            // If the client is closed, this resolves the message.
-            let _closed = publisher.link(deadline).await;
-        });
+        tokio::spawn(async move { publisher.resend().await });
     }
 
     fn expire(&self) {
@@ -140,7 +137,7 @@ impl PublisherState {
         }
         let opening = timeout_at(deadline, self.opening.lock()).await;
         let _opening = opening.map_err(|_| no_answer("publish"))?;
-        let outcome = loop {
+        loop {
             if let Some(link) = self.open_link() {
                 break Ok(link);
             }
@@ -162,15 +159,29 @@ impl PublisherState {
                     sleep(LINK_PAUSE).await;
                 }
             }
-        };
-        if outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed) {
-            for message in lock(&self.unsent).drain(..) {
-                message.resolve(Verdict::Rejected(
-                    "the transport was closed before the message was sent".into(),
-                ));
-            }
         }
-        outcome
+    }
+
+    /// Sends the unsent messages, also if the next link was opened before they were returned.
+    async fn resend(&self) {
+        let deadline = self.client.env().deadline(Duration::MAX);
+        while !lock(&self.unsent).is_empty() {
+            match self.link(deadline).await {
+                Ok(link) => self.send_unsent(&*link),
+                Err(error) => self.reject_unsent(&error),
+            }
+            yield_now().await;
+        }
+    }
+
+    fn reject_unsent(&self, error: &Error) {
+        let why = match error.kind() {
+            ErrorKind::Closed => "the transport was closed before the message was sent",
+            _ => error.message(),
+        };
+        for message in lock(&self.unsent).drain(..) {
+            message.resolve(Verdict::Rejected(why.to_owned().into()));
+        }
     }
 
     fn send_unsent(&self, link: &dyn PublisherLink) {

@@ -321,6 +321,9 @@ impl Connection for Amqp10Connection {
 }
 
 #[cfg(test)]
+mod ended_link_tests;
+
+#[cfg(test)]
 mod tests {
     use fe2o3_amqp_types::performatives::{Begin, Open};
     use serde::Serialize;

@@ -3,7 +3,7 @@ use std::fmt::Debug;
 use fe2o3_amqp::{
     connection::OpenError,
     link::{
-        LinkStateError, ReceiverAttachError, RecvError, SendError, SenderAttachError,
+        DetachError, LinkStateError, ReceiverAttachError, RecvError, SendError, SenderAttachError,
         SessionStopReason,
     },
 };
@@ -60,6 +60,15 @@ pub(crate) fn link_error(operation: &'static str, error: &LinkStateError) -> Err
         LinkStateError::SessionStopped(reason) => session_error(operation, reason),
         LinkStateError::RemoteClosedWithError(error)
         | LinkStateError::RemoteDetachedWithError(error) => broker_error(operation, error),
+        other => link_lost(operation, other),
+    }
+}
+
+pub(crate) fn detach_error(operation: &'static str, error: &DetachError) -> Error {
+    match error {
+        DetachError::RemoteClosedWithError(error) | DetachError::RemoteDetachedWithError(error) => {
+            broker_error(operation, error)
+        }
         other => link_lost(operation, other),
     }
 }

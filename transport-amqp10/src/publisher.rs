@@ -1,7 +1,7 @@
 //! Each publisher has one link, or one for each address if the broker has no anonymous relay.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     pin::{Pin, pin},
     sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll, ready},
@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use fe2o3_amqp::{
     Sendable, Sender,
-    link::{SendError, delivery::DeliveryFut},
+    link::{DetachError, SendError, delivery::DeliveryFut},
 };
 use fe2o3_amqp_types::{
     definitions::{ReceiverSettleMode, SenderSettleMode},
@@ -26,13 +26,13 @@ use postrider_core::{Error, ErrorKind, Result, Verdict};
 use tokio::{
     sync::mpsc,
     task::{JoinHandle, yield_now},
-    time::{sleep_until, timeout},
+    time::{sleep, sleep_until, timeout},
 };
 
 use crate::{
     connection::Amqp10Connection,
     consumer::OUTCOMES,
-    error::{condition, send_error, sender_error},
+    error::{condition, detach_error, send_error, sender_error},
     message, provisioned,
     sessions::SessionSlot,
 };
@@ -40,6 +40,9 @@ use crate::{
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause before the next link to an address, because the broker may end that one too.
+const REATTACH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The maximum number of messages to send before reading outcomes.
 const MAX_BATCH: usize = 64;
@@ -63,10 +66,69 @@ pub(crate) async fn open(
     if !connection.dialect().has_anonymous_relay() {
         return Ok(Arc::new(LinkPerAddress { connection, window, links: Mutex::default() }));
     }
-    let (sender, messages) = mpsc::unbounded_channel();
+    let (sender, mut unsent) = Unsent::new();
     let link = SenderLink::attach(&connection, call, None).await?;
-    tokio::spawn(PublisherTask { connection, window, link, messages }.run());
+    tokio::spawn(async move {
+        let mut task = PublisherTask { connection, window, link, has_sent: false };
+        task.run(&mut unsent).await;
+        unsent.resend();
+        task.detach().await;
+    });
     Ok(Arc::new(SharedLink(sender)))
+}
+
+/// The messages that wait for a link.
+struct Unsent {
+    /// Older than those in the channel.
+    batch: VecDeque<Arc<PendingPublish>>,
+    channel: mpsc::UnboundedReceiver<Arc<PendingPublish>>,
+}
+
+impl Unsent {
+    fn new() -> (mpsc::UnboundedSender<Arc<PendingPublish>>, Self) {
+        let (sender, channel) = mpsc::unbounded_channel();
+        (sender, Self { batch: VecDeque::new(), channel })
+    }
+
+    /// Moves up to `max` messages from the channel to the batch.
+    fn fill(&mut self, max: usize) {
+        self.batch.extend(std::iter::from_fn(|| self.channel.try_recv().ok()).take(max));
+    }
+
+    /// Waits for a message without a verdict; `false` if no more can arrive. Cancellation safe.
+    async fn wait(&mut self) -> bool {
+        loop {
+            self.batch.retain(|message| !message.is_resolved());
+            if !self.batch.is_empty() {
+                return true;
+            }
+            let Some(message) = self.channel.recv().await else { return false };
+            self.batch.push_back(message);
+        }
+    }
+
+    /// Resolves the messages if the broker refuses their address. Returns whether it does.
+    fn refuse(&mut self, error: &Error) -> bool {
+        if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unauthorized) {
+            return false;
+        }
+        self.fill(usize::MAX);
+        for message in self.batch.drain(..) {
+            let is_to_queue = message.envelope().address.exchange_name().is_empty();
+            message.resolve(match error.kind() {
+                ErrorKind::NotFound if is_to_queue => Verdict::Unroutable,
+                _ => Verdict::Rejected(error.message().to_owned().into()),
+            });
+        }
+        true
+    }
+
+    /// Returns the messages to their publisher.
+    fn resend(mut self) {
+        self.channel.close();
+        self.fill(usize::MAX);
+        self.batch.iter().for_each(PendingPublish::resend);
+    }
 }
 
 #[derive(Debug)]
@@ -108,39 +170,49 @@ struct AddressLink {
 impl LinkPerAddress {
     /// Waits for the `previous` link to end.
     fn start(&self, target: String, previous: Option<JoinHandle<()>>) -> AddressLink {
-        let (messages, mut received) = mpsc::unbounded_channel::<Arc<PendingPublish>>();
+        let (messages, unsent) = Unsent::new();
         let (connection, window) = (self.connection.clone(), self.window);
         let task = tokio::spawn(async move {
             if let Some(previous) = previous {
                 let _ended = previous.await;
             }
-            let call =
-                Call { operation: "publish", deadline: connection.env().deadline(ATTACH_TIMEOUT) };
-            match SenderLink::attach(&connection, call, Some(target)).await {
-                Ok(link) => {
-                    PublisherTask { connection, window, link, messages: received }.run().await;
-                }
-                Err(error) => {
-                    received.close();
-                    while let Some(message) = received.recv().await {
-                        resolve_unsent(&message, &error);
-                    }
-                }
-            }
+            serve_address(connection, window, target, unsent).await;
         });
         AddressLink { messages, task, last_use: 0 }
     }
 }
 
-/// Resolves or resends a message after attaching its link failed.
-fn resolve_unsent(message: &Arc<PendingPublish>, error: &Error) {
-    let is_to_queue = message.envelope().address.exchange_name().is_empty();
-    match error.kind() {
-        ErrorKind::NotFound if is_to_queue => message.resolve(Verdict::Unroutable),
-        ErrorKind::NotFound | ErrorKind::Unauthorized => {
-            message.resolve(Verdict::Rejected(error.message().to_owned().into()));
+/// Attaches one link after the other. The messages stay in `unsent` meanwhile, so that later ones cannot overtake them.
+async fn serve_address(
+    connection: Arc<Amqp10Connection>,
+    window: usize,
+    target: String,
+    mut unsent: Unsent,
+) {
+    loop {
+        tokio::select! {
+            biased;
+            () = connection.status().lost() => return unsent.resend(),
+            has_messages = unsent.wait() => if !has_messages {
+                return;
+            },
         }
-        _ => message.resend(),
+        let call =
+            Call { operation: "publish", deadline: connection.env().deadline(ATTACH_TIMEOUT) };
+        let failure = match SenderLink::attach(&connection, call, Some(target.clone())).await {
+            Ok(link) => {
+                let connection = connection.clone();
+                let mut task = PublisherTask { connection, window, link, has_sent: false };
+                // A broker can refuse an address by ending the link before it grants credit.
+                let failure = task.run(&mut unsent).await.filter(|_| !task.has_sent);
+                task.detach().await;
+                failure
+            }
+            Err(error) => Some(error),
+        };
+        if failure.is_some_and(|error| !unsent.refuse(&error)) && !connection.is_lost() {
+            sleep(REATTACH_PAUSE).await;
+        }
     }
 }
 
@@ -209,6 +281,18 @@ impl SenderLink {
         Ok(Self { sender, slot })
     }
 
+    /// Waits until the broker ends the link or its session. Cancellation safe.
+    async fn ended(&mut self) -> Error {
+        match self.sender.on_detach().await {
+            DetachError::SessionStopped(_) => {
+                // Until then, the next link could get the same session.
+                self.slot.ended().cancelled().await;
+                self.slot.cause("publish")
+            }
+            error => detach_error("publish", &error),
+        }
+    }
+
     async fn detach(self) {
         let Self { sender, slot } = self;
         tokio::select! {
@@ -264,24 +348,27 @@ struct PublisherTask {
     connection: Arc<Amqp10Connection>,
     window: usize,
     link: SenderLink,
-    messages: mpsc::UnboundedReceiver<Arc<PendingPublish>>,
+    has_sent: bool,
 }
 
 impl PublisherTask {
-    async fn run(mut self) {
+    /// As [`serve`](Self::serve), and then resolves the messages that were sent.
+    async fn run(&mut self, unsent: &mut Unsent) -> Option<Error> {
         let mut unconfirmed = Unconfirmed::default();
-        let failure = self.serve(&mut unconfirmed).await;
-        self.messages.close();
+        let failure = self.serve(unsent, &mut unconfirmed).await;
         let messages = unconfirmed.into_messages();
+        let mut why = "the link ended before the outcome".to_owned();
         if let Some(error) = &failure {
             reject_single(&messages, error);
+            why = format!("{why}: {}", error.message());
         }
         for message in messages {
-            message.resolve(Verdict::Unknown("the link ended before the outcome".into()));
+            message.resolve(Verdict::Unknown(why.clone().into()));
         }
-        while let Ok(message) = self.messages.try_recv() {
-            message.resend();
-        }
+        failure
+    }
+
+    async fn detach(self) {
         if !self.connection.is_lost() {
             self.link.detach().await;
         }
@@ -289,12 +376,18 @@ impl PublisherTask {
 
     /// Runs until the publisher is dropped and all messages have verdicts, or until the link ends. Returns the error of the
     /// broker, if any.
-    async fn serve(&mut self, unconfirmed: &mut Unconfirmed) -> Option<Error> {
+    async fn serve(&mut self, unsent: &mut Unsent, unconfirmed: &mut Unconfirmed) -> Option<Error> {
         let connection = self.connection.clone();
         let mut lost = pin!(connection.status().lost());
         let mut ended = pin!(self.link.slot.ended().clone().cancelled_owned());
         let mut is_open = true;
         while is_open || !unconfirmed.sent.is_empty() {
+            while let Some(message) = unsent.batch.front() {
+                if let Err(error) = self.send(message, unconfirmed).await {
+                    return Some(error);
+                }
+                unsent.batch.pop_front();
+            }
             // Messages beyond the window have expired without an outcome, so the broker is too far behind.
             if unconfirmed.sent.len() >= 2 * self.window {
                 return None;
@@ -308,31 +401,27 @@ impl PublisherTask {
                     }
                 }
                 () = &mut ended => return Some(self.link.slot.cause("publish")),
-                message = self.messages.recv(), if is_open => {
+                message = unsent.channel.recv(), if is_open => {
                     let Some(message) = message else {
                         is_open = false;
                         continue;
                     };
                     // Other tasks publish first, so that one write sends all messages.
                     yield_now().await;
-                    let more = std::iter::from_fn(|| self.messages.try_recv().ok());
-                    let batch: Vec<_> = std::iter::once(message).chain(more.take(MAX_BATCH - 1)).collect();
-                    let mut batch = batch.into_iter();
-                    while let Some(message) = batch.next() {
-                        if let Err(error) = self.send(message, unconfirmed).await {
-                            batch.for_each(|message| message.resend());
-                            return Some(error);
-                        }
-                    }
+                    unsent.batch.push_back(message);
+                    unsent.fill(MAX_BATCH - 1);
                 }
+                // The client library fails no outcomes if the broker detaches a link without closing it.
+                error = self.link.ended() => return Some(error),
             }
         }
         None
     }
 
+    /// After an error, the link is unusable, and the broker has not received the whole message.
     async fn send(
         &mut self,
-        message: Arc<PendingPublish>,
+        message: &Arc<PendingPublish>,
         unconfirmed: &mut Unconfirmed,
     ) -> Result<()> {
         if message.is_resolved() {
@@ -349,14 +438,8 @@ impl PublisherTask {
                 tokio::select! {
                     biased;
                     sent = &mut sending => break sent,
-                    () = self.connection.status().lost() => {
-                        message.resend();
-                        return Err(connection_lost("publish"));
-                    }
-                    () = slot.ended().cancelled() => {
-                        message.resend();
-                        return Err(slot.cause("publish"));
-                    }
+                    () = self.connection.status().lost() => return Err(connection_lost("publish")),
+                    () = slot.ended().cancelled() => return Err(slot.cause("publish")),
                     Some(resolved) = unconfirmed.next() => resolved?,
                     () = sleep_until(message.deadline() - SEND_MARGIN) => {
                         message.resolve(Verdict::Rejected("the message could not be sent in time".into()));
@@ -373,7 +456,8 @@ impl PublisherTask {
         match sent {
             Ok(outcome) => {
                 message.set_sent();
-                unconfirmed.sent.push(Sent { message, outcome });
+                self.has_sent = true;
+                unconfirmed.sent.push(Sent { message: message.clone(), outcome });
                 Ok(())
             }
             Err(SendError::MessageSizeExceeded(_)) => {
@@ -385,10 +469,7 @@ impl PublisherTask {
                 message.resolve(Verdict::Rejected("the message cannot be encoded".into()));
                 Ok(())
             }
-            Err(error) => {
-                message.resend();
-                Err(send_error("publish", &error))
-            }
+            Err(error) => Err(send_error("publish", &error)),
         }
     }
 }
