@@ -1,5 +1,7 @@
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use postrider_core::ErrorKind;
-use postrider_patterns::Subscription;
+use postrider_patterns::{PublishError, Subscription};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -15,6 +17,7 @@ use crate::{
 
 tests! {
     any_broker:
+        confirmed_events_arrive_while_other_subscriptions_end,
         ephemeral_subscription_reports_a_gap_after_each_connection_loss,
         durable_subscription_survives_connection_loss_and_ends_without_its_queue;
     in_memory:
@@ -111,4 +114,38 @@ async fn closing_the_transport_waits_for_running_handlers(world: &World) {
     timeout(SECOND, running.ended()).await.unwrap().unwrap();
     assert_eq!(running.stats().acked, 1);
     assert_eq!(ready(&*other, "billing.orders").await, 0);
+}
+
+async fn confirmed_events_arrive_while_other_subscriptions_end(world: &World) {
+    let (one, other) = (world.transport().await, world.transport().await);
+    let (bus, dashboards) = (world.bus(&one).await, world.bus(&other).await);
+    let (log, is_done) = (Log::default(), AtomicBool::new(false));
+    let durable = recording(Subscription::durable("mail", "all"), &log);
+    let _running = bus.subscribe(durable).await.unwrap();
+    let subscribing = async {
+        for _ in 0..10 {
+            let ephemeral = recording(Subscription::ephemeral("dashboard"), &Log::default());
+            drop(dashboards.subscribe(ephemeral).await.unwrap());
+            sleep(SECOND / 200).await;
+        }
+        is_done.store(true, Ordering::Relaxed);
+    };
+    let publishing = async {
+        let mut confirmed = Vec::new();
+        for order in 0.. {
+            match bus.publish(&Created { order }).await {
+                Ok(_) => confirmed.push(order),
+                // RabbitMQ reports this for a queue that has stopped, but is still bound.
+                Err(PublishError::Transport(error)) if error.kind() == ErrorKind::Rejected => {}
+                Err(error) => panic!("{error}"),
+            }
+            if is_done.load(Ordering::Relaxed) && !confirmed.is_empty() {
+                break;
+            }
+            sleep(SECOND / 1_000).await;
+        }
+        confirmed
+    };
+    let ((), confirmed) = tokio::join!(subscribing, publishing);
+    eventually(|| log.items(), |orders| confirmed.iter().all(|it| orders.contains(it))).await;
 }

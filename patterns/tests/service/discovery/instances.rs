@@ -16,6 +16,7 @@ tests! {
         registry_knows_all_details_of_an_instance,
         new_registry_learns_all_instances_at_once,
         leaving_instance_is_removed_at_once,
+        changes_skip_an_instance_that_joined_and_left_between_two_reads,
         dropped_instance_is_removed_at_once,
         crashed_instance_is_removed_after_its_lease,
         health_changes_are_announced_at_once,
@@ -84,8 +85,21 @@ async fn leaving_instance_is_removed_at_once(world: &World) {
     assert!(registry.services().is_empty());
 }
 
-/// A test of its own: while RabbitMQ deletes the queue of another instance, it can lose messages of the same exchange,
-/// which usually the next heartbeat replaces.
+/// Both broadcasts arrive, also while the broker deletes the queue of the previous instance.
+async fn changes_skip_an_instance_that_joined_and_left_between_two_reads(world: &World) {
+    let (one, other) = (world.transport().await, world.transport().await);
+    let registry = start_registry(&other).await;
+    let mut changes = registry.changes_of("mail");
+    for _ in 0..5 {
+        silent_announcement("mail").start(&one).await.unwrap().leave().await.unwrap();
+        drop(silent_announcement("mail").start(&one).await.unwrap());
+    }
+    // It counts only instances that were announced before.
+    wait_until(|| registry.stats().left == 10).await;
+    let staying = silent_announcement("mail").start(&one).await.unwrap();
+    assert!(matches!(next(&mut changes).await, Change::Joined(it) if it.id == staying.id()));
+}
+
 async fn dropped_instance_is_removed_at_once(world: &World) {
     let (one, other) = (world.transport().await, world.transport().await);
     let dropped = silent_announcement("mail").start(&one).await.unwrap();
