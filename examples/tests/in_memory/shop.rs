@@ -133,16 +133,13 @@ fn reads_the_format_of_the_full_data_set() {
 }
 
 #[test]
-fn accepts_an_empty_file() {
-    let output = shop(&["--json", "--orders", &file("empty.txt", b"")]);
-    assert_counters(&result(&output), &[("orders", 0), ("emails_sent", 0), ("reports", 0)]);
-}
-
-#[test]
 fn fails_if_no_line_is_valid() {
-    let output = shop(&["--orders", &file("letter.txt", b"Dear shop,\nthank you\n")]);
-    assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), ""));
-    assert!(text(&output.stderr).contains("letter.txt has no valid order"), "{output:?}");
+    for contents in ["Dear shop,\nthank you\n", "", "\u{feff}\n", "customer_id date cds dollars\n"]
+    {
+        let output = shop(&["--orders", &file("letter.txt", contents.as_bytes())]);
+        assert_eq!((output.status.code(), text(&output.stdout)), (Some(1), ""));
+        assert!(text(&output.stderr).contains("letter.txt has no valid order"), "{output:?}");
+    }
 }
 
 #[test]

@@ -214,7 +214,7 @@ fn read_input(file: Option<PathBuf>) -> Result<Input, String> {
     for line in &input.invalid_lines {
         eprintln!("{name}:{line}");
     }
-    if input.purchases.is_empty() && !input.invalid_lines.is_empty() {
+    if input.purchases.is_empty() {
         return Err(format!(
             "{name} has no valid order; expected the columns customer, yyyymmdd, CDs, dollars"
         ));
