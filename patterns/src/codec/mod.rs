@@ -25,6 +25,7 @@ mod checked;
 pub(crate) mod compact;
 mod either_form;
 mod error;
+mod finite;
 mod layout;
 mod scalar;
 mod shape;
@@ -35,13 +36,15 @@ use std::{fmt, io::ErrorKind, marker::PhantomData, str::FromStr};
 
 use bytes::Bytes;
 use serde::{
-    Deserialize, Serialize,
+    Deserialize, Deserializer, Serialize,
     de::{DeserializeOwned, DeserializeSeed, IgnoredAny},
 };
 
 use self::checked::Checked;
 pub use self::error::CodecError;
-pub(crate) use self::{checked::to_json_value, layout::Layout, scalar::Scalar, unpack::is_gzip};
+pub(crate) use self::{
+    checked::to_json_value, finite::FiniteJson, layout::Layout, scalar::Scalar, unpack::is_gzip,
+};
 
 /// The nesting depth of lists and maps at which a body is neither encoded nor decoded.
 pub const MAX_DEPTH: usize = 128;
@@ -278,6 +281,13 @@ pub(crate) fn read_or_default<T: DeserializeOwned>(value: Option<T>) -> Result<T
         Some(value) => Ok(value),
         None => Codec::Json.parse(b"null").or_else(|_| Codec::Json.parse(b"{}")),
     }
+}
+
+/// For `deserialize_with`: other languages write null for an optional field that is not set.
+pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
 /// Structs become maps, so that fields can be added and removed.

@@ -93,7 +93,7 @@ mod tests {
     use super::{super::journal::Call, *};
 
     fn call(params: &Value) -> StepRequest {
-        StepRequest::new(Action::Call(Call::new("shop", "reserve", params).unwrap()))
+        StepRequest::new(Action::Call(Call::new("shop", "reserve", params).unwrap().value))
     }
 
     fn sleep(ms: i64) -> StepRequest {

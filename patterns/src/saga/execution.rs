@@ -180,7 +180,7 @@ impl Execution {
     ///
     /// - [`StuckReason::ForeignWait`], [`StuckReason::EqualSteps`] and [`StuckReason::NeverWaits`] if the function
     ///   breaks a rule
-    /// - [`StuckReason::FailedAfterPivot`]
+    /// - [`StuckReason::FailedAfterPivot`] and [`StuckReason::NotFinite`]
     pub fn turn(&mut self, at: DateTime<Utc>) -> Result<Option<JournalEntry>, StuckReason> {
         let is_ready = self.input.is_some()
             || self.shared.waker.has_foreign_wait()

@@ -4,7 +4,11 @@ use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::{handle::Saga, journal::Outcome};
+use super::{
+    encoded::Encoded,
+    handle::Saga,
+    journal::{Outcome, short},
+};
 use crate::{consumer::catch_panic, error::HandlerError};
 
 /// The work of a [`Saga::run`] step. It receives the idempotency key of the step. Panics become errors.
@@ -24,13 +28,18 @@ impl SagaFunction {
         Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
     {
         let function = Arc::new(function);
-        Self(Arc::new(move |saga, input| {
+        Self(Arc::new(move |saga: Saga, input| {
             let function = Arc::clone(&function);
             Box::pin(catch_panic(async move {
                 let input = serde_json::from_value(input).map_err(|error| {
                     HandlerError::invalid(format!("cannot decode the input of the saga: {error}"))
                 })?;
-                encode(function(saga, input).await?)
+                let shared = Arc::clone(&saga.shared);
+                let Encoded { value, is_lossy } = encode(&function(saga, input).await?)?;
+                if is_lossy {
+                    shared.state().refuse_lossy(format!("the result {}", short(&value)));
+                }
+                Ok(value)
             }))
         }))
     }
@@ -49,12 +58,23 @@ where
 {
     Box::new(move |key| {
         let work = work.clone();
-        Box::pin(catch_panic(async move { encode(work(key).await?) }))
+        Box::pin(catch_panic(async move { encode_step_result(&work(key).await?) }))
     })
 }
 
-fn encode(result: impl Serialize) -> Outcome {
-    serde_json::to_value(result)
+/// A replay takes this outcome from the journal. The error is not retried, because the work has succeeded.
+fn encode_step_result(result: &impl Serialize) -> Outcome {
+    let Encoded { value, is_lossy } = encode(result)?;
+    if is_lossy {
+        return Err(HandlerError::invalid(
+            "cannot encode the result: JSON has no number inf or NaN; return `None` or text instead",
+        ));
+    }
+    Ok(value)
+}
+
+fn encode(result: &impl Serialize) -> Result<Encoded<Value>, HandlerError> {
+    Encoded::new(result)
         .map_err(|error| HandlerError::internal(format!("cannot encode the result: {error}")))
 }
 

@@ -59,7 +59,7 @@ impl Saga {
         method: &str,
         params: &impl Serialize,
     ) -> Step<'_, Result<R, HandlerError>> {
-        Step::new(self, Call::new(service, method, params).map(Action::Call), decode)
+        Step::call(self, Call::new(service, method, params), decode)
     }
 
     /// Runs other work, such as an HTTP request, and records its result.

@@ -6,6 +6,7 @@ use chrono::{DateTime, Utc, serde::ts_milliseconds};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::encoded::Encoded;
 use crate::error::{HandlerError, truncate};
 
 const MAX_DISPLAYED_BYTES: usize = 300;
@@ -136,11 +137,12 @@ impl Call {
         service: &str,
         method: &str,
         params: &impl Serialize,
-    ) -> Result<Self, HandlerError> {
-        let params = serde_json::to_value(params).map_err(|error| {
+    ) -> Result<Encoded<Self>, HandlerError> {
+        let Encoded { value: params, is_lossy } = Encoded::new(params).map_err(|error| {
             HandlerError::invalid(format!("cannot encode the call {service}.{method}: {error}"))
         })?;
-        Ok(Self { service: service.to_owned(), method: method.to_owned(), params })
+        let value = Self { service: service.to_owned(), method: method.to_owned(), params };
+        Ok(Encoded { value, is_lossy })
     }
 }
 

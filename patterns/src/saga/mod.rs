@@ -75,6 +75,7 @@
 
 mod attempt;
 mod comparison;
+mod encoded;
 mod execution;
 mod forward;
 mod function;

@@ -106,6 +106,13 @@ impl State {
         self.patches.extend(patches.map(|name| (name.clone(), true)));
     }
 
+    /// Stops a new turn whose `value` has infinity or NaN; see [`encoded`](super::encoded).
+    pub(super) fn refuse_lossy(&mut self, value: String) {
+        if !self.is_replay {
+            self.turn.stuck.get_or_insert(StuckReason::NotFinite { value });
+        }
+    }
+
     /// Returns the requests of the steps that started in this turn. A step that was also dropped in it never existed.
     pub(super) fn take_new_requests(&mut self) -> Vec<StepRequest> {
         let new = self.running.range_mut(self.first_new_slot..);

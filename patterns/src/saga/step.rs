@@ -8,6 +8,7 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
+    encoded::Encoded,
     function::StepClosure,
     handle::Saga,
     journal::{Action, Call, Cause, Outcome, StepId, StepRequest},
@@ -34,6 +35,8 @@ pub struct Step<'a, T> {
     /// `None` after the step has started. An error is returned instead of starting the step.
     request: Option<Result<StepRequest, HandlerError>>,
     closure: Option<StepClosure>,
+    /// Describes the call or undo, if it has infinity or NaN.
+    lossy: Option<String>,
     /// `Some` while the step is running.
     slot: Option<usize>,
     decode: Decoder<T>,
@@ -46,7 +49,18 @@ impl<'a, T> Step<'a, T> {
         decode: Decoder<T>,
     ) -> Self {
         let request = Some(action.map(StepRequest::new));
-        Self { saga, request, closure: None, slot: None, decode }
+        Self { saga, request, closure: None, lossy: None, slot: None, decode }
+    }
+
+    pub(super) fn call(
+        saga: &'a Saga,
+        call: Result<Encoded<Call>, HandlerError>,
+        decode: Decoder<T>,
+    ) -> Self {
+        let lossy = call.as_ref().ok().and_then(describe_lossy);
+        let mut step = Self::new(saga, call.map(|call| Action::Call(call.value)), decode);
+        step.lossy = lossy;
+        step
     }
 
     pub(super) fn with_closure(mut self, closure: StepClosure) -> Self {
@@ -82,7 +96,7 @@ impl<'a, T> Step<'a, T> {
 impl<'a, T> Step<'a, Result<T, HandlerError>> {
     pub(super) fn with_decoder<U>(mut self, decode: Decoder<U>) -> Step<'a, U> {
         let (request, closure) = (self.request.take(), self.closure.take());
-        Step { saga: self.saga, request, closure, slot: None, decode }
+        Step { saga: self.saga, request, closure, lossy: self.lossy.take(), slot: None, decode }
     }
 
     /// Sets the request that undoes this call, to the same service.
@@ -105,9 +119,12 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
         self.with_undo(Call::new(service, U::METHOD, request))
     }
 
-    pub(super) fn with_undo(mut self, undo: Result<Call, HandlerError>) -> Self {
+    pub(super) fn with_undo(mut self, undo: Result<Encoded<Call>, HandlerError>) -> Self {
         match (&mut self.request, undo) {
-            (Some(Ok(request)), Ok(undo)) => request.undo = Some(undo),
+            (Some(Ok(request)), Ok(undo)) => {
+                self.lossy = self.lossy.take().or_else(|| describe_lossy(&undo));
+                request.undo = Some(undo.value);
+            }
             (Some(request @ Ok(_)), Err(error)) => *request = Err(error),
             _ => {}
         }
@@ -118,6 +135,10 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
     pub fn retries(self, retries: u32) -> Self {
         self.with(|request| request.retries = Some(retries))
     }
+}
+
+fn describe_lossy(call: &Encoded<Call>) -> Option<String> {
+    call.is_lossy.then(|| format!("the call {}", call.value))
 }
 
 /// Decodes a reply. The journal records a reply that cannot be decoded as an error.
@@ -171,6 +192,9 @@ impl<T> Future for Step<'_, T> {
         let mut state = shared.state();
         match this.request.take() {
             Some(Ok(request)) => {
+                if let Some(value) = this.lossy.take() {
+                    state.refuse_lossy(value);
+                }
                 let (closure, attempt) = (this.closure.take(), this.saga.attempt);
                 this.slot = Some(state.start_step(request, closure, attempt, context.waker()));
                 return Poll::Pending;

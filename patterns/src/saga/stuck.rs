@@ -71,6 +71,16 @@ pub enum StuckReason {
     /// The journal does not start with the input of the saga.
     #[error("the journal of the saga does not start with its input. Restore the journal")]
     InvalidJournal,
+    /// A call, an undo or the result of the function contains infinity or NaN.
+    #[error(
+        "{value} has infinity or NaN, which the JSON of the journal would store as null. Replace the number in the \
+         saga function, for example by `None` or text, or cancel the saga"
+    )]
+    #[non_exhaustive]
+    NotFinite {
+        /// The call or result, with null in place of the number.
+        value: String,
+    },
 }
 
 impl StuckReason {

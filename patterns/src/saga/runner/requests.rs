@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{instance::Instance, reply_address::ReplyAddress};
 use crate::{
-    codec::Codec,
+    codec::{Codec, CodecError, FiniteJson},
     consumer::{
         DeadLetterWriter, Disposition, HandlerRunner, Process, Retries, RetryMode, RetryPolicy,
         Runner, Running, Settings,
@@ -42,6 +42,34 @@ enum Request {
 struct NewSaga {
     saga_id: String,
     steps: Vec<SagaStep>,
+}
+
+fn decode(message: &Message) -> Result<Request, CodecError> {
+    /// serde buffers a [`Request`], where `FiniteJson` cannot check it.
+    #[derive(Deserialize)]
+    struct Numbers {
+        #[serde(rename = "saga")]
+        _saga: Steps,
+    }
+    #[derive(Deserialize)]
+    struct Steps {
+        #[serde(rename = "steps")]
+        _steps: Vec<Params>,
+    }
+    #[derive(Deserialize)]
+    struct Params {
+        #[serde(rename = "action_data")]
+        _action: Option<FiniteJson>,
+        #[serde(rename = "compensate_data")]
+        _compensation: Option<FiniteJson>,
+    }
+    let (content_type, body) = (message.content_type.as_deref(), &message.body);
+    let request = Codec::decode(content_type, body)?;
+    let is_start = matches!(request, Request::ExecuteSaga { .. });
+    if is_start && Codec::of(content_type, body)? == Codec::MessagePack {
+        Codec::decode::<Numbers>(content_type, body)?;
+    }
+    Ok(request)
 }
 
 /// Declares the queue of requests, and starts to consume it.
@@ -123,7 +151,7 @@ impl Process for RequestProcessor {
 impl RequestProcessor {
     /// Returns after the saga is stored.
     async fn handle(&self, message: &Message) -> Result<(), HandlerError> {
-        let request = Codec::decode(message.content_type.as_deref(), &message.body);
+        let request = decode(message);
         let reply = ReplyAddress::of(message)?;
         match request.map_err(|error| HandlerError::undecodable(&error))? {
             Request::ExecuteSaga { saga } => self.start(saga, reply.as_ref()).await,

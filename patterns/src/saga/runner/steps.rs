@@ -3,12 +3,14 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use postrider_core::{Env, Escaped};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::active_saga::ActiveSaga;
 use crate::{
+    codec::FiniteJson,
     error::{HandlerError, RpcError, codes},
     io::Backoff,
     rpc::{CallOptions, RpcClient},
@@ -176,7 +178,7 @@ impl Attempts {
 
     async fn attempt(&self, work: &mut Work) -> Result<Value, Failure> {
         match work {
-            Work::Call(call) => self.call(call).await,
+            Work::Call(call) => self.call(call).await.map(|FiniteJson(reply)| reply),
             Work::Run(work) => {
                 let work = work(self.key.clone());
                 let outcome = timeout(self.timeout, work).await;
@@ -204,7 +206,7 @@ impl Attempts {
         CallOptions::default().idempotent(true).with_timeout(self.timeout)
     }
 
-    async fn call(&self, call: &Call) -> Result<Value, Failure> {
+    async fn call<R: DeserializeOwned>(&self, call: &Call) -> Result<R, Failure> {
         let options = self.options().with_idempotency_key(self.key.clone());
         let client = &self.runner.client;
         let reply = client.call_named(&call.service, &call.method, &call.params, options);

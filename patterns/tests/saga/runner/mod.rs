@@ -3,6 +3,7 @@
 mod commands;
 mod crashes;
 mod instances;
+mod numbers;
 mod orders;
 mod requests;
 mod services;
