@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ConfigReport, Rejection};
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Codec, CodecError, Limits, null_as_default},
     error::shorten,
     message::{Naming, check_name_part, headers},
 };
@@ -182,6 +182,7 @@ struct Body<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rejected: Option<Rejected<'a>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(deserialize_with = "null_as_default")]
     left: bool,
 }
 

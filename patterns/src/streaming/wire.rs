@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::{ContentHash, StreamError, integrity::checksum};
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Codec, CodecError, Limits, null_as_default},
     error::{ErrorClass, shorten},
     message::headers,
 };
@@ -40,10 +40,10 @@ pub(super) struct Open {
     pub(super) name: Option<String>,
     #[serde(default)]
     pub(super) content_type: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) metadata: BTreeMap<String, String>,
     /// Whether the sender can resume the transfer after a restart.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) resumable: bool,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct Credit {
     /// Chunks that may be sent in total. 0 until the handler starts to read.
     pub(super) until: u64,
     /// Missing chunks, as ranges `from..to`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) missing: Vec<(u64, u64)>,
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Fail {
     pub(super) class: ErrorClass,
     pub(super) message: String,
     /// Whether the stream should be offered again.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     pub(super) again: bool,
 }
 
@@ -150,9 +150,9 @@ struct DoneBody {
 
 #[derive(Serialize, Deserialize)]
 struct AbortBody {
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     code: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "null_as_default")]
     reason: String,
 }
 

@@ -4,10 +4,12 @@ use postrider_patterns::{
     config::{Config, ConfigPublisher},
 };
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::sleep;
 
 use crate::{
     support::{SECOND, int, publish, take, with_codec},
-    wire::{CODECS, assert_body, bind, connect},
+    wire::{CODECS, assert_body, bind, bodies::encodings, connect, padded},
 };
 
 #[derive(Serialize, Deserialize)]
@@ -119,4 +121,64 @@ async fn retained_value() {
         .queue(Queue::classic("config_orders.pricing").with_max_length(1))
         .bind(Binding::queue("config", "config_orders.pricing", "value.orders.pricing"));
     assert!(transport.plan(&expected).await.unwrap().is_up_to_date());
+}
+
+/// Returns the discount of an instance after values with these versions.
+async fn discount_after(values: impl IntoIterator<Item = (i64, Message)>) -> Option<u8> {
+    let transport = connect().await;
+    let config = Config::<Pricing>::builder("orders", "pricing").start(&transport).await.unwrap();
+    for (version, value) in values {
+        let value =
+            value.with_type("config.value").with_header("postrider-config-version", version);
+        publish(&*transport, Address::exchange("config", "value.orders.pricing"), value).await;
+    }
+    sleep(SECOND).await;
+    config.current().map(|current| current.value.discount)
+}
+
+#[tokio::test(start_paused = true)]
+async fn encodings_and_limits_of_values() {
+    let value = json!({"discount": 10});
+    for message in encodings(&value) {
+        assert_eq!(discount_after([(1, message)]).await, Some(10));
+    }
+    for (version, bytes, expected) in [
+        ((1 << 53) - 1, 1 << 20, Some(10)),
+        (1, (1 << 20) + 1, None),
+        (0, 100, None),
+        (1 << 53, 100, None),
+    ] {
+        let message = Message::new(padded(value.clone(), bytes));
+        assert_eq!(discount_after([(version, message)]).await, expected, "{version}, {bytes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn version_and_message_id_order_values() {
+    let value = |(version, id, discount): (i64, &'static str, i8)| {
+        (version, Message::new(json!({"discount": discount}).to_string()).with_message_id(id))
+    };
+    for (values, expected) in [
+        ([(2, "a", 1), (1, "b", 2)], Some(1)),
+        ([(2, "a", -1), (1, "b", 2)], None),
+        ([(1, "a", 1), (1, "b", 2)], Some(2)),
+        ([(1, "b", 1), (1, "a", 2)], Some(1)),
+    ] {
+        assert_eq!(discount_after(values.map(value)).await, expected, "{values:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_report_needs_only_its_instance() {
+    let nulls =
+        json!({"instance": "i", "version": null, "rejected": null, "left": null, "more": 1});
+    for report in [json!({"instance": "i"}), nulls].iter().flat_map(encodings) {
+        let transport = connect().await;
+        let publisher = ConfigPublisher::<Pricing>::new(&transport, "orders", "pricing");
+        let publisher = publisher.await.unwrap();
+        let address = Address::exchange("config", "report.orders.pricing");
+        publish(&*transport, address, report.with_type("config.report")).await;
+        sleep(SECOND).await;
+        assert!(publisher.reports().borrow().contains_key("i"));
+    }
 }

@@ -1,9 +1,11 @@
 use postrider_core::{Address, Exchange, Message, Queue};
 use postrider_patterns::discovery::{Announcement, InstanceHealth, Registry, Version};
+use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use crate::{
     support::{SECOND, declare_queue, int, publish, take, with_codec},
-    wire::{CODECS, assert_body, bind, connect},
+    wire::{CODECS, assert_body, bind, bodies::encodings, connect, padded},
 };
 
 /// Replaces the ID by zeros of the same length.
@@ -116,4 +118,71 @@ async fn answers_to_a_probe() {
     let answer = take(&*transport, "heard").await;
     assert_eq!(answer.message_type.as_deref(), Some("discovery.announce"));
     announcer.leave().await.unwrap();
+}
+
+fn minimal() -> Value {
+    json!({"service": "inventory", "instance": "i", "sequence": 1})
+}
+
+async fn is_known_after(seconds: u32, announcement: Message) -> bool {
+    let transport = connect().await;
+    let registry = Registry::new(&transport).await.unwrap();
+    let to_all = Address::exchange("discovery", "announce.inventory");
+    publish(&*transport, to_all, announcement.with_type("discovery.announce")).await;
+    sleep(seconds * SECOND).await;
+    !registry.services().is_empty()
+}
+
+#[tokio::test(start_paused = true)]
+async fn announcements_have_any_encoding_and_a_default_lease() {
+    for message in encodings(&minimal()) {
+        assert!(is_known_after(15, message.clone()).await);
+        assert!(!is_known_after(17, message).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limits_of_announcements() {
+    let names = json!(["i", "a.b c", "é".repeat(50)]);
+    let invalid_names = json!([null, "", "x".repeat(101), "a*", "a#", "a\n"]);
+    for (field, valid, invalid) in [
+        ("service", &names, &invalid_names),
+        ("instance", &names, &invalid_names),
+        ("sequence", &json!([0, u64::MAX]), &json!([null, -1])),
+        ("lease_ms", &json!([null, 1_000, 3_600_000]), &json!([999, 3_600_001])),
+        ("health", &json!([null, "healthy", "degraded", "unhealthy"]), &json!(["fine"])),
+        ("version", &json!([null, "1.4.0-rc.1"]), &json!(["1.4"])),
+    ] {
+        for (values, is_valid) in [(valid, true), (invalid, false)] {
+            for value in values.as_array().unwrap() {
+                let mut body = minimal();
+                body[field] = value.clone();
+                let is_known = is_known_after(1, Message::new(body.to_string())).await;
+                assert_eq!(is_known, is_valid, "{body}");
+            }
+        }
+    }
+    assert!(is_known_after(1, Message::new(padded(minimal(), 16 * 1024))).await);
+    assert!(!is_known_after(1, Message::new(padded(minimal(), 16 * 1024 + 1))).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequence_orders_announcements_but_not_the_leave() {
+    let transport = connect().await;
+    let registry = Registry::new(&transport).await.unwrap();
+    let send = async |kind: &'static str, sequence: u64, major: u64| {
+        let mut body = minimal();
+        body["sequence"] = sequence.into();
+        body["version"] = format!("{major}.0.0").into();
+        let to_all = Address::exchange("discovery", "announce.inventory");
+        publish(&*transport, to_all, Message::new(body.to_string()).with_type(kind)).await;
+        sleep(SECOND).await;
+        registry.instances("inventory").first().map(|instance| instance.version.major)
+    };
+    for (sequence, major, known) in [(5, 1, 1), (4, 2, 1), (5, 3, 1), (9, 4, 4)] {
+        assert_eq!(send("discovery.announce", sequence, major).await, Some(known));
+    }
+    assert_eq!(send("discovery.leave", 1, 4).await, None);
+    sleep(27 * SECOND).await;
+    assert_eq!(send("discovery.announce", 10, 5).await, None);
 }

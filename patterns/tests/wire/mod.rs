@@ -60,3 +60,14 @@ fn assert_body(message: &Message, codec: Codec, json: &str, msgpack: &str) {
     let value: Value = Codec::decode(Some(codec.content_type()), &message.body).unwrap();
     assert_eq!(value, serde_json::from_str::<Value>(json).unwrap());
 }
+
+/// Returns JSON of exactly `bytes` bytes, with an unknown field.
+fn padded(mut map: Value, bytes: usize) -> String {
+    map["padding"] = "".into();
+    map["padding"] = "x".repeat(bytes - map.to_string().len()).into();
+    map.to_string()
+}
+
+fn decoded(message: &Message) -> Value {
+    Codec::decode(message.content_type.as_deref(), &message.body).unwrap()
+}

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
 use crate::{
-    support::{SECOND, declare_queue, publish, take, with_codec},
-    wire::{CODECS, assert_body, connect, hex},
+    support::{SECOND, declare_queue, in_time, publish, take, with_codec},
+    wire::{CODECS, assert_body, bodies::encodings, connect, decoded, hex, padded},
 };
 
 const ID: uuid::Uuid = uuid::Uuid::from_u128(7);
@@ -216,5 +216,83 @@ async fn frames_of_the_receiver() {
             "84a4636f6465aa4e4f5f53454352455453a5636c617373a852454a4543544544a76d6573\
              73616765ac7765206b656570206e6f6e65a5616761696ec2",
         );
+    }
+}
+
+/// Offers an empty payload, and closes it after a frame of an unknown type. Returns the last frame of the receiver.
+async fn send_empty(offer: Message, close: Message) -> Message {
+    let transport = connect().await;
+    declare_queue(&*transport, Queue::exclusive("replies")).await;
+    let receiver = StreamReceiver::new("archive").on(|mut incoming: Incoming, _| async move {
+        tokio::io::copy(&mut incoming, &mut tokio::io::sink()).await?;
+        Ok(())
+    });
+    let _receiver = receiver.start(&transport).await.unwrap();
+    let send = async |to: &str, kind: &'static str, frame: Message| {
+        let frame = frame.with_type(kind).with_correlation_id(ID.to_string());
+        publish(&*transport, Address::queue(to.to_owned()), frame.with_reply_to("replies")).await;
+    };
+    send("stream_archive", "stream.open", offer).await;
+    loop {
+        let frame = take(&*transport, "replies").await;
+        if frame.message_type.as_deref() != Some("stream.credit") {
+            return frame;
+        }
+        if decoded(&frame)["until"] != 0 {
+            let queue = frame.reply_to.unwrap();
+            send(&queue, "stream.later", Message::new("?")).await;
+            send(&queue, "stream.close", close.clone()).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn encodings_and_limits_of_the_frames_of_a_sender() {
+    let offer = json!({"chunk_size": 4});
+    let hash = ContentHash::of(b"").to_string().to_uppercase();
+    let close = json!({"chunks": 0, "length": 0, "blake3": hash, "more": 1});
+    for (offer, close) in encodings(&offer).into_iter().zip(encodings(&close).into_iter().rev()) {
+        assert_frame(&send_empty(offer, close).await, "stream.done");
+    }
+    for (offer, end) in [
+        (padded(offer.clone(), 64 * 1024), "stream.done"),
+        (padded(offer, 64 * 1024 + 1), "stream.fail"),
+        (json!({"length": 0}).to_string(), "stream.fail"),
+        (json!({"chunk_size": 4, "metadata": {"day": 1}}).to_string(), "stream.fail"),
+        (json!({"chunk_size": 4, "metadata": null, "resumable": null}).to_string(), "stream.done"),
+    ] {
+        assert_frame(&send_empty(Message::new(offer), Message::new(close.to_string())).await, end);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn encodings_of_the_frames_of_a_receiver() {
+    let credit = json!({"received": 0, "until": 16, "missing": null});
+    let done = json!({"length": 0, "blake3": ContentHash::of(b"").to_string(), "more": 1});
+    for (credit, done) in encodings(&credit).into_iter().zip(encodings(&done)) {
+        let transport = connect().await;
+        declare_queue(&*transport, Queue::classic("stream_archive")).await;
+        declare_queue(&*transport, Queue::exclusive("replies")).await;
+        let sender = StreamSender::builder(&transport).connect().await.unwrap();
+        let outgoing = Outgoing::reader(tokio::io::empty()).with_id(ID);
+        let mut transfer = sender.start("archive", outgoing).unwrap();
+        let queue = take(&*transport, "stream_archive").await.reply_to.unwrap();
+        let send = async |kind: &'static str, frame: Message| {
+            let frame = frame.with_type(kind).with_correlation_id(ID.to_string());
+            let address = Address::queue(queue.to_string());
+            publish(&*transport, address, frame.with_reply_to("replies")).await;
+        };
+        send("stream.later", Message::new("?")).await;
+        send("stream.credit", credit.clone()).await;
+        assert_frame(&in_time(take(&*transport, "replies")).await, "stream.close");
+        send("stream.done", done.clone()).await;
+        transfer.finish().await.unwrap();
+        assert_frame(&take(&*transport, "replies").await, "stream.bye");
+
+        // The stream is unknown now.
+        send("stream.credit", credit).await;
+        assert_eq!(decoded(&take(&*transport, "replies").await)["code"], "UNKNOWN_STREAM");
+        send("stream.done", done).await;
+        assert_frame(&take(&*transport, "replies").await, "stream.bye");
     }
 }

@@ -144,3 +144,22 @@ fn json_refuses_numbers_that_it_does_not_have() {
         assert_eq!(transfer(Codec::MessagePack, &number).map(f32::to_bits), Ok(number.to_bits()));
     }
 }
+
+/// This is why senders do not refuse `Some(None)`.
+#[test]
+fn null_can_differ_from_a_missing_field() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(bound(deserialize = "T: Deserialize<'de>"))]
+    struct Patch<T> {
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+        age: Option<T>,
+    }
+    fn present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        T::deserialize(from).map(Some)
+    }
+    for age in [None, Some(None), Some(Some(7))] {
+        assert_arrives(&Patch { age });
+    }
+}

@@ -172,7 +172,10 @@ impl StepSaga {
                 "another step has the same ID".to_owned()
             } else if let Some(name) = invalid {
                 format!("'{name}' names no method; write 'service.method'")
-            } else if step.compensate_name.is_none() && step.compensate_data != empty() {
+            } else if step.compensate_name.is_none()
+                && !step.compensate_data.is_null()
+                && step.compensate_data != empty()
+            {
                 "it has 'compensate_data', but no 'compensate_name'".to_owned()
             } else if step.timeout.is_zero() {
                 "the timeout is zero".to_owned()
