@@ -31,6 +31,7 @@ use crate::{
     consumer,
     error::{handshake_error, translate},
     exchange_cache::ExchangeCache,
+    pending_call::PendingCall,
     publisher::PublisherChannel,
     wire::{Greeting, LapinRuntime, Wire, disable_logs},
 };
@@ -117,10 +118,10 @@ impl Amqp091Connector {
             consuming,
             exchanges: ExchangeCache::default(),
             spare_channels: Mutex::default(),
-            retired_channels: Mutex::default(),
+            retired_channels: Arc::default(),
             closed: OnceCell::new(),
             consumers: TaskTracker::new(),
-            failed_channels: AtomicU16::new(0),
+            failed_channels: Arc::default(),
         })
     }
 }
@@ -163,11 +164,11 @@ pub(crate) struct Amqp091Connection {
     spare_channels: Mutex<Vec<Channel>>,
     /// Dropped after the connection: a task of lapin hangs if a dropped channel and its connection are closed at the
     /// same time.
-    retired_channels: Mutex<Vec<Channel>>,
+    retired_channels: Arc<Mutex<Vec<Channel>>>,
     closed: OnceCell<()>,
     consumers: TaskTracker,
     /// The number of channels that ended with an error. lapin cannot reuse their numbers.
-    failed_channels: AtomicU16,
+    failed_channels: Arc<AtomicU16>,
 }
 
 impl fmt::Debug for Amqp091Connection {
@@ -259,12 +260,30 @@ impl Amqp091Connection {
                 None => break self.consuming_channel(call).await?,
             }
         };
-        let outcome = self.wait_for(call, operation(&channel)).await;
+        let outcome = self.wait_on(&channel, call, operation(&channel)).await;
         let mut spare = self.spare_channels.lock().unwrap_or_else(PoisonError::into_inner);
         if outcome.is_ok() && channel.status().connected() && spare.len() < MAX_SPARE_CHANNELS {
             spare.push(channel);
         }
         outcome
+    }
+
+    /// Waits for a call that the broker can refuse. After a timeout or cancellation, `channel` is closed.
+    pub(crate) async fn wait_on<T>(
+        &self,
+        channel: &Channel,
+        call: Call,
+        answer: impl Future<Output = lapin::Result<T>>,
+    ) -> Result<T> {
+        let Self { status, retired_channels, failed_channels, .. } = self;
+        let pending =
+            PendingCall { channel: Some(channel), status, retired_channels, failed_channels };
+        let answer = async move {
+            let answer = answer.await;
+            pending.answered();
+            answer
+        };
+        self.wait_for(call, answer).await
     }
 
     /// lapin may never complete `answer` after the connection is lost.
@@ -306,7 +325,7 @@ impl Amqp091Connection {
         self.status.end();
         let _late = timeout(CONSUMERS_TIMEOUT, self.consumers_ended()).await;
         join(self.publishing.close(), self.consuming.close()).await;
-        for channels in [&self.spare_channels, &self.retired_channels] {
+        for channels in [&self.spare_channels, &*self.retired_channels] {
             channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
         }
     }

@@ -65,6 +65,7 @@ mod connection;
 mod consumer;
 mod error;
 mod exchange_cache;
+mod pending_call;
 mod publisher;
 mod uri;
 mod wire;

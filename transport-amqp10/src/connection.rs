@@ -20,8 +20,8 @@ use postrider_core::{
     Address, Capabilities, Env, Envelope, Error, ErrorKind, Plan, ReplyMode, Result, Topology,
 };
 use tokio::{
-    sync::Mutex,
-    time::{timeout, timeout_at},
+    sync::{Mutex, OwnedMutexGuard},
+    time::{sleep, timeout, timeout_at},
 };
 use tokio_util::task::TaskTracker;
 
@@ -41,6 +41,9 @@ use crate::{
 
 /// The broker may ignore a session if it has just ended one on the same channel.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The additional wait on a new channel, where the broker is only slow.
+const SLOW_BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -116,7 +119,7 @@ impl Connector for Amqp10Connector {
 pub(crate) struct Amqp10Connection {
     dialect: Arc<Dialect>,
     env: Env,
-    handle: Mutex<ConnectionHandle<()>>,
+    handle: Arc<Mutex<ConnectionHandle<()>>>,
     state: Arc<WireState>,
     management: OnceLock<Management>,
     sessions: Sessions,
@@ -144,7 +147,7 @@ impl Amqp10Connection {
         Arc::new(Self {
             dialect: Arc::new(dialect),
             env,
-            handle: Mutex::new(handle),
+            handle: Arc::new(Mutex::new(handle)),
             state,
             management: OnceLock::new(),
             sessions: Sessions::default(),
@@ -209,14 +212,13 @@ impl Amqp10Connection {
     pub(crate) async fn begin(&self, call: Call) -> Result<SessionHandle<()>> {
         loop {
             let beginning = async {
-                let mut handle = timeout_at(call.deadline, self.handle.lock()).await.ok()?;
-                // The timeout starts when the lock is free.
-                timeout(BEGIN_TIMEOUT, Session::begin(&mut handle)).await.ok()
+                let handle = self.handle.clone().lock_owned().await;
+                tokio::spawn(begin_session(handle, self.state.clone())).await.ok()?
             };
             let begun = tokio::select! {
                 biased;
                 () = self.status().lost() => return Err(connection_lost(call.operation)),
-                begun = beginning => begun,
+                begun = timeout_at(call.deadline, beginning) => begun.ok().flatten(),
             };
             match begun {
                 Some(Ok(session)) => return Ok(session),
@@ -243,6 +245,27 @@ impl Amqp10Connection {
 
     pub(crate) fn spawn_consumer(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.consumers.spawn(task);
+    }
+}
+
+/// Returns `None` if the broker seems to ignore the session, or the connection is lost.
+///
+/// Run it in a task: the client library ends the connection if the broker answers a call that was dropped.
+async fn begin_session(
+    mut handle: OwnedMutexGuard<ConnectionHandle<()>>,
+    state: Arc<WireState>,
+) -> Option<Result<SessionHandle<()>, BeginError>> {
+    let ignored = async {
+        sleep(BEGIN_TIMEOUT).await;
+        if !state.reuses_channel() {
+            sleep(SLOW_BEGIN_TIMEOUT).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        begun = Session::begin(&mut handle) => Some(begun),
+        () = state.status().lost() => None,
+        () = ignored => None,
     }
 }
 
@@ -383,6 +406,7 @@ mod tests {
         let (here, there) = duplex(64 * 1024);
         let broker = tokio::spawn(IgnoringBroker(there).serve());
         let state = Arc::new(WireState::new(1));
+        state.end_session(0);
         let wire = Wire::new(Box::new(here), state.clone());
         let handle =
             fe2o3_amqp::Connection::builder().container_id("client").open_with_stream(wire);

@@ -266,9 +266,6 @@ impl Reader {
                     handler.cancelled();
                 }
             }
-            Method::Deliver { .. } | Method::Return if self.handler(channel).is_none() => {
-                return Err(invalid("its channel has no consumer or publisher"));
-            }
             Method::Deliver { tag, redelivered, exchange, routing_key } => {
                 let (exchange, routing_key) = (text(exchange), text(routing_key));
                 self.begin_message(
@@ -311,6 +308,7 @@ impl Reader {
     }
 
     fn complete(&mut self, channel: u16, body: Bytes) {
+        // Without a handler, the channel is closing after a timeout, and the broker will requeue the message.
         let (partial, handler) = (self.partial.remove(&channel), self.handler(channel));
         let Some((Partial { method, content: Some(content), .. }, handler)) = partial.zip(handler)
         else {

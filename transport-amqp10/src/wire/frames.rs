@@ -198,6 +198,8 @@ impl FrameRewriter {
                     return encode(&flow).map(Some);
                 }
             }
+            (Direction::Outgoing, BEGIN) => state.begin_session(channel),
+            (Direction::Outgoing, END) => state.end_session(channel),
             (Direction::Outgoing, _) => {}
             (Direction::Incoming, OPEN) => state.set_open(&decode(body)?),
             (Direction::Incoming, BEGIN) => {

@@ -1,7 +1,7 @@
 //! Connection state that the client library does not report.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -35,6 +35,9 @@ pub(crate) struct WireState {
     echoes: Mutex<HashMap<String, (u32, CancellationToken)>>,
     /// Inboxes of links that are being attached, by link name.
     inboxes: Mutex<HashMap<String, InboxSender>>,
+    /// Channels whose session has ended, until the next one is begun.
+    ended_channels: Mutex<HashSet<u16>>,
+    reuses_channel: AtomicBool,
 }
 
 /// The confirmation of a credit by the broker.
@@ -68,6 +71,8 @@ impl WireState {
             is_authenticated: AtomicBool::new(false),
             echoes: Mutex::default(),
             inboxes: Mutex::default(),
+            ended_channels: Mutex::default(),
+            reuses_channel: AtomicBool::new(false),
         }
     }
 
@@ -130,6 +135,20 @@ impl WireState {
         {
             confirmed.cancel();
         }
+    }
+
+    pub(crate) fn end_session(&self, channel: u16) {
+        self.ended_channels.lock().unwrap_or_else(PoisonError::into_inner).insert(channel);
+    }
+
+    pub(crate) fn begin_session(&self, channel: u16) {
+        let mut ended = self.ended_channels.lock().unwrap_or_else(PoisonError::into_inner);
+        self.reuses_channel.store(ended.remove(&channel), Ordering::Release);
+    }
+
+    /// Whether the latest session was begun on the channel of an ended one.
+    pub(crate) fn reuses_channel(&self) -> bool {
+        self.reuses_channel.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_authenticated(&self) {

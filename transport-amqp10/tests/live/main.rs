@@ -1,5 +1,6 @@
 //! Tests with brokers, besides the behaviour suite.
 
+mod abandoned_calls;
 mod capabilities;
 mod differential;
 mod dispositions;
