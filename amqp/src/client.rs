@@ -192,6 +192,15 @@ impl Client {
         self.subscriptions.add(subscription);
     }
 
+    /// Waits until the dropped consumers of a queue have returned their messages. Cancellation safe.
+    pub(crate) async fn finish_stopping(&self, queue: &str) {
+        let mut subscriptions = self.subscriptions.alive();
+        subscriptions.retain(|subscription| &**subscription.queue() == queue);
+        for subscription in subscriptions {
+            subscription.finish_stopping().await;
+        }
+    }
+
     // The connection
 
     /// Starts a call with the operation timeout.

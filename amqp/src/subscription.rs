@@ -38,6 +38,8 @@ struct State {
     /// Settlements have no effect after a lost connection or channel.
     is_lost: bool,
     is_stopping: bool,
+    /// Unlike `is_stopping`, this stays set.
+    is_stopped: bool,
     /// Tags of deliveries to return to the queue.
     unread: Vec<u64>,
     /// Whether the consumer task is sending changes.
@@ -187,6 +189,11 @@ impl Subscription {
         is_new
     }
 
+    /// Counts a released delivery as unread, so that it returns with those, in order, when its channel or link ends.
+    pub fn put_back(&self) {
+        self.finish_acks(1);
+    }
+
     /// The number of unsettled deliveries, including unread ones.
     #[must_use]
     pub fn open_deliveries(&self) -> usize {
@@ -208,7 +215,7 @@ impl Subscription {
         self.state().is_lost
     }
 
-    /// Ends the subscription after its connection or channel was lost. The broker redelivers
+    /// Ends the subscription after its connection or channel has ended. The broker redelivers
     /// unsettled messages, and later settlements have no effect.
     pub fn lose(&self) {
         {
@@ -274,7 +281,7 @@ impl Subscription {
     pub(crate) fn stop(&self, unread: impl IntoIterator<Item = u64>) {
         {
             let mut state = self.state();
-            state.is_stopping = true;
+            (state.is_stopping, state.is_stopped) = (true, true);
             state.unread.extend(unread);
         }
         self.changed.notify_one();
@@ -289,6 +296,20 @@ impl Subscription {
                 let has_changes =
                     state.is_stopping || state.is_busy || !state.settlements.is_empty();
                 if state.is_lost || (!has_changes && state.unacked.acked() == 0) {
+                    return;
+                }
+            }
+            flushed.await;
+        }
+    }
+
+    /// Waits for the end of a stopped subscription, unless the application still holds deliveries. Cancellation safe.
+    pub(crate) async fn finish_stopping(&self) {
+        loop {
+            let flushed = self.flushed.notified();
+            {
+                let state = self.state();
+                if state.is_lost || !state.is_stopped || state.held > 0 {
                     return;
                 }
             }

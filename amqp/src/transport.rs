@@ -25,6 +25,9 @@ const MAX_RESETS: u32 = 4;
 /// A failed operation can precede the detection of a lost connection.
 const LOSS_TIME: Duration = Duration::from_millis(100);
 
+/// How long a new consumer waits for dropped ones of its queue.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
 const RESET_PAUSE: Duration = Duration::from_millis(50);
 
 /// Brokers reset some connections if many clients connect simultaneously.
@@ -261,6 +264,8 @@ impl Transport for AmqpTransport {
         if let Some(connection) = self.client().current_connection() {
             connection.check_address("consume", &Address::queue(queue.to_owned()))?;
         }
+        // Otherwise later messages would overtake those that a dropped consumer has prefetched.
+        let _late = timeout(HANDOVER_TIMEOUT, self.client().finish_stopping(queue)).await;
         self.consume(queue, options, None).await
     }
 

@@ -95,7 +95,7 @@ pub(crate) async fn consume(
     let arguments = consume_arguments(consumer.start(), consumer.timeout_millis(kind));
     let consuming =
         channel.basic_consume((&**queue).into(), name.into(), consume_options, arguments);
-    let handle = match connection.wait_for(call, consuming).await {
+    let handle = match connection.wait_on(&channel, call, consuming).await {
         Ok(handle) => handle,
         Err(error) => {
             wire.remove_handler(channel.id());
@@ -276,6 +276,7 @@ impl ConsumerTask {
             Outcome::Settled => {
                 self.connection.close_channel(&self.channel).await;
                 wire.remove_handler(self.channel.id());
+                self.subscription.lose();
             }
             Outcome::ConnectionLost => self.stop_before_close().await,
             Outcome::Ended(error) => {
@@ -431,6 +432,8 @@ impl ConsumerTask {
                     self.write(|buffer, channel| write_nack(buffer, channel, tag, false));
                 }
             }
+            // The consumer is still active, so it would receive the message again, behind the unread ones.
+            _ if self.keeps_order && !self.is_consuming => self.subscription.put_back(),
             _ => {
                 if self.subscription.finish(tag, true) {
                     self.requeue(tag);

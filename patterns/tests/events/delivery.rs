@@ -65,16 +65,21 @@ async fn durable_subscription_keeps_events_while_it_is_stopped(world: &World) {
     let running = bus.subscribe(orders()).await.unwrap();
     bus.publish(&Created { order: 1 }).await.unwrap();
     eventually(|| log.items(), |orders| *orders == [1]).await;
+    let queue = running.queue().to_owned();
     assert_eq!(running.stop(TIMEOUT).await.released, 0);
+    // Over AMQP 0.9.1, RabbitMQ requeues events that cross the cancellation ahead of those that it has delivered.
+    in_time(async {
+        while transport.queue_info(&queue).await.unwrap().unwrap().consumers > 0 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
 
     let missed = [2, 3, 4].map(|order| Created { order });
     assert_eq!(bus.publish_all(&missed).await.unwrap().len(), 3);
     let running = bus.subscribe(orders()).await.unwrap();
     eventually(|| running.stats(), |stats| stats.acked == 3).await;
-    let mut handled = log.items();
-    // RabbitMQ can assign an event to the consumer that was just cancelled, and redelivers it after later ones.
-    handled.sort_unstable();
-    assert_eq!(handled, [1, 2, 3, 4]);
+    assert_eq!(log.items(), [1, 2, 3, 4]);
 }
 
 async fn handlers_run_in_the_order_of_registration(world: &World) {

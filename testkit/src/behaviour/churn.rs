@@ -14,6 +14,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(releases_closed_consumers_and_publishers, TOPOLOGY),
         Behaviour::new(cancelled_creation_of_a_consumer_holds_nothing, TOPOLOGY),
+        Behaviour::new(replacing_a_consumer_keeps_the_order, TOPOLOGY),
+        Behaviour::new(stopped_single_active_consumer_releases_in_order, TOPOLOGY),
         Behaviour::new(deletes_unused_auto_delete_queues, TOPOLOGY),
         Behaviour::new(releases_closed_connections, TOPOLOGY),
     ]
@@ -72,6 +74,33 @@ async fn cancelled_creation_of_a_consumer_holds_nothing(ctx: TestContext) {
     assert_eq!(bodies, numbers(0..10));
     ctx.wait_for_consumers(&queue, 0).await;
     assert_never_lost(events);
+}
+
+async fn replacing_a_consumer_keeps_the_order(ctx: TestContext) {
+    for queue in ctx.quorum_and_classic().await {
+        let publisher = ctx.publisher().await;
+        let mut reader = ctx.consume(&queue, 3).await;
+        for _ in 0..5 {
+            ctx.publish(&queue, ["0"]).await;
+            drop(reader);
+            reader = ctx.consume(&queue, 3).await;
+            publisher.publish(message_to(&queue, "1")).await.expect("published");
+            assert_eq!(reader.bodies(2).await, ["0", "1"]);
+        }
+    }
+}
+
+async fn stopped_single_active_consumer_releases_in_order(ctx: TestContext) {
+    let queue = ctx.declare_queue(Queue::durable(ctx.name("one")).single_active_consumer()).await;
+    ctx.publish(&queue, numbers(0..8)).await;
+    let mut active = ctx.consume(&queue, 5).await;
+    let received = active.take(2).await;
+    let mut standby = ctx.consume(&queue, 5).await;
+    drop(active);
+    for delivery in received {
+        delivery.release();
+    }
+    assert_eq!(standby.bodies(8).await, numbers(0..8));
 }
 
 async fn deletes_unused_auto_delete_queues(ctx: TestContext) {

@@ -116,7 +116,11 @@ impl ConsumerTask {
     pub(super) async fn run(mut self) {
         let outcome = self.serve().await;
         match outcome {
-            Outcome::Settled => self.detach().await,
+            Outcome::Settled => {
+                let subscription = self.subscription.clone();
+                self.detach().await;
+                subscription.lose();
+            }
             Outcome::ConnectionLost => {}
             Outcome::LinkEnded(error) => {
                 self.subscription.lose();
@@ -156,7 +160,11 @@ impl ConsumerTask {
             if self.subscription.is_lost() {
                 return Outcome::ConnectionLost;
             }
-            let is_drained = self.withdrawal.is_none() && self.drain_until.is_none();
+            // Detaching also returns what is in flight, and the next consumer of the queue may be waiting.
+            let skips_drain =
+                !self.is_consuming && self.requeues_on_detach && self.inbox.is_empty();
+            let is_drained =
+                self.withdrawal.is_none() && (self.drain_until.is_none() || skips_drain);
             let is_settled = self.subscription.is_settled(!self.requeues_on_detach);
             if !self.is_consuming && is_settled && self.retries.is_empty() && is_drained {
                 return Outcome::Settled;
@@ -287,6 +295,14 @@ impl ConsumerTask {
                 let condition = definitions::AmqpError::InvalidField;
                 let error = definitions::Error::new(condition, Some(reason.into_owned()), None);
                 self.finish(tag, Rejected { error: Some(error) }).await
+            }
+            // If the withdrawal is late, the broker would deliver the message again, behind the unread ones.
+            _ if self.requeues_on_detach
+                && !self.is_consuming
+                && !self.detach_counts_as_failure =>
+            {
+                self.subscription.put_back();
+                Ok(())
             }
             _ => self.finish(tag, Released {}).await,
         }

@@ -39,6 +39,10 @@ impl Inbox {
         self.releases.recv().await
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
     /// Returns the message of a delivery, and drops earlier ones.
     pub(crate) fn take(&mut self, delivery: DeliveryNumber) -> Option<Bytes> {
         std::iter::from_fn(|| self.messages.try_recv().ok())

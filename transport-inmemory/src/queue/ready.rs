@@ -108,6 +108,11 @@ impl ReadyMessages {
         }
     }
 
+    /// Restores the order of arrival among the requeued messages of a quorum queue.
+    pub(crate) fn sort_requeued(&mut self) {
+        self.requeued.make_contiguous().sort_by_key(|entry| entry.position);
+    }
+
     pub(crate) fn pop(&mut self) -> Option<Entry> {
         let entry = match self.requeued.pop_front() {
             Some(entry) => entry,

@@ -354,7 +354,14 @@ impl Queue {
             Settlement::Ack => {}
             Settlement::Retry(after) => self.fail(spec, entry, after, now),
             Settlement::Reject => self.dead.push(entry),
-            Settlement::Release | Settlement::Abandon => self.requeue(spec, entry),
+            Settlement::Release | Settlement::Abandon => {
+                self.requeue(spec, entry);
+                if spec.single_active && self.subscriptions[index].cancelled {
+                    for entry in &mut self.ready {
+                        entry.requeued = entry.requeued.and(Some(entry.position));
+                    }
+                }
+            }
         }
         self.remove_if_settled(index);
         self.redispatch(spec, now);
