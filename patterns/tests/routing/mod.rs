@@ -3,6 +3,7 @@
 mod aggregator;
 mod bodies;
 mod connection_loss;
+mod consumer_timeout;
 mod control;
 mod destinations;
 mod parts;
@@ -133,5 +134,6 @@ pub(crate) const MODULES: &[&[Test]] = &[
     aggregator::TESTS,
     parts::TESTS,
     connection_loss::TESTS,
+    consumer_timeout::TESTS,
     random::TESTS,
 ];

@@ -14,7 +14,7 @@ use crate::{
         CHUNK, SERVICE, limited, new_receiver, new_sender, payload, sender_builder,
         start_partially, start_reader, wait_for_bytes,
     },
-    support::{SECOND, TIMEOUT, World, in_time, tests, with_codec},
+    support::{SECOND, TIMEOUT, World, eventually, in_time, tests, with_codec},
 };
 
 tests! {
@@ -28,6 +28,8 @@ tests! {
         send_fails_without_a_free_receiver,
         sender_receives_the_error_of_the_handler,
         abort_ends_the_reader;
+    in_memory:
+        offers_and_transfers_outlast_the_consumer_timeout;
 }
 
 async fn transfers_payloads_of_any_length_with_metadata(world: &World) {
@@ -294,5 +296,28 @@ async fn abort_ends_the_reader(world: &World) {
         let error = in_time(reads.recv()).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionAborted, "{error}");
     }
+    receiver.stop(TIMEOUT).await;
+}
+
+async fn offers_and_transfers_outlast_the_consumer_timeout(world: &World) {
+    world.memory_transport().broker().set_consumer_timeout(SECOND);
+    let transport = world.transport().await;
+    let receiver = new_receiver().memory(16 * CHUNK as u64);
+    let receiver = receiver.on(|mut incoming: Incoming, _| async move {
+        incoming.read_to_end(&mut Vec::new()).await?;
+        Ok(())
+    });
+    let receiver = receiver.start(&transport).await.unwrap();
+    let (sender, body) = (new_sender(&transport).await, payload(10 * CHUNK, 1));
+    let (first, limit) = start_partially(&sender, &body, CHUNK, Outgoing::reader).await;
+    // Its offer stays unacknowledged while it waits for memory.
+    let second = sender.start(SERVICE, Outgoing::reader(Cursor::new(body.clone()))).unwrap();
+    tokio::time::sleep(3 * SECOND).await;
+    assert_eq!(receiver.stats().acked, 0);
+    limit.set(u64::MAX);
+    for mut transfer in [first, second] {
+        assert_eq!(in_time(transfer.finish()).await.unwrap().hash, ContentHash::of(&body));
+    }
+    eventually(|| receiver.stats(), |stats| stats.acked == 2).await;
     receiver.stop(TIMEOUT).await;
 }

@@ -96,19 +96,30 @@ impl Sessions {
         }
         let (sender, reopens) = mpsc::channel(4);
         table.insert(id, sender);
-        Some((SessionGuard { sessions: self.clone(), id, reopens }, reopen))
+        Some((SessionGuard { sessions: self.clone(), id: Some(id), reopens }, reopen))
     }
 }
 
 struct SessionGuard {
     sessions: Sessions,
-    id: Uuid,
+    /// `None` after the session was removed.
+    id: Option<Uuid>,
     reopens: mpsc::Receiver<Reopen>,
+}
+
+impl SessionGuard {
+    /// Returns `false` if the offer has arrived here again. That delivery is acknowledged, so no other will follow.
+    fn try_remove(&mut self) -> bool {
+        let mut table = self.sessions.table();
+        self.reopens.is_empty() && self.id.take().is_some_and(|id| table.remove(&id).is_some())
+    }
 }
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
-        self.sessions.table().remove(&self.id);
+        if let Some(id) = self.id {
+            self.sessions.table().remove(&id);
+        }
     }
 }
 
@@ -182,7 +193,7 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     let window = shared.budget.window(shared.settings.window, open.chunk_size);
     let share = shared.kill.run_until_cancelled(shared.budget.share(window, open.chunk_size));
     let Some(share) = share.await else { return };
-    if offer.is_revoked() {
+    if offer.is_revoked() && session_guard.try_remove() {
         return offer.release();
     }
 

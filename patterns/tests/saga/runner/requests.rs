@@ -290,3 +290,27 @@ async fn requests_wait_while_the_store_is_unavailable() {
     is_down.store(false, Relaxed);
     assert_eq!(statuses(&client.reply().await.1), ["completed"; 4]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_is_revoked_during_its_commit_runs_one_saga() {
+    for slow in [Point::BeforeCommit, Point::AfterCommit] {
+        let world = World::new().await;
+        world.broker.set_consumer_timeout(6 * SECOND);
+        let is_armed = Arc::new(AtomicBool::new(false));
+        let hook = {
+            let is_armed = Arc::clone(&is_armed);
+            move |point: Point| {
+                let is_slow = point == slow && is_armed.swap(false, Relaxed);
+                sleep(u32::from(is_slow) * 8 * SECOND).map(Ok).boxed()
+            }
+        };
+        let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+        let (_sagas, mut client) =
+            (start(world.sagas_with(&store)).await, Client::new(&world).await);
+        sleep(SECOND / 7).await;
+        is_armed.store(true, Relaxed);
+        client.send("1", &order("7")).await;
+        assert_eq!(statuses(&client.reply().await.1), ["completed"; 4], "{slow:?}");
+        assert_eq!(world.services.log(), ["reserve", "charge", "ship"], "{slow:?}");
+    }
+}
