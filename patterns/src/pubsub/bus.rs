@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::{
     Event, EventSet, EventVariant, Subscription,
     gap::{self, GapHandler},
-    ordering::{BlockedKeys, Order, run_in_order},
+    ordering::{BlockedKeys, Order, PartitionSource, run_in_order},
     partitions,
     subscriber::Subscriber,
     subscription::Kind,
@@ -346,6 +346,13 @@ impl Inner {
             settings.adapts_prefetch = settings.prefetch.is_none();
             settings.max_failures = subscription.retry.max_failures(capabilities);
         }
+        let mut ordered = None;
+        if let Some(partitions) = partitions {
+            let losses = self.transport.events();
+            let opening =
+                PartitionSource::open(&self.transport, partitions.queues(), &mut settings);
+            ordered = Some((opening.await?, losses, partitions));
+        }
         let counters = Arc::new(Counters::new(&queue));
         let limits = subscription.overrides.limits.unwrap_or(self.limits);
         let process = Subscriber {
@@ -369,12 +376,9 @@ impl Inner {
             dead_letters.stop_watching();
         }
         let runner = Runner::new(process, dead_letters, settings);
-        let Some(partitions) = partitions else {
+        let Some(((source, consumer), losses, partitions)) = ordered else {
             return runner.start(&self.transport, &queue).await;
         };
-        runner.settings.check()?;
-        let losses = self.transport.events();
-        let consumer = partitions.consumer(&*self.transport, runner.settings).await?;
         let blocked_keys = |queue: &String| {
             let dead_letters = DeadLetters::of(&self.transport, queue.clone());
             let writer = self.dead_letter_writer(queue, &counters);
@@ -382,6 +386,7 @@ impl Inner {
             (queue.clone(), Arc::new(blocked_keys))
         };
         let order = Order {
+            source,
             key: Box::new(move |envelope| partitions::key_of(envelope, limits)),
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };

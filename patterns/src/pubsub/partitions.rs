@@ -5,18 +5,16 @@
 //! partitions, and no process between publisher and queue can change the order. RabbitMQ's consistent hash exchange
 //! is not used, because it is a plugin.
 
-use std::{num::NonZeroU32, sync::Arc, task::Poll};
+use std::{num::NonZeroU32, sync::Arc};
 
-use futures_util::{StreamExt, stream};
 use postrider_core::{
-    Binding, Consumer, Envelope, Error, ErrorKind, Exchange, MAX_NAME_BYTES, Queue, Result,
-    Topology, Transport,
+    Binding, Envelope, Error, ErrorKind, Exchange, MAX_NAME_BYTES, Queue, Result, Topology,
+    Transport,
 };
 
 use super::RawEvent;
 use crate::{
     codec::Limits,
-    consumer::Settings,
     message::key_slot,
     message::{Naming, derived_id, headers},
 };
@@ -31,10 +29,10 @@ pub(super) fn slot(key: &str) -> String {
 
 /// Returns the key of a received event, from the body if the publisher set no header. A key over 255 bytes is
 /// replaced by its hash, because dead letters carry the key in a header.
-pub(super) fn key_of(envelope: &Arc<Envelope>, limits: Limits) -> Option<String> {
+pub(super) fn key_of(envelope: &Arc<Envelope>, limits: Limits) -> Option<Arc<str>> {
     let bounded = |key: &str| match key.len() {
-        ..=MAX_NAME_BYTES => key.to_owned(),
-        _ => derived_id([key.as_bytes()]).to_string(),
+        ..=MAX_NAME_BYTES => Arc::from(key),
+        _ => derived_id([key.as_bytes()]).to_string().into(),
     };
     if let Some(key) = &envelope.message.key {
         return Some(bounded(key));
@@ -112,30 +110,6 @@ impl Partitions {
             }
         }
         topology
-    }
-
-    /// Returns one consumer of all partitions. Each partition has the whole prefetch.
-    pub(super) async fn consumer(
-        &self,
-        transport: &dyn Transport,
-        settings: Settings,
-    ) -> Result<Consumer> {
-        let mut consumers = Vec::new();
-        for queue in &self.queues {
-            consumers.push(transport.consumer(queue, settings.options()).await?);
-        }
-        // Each poll covers all consumers, because a transport may grant credit only when it is polled. The stream
-        // ends when one consumer ends.
-        let mut next_consumer = 0;
-        Ok(Consumer::new(stream::poll_fn(move |cx| {
-            for _ in 0..consumers.len() {
-                next_consumer = (next_consumer + 1) % consumers.len();
-                if let Poll::Ready(delivery) = consumers[next_consumer].poll_next_unpin(cx) {
-                    return Poll::Ready(delivery);
-                }
-            }
-            Poll::Pending
-        })))
     }
 }
 

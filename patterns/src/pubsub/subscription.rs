@@ -222,7 +222,8 @@ impl Subscription {
         self
     }
 
-    /// Sets the timeout of an attempt. Default: none.
+    /// Sets the timeout of an attempt. Default: none, but see [`consumer_timeout`](Self::consumer_timeout) for ordered
+    /// subscriptions.
     ///
     /// After the timeout, the handler is dropped at its next `await`, [`Context::cancellation`] is cancelled, and
     /// the attempt fails with [`DeadlineExceeded`](crate::ErrorClass::DeadlineExceeded) and the code
@@ -235,6 +236,9 @@ impl Subscription {
 
     /// Sets how long an event may stay unacknowledged, as [`Worker::consumer_timeout`](crate::Worker::consumer_timeout)
     /// describes. Default: the broker's consumer timeout. Only for durable subscriptions.
+    ///
+    /// On RabbitMQ 4.3 and in memory, events that are [ordered by key](Self::ordered_by_key) may wait for 49 days, whatever
+    /// the broker's setting. This limit, or else 30 minutes, is then the default [`handler_timeout`](Self::handler_timeout).
     pub fn consumer_timeout(mut self, limit: Duration) -> Self {
         self.settings.consumer_timeout = Some(limit);
         self

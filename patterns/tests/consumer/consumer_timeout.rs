@@ -2,7 +2,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
-use postrider_core::{Address, ConsumerOptions, ErrorKind, Message, Queue};
+use postrider_core::{Address, ConsumerOptions, ErrorKind, Message, Queue, Transport};
 use postrider_patterns::{
     CallOptions, Context, HandlerError, RetryPolicy, RpcClient, RpcServer, Subscription, Worker,
     codes,
@@ -10,8 +10,8 @@ use postrider_patterns::{
 use tokio::{sync::Mutex, time::sleep};
 
 use crate::support::{
-    Created, HOUR, Job, Log, Patterns, SECOND, World, declare_queue, eventually, in_time, publish,
-    sorted, tests, three_attempts, wait_for_dead_letters, wait_until,
+    Created, HOUR, Job, Log, Patterns, SECOND, TestTransport, World, declare_queue, eventually,
+    in_time, publish, sorted, tests, three_attempts, wait_for_dead_letters, wait_until,
 };
 
 tests! {
@@ -20,8 +20,11 @@ tests! {
     not_rabbitmq_4_0:
         revokes_deliveries_and_continues,
         cancels_and_dead_letters_a_task_that_never_ends,
-        another_instance_takes_over_an_ordered_key;
+        tasks_that_time_out_in_the_prefetch_complete_once,
+        an_ordered_backlog_may_wait_longer_than_the_timeout;
     in_memory:
+        an_ordered_handler_has_the_timeout_to_itself,
+        another_instance_takes_over_an_ordered_key,
         a_backlog_completes_each_task_once,
         two_instances_never_handle_one_key_at_once,
         a_hanging_task_does_not_use_up_the_retries_of_others,
@@ -48,6 +51,12 @@ fn sleeping(worker: Worker, completed: &Log<u32>) -> Worker {
 
 fn ordered() -> Subscription {
     Subscription::durable("billing", "orders").ordered_by_key(1)
+}
+
+/// Connects to a broker that applies [`LIMIT`] to ordered subscriptions too.
+async fn with_fixed_timeout(world: &World) -> Arc<dyn Transport> {
+    world.memory_transport().broker().set_consumer_timeout(LIMIT);
+    TestTransport::with_fixed_timeout(world.transport().await)
 }
 
 async fn refuses_a_timeout_that_the_broker_cannot_apply(world: &World) {
@@ -98,9 +107,9 @@ async fn cancels_and_dead_letters_a_task_that_never_ends(world: &World) {
 }
 
 async fn another_instance_takes_over_an_ordered_key(world: &World) {
-    let (transport, contexts) = (world.transport().await, Log::default());
+    let (transport, contexts) = (with_fixed_timeout(world).await, Log::default());
     let log = contexts.clone();
-    let stuck = ordered().consumer_timeout(2 * SECOND).on(move |_: Created, context| {
+    let stuck = ordered().on(move |_: Created, context| {
         log.push(context);
         pending()
     });
@@ -117,6 +126,76 @@ async fn another_instance_takes_over_an_ordered_key(world: &World) {
     let contexts = contexts.items();
     assert!(contexts[0].cancellation().is_cancelled());
     assert!(contexts.iter().all(|context| context.message_id() == contexts[0].message_id()));
+}
+
+async fn tasks_that_time_out_in_the_prefetch_complete_once(world: &World) {
+    let (transport, started, completed) = (world.transport().await, Log::default(), Log::default());
+    let log = completed.clone();
+    let worker = world.worker().concurrency(1).consumer_timeout(3 * SECOND);
+    let worker = worker.on(move |job: Job, _| {
+        started.push(());
+        let (turn, log) = (started.len(), log.clone());
+        async move {
+            // The timeout finds the second task running and two waiting, however slow the machine is.
+            match turn {
+                1 => sleep(SECOND / 2).await,
+                2 => pending().await,
+                _ => {}
+            }
+            log.push(job.number);
+            Ok(())
+        }
+    });
+    let running = worker.start(&transport).await.unwrap();
+    world.submit(&transport, 0..6).await;
+    eventually(|| running.stats(), |stats| stats.acked >= 6 && stats.revoked > 0).await;
+    running.stop(HOUR).await;
+    assert_eq!(sorted(completed.items()), [0, 1, 2, 3, 4, 5]);
+}
+
+async fn an_ordered_backlog_may_wait_longer_than_the_timeout(world: &World) {
+    let (key, started, mut instances) = (Arc::new(Mutex::new(())), Log::default(), Vec::new());
+    for _ in 0..2 {
+        let (key, log) = (Arc::clone(&key), started.clone());
+        let subscription = ordered().prefetch(8).consumer_timeout(SECOND).handler_timeout(HOUR);
+        let subscription = subscription.on(move |_: Created, context| {
+            log.push(context.message_id().unwrap().to_owned());
+            let alone = Arc::clone(&key).try_lock_owned();
+            async move {
+                let _alone = alone?;
+                sleep(SECOND / 6).await;
+                Ok(())
+            }
+        });
+        let bus = world.bus(&world.transport().await).await;
+        instances.push(bus.subscribe(subscription).await.unwrap());
+    }
+    let bus = world.bus(&world.transport().await).await;
+    let published = bus.publish_all(&vec![Created { order: 1 }; 15]).await.unwrap();
+    wait_until(|| instances.iter().map(|one| one.stats().acked).sum::<u64>() >= 15).await;
+    assert_eq!(started.items(), published.iter().map(ToString::to_string).collect::<Vec<_>>());
+}
+
+async fn an_ordered_handler_has_the_timeout_to_itself(world: &World) {
+    let bus = world.bus(&world.transport().await).await;
+    let cases = [
+        (1, ordered(), HOUR / 2),
+        (2, ordered().consumer_timeout(LIMIT), LIMIT),
+        (3, ordered().handler_timeout(HOUR), HOUR),
+    ];
+    for (order, subscription, limit) in cases {
+        let subscription = subscription.retry(RetryPolicy::never()).on(|_: Created, _| pending());
+        let running = bus.subscribe(subscription).await.unwrap();
+        bus.publish(&Created { order }).await.unwrap();
+        sleep(limit.saturating_sub(SECOND)).await;
+        assert_eq!(running.stats().dead_lettered, 0);
+        sleep(4 * SECOND).await;
+        assert_eq!((running.stats().dead_lettered, running.stats().revoked), (1, 0));
+        running.stop(SECOND).await;
+    }
+    let error =
+        bus.subscribe(ordered().consumer_timeout(Duration::ZERO).on(|_: Created, _| pending()));
+    assert_eq!(error.await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 async fn a_backlog_completes_each_task_once(world: &World) {
@@ -136,11 +215,11 @@ async fn a_backlog_completes_each_task_once(world: &World) {
 }
 
 async fn two_instances_never_handle_one_key_at_once(world: &World) {
-    let (transport, completed) = (world.transport().await, Log::default());
+    let (transport, completed) = (with_fixed_timeout(world).await, Log::default());
     let (key, mut instances) = (Arc::new(Mutex::new(())), Vec::new());
     for _ in 0..2 {
         let (key, log) = (Arc::clone(&key), completed.clone());
-        let subscription = ordered().retry(RetryPolicy::never()).consumer_timeout(LIMIT);
+        let subscription = ordered().retry(RetryPolicy::never());
         let subscription = subscription.on(move |_: Created, context| {
             let (key, log) = (Arc::clone(&key), log.clone());
             async move {
@@ -150,8 +229,14 @@ async fn two_instances_never_handle_one_key_at_once(world: &World) {
                 Ok(())
             }
         });
-        instances
-            .push(world.bus(&world.transport().await).await.subscribe(subscription).await.unwrap());
+        instances.push(
+            world
+                .bus(&with_fixed_timeout(world).await)
+                .await
+                .subscribe(subscription)
+                .await
+                .unwrap(),
+        );
     }
     let (bus, mut published) = (world.bus(&transport).await, Vec::new());
     for _ in 0..15 {
@@ -190,8 +275,8 @@ async fn attempts_of_other_instances_count(world: &World) {
 }
 
 async fn an_ordered_event_that_never_ends_blocks_its_key(world: &World) {
-    let transport = world.transport().await;
-    let subscription = ordered().retry(three_attempts()).consumer_timeout(LIMIT);
+    let transport = with_fixed_timeout(world).await;
+    let subscription = ordered().retry(three_attempts());
     let running = world
         .bus(&transport)
         .await

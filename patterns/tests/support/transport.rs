@@ -6,9 +6,9 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use postrider_core::{
-    Capabilities, Consumer, ConsumerOptions, Delivery, Env, EventSender, HeaderValue, Health,
-    MissingResource, Plan, Publisher, PublisherOptions, QueueInfo, Result, Settlement,
-    SettlementSink, Topology, Transport, TransportEvent,
+    Capabilities, Consumer, ConsumerOptions, Delivery, Env, Error, ErrorKind, EventSender,
+    HeaderValue, Health, MissingResource, Plan, Publisher, PublisherOptions, QueueInfo, Result,
+    Settlement, SettlementSink, Topology, Transport, TransportEvent,
 };
 
 /// Header with the reason for which [`TestTransport`] reports the message as malformed.
@@ -24,12 +24,28 @@ pub(crate) struct TestTransport {
     declared: Mutex<Topology>,
     events: EventSender,
     missing: Mutex<Vec<MissingResource>>,
+    has_fixed_timeout: bool,
 }
 
 impl TestTransport {
     pub(crate) fn new(inner: Arc<dyn Transport>) -> Arc<Self> {
+        Self::create(inner, false)
+    }
+
+    /// Refuses the timeouts of consumers, as RabbitMQ does before 4.3. Deliveries are not altered.
+    pub(crate) fn with_fixed_timeout(inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
+        Self::create(inner, true)
+    }
+
+    fn create(inner: Arc<dyn Transport>, has_fixed_timeout: bool) -> Arc<Self> {
         let (declared, missing) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { inner, declared, events: EventSender::default(), missing })
+        Arc::new(Self {
+            inner,
+            declared,
+            events: EventSender::default(),
+            missing,
+            has_fixed_timeout,
+        })
     }
 
     pub(crate) fn declared(&self) -> Topology {
@@ -46,6 +62,11 @@ impl TestTransport {
     pub(crate) fn cancel_consumer(&self, queue: &str) {
         let (queue, cause) = (queue.to_owned(), "the queue was deleted".to_owned());
         self.events.send(TransportEvent::ConsumerCancelled { queue, cause });
+    }
+
+    /// Reports that a listener was too slow for the events.
+    pub(crate) fn miss_events(&self) {
+        self.events.send(TransportEvent::Missed { events: 1 });
     }
 
     /// Reports that a resource is restored.
@@ -124,6 +145,12 @@ impl Transport for TestTransport {
     }
 
     async fn consumer(&self, queue: &str, options: ConsumerOptions) -> Result<Consumer> {
+        if self.has_fixed_timeout {
+            return match options.timeout {
+                Some(_) => Err(Error::new(ErrorKind::Unsupported, "consume", "fixed timeout")),
+                None => self.inner.consumer(queue, options).await,
+            };
+        }
         Ok(Consumer::new(self.inner.consumer(queue, options).await?.map_ok(alter)))
     }
 

@@ -13,15 +13,19 @@ use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEven
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
 use tracing::Instrument;
 
-use super::{blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues};
+use super::{
+    blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues,
+    source::PartitionSource,
+};
 use crate::consumer::{Count, Outcome, Process, Runner, Running, Scope, Scopes, State};
 
 /// A stop expects no more messages after this time without one.
 const QUIET_TIME: Duration = Duration::from_millis(50);
 
-type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<String> + Send>;
+type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
 pub(crate) struct Order {
+    pub(crate) source: PartitionSource,
     pub(crate) key: KeyFunction,
     /// By the queue of each partition.
     pub(crate) partitions: HashMap<String, Arc<BlockedKeys>>,
@@ -91,7 +95,9 @@ impl<P: Process> OrderedLoop<P> {
             tokio::select! {
                 biased;
                 () = runner.control.stop.cancelled() => return None,
-                Some(event) = self.events.next() => self.handle_event(&event).await,
+                Some(event) = self.events.next() => {
+                    self.handle_event(&event).await;
+                }
                 Some(result) = self.handlers.join_next() => {
                     if let Ok((number, outcome)) = result {
                         self.settle(number, outcome);
@@ -112,7 +118,9 @@ impl<P: Process> OrderedLoop<P> {
         loop {
             tokio::select! {
                 biased;
-                Some(event) = self.events.next() => self.handle_event(&event).await,
+                Some(event) = self.events.next() => {
+                    self.handle_event(&event).await;
+                }
                 result = self.handlers.join_next() => match result {
                     Some(Ok((number, outcome))) => self.settle(number, outcome),
                     Some(Err(_aborted)) => {}
@@ -122,7 +130,11 @@ impl<P: Process> OrderedLoop<P> {
         }
     }
 
-    async fn handle_event(&mut self, event: &TransportEvent) {
+    /// Returns whether the consumer was replaced.
+    async fn handle_event(&mut self, event: &TransportEvent) -> bool {
+        // The connection may be intact. Then the consumer would receive the released messages behind later ones.
+        let replaces_consumer = matches!(event, TransportEvent::Missed { .. })
+            && self.deliveries.values().next().is_some();
         let is_loss = match event {
             TransportEvent::Lost { .. } | TransportEvent::Missed { .. } => true,
             TransportEvent::ConsumerCancelled { queue, .. } => {
@@ -132,11 +144,18 @@ impl<P: Process> OrderedLoop<P> {
         };
         if is_loss {
             self.handlers.shutdown().await;
+            if replaces_consumer {
+                self.consumer = match self.runner.control.stop.is_cancelled() {
+                    true => Consumer::new(stream::empty()),
+                    false => self.order.source.reopen(),
+                };
+            }
             self.release_all();
             for partition in self.order.partitions.values() {
                 partition.reset().await;
             }
         }
+        replaces_consumer
     }
 
     fn release_all(&mut self) {
@@ -149,7 +168,9 @@ impl<P: Process> OrderedLoop<P> {
     async fn accept(&mut self, delivery: Delivery) {
         // A loss must be handled before the messages after it.
         while let Some(Some(event)) = self.events.next().now_or_never() {
-            self.handle_event(&event).await;
+            if self.handle_event(&event).await {
+                return delivery.release();
+            }
         }
         let (scope, revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
         if revoked.is_some() {

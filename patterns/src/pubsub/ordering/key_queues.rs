@@ -25,10 +25,9 @@ impl<T> Default for KeyQueues<T> {
 
 impl<T> KeyQueues<T> {
     /// Returns the item's number if it can be handled now.
-    pub(super) fn push(&mut self, key: Option<String>, value: T) -> Option<u64> {
+    pub(super) fn push(&mut self, key: Option<Arc<str>>, value: T) -> Option<u64> {
         let number = self.next_number;
         self.next_number += 1;
-        let key: Option<Arc<str>> = key.map(Into::into);
         let is_first = key.as_ref().is_none_or(|key| {
             let queue = self.queues.entry(Arc::clone(key)).or_default();
             queue.push_back(number);
@@ -72,7 +71,7 @@ mod tests {
     #[test]
     fn only_the_first_item_of_a_key_can_be_handled() {
         let mut queues = KeyQueues::default();
-        let key = |key: &str| Some(key.to_owned());
+        let key = |key: &str| Some(Arc::from(key));
         assert_eq!(queues.push(key("a"), "a1"), Some(0));
         assert_eq!(queues.push(key("a"), "a2"), None);
         assert_eq!(queues.push(key("b"), "b1"), Some(2));

@@ -8,10 +8,12 @@ mod blocked_keys;
 mod consume_loop;
 mod handler;
 mod key_queues;
+mod source;
 
 pub use self::blocked_keys::KeyFailure;
 pub(crate) use self::{
     blocked_keys::BlockedKeys,
     consume_loop::{Order, run_in_order},
     handler::MAX_TOTAL_DELAY,
+    source::PartitionSource,
 };

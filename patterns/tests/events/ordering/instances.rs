@@ -1,14 +1,17 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
+use postrider_core::Transport;
+use postrider_patterns::Defaults;
 use tokio::{sync::Notify, time::sleep};
 
 use super::{Handled, booked, bookings, connect, error_codes, ledger, recording, stop, subscribe};
-use crate::support::{World, eventually, in_time, tests};
+use crate::support::{Gate, Patterns, TestTransport, World, eventually, in_time, tests};
 
 tests! {
     any_broker:
         keeps_the_order_while_instances_start_and_stop,
         connection_loss_does_not_change_the_order,
+        missed_transport_events_do_not_change_the_order,
         handlers_are_cancelled_before_another_instance_takes_over,
         event_that_crashes_each_instance_blocks_its_key;
 }
@@ -104,5 +107,32 @@ async fn event_that_crashes_each_instance_blocks_its_key(world: &World) {
     eventually(|| running.stats(), |stats| stats.dead_lettered == 2).await;
     let codes = error_codes(world, &connection.transport).await;
     assert_eq!(codes, ["DELIVERY_LIMIT", "KEY_BLOCKED"]);
+    stop(running).await;
+}
+
+async fn missed_transport_events_do_not_change_the_order(world: &World) {
+    let (inner, gate, handled) = (world.transport().await, Gate::default(), Handled::default());
+    let test = TestTransport::new(Arc::clone(&inner));
+    let transport: Arc<dyn Transport> = test.clone();
+    let bus = world.bus(&Defaults::of(&inner).on(&transport)).await;
+    let (waiting, log) = (gate.clone(), handled.clone());
+    let subscription = ledger(move |event, _| {
+        let (waiting, log) = (waiting.clone(), log.clone());
+        async move {
+            waiting.pass(0).await?;
+            log.push(event);
+            Ok(())
+        }
+    });
+    let running = bus.subscribe(subscription).await.unwrap();
+    bus.publish(&booked("a", 0)).await.unwrap();
+    gate.wait_for(1).await;
+    // The second event is on its way when the first is released.
+    let second = booked("a", 1);
+    tokio::join!(bus.publish(&second), async { test.miss_events() }).0.unwrap();
+    gate.wait_for(2).await;
+    gate.open(2);
+    handled.wait_for(2).await;
+    assert_eq!(handled.of("a"), [0, 1]);
     stop(running).await;
 }
