@@ -371,7 +371,7 @@ impl Inner {
             _gap_reporter: gap_reporter,
         };
         let mut dead_letters = self.dead_letter_writer(&source_queue, &counters);
-        if partitions.is_some() {
+        if ordered.is_some() {
             // Each partition has its own dead-letter queue.
             dead_letters.stop_watching();
         }

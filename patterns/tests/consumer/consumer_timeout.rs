@@ -178,11 +178,8 @@ async fn an_ordered_backlog_may_wait_longer_than_the_timeout(world: &World) {
 
 async fn an_ordered_handler_has_the_timeout_to_itself(world: &World) {
     let bus = world.bus(&world.transport().await).await;
-    let cases = [
-        (1, ordered(), HOUR / 2),
-        (2, ordered().consumer_timeout(LIMIT), LIMIT),
-        (3, ordered().handler_timeout(HOUR), HOUR),
-    ];
+    let cases =
+        [(2, ordered().consumer_timeout(LIMIT), LIMIT), (3, ordered().handler_timeout(HOUR), HOUR)];
     for (order, subscription, limit) in cases {
         let subscription = subscription.retry(RetryPolicy::never()).on(|_: Created, _| pending());
         let running = bus.subscribe(subscription).await.unwrap();
@@ -193,6 +190,14 @@ async fn an_ordered_handler_has_the_timeout_to_itself(world: &World) {
         assert_eq!((running.stats().dead_lettered, running.stats().revoked), (1, 0));
         running.stop(SECOND).await;
     }
+    let slow = |_: Created, _| async {
+        sleep(2 * HOUR).await;
+        Ok(())
+    };
+    let running = bus.subscribe(ordered().on(slow)).await.unwrap();
+    bus.publish(&Created { order: 1 }).await.unwrap();
+    sleep(3 * HOUR).await;
+    assert_eq!(running.stats().acked, 1);
     let error =
         bus.subscribe(ordered().consumer_timeout(Duration::ZERO).on(|_: Created, _| pending()));
     assert_eq!(error.await.unwrap_err().kind(), ErrorKind::Invalid);

@@ -15,9 +15,6 @@ use crate::consumer::Settings;
 /// The maximum of [`ConsumerOptions::timeout`].
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(49 * 24 * 3_600);
 
-/// RabbitMQ's default. A client cannot read the configured value.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
 const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -45,8 +42,8 @@ impl PartitionSource {
                 source.consume().await?
             }
             consumer => {
-                let limit = settings.consumer_timeout.unwrap_or(DEFAULT_TIMEOUT);
-                settings.handler_timeout.get_or_insert(limit);
+                // The broker's limit is unknown, and a guess would abort handlers that it allows.
+                settings.handler_timeout = settings.handler_timeout.or(settings.consumer_timeout);
                 consumer?
             }
         };
