@@ -423,7 +423,12 @@ impl TestBroker for Broker {
 
     async fn delete(&self, prefix: &str) -> Result<()> {
         let delays = |name: &str| name.starts_with("postrider.delay.") && name.contains(prefix);
-        for queue in self.management.queues().await? {
+        let queues = self.management.queues().await?;
+        if queues.iter().any(|queue| delays(queue)) {
+            // Deleting a delay queue while it starts stops all dead-letter workers of the broker.
+            sleep(Duration::from_millis(500)).await;
+        }
+        for queue in queues {
             if delays(&queue) || queue.strip_prefix(prefix).is_some_and(|name| !has_id(name)) {
                 // Fails if the queue is exclusive.
                 let _locked = self.management.delete_queue(&queue).await;

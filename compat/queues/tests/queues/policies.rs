@@ -31,7 +31,7 @@ async fn delays_outlast_a_time_to_live(host: &VirtualHost) {
         assert_eq!(*delivery.address(), address);
         assert!(delivery.message().headers.is_empty(), "{delivery:?}");
         start = now();
-        delivery.retry(delay);
+        if failures == 0 { delivery.retry(delay) } else { delivery.ack() }
     }
 }
 

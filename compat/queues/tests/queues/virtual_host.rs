@@ -79,6 +79,8 @@ impl VirtualHost {
 
 impl Drop for VirtualHost {
     fn drop(&mut self) {
+        // Deleting a delay queue while it starts stops all dead-letter workers of the broker.
+        std::thread::sleep(std::time::Duration::from_millis(500));
         for kind in ["vhosts", "users"] {
             let _missing = ureq::delete(self.api(kind, "")).call();
         }
