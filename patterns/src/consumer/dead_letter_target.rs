@@ -73,8 +73,8 @@ impl DeadLetterTarget {
                     (Ok(()), None) => {}
                     (Err(error), _) if error.kind() == ErrorKind::Closed => return,
                     (Err(error), _) => {
-                        let (queue, error) = (&*self.queue, Escaped(&error));
-                        tracing::debug!(queue, %error, "check of a dead-letter queue failed");
+                        let queue = &*self.queue;
+                        tracing::debug!(queue, error = %Escaped(&error), "check of a dead-letter queue failed");
                     }
                 }
             }
