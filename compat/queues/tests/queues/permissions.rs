@@ -29,8 +29,8 @@ async fn a_delay_gives_no_further_access() {
             assert!(error.to_string().contains("refused"), "{error}");
         }
 
-        // The permissions of the guide.
-        let pattern = r"^(amq\.default$|(postrider\.delay\.(queue|exchange)\.)?shop\.)";
+        let guide = include_str!("../../../../docs/rabbitmq.md");
+        let pattern = guide.lines().find(|line| line.starts_with("^(postrider")).unwrap();
         let user = host.connect_with_access(pattern).await;
         let mut orders = consume(&user, Queue::durable("shop.orders")).await;
         publish(&user, vec![delayed(Address::queue("shop.orders"), SECOND)]).await.unwrap();
