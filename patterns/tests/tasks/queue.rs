@@ -220,7 +220,7 @@ async fn rejects_unsupported_priorities_and_delays(world: &World) {
     for (options, kind) in [
         (SubmitOptions::default().with_priority(32), ErrorKind::Unsupported),
         (SubmitOptions::default().with_delay(SECOND).at(now), ErrorKind::Invalid),
-        (SubmitOptions::default().at(now + TimeDelta::days(50)), ErrorKind::Invalid),
+        (SubmitOptions::default().at(now + TimeDelta::days(367)), ErrorKind::Invalid),
     ] {
         let result = queue.submit_with(&Job { number: 1 }, options).await;
         let Err(PublishError::Transport(error)) = result else { panic!("{result:?}") };
