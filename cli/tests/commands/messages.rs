@@ -60,7 +60,7 @@ impl World {
 
 /// Returns a message with a longer delay than brokers support.
 fn reminder(order: &'static str) -> Envelope {
-    let delay = Duration::from_secs(60 * 24 * 3_600);
+    let delay = Duration::from_secs(400 * 24 * 3_600);
     Envelope::new(Address::queue("reminders"), Message::new(order)).after(delay)
 }
 
