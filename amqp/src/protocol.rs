@@ -100,6 +100,11 @@ pub trait Administration: fmt::Debug + Send + Sync + 'static {
     /// Whether an exchange exists.
     async fn has_exchange(&self, call: Call, name: &str) -> Result<bool>;
 
+    /// As [`has_exchange`](Self::has_exchange), but the broker logs nothing if it exists. May need other permissions.
+    async fn poll_exchange(&self, call: Call, name: &str) -> Result<bool> {
+        self.has_exchange(call, name).await
+    }
+
     /// Declares a queue.
     async fn declare_queue(
         &self,

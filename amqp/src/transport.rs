@@ -259,6 +259,16 @@ impl Transport for AmqpTransport {
         }
     }
 
+    async fn has_exchange(&self, name: &str) -> Result<bool> {
+        let call = self.client().call("has_exchange");
+        check_name(call.operation, name)?;
+        if name.is_empty() {
+            return Ok(true);
+        }
+        let found = self.managed_connection(call).await?.poll_exchange(call, name).await;
+        found.map_err(|error| error.with_context("exchange", name.to_owned()))
+    }
+
     async fn remove(&self, topology: &Topology) -> Result<()> {
         let call = self.client().call("remove");
         let connection = self.client().connection(call).await?;

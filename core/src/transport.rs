@@ -77,6 +77,19 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
         self.inner().ok_or_else(cannot_adopt)?.adopt_exchange(wanted).await
     }
 
+    /// Returns whether an exchange exists. Creates nothing, and is cheap enough to poll. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`Unauthorized`](ErrorKind::Unauthorized) if the user may not look it up. Over AMQP 1.0, that needs the permission to
+    /// publish to it. By default, this calls the [inner](Self::inner) transport, and is
+    /// [`Unsupported`](ErrorKind::Unsupported) without one.
+    async fn has_exchange(&self, name: &str) -> Result<bool> {
+        let why = "this transport cannot look up exchanges";
+        let unsupported = || Error::new(ErrorKind::Unsupported, "has_exchange", why);
+        self.inner().ok_or_else(unsupported)?.has_exchange(name).await
+    }
+
     /// Deletes the bindings, queues and exchanges of `topology`, including messages. Missing ones
     /// are ignored.
     ///

@@ -173,15 +173,19 @@ impl Administration for Amqp10Connection {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 Ok(!error.message().contains("no exchange"))
             }
-            // A link to the exchange needs only the permission to publish.
             Err(error) if error.kind() == ErrorKind::Unauthorized => {
-                let target = self.dialect().target(&Address::exchange(name.to_owned(), ""));
-                match provisioned::probe(self, call, &target).await {
-                    Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-                    probed => probed.map(|()| true),
-                }
+                self.poll_exchange(call, name).await
             }
             other => other.map(|_| true),
+        }
+    }
+
+    /// Attaches a link to the exchange, which needs only the permission to publish.
+    async fn poll_exchange(&self, call: Call, name: &str) -> Result<bool> {
+        let target = self.dialect().target(&Address::exchange(name.to_owned(), ""));
+        match provisioned::probe(self, call, &target).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            probed => probed.map(|()| true),
         }
     }
 

@@ -136,6 +136,12 @@ impl Transport for InMemory {
         self.0.adopt_exchange(&wanted.name)
     }
 
+    async fn has_exchange(&self, name: &str) -> Result<bool> {
+        check_name("has_exchange", name)?;
+        self.0.ready("has_exchange").await?;
+        Ok(name.is_empty() || self.broker().shared().registry().exchange(name).is_some())
+    }
+
     async fn remove(&self, topology: &Topology) -> Result<()> {
         self.0.ready("remove").await?;
         self.0.remove(topology)

@@ -75,7 +75,8 @@ impl<T: Serialize + DeserializeOwned> ConfigPublisher<T> {
         let setting = Setting::new(service.into(), name.into(), naming)?;
         let queue = setting.queue_of("publisher", &transport.env().new_id().to_string());
         let topology = setting.publisher_topology(&queue, 4 * MAX_INSTANCES as u64);
-        let listener = BroadcastListener::start(transport, topology, &queue).await?;
+        let listener =
+            BroadcastListener::start(transport, setting.naming(), topology, &queue).await?;
         let options = PublisherOptions::default().with_timeout(PUBLISH_TIMEOUT);
         let inner = Arc::new(Inner {
             transport: Arc::clone(transport),

@@ -191,8 +191,13 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ConfigBuilder<T> {
         let (sender, values) = watch::channel(initial);
         let state = Arc::new(ReaderState::default());
         let queue = setting.queue_of("reader", &transport.env().new_id().to_string());
-        let listener =
-            BroadcastListener::start(transport, setting.reader_topology(&queue), &queue).await?;
+        let listener = BroadcastListener::start(
+            transport,
+            setting.naming(),
+            setting.reader_topology(&queue),
+            &queue,
+        )
+        .await?;
         let background = BackgroundPublisher::start(transport).await?;
         let stop = CancellationToken::new();
         let guard = Arc::new(stop.clone().drop_guard());

@@ -10,7 +10,7 @@ use postrider_core::{
 use super::Middleware;
 use crate::{
     codec::{Codec, Limits},
-    io::PublisherMiddleware,
+    io::{ExchangeWatch, PublisherMiddleware},
     message::Naming,
     store::Tenant,
 };
@@ -102,7 +102,8 @@ impl Defaults {
     }
 
     /// Sets how often consumers check their dead-letter queue with its exchange and binding, and declare missing ones
-    /// again. Subscriptions and handlers of commands and queries restore their bindings as often. Intervals below 100 milliseconds are raised to that. Default: 30 seconds.
+    /// again. Subscriptions and handlers of commands and queries restore deleted bindings as often. Intervals below 100
+    /// milliseconds are raised to that. Default: 30 seconds.
     pub fn dead_letter_check_interval(mut self, interval: Duration) -> Self {
         self.dead_letter_check_interval = Some(interval.max(Duration::from_millis(100)));
         self
@@ -112,9 +113,12 @@ impl Defaults {
         self.dead_letter_check_interval.unwrap_or(Duration::from_secs(30))
     }
 
-    /// How long subscriptions take to bind to an exchange that was declared again.
-    pub(crate) fn binding_time(&self) -> Duration {
-        self.check_interval().saturating_add(Duration::from_secs(5))
+    pub(crate) fn watch(
+        &self,
+        transport: &Arc<dyn Transport>,
+        exchange: &str,
+    ) -> Arc<ExchangeWatch> {
+        ExchangeWatch::of(transport, &self.naming, exchange, self.check_interval())
     }
 
     /// Adds a middleware to all subscriptions, workers, RPC servers, routers and splitters. It wraps their own

@@ -48,6 +48,7 @@ mod key_source;
 pub(crate) mod middleware;
 mod overruns;
 mod paused;
+mod pings;
 mod put_back;
 mod request_queue;
 mod requeue;

@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::Counters;
+use super::{Counters, pings};
 use crate::{
     io::{
         Backoff, declare, declare_or,
@@ -124,14 +124,35 @@ impl RequestQueue {
         } else {
             requests.queue = Some(supervisor.consume(&supervisor.requests.queue.name).await?);
         }
+        let pings = supervisor.requests.answer_pings();
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
+                () = pings => {}
                 () = supervisor.run() => {}
             }
             supervisor.remove_marker().await;
         });
         Ok(Consumer::new(requests))
+    }
+
+    /// Never completes. Without answers, clients only take longer to report a full queue.
+    fn answer_pings(&self) -> impl Future<Output = ()> + use<> {
+        let (transport, naming) = (Arc::clone(&self.transport), self.naming.clone());
+        let (queue, bindings) = (self.queue.name.to_string(), self.bindings.clone());
+        async move {
+            let mut backoff = Backoff::new(CHECK_INTERVAL, MAX_PAUSE);
+            while !bindings.is_empty()
+                && let Err(error) = pings::answer(&transport, &naming, &queue, &bindings).await
+            {
+                tracing::debug!(queue, error = %Escaped(&error), "pings not answered");
+                if !error.is_retryable() {
+                    break;
+                }
+                backoff.wait().await;
+            }
+            pending().await
+        }
     }
 
     fn can_stand_by(&self) -> bool {

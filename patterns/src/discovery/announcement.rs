@@ -97,7 +97,7 @@ impl Announcement {
         let first = self.first(id);
         first.message(codec).map_err(too_large)?;
         let topology = wire::announcer_topology(&naming, &first.instance.service, &queue);
-        let listener = BroadcastListener::start(transport, topology, &queue).await?;
+        let listener = BroadcastListener::start(transport, &naming, topology, &queue).await?;
         let background = BackgroundPublisher::start(transport).await?;
         let instance = Arc::new(first.instance.clone());
         let (health, health_receiver) = watch::channel(first.instance.health.clone());

@@ -214,7 +214,7 @@ impl RegistryBuilder {
         let queue = naming.discovery_queue("registry", &id);
         let max_waiting = self.bounds.instances as u64 * 4 + 1_000;
         let topology = wire::registry_topology(&naming, &id, &queue, &self.services, max_waiting);
-        let listener = BroadcastListener::start(transport, topology, &queue).await?;
+        let listener = BroadcastListener::start(transport, &naming, topology, &queue).await?;
         let background = BackgroundPublisher::start(transport).await?;
         let shared = Arc::new(Shared {
             instance_table: Mutex::new(InstanceTable::new(self.bounds)),

@@ -11,8 +11,8 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Backoff, Need};
-use crate::message::well_formed;
+use super::{Backoff, Need, declare, declare_quietly};
+use crate::message::{Naming, well_formed};
 
 /// RabbitMQ 4.0 can lose bindings that are created while it cleans up an old connection, so they
 /// are declared again after a reconnect.
@@ -42,6 +42,7 @@ pub(crate) struct BroadcastListener {
 impl BroadcastListener {
     pub(crate) async fn start(
         transport: &Arc<dyn Transport>,
+        naming: &Naming,
         topology: Topology,
         queue: &str,
     ) -> Result<Self> {
@@ -52,12 +53,14 @@ impl BroadcastListener {
         let resubscribe = Arc::new(Notify::new());
         let task = ListenerTask {
             transport: Arc::clone(transport),
+            naming: naming.clone(),
             topology,
             queue: queue.to_owned(),
             resubscribe: Arc::clone(&resubscribe),
             sender,
         };
-        let consumer = task.consume().await?;
+        declare(&**transport, naming, &task.topology).await?;
+        let consumer = transport.consumer(queue, ConsumerOptions::default()).await?;
         let ended = CancellationToken::new();
         let run = task.run(consumer, transport_events);
         tokio::spawn(ended.clone().run_until_cancelled_owned(run));
@@ -76,6 +79,7 @@ impl BroadcastListener {
 
 struct ListenerTask {
     transport: Arc<dyn Transport>,
+    naming: Naming,
     topology: Topology,
     queue: String,
     resubscribe: Arc<Notify>,
@@ -84,8 +88,12 @@ struct ListenerTask {
 
 /// Methods return `None` if the listener was dropped or the transport was closed.
 impl ListenerTask {
+    async fn declare(&self) -> Result<()> {
+        declare_quietly(&*self.transport, &self.naming, &self.topology).await
+    }
+
     async fn consume(&self) -> Result<Consumer> {
-        self.transport.declare(&self.topology).await?;
+        self.declare().await?;
         self.transport.consumer(&self.queue, ConsumerOptions::default()).await
     }
 
@@ -133,7 +141,7 @@ impl ListenerTask {
             TransportEvent::Lost { .. } => self.send(BroadcastEvent::Lost).await,
             TransportEvent::Restored { .. } => {
                 sleep(REBIND_DELAY).await;
-                if let Err(error) = self.transport.declare(&self.topology).await {
+                if let Err(error) = self.declare().await {
                     tracing::warn!(
                         queue = %self.queue, error = %Escaped(&error),
                         "bindings not declared again"

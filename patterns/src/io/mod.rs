@@ -5,8 +5,7 @@ mod background_publisher;
 mod backoff;
 mod broadcast_listener;
 mod declare;
-mod exchange_keeper;
-mod exchange_losses;
+mod exchange_watch;
 mod need;
 mod outbox;
 mod publisher_middleware;
@@ -21,7 +20,7 @@ pub(crate) use self::{
     backoff::Backoff,
     broadcast_listener::{BroadcastEvent, BroadcastListener},
     declare::{Declared, declare, declare_if_permitted, declare_or, declare_quietly},
-    exchange_keeper::ExchangeKeeper,
+    exchange_watch::ExchangeWatch,
     need::Need,
     outbox::{from_outbox, to_outbox},
     rebinding::keep_bound,

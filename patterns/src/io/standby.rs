@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use postrider_core::{
-    Address, Capabilities, ConnectionState, Error, ErrorKind, QueueInfo, Transport,
+    Address, Capabilities, ConnectionState, Envelope, Error, ErrorKind, Message, QueueInfo,
+    Transport,
 };
 use tokio::time::timeout;
 
@@ -47,6 +48,34 @@ pub(crate) fn address(address: &Address) -> Address {
 /// Returns the key that a standby exchange routes while a server takes the requests with `key` from a standby queue.
 pub(crate) fn probe_key(key: &str) -> String {
     format!("open.{key}")
+}
+
+const PONG_TYPE: &str = "postrider.pong";
+
+/// Returns the key with which a standby exchange routes [pings](ping) to the servers of the requests with `key`.
+pub(crate) fn ping_key(key: &str) -> String {
+    format!("ping.{key}")
+}
+
+/// Asks whether the queue of the requests for `address` is up. Only its servers know its name, and over AMQP 0.9.1, a full
+/// queue rejects a request as one that is down.
+pub(crate) fn ping(address: &Address, reply_to: &str) -> Envelope {
+    let key = address.routing_key();
+    let ping =
+        Message::new("").with_correlation_id(key.to_owned()).with_reply_to(reply_to.to_owned());
+    Envelope::new(Address::exchange(name(address.exchange_name()), ping_key(key)), ping.transient())
+}
+
+/// Returns the answer that the queue is up.
+pub(crate) fn pong(ping: &Message) -> Option<Envelope> {
+    let pong =
+        Message::new("").with_type(PONG_TYPE).with_correlation_id(ping.correlation_id.clone()?);
+    Some(Envelope::new(Address::Queue(ping.reply_to.clone()?), pong.transient()))
+}
+
+/// Returns the routing key whose queue is up, if `reply` is a [`pong`].
+pub(crate) fn key_of_pong(reply: &Message) -> Option<&str> {
+    reply.correlation_id.as_deref().filter(|_| reply.message_type.as_deref() == Some(PONG_TYPE))
 }
 
 /// The result of [`look_up`].

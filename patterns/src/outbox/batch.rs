@@ -4,7 +4,7 @@ use postrider_core::{Address, Env, Error, ErrorKind, Publisher, Result, Transpor
 
 use crate::{
     consumer::Defaults,
-    io::{ExchangeKeeper, from_outbox},
+    io::{ExchangeWatch, from_outbox, ignore_unroutable},
     store::OutboxMessage,
 };
 
@@ -15,16 +15,24 @@ const MAX_MISSING_TIME: Duration = Duration::from_secs(10 * 60);
 #[derive(Debug)]
 pub(super) struct Outlet {
     publisher: Arc<dyn Publisher>,
-    keeper: ExchangeKeeper,
-    binding_time: Duration,
+    watches: [Arc<ExchangeWatch>; 5],
 }
 
 impl Outlet {
     pub(super) async fn new(transport: &Arc<dyn Transport>, publisher: Arc<dyn Publisher>) -> Self {
         let defaults = Defaults::of(transport);
-        let keeper = ExchangeKeeper::new(transport, &defaults.naming);
-        keeper.remember(&defaults.naming.event_exchange()).await;
-        Self { publisher, keeper, binding_time: defaults.binding_time() }
+        let naming = &defaults.naming;
+        let exchanges = [
+            naming.event_exchange(),
+            naming.event_store_exchange(),
+            naming.command_exchange(),
+            naming.query_exchange(),
+            naming.saga_exchange(),
+        ];
+        let watches = exchanges.map(|exchange| defaults.watch(transport, &exchange));
+        // The others are rarely used, and are remembered with their first message.
+        watches[0].remember().await;
+        Self { publisher, watches }
     }
 }
 
@@ -54,7 +62,6 @@ pub(super) async fn publish_in_order(
     let mut messages = messages.into_iter();
     while let Some(message) = messages.next() {
         if let Err(error) = publish(&outlet, &env, &message).await {
-            outlet.keeper.restore(error.message()).await;
             let unpublished = once(message.id).chain(messages.map(|message| message.id)).collect();
             return Report { key, published, failure: Some(Failure { error, unpublished }) };
         }
@@ -67,16 +74,15 @@ async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<
     let envelope = from_outbox(message.envelope()?, env);
     // Including the default exchange, so that replies to clients that are gone are dropped.
     let is_to_exchange = matches!(envelope.address, Address::Exchange { .. });
-    let (address, Outlet { keeper, binding_time, .. }) = (envelope.address.clone(), outlet);
-    let exchange = address.exchange_name();
-    // The broker would accept the message as soon as the first of several subscriptions is bound.
-    keeper.check_bound(exchange, *binding_time)?;
-    let verdict = outlet.publisher.send(envelope).await?.await;
-    if !is_to_exchange {
-        return verdict.into_result();
-    }
-    keeper.check_verdict(verdict, exchange, *binding_time)?;
-    keeper.remember(exchange).await;
+    let exchange = envelope.address.exchange_name();
+    let Some(watch) = outlet.watches.iter().find(|it| it.name() == exchange) else {
+        let verdict = outlet.publisher.send(envelope).await?.await;
+        return if is_to_exchange { ignore_unroutable(verdict) } else { verdict.into_result() };
+    };
+    watch.check()?;
+    let confirm = outlet.publisher.send(envelope).await.inspect_err(|error| watch.report(error))?;
+    watch.check_verdict(confirm.await)?;
+    watch.remember().await;
     Ok(())
 }
 

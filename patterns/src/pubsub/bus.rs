@@ -26,7 +26,7 @@ use crate::{
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
-    io::{ExchangeKeeper, Need, declare, declare_quietly, keep_bound, to_outbox},
+    io::{ExchangeWatch, Need, declare, declare_quietly, keep_bound, to_outbox},
     message::{MessageId, Naming, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Tenant},
@@ -47,7 +47,7 @@ pub(super) struct Inner {
     /// Publishes dead letters, without middleware.
     plain_publisher: Arc<dyn Publisher>,
     exchange: String,
-    keeper: Arc<ExchangeKeeper>,
+    watch: Arc<ExchangeWatch>,
     naming: Naming,
     codec: Codec,
     limits: Limits,
@@ -82,8 +82,8 @@ impl EventBus {
     /// Publishes an event and waits until the broker has stored it in the queue of each subscription. Also succeeds
     /// if there is no subscription.
     ///
-    /// If the exchange was deleted, this fails and declares it again. Events that reach no queue then fail until subscriptions
-    /// have had the time to [bind again](Defaults::dead_letter_check_interval).
+    /// After the exchange was deleted, this fails with [`Rejected`](postrider_core::ErrorKind::Rejected) until it is declared
+    /// again and running subscriptions are bound to it, which takes about 10 seconds.
     ///
     /// Not cancellation safe: if the future is dropped, the event may have been published.
     ///
@@ -188,10 +188,11 @@ impl EventBus {
     ) -> Result<MessageId, PublishError> {
         let identity = self.inner.new_identity();
         let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
-        let published = self.inner.publisher.publish(envelope).await;
-        if let Err(error) = &published {
-            self.inner.keeper.restore(error.message()).await;
-        }
+        let Inner { watch, publisher, .. } = &*self.inner;
+        let published = match watch.check() {
+            Ok(()) => publisher.publish(envelope).await.inspect_err(|error| watch.report(error)),
+            held => held,
+        };
         published.map_err(|error| error.with_context("event", event.event_type()))?;
         Ok(id)
     }
@@ -211,12 +212,13 @@ impl EventBus {
         let mut ids = Vec::new();
         let envelopes = events.into_iter().map(|event| {
             let (id, envelope) = self.inner.envelope(event, self.inner.new_identity(), None)?;
+            self.inner.watch.check()?;
             ids.push(id);
             Ok(envelope)
         });
         let published = self.inner.publisher.publish_each::<PublishError>(envelopes).await;
         if let Err(PublishError::Transport(error)) = &published {
-            self.inner.keeper.restore(error.message()).await;
+            self.inner.watch.report(error);
         }
         published.map(|()| ids)
     }
@@ -376,8 +378,7 @@ impl Inner {
         let (ended, interval) =
             (CancellationToken::new(), Defaults::of(&self.transport).check_interval());
         let background = ended.clone().drop_guard();
-        let bound = (topology, self.exchange.clone());
-        keep_bound(&self.transport, Arc::clone(&self.keeper), bound, interval, &ended).await;
+        keep_bound(&self.transport, Arc::clone(&self.watch), topology, interval, &ended).await;
         let SubscriptionQueues { queue, source_queue, retry_mode, partitions } = queues;
         if let Some(events) = events {
             let handler = subscription.on_gap.unwrap_or_else(|| log_gaps(source_queue.clone()));
@@ -503,16 +504,15 @@ impl EventBusBuilder {
         let inner = Arc::clone(&plain_publisher);
         let publisher = around_publisher(&*self.transport, &self.middleware, inner);
         let env = self.transport.env();
-        let keeper = Arc::new(ExchangeKeeper::new(&self.transport, &naming));
-        keeper.remember(&exchange).await;
-        let (checker, name) = (Arc::clone(&keeper), exchange.clone());
-        let binding_time = Defaults::of(&self.transport).binding_time();
-        let check = move |verdict| checker.check_verdict(verdict, &name, binding_time);
+        let watch = Defaults::of(&self.transport).watch(&self.transport, &exchange);
+        watch.remember().await;
+        let checker = Arc::clone(&watch);
+        let check = move |verdict| checker.check_verdict(verdict);
         let publisher = InstrumentedPublisher::new(publisher, env, check);
         Ok(EventBus {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
-                keeper,
+                watch,
                 transport: self.transport,
                 publisher,
                 plain_publisher,

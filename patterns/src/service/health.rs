@@ -15,7 +15,7 @@ use tokio::{sync::watch, time::sleep};
 use super::part::RunningPart;
 use crate::{
     consumer::{Gauge, RunStats, State, is_about_queue},
-    io::standby,
+    io::{ExchangeWatch, standby},
 };
 
 /// Failed checks after which a part counts as stalled. Together, they take the whole time limit.
@@ -45,13 +45,14 @@ pub struct ServiceHealth {
     /// Whether attempts to reconnect [have been refused](Health::is_refused) for a long time.
     pub is_refused: bool,
     /// Queues, exchanges, bindings and consumers that are not restored after a lost connection, and those for dead
-    /// letters that are not restored after their deletion.
+    /// letters that are not restored after their deletion. Also a deleted exchange, until its consumers are bound again.
     pub missing: Vec<MissingResource>,
     /// Auxiliary queues and their consumers that are not restored, such as those for cancellations, discovery and
     /// configuration. They are not in [`missing`](Self::missing), and the service is ready without them.
     pub degraded: Vec<MissingResource>,
     /// Dead-letter queues, exchanges and bindings that were found missing since the start, such as
     /// `queue 'dead_letter_orders'`. They stay listed after they are restored, because dead letters may be lost.
+    /// Also the exchanges of events, commands, queries and sagas, whose stopped consumers have lost their bindings.
     pub vanished: Vec<String>,
     /// Consume loops in the order of their parts, one for each queue.
     pub parts: Vec<PartHealth>,
@@ -211,6 +212,13 @@ impl ServiceMonitor {
             }
             missing.extend(gauge.counters.vanished.missing());
             vanished.extend(gauge.counters.vanished.since_start());
+        }
+        for watch in ExchangeWatch::vanished(&*self.transport) {
+            // The transport knows why an exchange cannot be declared.
+            let is_new = |new: &MissingResource| missing.iter().all(|it| it.entity != new.entity);
+            let new = watch.missing().filter(is_new);
+            missing.extend(new);
+            vanished.insert(watch.entity());
         }
         ServiceHealth {
             phase: *self.phase.borrow(),

@@ -4,24 +4,26 @@ use std::sync::Arc;
 
 use postrider_core::{ErrorKind, Exchange, Topology, Transport};
 use postrider_patterns::{
-    Defaults, EventBus, OutboxRelay, Service, Store, Subscription, message::NameTemplate,
-    store::InMemoryStore,
+    Defaults, EventBus, OutboxRelay, Running, Service, Store, Subscription,
+    config::ConfigPublisher, discovery::Registry, message::NameTemplate, store::InMemoryStore,
 };
 use tokio::time::sleep;
 
 use crate::{
     events::recording,
-    support::{Created, Log, Paid, Patterns, SECOND, World, eventually, tests},
+    support::{Created, Log, Paid, Patterns, SECOND, World, eventually, in_time, tests},
 };
 
 tests! {
     any_broker:
         uses_a_direct_exchange_without_patterns,
         ignores_other_events_of_a_fanout_exchange,
-        publisher_declares_a_deleted_exchange_again;
+        running_subscriptions_receive_each_event_that_is_confirmed_after_a_deletion;
     in_memory:
         uses_an_exchange_of_the_broker,
-        events_without_a_queue_fail_only_while_subscriptions_bind_again,
+        a_service_that_only_publishes_reports_and_restores_a_deleted_exchange,
+        no_event_is_missed_if_another_program_declares_the_exchange_again,
+        discovery_and_configuration_adopt_their_exchanges,
         subscriptions_and_relays_restore_the_kind_of_an_exchange,
         outbox_waits_for_all_subscriptions_after_a_publisher_has_restored_the_exchange,
         outbox_waits_until_subscriptions_are_bound_again;
@@ -79,30 +81,97 @@ async fn has_exchange(transport: &dyn Transport, exchange: &Exchange) -> bool {
     transport.adopt_exchange(exchange).await.unwrap().found() == Some(exchange)
 }
 
-async fn publisher_declares_a_deleted_exchange_again(world: &World) {
-    let exchange = Exchange::fanout(world.naming().event_exchange());
-    let (transport, bus) = bus_on(world, exchange.clone()).await;
-    bus.publish(&Paid { order: 1 }).await.unwrap();
-    remove_exchange(world, &*world.transport().await).await;
-    bus.publish(&Paid { order: 2 }).await.unwrap_err();
-    assert!(has_exchange(&*transport, &exchange).await);
-    let _running = bus.subscribe(orders(&Log::default())).await.unwrap();
-    bus.publish_all(&[Created { order: 3 }]).await.unwrap();
+/// Subscriptions in processes of their own, which check the exchange at different times.
+async fn subscribers(world: &World) -> Vec<(Running, Log<u64>)> {
+    let mut subscribers = Vec::new();
+    for name in ["a", "b", "c"] {
+        let (bus, log) = (world.bus(&world.transport().await).await, Log::default());
+        let subscription = recording(Subscription::durable(name, "orders").concurrency(1), &log);
+        subscribers.push((bus.subscribe(subscription).await.unwrap(), log));
+        sleep(SECOND * 3 / 10).await;
+    }
+    subscribers
 }
 
-async fn events_without_a_queue_fail_only_while_subscriptions_bind_again(world: &World) {
-    let (transport, log) = (world.transport().await, Log::default());
-    let (bus, other) = (world.bus(&transport).await, world.bus(&transport).await);
-    let _running = bus.subscribe(orders(&log)).await.unwrap();
-    remove_exchange(world, &*transport).await;
-    bus.publish(&Created { order: 1 }).await.unwrap_err();
-    let error = other.publish(&Created { order: 2 }).await.unwrap_err();
-    assert!(error.to_string().contains("bound again"), "{error}");
-    bus.publish_all(&[Created { order: 3 }]).await.unwrap_err();
-    sleep(36 * SECOND).await;
-    bus.publish(&Paid { order: 4 }).await.unwrap();
-    bus.publish(&Created { order: 5 }).await.unwrap();
-    eventually(|| log.items(), |orders| *orders == [5]).await;
+async fn publish_until_confirmed(bus: &EventBus, order: u64) {
+    while bus.publish(&Created { order }).await.is_err() {
+        sleep(SECOND / 20).await;
+    }
+}
+
+async fn running_subscriptions_receive_each_event_that_is_confirmed_after_a_deletion(
+    world: &World,
+) {
+    let (operator, exchange) =
+        (world.transport().await, Exchange::topic(world.naming().event_exchange()));
+    let busy = world.bus(&world.transport().await).await;
+    let mut subscribers = subscribers(world).await;
+    let idle = world.bus(&world.transport().await).await;
+    remove_exchange(world, &*operator).await;
+    let after_the_return = async {
+        while !has_exchange(&*operator, &exchange).await {
+            sleep(SECOND / 5).await;
+        }
+        let (bus, log) = (world.bus(&operator).await, Log::default());
+        subscribers.push((bus.subscribe(orders(&log)).await.unwrap(), log));
+        publish_until_confirmed(&idle, 2).await;
+    };
+    in_time(async { tokio::join!(publish_until_confirmed(&busy, 1), after_the_return) }).await;
+    for (_running, log) in &subscribers {
+        eventually(|| log.items(), |orders| orders.contains(&1) && orders.contains(&2)).await;
+    }
+}
+
+async fn no_event_is_missed_if_another_program_declares_the_exchange_again(world: &World) {
+    let (operator, subscribers) = (world.transport().await, subscribers(world).await);
+    let bus = world.bus(&world.transport().await).await;
+    let exchange = Topology::new().exchange(Exchange::topic(world.naming().event_exchange()));
+    for (order, millis) in (0..).zip([0, 400, 1_100, 2_500, 4_000]) {
+        remove_exchange(world, &*operator).await;
+        // A check finds a longer absence.
+        if millis < 1_000 {
+            bus.publish_all(&[Paid { order }]).await.unwrap_err();
+        }
+        sleep(SECOND * millis / 1_000).await;
+        operator.declare(&exchange).await.unwrap();
+        in_time(publish_until_confirmed(&bus, order)).await;
+        for (_running, log) in &subscribers {
+            eventually(|| log.items(), |orders| orders.last() == Some(&order)).await;
+        }
+        sleep(60 * SECOND).await;
+    }
+}
+
+async fn a_service_that_only_publishes_reports_and_restores_a_deleted_exchange(world: &World) {
+    let exchange = Exchange::fanout(world.naming().event_exchange());
+    let (transport, bus) = bus_on(world, exchange.clone()).await;
+    let service = Service::new("shop", &transport).start().await.unwrap();
+    let entity = format!("exchange '{}'", exchange.name);
+    remove_exchange(world, &*world.transport().await).await;
+    for (seconds, cause) in [(2, "does not exist"), (6, "bound again")] {
+        sleep(seconds * SECOND).await;
+        let health = service.monitor().health();
+        assert!(!health.is_ready() && health.is_live(), "{health:?}");
+        assert!(health.missing[0].entity == entity && health.missing[0].cause.contains(cause));
+        let error = bus.publish(&Paid { order: 1 }).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+    sleep(4 * SECOND).await;
+    assert!(has_exchange(&*transport, &exchange).await);
+    bus.publish(&Paid { order: 2 }).await.unwrap();
+    let health = service.monitor().health();
+    assert!(health.is_ready() && health.vanished == [entity], "{health:?}");
+}
+
+async fn discovery_and_configuration_adopt_their_exchanges(world: &World) {
+    let (transport, naming) = (world.transport().await, world.naming());
+    let existing = Topology::new()
+        .exchange(Exchange::topic(naming.discovery_exchange()).transient())
+        .exchange(Exchange::topic(naming.config_exchange()));
+    transport.declare(&existing).await.unwrap();
+    Registry::new(&transport).await.unwrap();
+    let publisher = ConfigPublisher::new(&transport, "orders", "pricing").await.unwrap();
+    assert_eq!(publisher.publish(&7).await.unwrap(), 1);
 }
 
 async fn subscriptions_and_relays_restore_the_kind_of_an_exchange(world: &World) {

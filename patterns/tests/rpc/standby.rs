@@ -286,12 +286,13 @@ async fn a_full_queue_still_throttles(world: &World) {
     let error = client.call("math", &double(1)).await.unwrap_err();
     assert!(matches!(error, RpcError::Throttled { .. }), "{error}");
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // Only the first command waits whether a standby queue opens.
-    for _ in 0..3 {
-        let error = commands.send("a", &double(1)).await.unwrap_err();
-        assert!(matches!(error, RpcError::Throttled { .. }), "{error}");
-        assert_eq!(start.elapsed(), 6 * SECOND);
+    let (new, request) = (CommandBus::new(&transport).await.unwrap(), double(1));
+    for bus in [&commands, &commands, &new] {
+        for sent in join_all((0..100).map(|_| bus.send("a", &request))).await {
+            assert!(matches!(sent, Err(RpcError::Throttled { .. })), "{sent:?}");
+        }
     }
+    assert!(start.elapsed() <= SECOND / 5, "{:?}", start.elapsed());
 }
 
 async fn a_slow_lookup_delays_a_call_by_one_second(world: &World) {

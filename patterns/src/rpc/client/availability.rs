@@ -35,6 +35,9 @@ pub(super) const STANDBY_DELAY: Duration = Duration::from_secs(6);
 
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How often a rejected call looks for the answer to a ping.
+const PONG_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
 /// A full queue rejects a request at once. After a later rejection, the queue counts as down for this time, because the broker
 /// has probably given up on a frozen node.
 const STAYS_DOWN: Duration = Duration::from_secs(15);
@@ -85,6 +88,9 @@ struct Entry {
     stalled_at: Option<Instant>,
     /// The start of the latest call that was answered, or not rejected at once.
     accepted_at: Option<Instant>,
+    pinged_at: Option<Instant>,
+    /// When a server last answered a ping.
+    up_at: Option<Instant>,
 }
 
 impl Entry {
@@ -95,6 +101,7 @@ impl Entry {
 
 /// Caches the availability of services by queue or routing key, and checks each service once for all waiting
 /// calls.
+#[derive(Clone)]
 pub(super) struct AvailabilityCache {
     checker: Arc<Checker>,
     env: Env,
@@ -107,11 +114,12 @@ impl AvailabilityCache {
         transport: Arc<dyn Transport>,
         publisher: Arc<dyn Publisher>,
         control: Arc<ControlSender>,
+        probe: StandbyProbe,
     ) -> Self {
         let (env, capabilities) = (transport.env().clone(), transport.capabilities());
         let is_cluster = capabilities.cluster;
         let probes_exchanges = standby::is_possible(capabilities);
-        let (probe, entries) = (StandbyProbe::new(Arc::clone(&transport)), Mutex::default());
+        let entries = Mutex::default();
         let checker = Arc::new(Checker { transport, publisher, control, probe, entries });
         Self { checker, env, is_cluster, probes_exchanges }
     }
@@ -180,23 +188,42 @@ impl AvailabilityCache {
         stalled_at.is_some_and(|at| self.env.now() < at + STAYS_DOWN)
     }
 
-    /// Only the servers know the queue behind an exchange. Returns false as soon as it has accepted a later call.
+    /// Only the servers know the queue behind an exchange. Returns false as soon as one of them has found it up, or it has
+    /// accepted a later call.
     async fn wait_for_standby(&self, call: &Call<'_>, key: &str) -> bool {
         let rejected_at = self.env.now();
         let waiting = async {
             while !self.get(call, |_, age| age < STANDBY_CHECK_INTERVAL).await.is_standby()
                 && !self.has_stalled(key)
             {
-                let accepted_at = self.checker.entries().get(key).and_then(|it| it.accepted_at);
-                if accepted_at > Some(rejected_at) {
-                    return false;
+                let must_ping = {
+                    let (now, mut entries) = (self.env.now(), self.checker.entries());
+                    let entry = entries.entry(key.to_owned()).or_default();
+                    if entry.accepted_at > Some(rejected_at) || entry.up_at >= Some(rejected_at) {
+                        return false;
+                    }
+                    // One ping serves all rejected calls.
+                    entry.pinged_at.take_if(|at| now >= *at + STANDBY_CHECK_INTERVAL);
+                    let must_ping = entry.pinged_at.is_none();
+                    entry.pinged_at.get_or_insert(now);
+                    must_ping
+                };
+                if must_ping {
+                    self.checker.probe.ping(&call.address).await;
                 }
-                sleep(STANDBY_CHECK_INTERVAL).await;
+                sleep(PONG_CHECK_INTERVAL).await;
             }
             true
         };
         let limit = STANDBY_DELAY.min((call.deadline - rejected_at) / 2);
         timeout(limit, waiting).await.unwrap_or(false)
+    }
+
+    /// Records the answer to a ping.
+    pub(super) fn set_up(&self, key: &str) {
+        if let Some(entry) = self.checker.entries().get_mut(key) {
+            (entry.up_at, entry.pinged_at) = (Some(self.env.now()), None);
+        }
     }
 
     /// Returns whether the last check has found the servers on their standby queue.

@@ -18,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 use super::{
     RpcClient, availability::AvailabilityCache, control_sender::ControlSender,
     pending_calls::PendingCalls, published_results::PublishedResults, request_reply::Inner,
+    standby_probe::StandbyProbe,
 };
 use crate::{
-    io::Need,
+    io::{Need, standby},
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
     rpc::{check_limits, unconfirmed},
@@ -162,8 +163,8 @@ impl RpcClientBuilder {
         let pending = Arc::new(PendingCalls::new(transport.env().clone(), self.max_in_flight));
         let mut results = None;
         if self.published_results {
-            let (exchange, queue) = (naming.command_exchange(), format!("{queue}.results"));
-            results = Some(PublishedResults::start(&transport, exchange, queue, &pending).await?);
+            let queue = format!("{queue}.results");
+            results = Some(PublishedResults::start(&transport, &naming, queue, &pending).await?);
         }
         let control = Arc::new(ControlSender::new(
             Arc::clone(&transport),
@@ -175,13 +176,21 @@ impl RpcClientBuilder {
             Arc::clone(&transport),
             Arc::clone(&publisher),
             Arc::clone(&control),
+            StandbyProbe::new(Arc::clone(&transport), naming.clone(), address.clone()),
         );
         let with_middleware =
             |publisher| around_publisher(&*transport, &self.middleware, publisher);
         let (publisher, unconfirmed) =
             (with_middleware(publisher), unconfirmed.map(with_middleware));
         let ended = CancellationToken::new();
-        let receive = receive(replies, queue, events, Arc::clone(&pending), Arc::clone(&control));
+        let receive = receive(
+            replies,
+            queue,
+            events,
+            Arc::clone(&pending),
+            Arc::clone(&control),
+            availability.clone(),
+        );
         tokio::spawn(ended.clone().run_until_cancelled_owned(receive));
         Ok(RpcClient {
             inner: Arc::new(Inner {
@@ -195,6 +204,7 @@ impl RpcClientBuilder {
                 naming,
                 address,
                 results,
+                watches: Default::default(),
                 codec,
                 limits,
                 timeout: self.timeout,
@@ -211,6 +221,7 @@ async fn receive(
     mut events: BoxStream<'static, TransportEvent>,
     pending: Arc<PendingCalls>,
     control: Arc<ControlSender>,
+    availability: AvailabilityCache,
 ) {
     let mut has_events = true;
     let address = replies.address().clone();
@@ -222,7 +233,9 @@ async fn receive(
             reply = replies.recv() => match reply {
                 Some(Ok(reply)) => {
                     let Some(reply) = well_formed(reply) else { continue };
-                    if !pending.deliver(reply.envelope()) {
+                    if let Some(key) = standby::key_of_pong(reply.message()) {
+                        availability.set_up(key);
+                    } else if !pending.deliver(reply.envelope()) {
                         control.cancel_stream(reply.message());
                     }
                     reply.ack();

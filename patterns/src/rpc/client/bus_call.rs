@@ -2,10 +2,11 @@ use chrono::SecondsFormat;
 use postrider_core::{Address, Exchange, Result, Topology};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{CallOptions, RpcClient};
+use super::{CallOptions, RpcClient, request_reply::Inner};
 use crate::{
     codec::Codec,
-    io::{ExchangeKeeper, declare},
+    consumer::Defaults,
+    io::declare,
     message::format_time,
     rpc::{
         Request, RpcError,
@@ -17,9 +18,13 @@ use crate::{
 impl RpcClient {
     /// Declares the exchange of a bus. Cancellation safe.
     pub(crate) async fn declare_bus(&self, bus: Bus) -> Result<()> {
-        let exchange = Exchange::topic(bus.exchange(&self.inner.naming));
-        let topology = Topology::new().exchange(exchange);
-        declare(&*self.inner.transport, &self.inner.naming, &topology).await.map(drop)
+        let Inner { transport, naming, watches, .. } = &*self.inner;
+        let exchange = bus.exchange(naming);
+        let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));
+        declare(&**transport, naming, &topology).await?;
+        let watch = &watches[usize::from(bus == Bus::Queries)];
+        watch.get_or_init(|| Defaults::of(transport).watch(transport, &exchange)).remember().await;
+        Ok(())
     }
 
     /// Sends a request to a bus, and waits for the reply. `body` creates the body from the ID and time of the request.
@@ -58,20 +63,7 @@ impl RpcClient {
             codec.encode_within(&body(id, time), inner.limits)
         })?;
         let request = request.with_content_type(codec.content_type());
-        let failure = match inner
-            .request_reply(&call, request, options.parent.as_ref(), bus::decode_reply)
-            .await
-        {
-            Err(
-                failure @ (RpcError::Throttled { .. }
-                | RpcError::Unavailable { .. }
-                | RpcError::Unknown { .. }),
-            ) => failure,
-            answered => return answered,
-        };
-        let keeper = ExchangeKeeper::new(&inner.transport, &inner.naming);
-        keeper.restore(&failure.to_string()).await;
-        Err(failure)
+        inner.request_reply(&call, request, options.parent.as_ref(), bus::decode_reply).await
     }
 
     /// As [`withdraw`](Self::withdraw), for the command with this type and ID.

@@ -7,7 +7,10 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::pending_calls::PendingCalls;
-use crate::io::{BroadcastEvent, BroadcastListener, Need};
+use crate::{
+    io::{BroadcastEvent, BroadcastListener, Need},
+    message::Naming,
+};
 
 #[derive(Debug)]
 pub(super) struct PublishedResults {
@@ -19,16 +22,17 @@ pub(super) struct PublishedResults {
 impl PublishedResults {
     pub(super) async fn start(
         transport: &Arc<dyn Transport>,
-        exchange: String,
+        naming: &Naming,
         queue: String,
         pending: &Arc<PendingCalls>,
     ) -> Result<Self> {
         Need::TemporaryQueues.check(transport.capabilities(), "receiving published results")?;
+        let exchange = naming.command_exchange();
         let topology = Topology::new()
             .exchange(Exchange::topic(exchange.clone()))
             .queue(Queue::exclusive(queue.clone()).replaceable().auto_delete())
             .bind(Binding::queue(exchange.clone(), queue.clone(), "results.*"));
-        let listener = BroadcastListener::start(transport, topology, &queue).await?;
+        let listener = BroadcastListener::start(transport, naming, topology, &queue).await?;
         let (sender, is_listening) = watch::channel(true);
         let ended = CancellationToken::new();
         let receive = receive(listener, sender, Arc::clone(pending));

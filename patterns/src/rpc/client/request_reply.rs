@@ -4,7 +4,7 @@ use std::{
     borrow::Cow,
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -32,7 +32,7 @@ use super::{
 use crate::{
     codec::{Codec, CodecError, Limits},
     consumer::Context,
-    io::{Backoff, standby},
+    io::{Backoff, ExchangeWatch, standby},
     message::{Naming, headers},
     rpc::{RpcError, unconfirmed, wire},
     telemetry::Operation,
@@ -58,6 +58,8 @@ pub(super) struct Inner {
     pub(super) naming: Naming,
     pub(super) address: ReplyAddress,
     pub(super) results: Option<PublishedResults>,
+    /// Of the exchanges of commands and of queries.
+    pub(super) watches: [OnceLock<Arc<ExchangeWatch>>; 2],
     pub(super) codec: Codec,
     pub(super) limits: Limits,
     pub(super) timeout: Duration,

@@ -1,17 +1,23 @@
-//! Finds out whether the servers of a command or query consume a standby queue.
+//! Finds out whether the servers of a command or query consume a standby queue, or their own.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use postrider_core::{
     Address, Envelope, Error, ErrorKind, Escaped, Exchange, Message, Publisher, PublisherOptions,
-    Result, Topology, Transport, Verdict,
+    ReplyAddress, Result, Topology, Transport, Verdict,
 };
 use tokio::{
     sync::Mutex,
     time::{Instant, timeout},
 };
 
-use crate::io::standby::{self, LOOKUP_TIMEOUT};
+use crate::{
+    io::{
+        declare_quietly,
+        standby::{self, LOOKUP_TIMEOUT},
+    },
+    message::Naming,
+};
 
 /// Each refusal is an error in the broker's log, and uses up a channel.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(60 * 60);
@@ -24,13 +30,35 @@ enum Access {
 
 pub(super) struct StandbyProbe {
     transport: Arc<dyn Transport>,
+    naming: Naming,
+    replies: ReplyAddress,
     /// By name of the standby exchange.
     exchanges: Mutex<HashMap<String, Access>>,
 }
 
 impl StandbyProbe {
-    pub(super) fn new(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, exchanges: Mutex::default() }
+    pub(super) fn new(
+        transport: Arc<dyn Transport>,
+        naming: Naming,
+        replies: ReplyAddress,
+    ) -> Self {
+        Self { transport, naming, replies, exchanges: Mutex::default() }
+    }
+
+    /// Sends a [ping](standby::ping), if [`is_open`](Self::is_open) has found the exchange usable. Cancellation safe.
+    pub(super) async fn ping(&self, address: &Address) {
+        let sending = async {
+            let exchange = standby::name(address.exchange_name());
+            let publisher = match self.exchanges.lock().await.get(&exchange) {
+                Some(Access::Open(publisher)) => Arc::clone(publisher),
+                _ => return Ok(()),
+            };
+            let ping = standby::ping(address, &self.replies.get().await?);
+            publisher.send(ping).await.map(drop)
+        };
+        if let Ok(Err(error)) = timeout(LOOKUP_TIMEOUT, sending).await {
+            tracing::debug!(error = %Escaped(&error), "ping not sent");
+        }
     }
 
     /// Returns `None` if the broker does not answer in time. Cancellation safe.
@@ -83,7 +111,7 @@ impl StandbyProbe {
             _ => {}
         }
         let topology = Topology::new().exchange(Exchange::direct(exchange.to_owned()));
-        self.transport.declare(&topology).await?;
+        declare_quietly(&*self.transport, &self.naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         exchanges.insert(exchange.to_owned(), Access::Open(Arc::clone(&publisher)));
         Ok(Some(publisher))

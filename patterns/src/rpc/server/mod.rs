@@ -41,7 +41,7 @@ use crate::{
     deprecated::{Overrides, key_stores::RequestKeys},
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
-    io::{ExchangeKeeper, Need, declare, declare_if_permitted, keep_bound},
+    io::{Need, declare, declare_if_permitted, keep_bound},
     message::{Naming, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::{Store, Tenant},
@@ -395,9 +395,8 @@ impl RpcServer {
         let (calls, ended) = (Arc::new(ActiveCalls::default()), CancellationToken::new());
         let control = ended.clone().drop_guard();
         if let Some(bus) = self.bus {
-            let bound = (topology, bus.exchange(naming));
-            let keeper = Arc::new(ExchangeKeeper::new(transport, naming));
-            keep_bound(transport, keeper, bound, defaults.check_interval(), &ended).await;
+            let watch = defaults.watch(transport, &bus.exchange(naming));
+            keep_bound(transport, watch, topology, defaults.check_interval(), &ended).await;
         }
         if self.bus != Some(Bus::Queries) {
             let (service, store) = (self.service.clone(), self.idempotency_store.clone());

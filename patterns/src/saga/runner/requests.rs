@@ -9,7 +9,7 @@ use postrider_core::{
 };
 use serde::Deserialize;
 use serde_json::json;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{instance::Instance, reply_address::ReplyAddress, start::Start};
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
         Runner, Running, Settings,
     },
     error::{ErrorClass, HandlerError, codes},
-    io::{Backoff, declare},
+    io::{Backoff, declare, keep_bound},
     message::{Naming, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
     saga::steps::{SagaStep, StepSaga},
@@ -77,9 +77,15 @@ pub(super) async fn consume(
     instance: &Arc<Instance>,
     transport: &Arc<dyn Transport>,
 ) -> Result<Running> {
-    let naming = &Defaults::of(transport).naming;
+    let defaults = Defaults::of(transport);
+    let naming = &defaults.naming;
     let queue = naming.saga_queue();
-    declare(&**transport, naming, &topology(naming, &queue)).await?;
+    let topology = topology(naming, &queue);
+    declare(&**transport, naming, &topology).await?;
+    let (watch, ended) =
+        (defaults.watch(transport, &naming.saga_exchange()), CancellationToken::new());
+    let rebinding = ended.clone().drop_guard();
+    keep_bound(transport, watch, topology, defaults.check_interval(), &ended).await;
     let publisher = transport.publisher(PublisherOptions::default()).await?;
     let dead_letters =
         DeadLetterWriter::new(transport, publisher, naming, &queue, &Arc::default()).may_drop();
@@ -93,6 +99,7 @@ pub(super) async fn consume(
     let process = RequestProcessor {
         instance: Arc::clone(instance),
         handler_runner: HandlerRunner::new(policy, env, RetryMode::InProcess, None),
+        _rebinding: rebinding,
     };
     let mut runner = Runner::new(process, dead_letters, Settings::default());
     runner.control.stop = instance.stop.child_token();
@@ -113,6 +120,7 @@ pub(super) fn topology(naming: &Naming, queue: &str) -> Topology {
 struct RequestProcessor {
     instance: Arc<Instance>,
     handler_runner: HandlerRunner,
+    _rebinding: DropGuard,
 }
 
 impl Process for RequestProcessor {
