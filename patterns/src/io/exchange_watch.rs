@@ -175,18 +175,17 @@ impl ExchangeWatch {
         }
     }
 
-    fn problem(&self) -> Option<&'static str> {
-        match *self.watcher.phase.borrow() {
-            Phase::Bound => None,
-            Phase::Missing => Some("the exchange was deleted, and does not exist again yet"),
-            Phase::Binding => {
-                Some("the exchange was deleted, and its consumers may not have bound again yet")
-            }
-        }
+    fn problem(&self) -> Option<String> {
+        let state = match *self.watcher.phase.borrow() {
+            Phase::Bound => return None,
+            Phase::Missing => "does not exist again yet",
+            Phase::Binding => "its consumers may not have bound again yet",
+        };
+        Some(format!("the {} was deleted, and {state}", self.entity()))
     }
 
     pub(crate) fn missing(&self) -> Option<MissingResource> {
-        self.problem().map(|cause| MissingResource::new(self.entity(), cause.to_owned()))
+        self.problem().map(|cause| MissingResource::new(self.entity(), cause))
     }
 
     /// Fails while a running consumer could miss a message.
@@ -245,10 +244,9 @@ impl Watcher {
                 exchange = self.name,
                 "exchange has vanished with its bindings; stopped consumers miss its messages until they start"
             );
-            let unnoticed = match self.restore().await < NOTICED_AFTER {
-                true => self.rebind_interval,
-                false => Duration::ZERO,
-            };
+            // Consumers on a provisioned topology do not bind without a cause.
+            let is_noticed = self.restore().await >= NOTICED_AFTER || self.only_checks();
+            let unnoticed = if is_noticed { Duration::ZERO } else { self.rebind_interval };
             hold = Some(unnoticed.saturating_add(BIND_TIME));
             self.phase.send_replace(Phase::Binding);
         }
