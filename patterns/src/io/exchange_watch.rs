@@ -164,7 +164,8 @@ impl ExchangeWatch {
     /// Notes that publishing has failed, perhaps for the lack of the exchange. A verdict has only a text.
     pub(crate) fn report(&self, failure: &Error) {
         if failure.message().contains(&format!("no {}", self.entity())) {
-            // Otherwise it is looked up anyway, and the failure may be older than its return.
+            self.watcher.has_vanished.store(true, Ordering::Relaxed);
+            // In other phases, it is looked up anyway, and the failure may be older than its return.
             self.watcher.phase.send_if_modified(|phase| {
                 let is_news = *phase == Phase::Bound;
                 if is_news {

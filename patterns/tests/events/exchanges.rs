@@ -105,15 +105,15 @@ async fn running_subscriptions_receive_each_event_that_is_confirmed_after_a_dele
     let (operator, exchange) =
         (world.transport().await, Exchange::topic(world.naming().event_exchange()));
     let busy = world.bus(&world.transport().await).await;
-    let mut subscribers = subscribers(world).await;
+    let subscribers = subscribers(world).await;
     let idle = world.bus(&world.transport().await).await;
     remove_exchange(world, &*operator).await;
     let after_the_return = async {
         while !has_exchange(&*operator, &exchange).await {
             sleep(SECOND / 5).await;
         }
-        let (bus, log) = (world.bus(&operator).await, Log::default());
-        subscribers.push((bus.subscribe(orders(&log)).await.unwrap(), log));
+        // With this one bound, the broker accepts events.
+        let _new = world.bus(&operator).await.subscribe(orders(&Log::default())).await.unwrap();
         publish_until_confirmed(&idle, 2).await;
     };
     in_time(async { tokio::join!(publish_until_confirmed(&busy, 1), after_the_return) }).await;
@@ -148,6 +148,8 @@ async fn a_service_that_only_publishes_reports_and_restores_a_deleted_exchange(w
     let service = Service::new("shop", &transport).start().await.unwrap();
     let entity = format!("exchange '{}'", exchange.name);
     remove_exchange(world, &*world.transport().await).await;
+    bus.publish(&Paid { order: 0 }).await.unwrap_err();
+    assert!(!service.monitor().health().is_ready());
     for (seconds, cause) in [(2, "does not exist"), (6, "bound again")] {
         sleep(seconds * SECOND).await;
         let health = service.monitor().health();

@@ -4,7 +4,7 @@
 //! that are gone.
 
 use std::{
-    sync::{Arc, atomic::AtomicU64},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -204,7 +204,7 @@ impl RpcClientBuilder {
                 naming,
                 address,
                 results,
-                watches: Default::default(),
+                watches: [OnceLock::new(), OnceLock::new()],
                 codec,
                 limits,
                 timeout: self.timeout,
