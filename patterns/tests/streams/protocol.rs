@@ -12,7 +12,7 @@ use postrider_patterns::{
     message::NameTemplate,
 };
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     streams::{
@@ -38,6 +38,7 @@ tests! {
         receiver_follows_a_replaced_queue,
         sender_rejects_a_second_receiver;
     in_memory:
+        receiver_drops_offers_that_expired_on_their_way,
         rejects_invalid_options,
         accepts_the_maximum_duration;
 }
@@ -394,6 +395,49 @@ async fn receiver_limits_senders_that_do_not_confirm_the_end(world: &World) {
     assert!(early.is_err(), "no slot is free");
     silent[4].send("stream.bye", json!(null)).await;
     assert_eq!(sixth.receive_type("stream.fail").await["code"], "NO");
+    receiver.stop(TIMEOUT).await;
+}
+
+async fn receiver_drops_offers_that_expired_on_their_way(world: &World) {
+    let transport = world.transport().await;
+    let receiver = new_receiver().on(|_, _| async { Err(HandlerError::rejected("NO", "no")) });
+    let receiver = receiver.start(&transport).await.unwrap();
+    let mut sender = Peer::new(world).await;
+    let offers = sender.other.clone();
+    // The clock of the sender is an hour behind.
+    let start = transport.env().timestamp() - 3_600 * SECOND;
+    let frame = |kind: &'static str, body: Value, seconds: u32| {
+        let message = Message::new(Codec::Json.encode(&body).unwrap()).with_type(kind);
+        message.with_content_type("application/json").with_timestamp(start + seconds * SECOND)
+    };
+    let offer = async |sender: &mut Peer, seconds| {
+        (sender.id, sender.other) = (Env::system().new_id().to_string(), offers.clone());
+        let open = frame("stream.open", json!({ "chunk_size": 4 }), seconds);
+        sender.send_message(open.with_ttl(30 * SECOND)).await;
+        sender.id.clone()
+    };
+    offer(&mut sender, 0).await;
+    sender.receive_type("stream.fail").await;
+    let unknown = json!({ "code": "UNKNOWN_STREAM", "reason": "" });
+    sender.send_message(frame("stream.abort", unknown, 60)).await;
+    sleep(SECOND / 10).await;
+    for seconds in 0..30 {
+        offer(&mut sender, seconds).await;
+    }
+    let valid = offer(&mut sender, 30).await;
+    sender.receive().await;
+    assert_eq!(sender.id, valid, "the first offer that is answered");
+
+    // The clock of the sender is set back.
+    sleep(5 * SECOND).await;
+    let valid = offer(&mut sender, 0).await;
+    let answered = async {
+        sender.receive().await;
+        while sender.id != valid {
+            sender.receive().await;
+        }
+    };
+    in_time(answered).await;
     receiver.stop(TIMEOUT).await;
 }
 

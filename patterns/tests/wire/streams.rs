@@ -291,7 +291,9 @@ async fn encodings_of_the_frames_of_a_receiver() {
 
         // The stream is unknown now.
         send("stream.credit", credit).await;
-        assert_eq!(decoded(&take(&*transport, "replies").await)["code"], "UNKNOWN_STREAM");
+        let abort = take(&*transport, "replies").await;
+        assert_eq!(decoded(&abort)["code"], "UNKNOWN_STREAM");
+        assert!(abort.timestamp.is_some());
         send("stream.done", done).await;
         assert_frame(&take(&*transport, "replies").await, "stream.bye");
     }

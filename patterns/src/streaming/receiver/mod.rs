@@ -1,6 +1,7 @@
 mod file;
 mod incoming;
 mod offers;
+mod sender_clocks;
 mod server;
 mod session;
 mod temporary_files;

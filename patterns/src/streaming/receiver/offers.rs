@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::{
     Incoming,
     incoming::End,
+    sender_clocks::SenderClocks,
     session::{Handled, Reader, Session},
 };
 use crate::{
@@ -63,6 +64,7 @@ pub(super) struct Shared {
     pub(super) budget: Budget,
     pub(super) counters: Arc<Counters>,
     pub(super) sessions: Sessions,
+    pub(super) sender_clocks: SenderClocks,
     /// Permits for finished transfers that wait for the last frame of their sender.
     pub(super) lingering: Arc<Semaphore>,
     /// Cancelled when the receiver stops accepting offers.
@@ -178,6 +180,10 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
         tracing::warn!(message_id = ?message.message_id, "offer without a stream ID or reply address dropped");
         return offer.ack();
     };
+    if shared.sender_clocks.has_expired(&reply_to, message, shared.transport.env().now()) {
+        tracing::debug!(%id, "offer dropped; it has expired");
+        return offer.ack();
+    }
     let (codec, open) = match read {
         Ok((_, codec, open)) => (codec, open),
         Err(error) => return shared.refuse(offer, id, Codec::Json, reply_to, &error).await,

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use super::{
     Incoming,
     offers::{self, Handler, Sessions, Settings, Shared},
+    sender_clocks::SenderClocks,
     temporary_files,
 };
 use crate::{
@@ -213,6 +214,7 @@ impl StreamReceiver {
             budget,
             counters: Arc::clone(&counters),
             sessions: Sessions::default(),
+            sender_clocks: SenderClocks::default(),
             lingering,
             stop: control.stop.clone(),
             kill: control.abort.clone(),

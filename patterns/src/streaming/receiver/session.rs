@@ -398,9 +398,13 @@ impl Session {
         let reply_to = delivery.message().reply_to.as_deref();
         let moved =
             reply_to.filter(|new| wire::is_replacement(&self.reply_to, new)).map(str::to_owned);
+        let sent_at = delivery.message().timestamp;
         delivery.ack();
         if !ours {
             return;
+        }
+        if let Some(time) = sent_at {
+            self.shared.sender_clocks.note(&self.reply_to, time, self.shared.transport.env().now());
         }
         if let Some(reply_to) = moved {
             self.reply_to = reply_to;

@@ -1,8 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, Consumer, ConsumerOptions, Delivery, Envelope, Escaped, Publisher, PublisherOptions,
-    Queue, Result, Topology, Transport, check_name,
+    Address, Consumer, ConsumerOptions, Delivery, Env, Envelope, Escaped, Publisher,
+    PublisherOptions, Queue, Result, Topology, Transport, check_name,
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -229,8 +229,10 @@ impl StreamSenderBuilder {
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let consumer = transport.consumer(&reply_to, ConsumerOptions::default()).await?;
         let (routes, ended) = (Routes::default(), CancellationToken::new());
-        let (until, receive) =
-            (ended.clone(), receive(consumer, routes.clone(), Arc::clone(&publisher)));
+        let (until, receive) = (
+            ended.clone(),
+            receive(consumer, routes.clone(), Arc::clone(&publisher), transport.env().clone()),
+        );
         tokio::spawn(async move { until.run_until_cancelled_owned(receive).await });
         let _receiving = ended.drop_guard();
         let inner = Inner { transport, publisher, routes, budget, reply_to, settings, _receiving };
@@ -238,12 +240,12 @@ impl StreamSenderBuilder {
     }
 }
 
-async fn receive(mut consumer: Consumer, routes: Routes, publisher: Arc<dyn Publisher>) {
+async fn receive(mut consumer: Consumer, routes: Routes, publisher: Arc<dyn Publisher>, env: Env) {
     while let Some(delivery) = consumer.recv().await {
         match delivery {
             Ok(delivery) => {
                 let Some(delivery) = well_formed(delivery) else { continue };
-                hand_out(&delivery, &routes, &*publisher).await;
+                hand_out(&delivery, &routes, &*publisher, &env).await;
                 delivery.ack();
             }
             Err(error) => {
@@ -255,7 +257,7 @@ async fn receive(mut consumer: Consumer, routes: Routes, publisher: Arc<dyn Publ
     routes.close();
 }
 
-async fn hand_out(delivery: &Delivery, routes: &Routes, publisher: &dyn Publisher) {
+async fn hand_out(delivery: &Delivery, routes: &Routes, publisher: &dyn Publisher, env: &Env) {
     let message = delivery.message();
     let (Some(id), Some(from)) = (wire::stream_id(message), message.reply_to.as_deref()) else {
         tracing::debug!(?message, "message without a stream ID or reply address ignored");
@@ -273,11 +275,11 @@ async fn hand_out(delivery: &Delivery, routes: &Routes, publisher: &dyn Publishe
     else {
         return;
     };
-    answer(id, unknown_frame, publisher).await;
+    answer(id, unknown_frame, publisher, env).await;
 }
 
 /// The receiver may have missed the last frame.
-async fn answer(id: Uuid, unknown_frame: ReceivedFrame, publisher: &dyn Publisher) {
+async fn answer(id: Uuid, unknown_frame: ReceivedFrame, publisher: &dyn Publisher, env: &Env) {
     let answer = match unknown_frame.frame {
         ToSender::Credit(_) => ToReceiver::Abort {
             code: codes::UNKNOWN_STREAM.to_owned(),
@@ -285,7 +287,8 @@ async fn answer(id: Uuid, unknown_frame: ReceivedFrame, publisher: &dyn Publishe
         },
         ToSender::Done { .. } | ToSender::Fail(_) => ToReceiver::Bye,
     };
-    let message = answer.message(id, Codec::default());
+    // By the timestamp, the receiver recognises other offers that have expired.
+    let message = answer.message(id, Codec::default()).with_timestamp(env.timestamp());
     let envelope = Envelope::new(Address::queue(unknown_frame.from), message);
     if let Ok(Err(error)) = timeout(ANSWER_TIMEOUT, publisher.send(envelope)).await {
         tracing::debug!(%id, error = %Escaped(&error), "receiver not answered");
