@@ -79,7 +79,13 @@ async fn run(scenarios: &[Scenario], settings: &Settings) {
     let (mut columns, mut violations) = (Vec::new(), 0);
     for scenario in scenarios {
         let start = Env::system().now();
-        let reports = scenario.run(settings).await;
+        let mut reports = Vec::new();
+        // At the full pace, each protocol needs a core.
+        let at_once = if settings.is_timed { 1 } else { settings.schemes.len() };
+        for schemes in settings.schemes.chunks(at_once) {
+            let settings = Settings { schemes: schemes.to_vec(), ..settings.clone() };
+            reports.extend(scenario.run(&settings).await);
+        }
         println!("{} took {:.0?}", scenario.name, Env::system().now() - start);
         for (report, scheme) in reports.iter().zip(&settings.schemes) {
             report.violations.iter().for_each(|violation| println!("  {scheme}: {violation}"));
