@@ -11,9 +11,16 @@ pub(crate) fn with_advice(error: Error, is_provisioned: bool) -> Error {
     let Some((permission, name)) = refusal else { return error };
     let (pattern, is_temporary) = pattern(name);
     let alternative = match permission {
+        "configure" if name.starts_with(PREFIX) && is_provisioned => {
+            ", or provision the queues for this delay with `postrider topology export --delay QUEUE=SECONDS`"
+        }
         "configure" if name.starts_with(PREFIX) => {
             ", or provision the delay queues with `postrider topology export --delay` and \
              `topology=provisioned` in the URL"
+        }
+        "configure" if is_temporary && !is_provisioned => {
+            ", because temporary queues cannot be provisioned. With `topology=provisioned` in the URL, workers and servers \
+             start without theirs"
         }
         "configure" if is_temporary => ", because temporary queues cannot be provisioned",
         "configure" if !is_provisioned => {

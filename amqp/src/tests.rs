@@ -351,6 +351,7 @@ async fn waits_for_an_unavailable_broker_at_the_start() {
         let opened = AmqpTransport::open("test://".to_owned(), Arc::new(broker), options).await;
         assert_eq!(opened.map(drop).map_err(|error| error.kind()), result);
         let late = start.elapsed().checked_sub(Duration::from_secs(time));
-        assert!(late.is_some_and(|late| late <= Duration::from_secs(5)), "{:?}", start.elapsed());
+        let limit = Duration::from_millis(if result.is_ok() { 5_000 } else { 10 });
+        assert!(late.is_some_and(|late| late <= limit), "{:?}", start.elapsed());
     }
 }

@@ -52,7 +52,8 @@ async fn connect_first(
             }
             Err(error) if may_pass(&error) && env.now() < deadline => {
                 tracing::warn!(error = %Escaped(&error), ?pause, url, "cannot connect; retrying");
-                sleep(jittered(env, pause)).await;
+                sleep(jittered(env, pause).min(deadline.saturating_duration_since(env.now())))
+                    .await;
                 pause = (pause * 2).min(options.max_reconnect_pause.max(FIRST_PAUSE));
             }
             connection => return connection,

@@ -51,10 +51,15 @@ impl Requeue {
     }
 }
 
+/// Returns the failures in the header of a copy; `None` for other messages.
+pub(super) fn failures_of_copy(envelope: &Envelope) -> Option<u32> {
+    let failures = envelope.message.headers.get(headers::RETRIES)?;
+    Some(failures.as_int().and_then(|it| u32::try_from(it).ok()).unwrap_or(0))
+}
+
 /// Moves the failures that a copy has in its header to `info`.
 pub(super) fn take_failures(envelope: &mut Arc<Envelope>, info: &mut DeliveryInfo) {
-    let Some(failures) = envelope.message.headers.get(headers::RETRIES) else { return };
-    let failures = failures.as_int().and_then(|it| u32::try_from(it).ok()).unwrap_or(0);
+    let Some(failures) = failures_of_copy(envelope) else { return };
     Arc::make_mut(envelope).message.headers.remove(headers::RETRIES);
     add_failures(info, failures);
 }

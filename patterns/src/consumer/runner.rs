@@ -25,7 +25,7 @@ use super::{
     Scopes, Settings,
     dead_letter_writer::is_refused,
     overruns::Overruns,
-    requeue::{Copies, HeldFailures, Requeue, add_failures, take_failures},
+    requeue::{Copies, HeldFailures, Requeue, add_failures, failures_of_copy, take_failures},
     running::{LoopControl, State},
 };
 use crate::{
@@ -279,7 +279,13 @@ impl<P: Process> Runner<P> {
 
     /// Creates the span in which a delivery must be handled.
     pub(crate) fn span(delivery: &Delivery) -> Span {
-        telemetry::delivery_span(P::SPAN_KIND, delivery.envelope(), delivery.info())
+        let (envelope, info) = (delivery.envelope(), delivery.info());
+        let Some(failures) = failures_of_copy(envelope) else {
+            return telemetry::delivery_span(P::SPAN_KIND, envelope, info);
+        };
+        let mut info = info.clone();
+        add_failures(&mut info, failures);
+        telemetry::delivery_span(P::SPAN_KIND, envelope, &info)
     }
 
     /// Call this before settling the delivery.

@@ -199,7 +199,10 @@ impl Migration {
 
     /// Returns the error of a subscription whose queues need this migration.
     pub(super) fn needed(&self, naming: &Naming, why: &str) -> Error {
-        let why = format!("{why}; stop its instances, and run {}", self.command(naming));
+        let why = format!(
+            "{why}; stop its instances, set POSTRIDER_BROKER, and run {}",
+            self.command(naming)
+        );
         Error::new(ErrorKind::Mismatch, "subscribe", why).with_context("queue", self.queue.clone())
     }
 

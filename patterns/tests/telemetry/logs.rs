@@ -1,6 +1,6 @@
 use std::{cell::RefCell, future::pending, io};
 
-use postrider_core::{Address, Message};
+use postrider_core::{Address, Message, Queue};
 use postrider_patterns::{
     CallOptions, Context, Event, HandlerError, RpcClient, RpcServer, SubmitOptions, Subscription,
     headers,
@@ -9,13 +9,14 @@ use tracing::Subscriber;
 use tracing_subscriber::{Layer, registry::LookupSpan};
 
 use crate::support::{
-    Job, Log, Paid, Patterns, SECOND, World, eventually, publish, take, tests, text,
+    Job, Log, Paid, Patterns, SECOND, World, declare_queue, eventually, publish, take, tests, text,
 };
 
 tests! {
     in_memory:
         text_of_a_message_cannot_forge_lines,
         each_line_about_a_failure_names_the_message,
+        each_line_counts_the_attempts_of_copies,
         a_cancelled_handler_is_logged_with_the_consumer_timeout,
         a_received_trace_continues_in_all_messages_that_a_handler_causes;
 }
@@ -43,6 +44,15 @@ pub(crate) fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
 }
 
 async fn each_line_about_a_failure_names_the_message(world: &World) {
+    check_lines_about_a_failure(world).await;
+}
+
+async fn each_line_counts_the_attempts_of_copies(world: &World) {
+    declare_queue(&*world.transport().await, Queue::classic("job")).await;
+    check_lines_about_a_failure(world).await;
+}
+
+async fn check_lines_about_a_failure(world: &World) {
     LINES.take();
     let transport = world.transport().await;
     let worker = world.worker().on(|_: Job, context: Context| async move {
