@@ -191,7 +191,7 @@ pub trait Connection: Administration {
         window: usize,
     ) -> Result<Arc<dyn PublisherLink>>;
 
-    /// Opens a link that accepts each message when it sends it. By default, the broker confirms them all the same.
+    /// Opens a link that accepts each message when it sends it. By default, the broker still confirms them.
     async fn open_unconfirmed_publisher(
         self: Arc<Self>,
         call: Call,

@@ -16,7 +16,7 @@ pub struct PublisherOptions {
     /// Whether the broker confirms messages. Default: true.
     ///
     /// Without confirms, a message is [`Accepted`](Verdict::Accepted) when it is passed to the connection. It is lost without
-    /// notice if it is unroutable or rejected, or if the connection breaks. Transports may confirm messages all the same.
+    /// notice if it is unroutable or rejected, or if the connection breaks. Transports may still confirm messages.
     pub confirms: bool,
 }
 

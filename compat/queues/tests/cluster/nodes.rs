@@ -25,8 +25,11 @@ pub(crate) async fn brokers(arguments: &[&str]) {
 
 /// Sets the time after which the nodes give up a silent one.
 pub(crate) async fn set_tick_seconds(seconds: u64) {
-    let call =
-        format!("rpc:multicall(net_kernel, set_net_ticktime, [{seconds}, 1]), timer:sleep(1100).");
+    // A node ignores the call while its previous change is not complete.
+    let call = format!(
+        "Set = fun Again() -> {{Answers, _}} = rpc:multicall(net_kernel, set_net_ticktime, [{seconds}, 1]), \
+         lists:usort(Answers) == [unchanged] orelse begin timer:sleep(250), Again() end end, Set()."
+    );
     brokers(&["ctl", "eval", &call]).await;
 }
 
