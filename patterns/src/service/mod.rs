@@ -46,6 +46,7 @@
 mod admin;
 mod background;
 mod definitions;
+mod describe;
 mod health;
 mod health_announcer;
 mod host;
@@ -54,6 +55,7 @@ mod patterns;
 mod plan;
 mod running;
 mod signals;
+mod snapshot;
 mod validation;
 
 pub use definitions::definitions;
@@ -61,3 +63,7 @@ pub use health::{PartHealth, PartState, ServiceHealth, ServiceMonitor, ServicePh
 pub use host::Service;
 pub use plan::{PartPlan, ServicePlan};
 pub use running::{PartReport, RunningService, ServiceReport};
+pub use snapshot::{
+    LastError, PartSnapshot, Problem, ProblemKind, QueueSnapshot, Route, RouteKind,
+    ServiceSnapshot, Severity,
+};

@@ -1,0 +1,1 @@
+//! A web console for services that use Postrider.

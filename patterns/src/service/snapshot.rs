@@ -1,0 +1,201 @@
+//! The serialisable description of a running service.
+//!
+//! Instances of different versions read each other's snapshots, so every field has a default, and unknown values become
+//! `Unknown`.
+
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, Utc};
+use serde::{Deserialize, Serialize};
+
+/// What one instance of a service does, and how it is doing. [`ServiceMonitor::snapshot`](super::ServiceMonitor::snapshot)
+/// returns it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceSnapshot {
+    /// The [version](Self::VERSION) of the format.
+    pub version: u32,
+    /// The name of the service.
+    pub service: String,
+    /// The ID of the instance, which is new after each start.
+    pub instance: String,
+    /// The name of the machine.
+    pub host: String,
+    /// When the instance started.
+    pub started_at: DateTime<Utc>,
+    /// When the snapshot was taken, by the clock of the instance.
+    pub taken_at: DateTime<Utc>,
+    /// `running`, `draining` or `stopped`.
+    pub phase: String,
+    /// Whether the instance works without a restart.
+    pub live: bool,
+    /// Whether the instance can handle messages.
+    pub ready: bool,
+    /// What needs attention, the most severe first.
+    pub problems: Vec<Problem>,
+    /// The parts, in the order of their start.
+    pub parts: Vec<PartSnapshot>,
+    /// The messages that the instance has sent since its start, or has announced that it sends.
+    pub sends: Vec<Route>,
+}
+
+impl ServiceSnapshot {
+    /// The current version of the format. New fields do not change it.
+    pub const VERSION: u32 = 1;
+}
+
+/// A part of a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PartSnapshot {
+    /// The name, such as `worker send_email`. Its first word is the kind of the part.
+    pub name: String,
+    /// `consuming`, `held`, `stalled`, `paused` or `ended`, as [`PartState`](super::PartState).
+    pub state: String,
+    /// The messages for which the part has handlers.
+    pub handles: Vec<Route>,
+    /// The queues that the part consumes.
+    pub queues: Vec<QueueSnapshot>,
+    /// The queues, exchanges and bindings that the part declares, such as `queue 'send_email'`.
+    pub declares: Vec<String>,
+    /// The latest failure, even if the part has succeeded since.
+    pub last_error: Option<LastError>,
+    /// The work that waits: messages in queues or the outbox, unfinished sagas, or events that a projection has not handled.
+    /// All instances share it. `None` if it is unknown.
+    pub backlog: Option<u64>,
+    /// The fields of [`RunStats`](crate::RunStats) since the start of the instance, by their names.
+    pub counters: BTreeMap<String, u64>,
+}
+
+/// A queue that a part consumes. The numbers of the broker are some seconds old, and `None` if they are unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct QueueSnapshot {
+    /// The name of the queue.
+    pub name: String,
+    /// Messages that wait in the broker.
+    pub waiting: Option<u64>,
+    /// Messages that this instance is handling.
+    pub unsettled: u64,
+    /// The queue of its dead letters.
+    pub dead_letter_queue: Option<String>,
+    /// Messages in that queue.
+    pub dead_letters: Option<u64>,
+}
+
+/// A type of message, and where it is sent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Route {
+    /// The pattern.
+    pub kind: RouteKind,
+    /// The type of the event or task, or the name of the method. Subscriptions may have wildcards in it.
+    pub message_type: String,
+    /// The exchange; `None` for messages that are sent to a queue.
+    pub exchange: Option<String>,
+    /// The routing key, or else the name of the queue.
+    pub address: String,
+}
+
+/// The pattern of a [`Route`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RouteKind {
+    /// An event.
+    Event,
+    /// A task.
+    Task,
+    /// The request of a call.
+    Call,
+    /// A command.
+    Command,
+    /// A query.
+    Query,
+    /// The offer of a large payload.
+    Stream,
+    /// Any other message, such as the input of a router.
+    #[default]
+    #[serde(other)]
+    Message,
+}
+
+/// The latest failure of a part.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct LastError {
+    /// When it happened.
+    pub at: DateTime<Utc>,
+    /// The error, with its code. It can contain text of messages.
+    pub message: String,
+}
+
+/// Something that needs the attention of an operator.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Problem {
+    /// How much it affects the service.
+    pub severity: Severity,
+    /// What is wrong.
+    pub kind: ProblemKind,
+    /// The name of the affected part, if it concerns only one.
+    pub part: Option<String>,
+    /// What to repair: the name of a queue or projection, or the ID of a saga.
+    pub subject: Option<String>,
+    /// A sentence with the cause. It can contain text of messages.
+    pub message: String,
+}
+
+/// How much a [`Problem`] affects a service. The most severe sorts first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Severity {
+    /// The service is not ready.
+    Down,
+    /// Some work makes no progress, but the service is ready.
+    Degraded,
+    /// The service works, but something waits for an operator.
+    #[default]
+    #[serde(other)]
+    Notice,
+}
+
+/// The kind of a [`Problem`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// No instance of the service answers.
+    NoInstance,
+    /// The broker is unreachable, or blocks publishers.
+    Broker,
+    /// The store is unreachable, or refuses changes.
+    Store,
+    /// A queue, exchange or consumer is missing.
+    Missing,
+    /// A part has ended, is stalled, or cannot store a dead letter.
+    Part,
+    /// A projection fails at an event.
+    Projection,
+    /// A saga is stuck, or one of its steps keeps failing.
+    Saga,
+    /// Messages stay in the outbox, or could not be published.
+    Outbox,
+    /// Messages wait in a queue for a long time.
+    Backlog,
+    /// A queue has dead letters.
+    DeadLetters,
+    /// An operator has paused a part.
+    Paused,
+    /// A kind of a later version.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
