@@ -64,6 +64,6 @@ pub use host::Service;
 pub use plan::{PartPlan, ServicePlan};
 pub use running::{PartReport, RunningService, ServiceReport};
 pub use snapshot::{
-    LastError, PartSnapshot, Problem, ProblemKind, QueueSnapshot, Route, RouteKind,
+    LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, Route, RouteKind,
     ServiceSnapshot, Severity,
 };

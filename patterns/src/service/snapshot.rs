@@ -38,6 +38,8 @@ pub struct ServiceSnapshot {
     pub parts: Vec<PartSnapshot>,
     /// The messages that the instance has sent since its start, or has announced that it sends.
     pub sends: Vec<Route>,
+    /// The outbox of the service's stores. `None` without a store, and until it has been read.
+    pub outbox: Option<OutboxSnapshot>,
 }
 
 impl ServiceSnapshot {
@@ -65,6 +67,10 @@ pub struct PartSnapshot {
     /// The work that waits: messages in queues or the outbox, unfinished sagas, or events that a projection has not handled.
     /// All instances share it. `None` if it is unknown.
     pub backlog: Option<u64>,
+    /// For a projection, the number of positions between its checkpoint and the newest event.
+    pub projection_lag: Option<u64>,
+    /// For sagas, the number of stuck ones in the store.
+    pub stuck_sagas: Option<u64>,
     /// The fields of [`RunStats`](crate::RunStats) since the start of the instance, by their names.
     pub counters: BTreeMap<String, u64>,
 }
@@ -84,6 +90,19 @@ pub struct QueueSnapshot {
     pub dead_letter_queue: Option<String>,
     /// Messages in that queue.
     pub dead_letters: Option<u64>,
+}
+
+/// The messages in an outbox. The numbers are some seconds old, and all instances share them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OutboxSnapshot {
+    /// Messages that wait for a relay.
+    pub waiting: u64,
+    /// How long the oldest of them has waited at least, in seconds. 0 if none waits.
+    pub oldest_age_seconds: u64,
+    /// Messages that a relay has [set aside](crate::outbox::UnpublishedMessage).
+    pub unpublished: u64,
 }
 
 /// A type of message, and where it is sent.
