@@ -1,14 +1,14 @@
 use std::{
     mem,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use postrider_core::{Delivery, Env};
 
-use super::{PausedQueues, vanished::Vanished};
+use super::{LastFailure, PausedQueues, vanished::Vanished};
 use crate::telemetry::metrics;
 
 /// The results of a server, subscription or worker since its start.
@@ -56,6 +56,22 @@ impl RunStats {
             ignored: self.ignored + other.ignored,
             revoked: self.revoked + other.revoked,
         }
+    }
+
+    pub(crate) const fn by_name(&self) -> [(&'static str, u64); 11] {
+        [
+            ("acked", self.acked),
+            ("retried", self.retried),
+            ("dead_lettered", self.dead_lettered),
+            ("released", self.released),
+            ("expired", self.expired),
+            ("replies_dropped", self.replies_dropped),
+            ("cancelled", self.cancelled),
+            ("replayed", self.replayed),
+            ("duplicates", self.duplicates),
+            ("ignored", self.ignored),
+            ("revoked", self.revoked),
+        ]
     }
 
     const fn settled(&self) -> u64 {
@@ -127,12 +143,28 @@ pub(crate) struct Counters {
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,
     pub(crate) vanished: Vanished,
+    pub(crate) last_failure: LastFailure,
+    /// Unset for loops that consume no queue, such as projections.
+    pub(crate) consumed: OnceLock<Vec<ConsumedQueue>>,
+}
+
+/// A queue that a loop consumes.
+#[derive(Debug, Clone)]
+pub(crate) struct ConsumedQueue {
+    pub(crate) name: String,
+    pub(crate) dead_letter_queue: Option<String>,
 }
 
 impl Counters {
     /// `queue` is its name in the metrics.
     pub(crate) fn new(queue: &str) -> Self {
         Self { queue: metrics::Queue::new(queue), ..Self::default() }
+    }
+
+    /// Records the queues of the loop, with their dead-letter queues.
+    pub(crate) fn consumes(&self, queues: impl IntoIterator<Item = (String, Option<String>)>) {
+        let queue = |(name, dead_letter_queue)| ConsumedQueue { name, dead_letter_queue };
+        self.consumed.get_or_init(|| queues.into_iter().map(queue).collect());
     }
 
     pub(crate) fn add(&self, count: Count) {

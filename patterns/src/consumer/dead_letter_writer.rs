@@ -79,6 +79,10 @@ impl DeadLetterWriter {
     }
 
     /// Retries share the publisher.
+    pub(super) fn dead_letter_queue(&self) -> &str {
+        &self.target.queue
+    }
+
     pub(super) fn copies(&self) -> Copies {
         Copies::new(&self.transport, &self.publisher)
     }
@@ -124,6 +128,7 @@ impl DeadLetterWriter {
         info: &DeliveryInfo,
         error: &HandlerError,
     ) -> Result<()> {
+        self.counters.last_failure.set(self.env().timestamp(), error);
         let (mut backoff, mut pause) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), None);
         let mut was_refused = false;
         loop {

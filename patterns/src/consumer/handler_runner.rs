@@ -1,11 +1,11 @@
-use std::{any::Any, panic::AssertUnwindSafe, pin::pin, time::Duration};
+use std::{any::Any, panic::AssertUnwindSafe, pin::pin, sync::OnceLock, time::Duration};
 
 use futures_util::FutureExt;
 use postrider_core::{Capabilities, DeliveryInfo, Env, Escaped, Result};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Attempt, Context, Decision, Disposition, MiddlewareStack, RetryPolicy};
+use super::{Attempt, Context, Decision, Disposition, LastFailure, MiddlewareStack, RetryPolicy};
 use crate::{
     error::{ErrorClass, HandlerError},
     telemetry,
@@ -21,6 +21,7 @@ pub(crate) struct HandlerRunner {
     env: Env,
     mode: RetryMode,
     handler_timeout: Option<Duration>,
+    last_failure: OnceLock<LastFailure>,
 }
 
 /// Where a message is held until its next attempt.
@@ -62,7 +63,12 @@ impl HandlerRunner {
         mode: RetryMode,
         handler_timeout: Option<Duration>,
     ) -> Self {
-        Self { policy, env, mode, handler_timeout }
+        Self { policy, env, mode, handler_timeout, last_failure: OnceLock::new() }
+    }
+
+    /// Of several loops that share the handler, the first one receives its failures.
+    pub(super) fn report_to(&self, last_failure: &LastFailure) {
+        self.last_failure.get_or_init(|| last_failure.clone());
     }
 
     pub(crate) const fn policy(&self) -> &RetryPolicy {
@@ -114,6 +120,9 @@ impl HandlerRunner {
             let is_aborted = error.class() == ErrorClass::Cancelled && abort.is_cancelled();
             if is_aborted || error.is_released() {
                 return Disposition::Release;
+            }
+            if let Some(last_failure) = self.last_failure.get() {
+                last_failure.set(self.env.timestamp(), &error);
             }
             let decision = self.policy.decide(&error, failures, self.env.random_unit());
             tracing::warn!(

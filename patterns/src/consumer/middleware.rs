@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Context, Outcome, StoreWait, store_wait::LastWait};
 use crate::{
     error::{ErrorClass, HandlerError},
-    store::Tenant,
+    store::{Store, Tenant},
 };
 
 /// The maximum time of [`Next::wait_for`], 5 minutes. Brokers redeliver messages that are held too
@@ -39,6 +39,12 @@ pub trait Middleware: fmt::Debug + Send + Sync + 'static {
     /// block. Default: does nothing.
     fn settled(&self, _envelope: &Envelope, _info: &DeliveryInfo, _outcome: Outcome) {}
 
+    /// Returns the store that this middleware needs. A [`Service`](crate::Service) is not ready while it is unavailable.
+    /// Default: none.
+    fn backing_store(&self) -> Option<Arc<dyn Store>> {
+        None
+    }
+
     /// Identifies a resource that a message can hold only once, such as a permit. Two such
     /// middleware in one stack would deadlock, and are refused. Default: none.
     fn resource_id(&self) -> Option<usize> {
@@ -61,6 +67,10 @@ impl<M: Middleware + ?Sized> Middleware for Arc<M> {
 
     fn settled(&self, envelope: &Envelope, info: &DeliveryInfo, outcome: Outcome) {
         (**self).settled(envelope, info, outcome);
+    }
+
+    fn backing_store(&self) -> Option<Arc<dyn Store>> {
+        (**self).backing_store()
     }
 
     fn resource_id(&self) -> Option<usize> {
@@ -211,6 +221,11 @@ impl MiddlewareStack {
 
     pub(super) fn last_store_wait(&self) -> Option<Instant> {
         self.last_store_wait.get()
+    }
+
+    /// Returns the stores of this middleware, and of that around it.
+    pub(crate) fn stores(&self, outer: &[Arc<dyn Middleware>]) -> Vec<Arc<dyn Store>> {
+        outer.iter().chain(&self.list).filter_map(|it| it.backing_store()).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

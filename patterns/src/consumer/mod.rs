@@ -45,6 +45,7 @@ mod dead_letter_writer;
 mod defaults;
 mod handler_runner;
 mod key_source;
+mod last_failure;
 pub(crate) mod middleware;
 mod overruns;
 mod paused;
@@ -64,10 +65,11 @@ mod vanished;
 pub(crate) use self::{
     attempt::Attempt,
     context::ProgressCallback,
-    counters::{Count, Counters},
+    counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource},
+    last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
     paused::PausedQueues,
     put_back::{MAX_HOLD, PutBack},

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
-    Count, Counters, DeadLetterWriter, MiddlewareStack, Outcome, RetryPolicy, Running, Scope,
-    Scopes, Settings,
+    Count, Counters, DeadLetterWriter, HandlerRunner, MiddlewareStack, Outcome, RetryPolicy,
+    Running, Scope, Scopes, Settings,
     dead_letter_writer::is_refused,
     overruns::Overruns,
     requeue::{Copies, HeldFailures, Requeue, add_failures, failures_of_copy, take_failures},
@@ -77,9 +77,13 @@ pub(crate) trait Process: Send + Sync + 'static {
         async {}
     }
 
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        None
+    }
+
     /// Limits the attempts that exceed the consumer timeout. Without a policy, there is one.
     fn retry_policy(&self) -> Option<&RetryPolicy> {
-        None
+        self.handler_runner().map(HandlerRunner::policy)
     }
 
     /// Called after `process` was dropped or skipped, because the broker has revoked its delivery.
@@ -129,6 +133,9 @@ impl<P: Process> Runner<P> {
         dead_letters: DeadLetterWriter,
         settings: Settings,
     ) -> Self {
+        if let Some(handler_runner) = process.handler_runner() {
+            handler_runner.report_to(&dead_letters.counters().last_failure);
+        }
         Self {
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
@@ -185,6 +192,8 @@ impl<P: Process> Runner<P> {
     fn spawn(self, consumer: Consumer, source: Option<Source>, queue: &str) -> Running {
         let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
+        let dead_letter_queue = self.dead_letters.dead_letter_queue().to_owned();
+        counters.consumes([(queue.to_owned(), Some(dead_letter_queue))]);
         let consume_loop = ConsumeLoop {
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: JoinSet::new(),

@@ -1,10 +1,10 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Capabilities, ConsumerOptions, Error, ErrorKind, Result, Topology};
 use tokio::sync::Semaphore;
 
 use super::{RetryPolicy, requeue::Requeue};
-use crate::io::Declared;
+use crate::{io::Declared, message::Route, store::Store};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
@@ -101,6 +101,9 @@ pub(crate) struct ConsumerPlan {
     pub(crate) retry: Option<RetryPolicy>,
     /// How long messages are held in addition to their handlers, for example between retries.
     pub(crate) held: Duration,
+    pub(crate) handles: Vec<Route>,
+    /// The stores without which the part cannot work.
+    pub(crate) stores: Vec<Arc<dyn Store>>,
 }
 
 impl ConsumerPlan {
@@ -109,7 +112,17 @@ impl ConsumerPlan {
 
     pub(crate) fn new(topology: Topology, queues: Vec<String>, settings: Settings) -> Self {
         let prefetch = settings.prefetch();
-        Self { topology, queues, settings, prefetch, retry: None, held: Duration::ZERO }
+        let (handles, stores) = (Vec::new(), Vec::new());
+        Self {
+            topology,
+            queues,
+            settings,
+            prefetch,
+            retry: None,
+            held: Duration::ZERO,
+            handles,
+            stores,
+        }
     }
 
     /// The plan of a part that declares and consumes nothing.
@@ -119,6 +132,18 @@ impl ConsumerPlan {
 
     pub(crate) fn with_retry(mut self, policy: &RetryPolicy) -> Self {
         self.retry = Some(policy.clone());
+        self
+    }
+
+    pub(crate) fn handling(mut self, routes: impl IntoIterator<Item = Route>) -> Self {
+        self.handles.extend(routes);
+        self.handles.sort_unstable();
+        self.handles.dedup();
+        self
+    }
+
+    pub(crate) fn using(mut self, stores: impl IntoIterator<Item = Arc<dyn Store>>) -> Self {
+        self.stores.extend(stores);
         self
     }
 

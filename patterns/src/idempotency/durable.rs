@@ -230,6 +230,10 @@ impl IdempotencyStore for DurableIdempotencyStore {
     fn for_tenant(&self, tenant: &Tenant) -> Option<Arc<dyn IdempotencyStore>> {
         Some(Arc::new(self.clone().with_tenant(tenant)))
     }
+
+    fn backing_store(&self) -> Option<Arc<dyn Store>> {
+        Some(Arc::clone(&self.store))
+    }
 }
 
 #[cfg(test)]

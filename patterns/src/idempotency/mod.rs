@@ -48,7 +48,7 @@ pub(crate) use self::{
 use crate::{
     error::{ErrorClass, HandlerError},
     message::{derived_id, headers},
-    store::Tenant,
+    store::{Store, Tenant},
 };
 
 /// Records which keys are being handled, and which are done.
@@ -105,6 +105,12 @@ pub trait IdempotencyStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// Default: `None`, which means that all tenants share the keys of this store.
     fn for_tenant(&self, _tenant: &Tenant) -> Option<Arc<dyn IdempotencyStore>> {
+        None
+    }
+
+    /// Returns the store that keeps the keys. A [`Service`](crate::Service) is not ready while it is unavailable. Default:
+    /// none.
+    fn backing_store(&self) -> Option<Arc<dyn Store>> {
         None
     }
 }

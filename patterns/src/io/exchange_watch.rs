@@ -51,7 +51,7 @@ fn innermost(transport: &dyn Transport) -> &dyn Transport {
     successors(Some(transport), |layer| layer.inner()).last().unwrap_or(transport)
 }
 
-fn key(transport: &dyn Transport) -> usize {
+pub(super) fn key(transport: &dyn Transport) -> usize {
     ptr::from_ref(innermost(transport)).addr()
 }
 

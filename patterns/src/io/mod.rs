@@ -11,6 +11,7 @@ mod outbox;
 mod publisher_middleware;
 mod rebinding;
 mod recent_ids;
+mod sent_routes;
 pub(crate) mod standby;
 
 pub use self::publisher_middleware::PublisherMiddleware;
@@ -25,4 +26,5 @@ pub(crate) use self::{
     outbox::{from_outbox, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
+    sent_routes::SentRoutes,
 };

@@ -16,6 +16,7 @@ pub mod headers;
 mod id;
 mod key_hash;
 mod naming;
+mod route;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use postrider_core::{Delivery, Escaped};
@@ -30,6 +31,7 @@ pub use self::{
     dead_letter_queue::{dead_letter_route, dead_letter_topology},
     id::MessageId,
     naming::{NameTemplate, Naming},
+    route::{Route, RouteKind},
 };
 
 /// RFC 3339 with milliseconds and `Z`.

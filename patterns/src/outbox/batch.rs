@@ -1,10 +1,11 @@
 use std::{iter::once, sync::Arc, time::Duration};
 
-use postrider_core::{Address, Env, Error, ErrorKind, Publisher, Result, Transport};
+use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Publisher, Result, Transport};
 
 use crate::{
     consumer::Defaults,
-    io::{ExchangeWatch, from_outbox, ignore_unroutable},
+    io::{ExchangeWatch, SentRoutes, from_outbox, ignore_unroutable},
+    message::RouteKind,
     store::OutboxMessage,
 };
 
@@ -16,6 +17,7 @@ const MAX_MISSING_TIME: Duration = Duration::from_secs(10 * 60);
 pub(super) struct Outlet {
     publisher: Arc<dyn Publisher>,
     watches: [Arc<ExchangeWatch>; 5],
+    sent: Arc<SentRoutes>,
 }
 
 impl Outlet {
@@ -32,7 +34,20 @@ impl Outlet {
         let watches = exchanges.map(|exchange| defaults.watch(transport, &exchange));
         // The others are rarely used, and are remembered with their first message.
         watches[0].remember().await;
-        Self { publisher, watches }
+        Self { publisher, watches, sent: SentRoutes::of(transport) }
+    }
+
+    /// Leaves out replies, and the messages of event buses and work queues. Those count as sent by the service that has
+    /// stored them, which may be another one with the same store.
+    fn record_route(&self, envelope: &Envelope) {
+        let Envelope { address, message, .. } = envelope;
+        let is_reply = matches!(address, Address::Exchange { exchange, .. } if exchange.is_empty());
+        let is_of_client = message.message_type.is_some()
+            && message.message_id.is_some()
+            && message.timestamp.is_some();
+        if !is_reply && !is_of_client {
+            self.sent.add_envelope(RouteKind::Message, envelope);
+        }
     }
 }
 
@@ -72,6 +87,7 @@ pub(super) async fn publish_in_order(
 
 async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<()> {
     let envelope = from_outbox(message.envelope()?, env);
+    outlet.record_route(&envelope);
     // Including the default exchange, so that replies to clients that are gone are dropped.
     let is_to_exchange = matches!(envelope.address, Address::Exchange { .. });
     let exchange = envelope.address.exchange_name();

@@ -74,7 +74,7 @@ impl OutboxRelay {
 
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
         self.check()?;
-        Ok(ConsumerPlan::empty())
+        Ok(ConsumerPlan::empty().using([Arc::clone(&self.store)]))
     }
 
     fn check(&self) -> Result<()> {

@@ -256,6 +256,7 @@ impl<'a> Session<'a> {
             return Err(error);
         }
         let now = self.link.env.now();
+        self.link.counters.last_failure.set(self.link.env.timestamp(), &error);
         let limit = retry_limit(error.kind());
         let (is_first, limited_for) = self.buffer.fail(key, &unpublished, limit.is_some(), now);
         if limit.is_some_and(|limit| limited_for >= limit) {
@@ -331,6 +332,7 @@ impl<'a> Session<'a> {
             }
             Err(error) => {
                 tracing::warn!(error = %Escaped(&error), "outbox not available; retrying");
+                self.link.counters.last_failure.set(self.link.env.timestamp(), &error);
                 self.doubtful = self.buffer.last_id();
                 self.store_backoff.wait().await;
                 None

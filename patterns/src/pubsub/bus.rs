@@ -26,8 +26,8 @@ use crate::{
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
-    io::{ExchangeWatch, Need, declare, declare_quietly, keep_bound, to_outbox},
-    message::{MessageId, Naming, format_time, headers},
+    io::{ExchangeWatch, Need, SentRoutes, declare, declare_quietly, keep_bound, to_outbox},
+    message::{MessageId, Naming, RouteKind, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Tenant},
     telemetry,
@@ -53,6 +53,7 @@ pub(super) struct Inner {
     limits: Limits,
     source: Option<String>,
     tenant: Tenant,
+    sent: Arc<SentRoutes>,
 }
 
 /// What identifies an event.
@@ -158,6 +159,7 @@ impl EventBus {
 
     /// Returns changes that publish a message on the transport of this bus.
     pub(crate) fn to_outbox(&self, key: &str, envelope: Envelope) -> Result<Changes> {
+        self.inner.sent.add_envelope(RouteKind::Event, &envelope);
         to_outbox(&*self.inner.transport, &self.inner.tenant, key, envelope)
     }
 
@@ -341,6 +343,7 @@ impl Inner {
             message.key = Some(key.into_owned().into());
         }
         let address = Address::exchange(self.exchange.clone(), E::TYPE);
+        self.sent.add(RouteKind::Event, E::TYPE, &address);
         Ok((MessageId::new(id), Envelope::new(address, message)))
     }
 
@@ -432,6 +435,8 @@ impl Inner {
         let Some(((source, consumer), losses, partitions)) = ordered else {
             return runner.start(&self.transport, &queue).await;
         };
+        let with_dead_letters = |it: &String| (it.clone(), Some(self.naming.dead_letter_queue(it)));
+        counters.consumes(partitions.queues().iter().map(with_dead_letters));
         let blocked_keys = |queue: &String| {
             let dead_letters = DeadLetters::of(&self.transport, queue.clone());
             let writer = self.dead_letter_writer(queue, &counters);
@@ -512,6 +517,7 @@ impl EventBusBuilder {
         Ok(EventBus {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
+                sent: SentRoutes::of(&self.transport),
                 watch,
                 transport: self.transport,
                 publisher,

@@ -10,7 +10,7 @@ use crate::{
     codec::Limits,
     consumer::{
         Context, Count, Counters, Disposition, HandlerRunner, KeySource, MiddlewareStack, Process,
-        PutBack, RetryPolicy, catch_panic,
+        PutBack, catch_panic,
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
@@ -72,8 +72,8 @@ impl Process for Subscriber {
         Some(&self.middleware)
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Binding, Capabilities, Error, ErrorKind, Exchange, Queue, Result, Topology, Transport,
+    Address, Binding, Capabilities, Error, ErrorKind, Exchange, Queue, Result, Topology, Transport,
 };
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, RetryMode},
     io::Need,
-    message::{Naming, dead_letter_topology, dead_lettering_queue},
+    message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
 
@@ -149,7 +149,7 @@ pub(super) fn plan(
     transport: &Arc<dyn Transport>,
 ) -> Result<ConsumerPlan> {
     check(subscription, transport)?;
-    let naming = &Defaults::of(transport).naming;
+    let Defaults { naming, middleware, .. } = &Defaults::of(transport);
     let id = || ConsumerPlan::ID.to_owned();
     let queues = SubscriptionQueues::new(subscription, naming, transport.capabilities(), id)?;
     let retry_delays = subscription.retry.max_total_delay();
@@ -159,7 +159,13 @@ pub(super) fn plan(
         (None, RetryMode::ByCaller) => Duration::ZERO,
     };
     let topology = queues.topology(subscription, naming);
-    let plan = ConsumerPlan::new(topology, queues.names(), subscription.settings);
+    let routes = subscription.handlers.iter().map(|handler| {
+        let address = Address::exchange(naming.event_exchange(), handler.key.clone());
+        Route::new(RouteKind::Event, &handler.key, &address)
+    });
+    let plan = ConsumerPlan::new(topology, queues.names(), subscription.settings)
+        .handling(routes)
+        .using(subscription.middleware.stores(middleware));
     Ok(plan.with_retry(&subscription.retry).held(held))
 }
 

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, RetryMode},
     error::HandlerError,
+    io::SentRoutes,
     message::headers,
     middleware::Defaults,
 };
@@ -260,6 +261,7 @@ impl Aggregator {
                 publisher: Arc::clone(&publisher),
                 capabilities: transport.capabilities().clone(),
                 max_hops: input.max_hops,
+                sent: SentRoutes::of(transport),
                 counters: Arc::clone(&counters),
             },
             env: env.clone(),

@@ -16,7 +16,7 @@ use super::{
     inbound::Inbound,
 };
 use crate::{
-    consumer::{Disposition, HandlerRunner, Process, RetryPolicy, catch_panic},
+    consumer::{Disposition, HandlerRunner, Process, catch_panic},
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     middleware::Defaults,
@@ -111,8 +111,8 @@ impl Process for AggregatorProcess {
         self.groups.close();
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

@@ -5,7 +5,8 @@ use postrider_core::{Address, Capabilities, Confirm, Envelope, Headers, Publishe
 use super::{flow::FlowCounters, inbound::Inbound};
 use crate::{
     error::{HandlerError, codes},
-    message::headers,
+    io::SentRoutes,
+    message::{RouteKind, headers},
     telemetry,
 };
 
@@ -17,6 +18,7 @@ pub(super) struct Forwarder {
     pub(super) capabilities: Capabilities,
     pub(super) max_hops: u32,
     pub(super) counters: Arc<FlowCounters>,
+    pub(super) sent: Arc<SentRoutes>,
 }
 
 impl Forwarder {
@@ -58,6 +60,7 @@ impl Forwarder {
                 failed = Some(error);
                 break;
             }
+            self.sent.add_envelope(RouteKind::Message, &envelope);
             let address = envelope.address.clone();
             match self.publisher.send(envelope).await {
                 Ok(confirm) => outstanding.push_back((address, confirm)),

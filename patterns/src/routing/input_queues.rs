@@ -2,7 +2,7 @@ use std::sync::{Arc, atomic::AtomicUsize};
 
 use futures_util::future::{self, BoxFuture};
 use postrider_core::{
-    Capabilities, Error, ErrorKind, Publisher, Queue, Result, Topology, Transport,
+    Address, Capabilities, Error, ErrorKind, Publisher, Queue, Result, Topology, Transport,
 };
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     },
     deprecated::Overrides,
     io::declare,
-    message::{Naming, dead_letter_topology, dead_lettering_queue},
+    message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
 
@@ -160,7 +160,9 @@ impl InputQueues {
     pub(super) fn plan(&self, single: bool, transport: &Arc<dyn Transport>) -> ConsumerPlan {
         let topology = self.topology(&Defaults::of(transport).naming, single);
         let plan = ConsumerPlan::new(topology, self.queues.clone(), self.settings);
-        let plan = plan.with_retry(&self.retry);
+        let route =
+            |queue: &String| Route::new(RouteKind::Message, "", &Address::queue(queue.clone()));
+        let plan = plan.with_retry(&self.retry).handling(self.queues.iter().map(route));
         match self.retry_mode(transport.capabilities()) {
             RetryMode::ByCaller => plan,
             RetryMode::InProcess => plan.held(self.retry.max_total_delay()),

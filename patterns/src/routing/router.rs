@@ -21,6 +21,7 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, Middleware, MiddlewareStack},
     error::HandlerError,
+    io::SentRoutes,
     middleware::Defaults,
     rpc::RpcServer,
 };
@@ -155,7 +156,8 @@ impl Router {
         let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults, transport.capabilities())?;
-        let mut plan = self.input.plan(false, transport);
+        let stores = self.middleware.stores(&defaults.middleware);
+        let mut plan = self.input.plan(false, transport).using(stores);
         if let Some(service) = &self.service {
             let topology = RpcServer::new(service).topology(&defaults.naming, ConsumerPlan::ID);
             plan.topology = plan.topology.and(topology);
@@ -223,6 +225,7 @@ impl Router {
                 publisher: Arc::clone(&publisher),
                 capabilities: transport.capabilities().clone(),
                 max_hops: input.max_hops,
+                sent: SentRoutes::of(transport),
                 counters: Arc::clone(&counters),
             },
         };

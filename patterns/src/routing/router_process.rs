@@ -10,9 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::{forwarder::Forwarder, inbound::Inbound, table::RoutingTable, tap::TapInlet};
 use crate::{
     codec::Limits,
-    consumer::{
-        Context, Disposition, HandlerRunner, MiddlewareStack, Process, RetryPolicy, catch_panic,
-    },
+    consumer::{Context, Disposition, HandlerRunner, MiddlewareStack, Process, catch_panic},
     error::{HandlerError, codes},
     message::Naming,
 };
@@ -89,8 +87,8 @@ impl Process for RouterProcess {
         Some(&self.middleware)
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

@@ -17,9 +17,10 @@ use super::{
 use crate::{
     consumer::{
         ConsumerPlan, Context, Disposition, HandlerRunner, Middleware, MiddlewareStack, Process,
-        RetryPolicy, catch_panic,
+        catch_panic,
     },
     error::{HandlerError, codes},
+    io::SentRoutes,
     message::{derived_id, headers},
     middleware::Defaults,
 };
@@ -109,8 +110,9 @@ impl Splitter {
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         let transport = &self.input.overrides.on(transport);
-        self.check(&Defaults::of(transport), transport.capabilities())?;
-        Ok(self.input.plan(false, transport))
+        let defaults = Defaults::of(transport);
+        self.check(&defaults, transport.capabilities())?;
+        Ok(self.input.plan(false, transport).using(self.middleware.stores(&defaults.middleware)))
     }
 
     fn check(&self, defaults: &Defaults, capabilities: &Capabilities) -> Result<()> {
@@ -145,6 +147,7 @@ impl Splitter {
                 publisher: Arc::clone(&publisher),
                 capabilities: transport.capabilities().clone(),
                 max_hops: input.max_hops,
+                sent: SentRoutes::of(transport),
                 counters: Arc::clone(&counters),
             },
             defaults,
@@ -194,8 +197,8 @@ impl Process for SplitterProcess {
         Some(&self.middleware)
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

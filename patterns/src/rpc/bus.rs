@@ -15,10 +15,17 @@ pub(crate) use crate::consumer::{Bus, Format};
 use crate::{
     codec::{Codec, CodecError, Layout, Limits},
     consumer::Context,
-    message::{Naming, format_time, headers},
+    message::{Naming, RouteKind, format_time, headers},
 };
 
 impl Bus {
+    pub(super) const fn route_kind(self) -> RouteKind {
+        match self {
+            Self::Commands => RouteKind::Command,
+            Self::Queries => RouteKind::Query,
+        }
+    }
+
     pub(crate) fn exchange(self, naming: &Naming) -> String {
         match self {
             Self::Commands => naming.command_exchange(),

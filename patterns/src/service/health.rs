@@ -9,10 +9,14 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use postrider_core::{ConnectionState, Error, Health, MissingResource, Transport};
+use postrider_core::{ConnectionState, Env, Error, Health, MissingResource, Transport};
 use tokio::{sync::watch, time::sleep};
 
-use super::part::RunningPart;
+use super::{
+    inventory::Inventory,
+    problems,
+    snapshot::{Problem, ProblemKind, Severity},
+};
 use crate::{
     consumer::{Gauge, RunStats, State, is_about_queue},
     io::{ExchangeWatch, standby},
@@ -27,6 +31,7 @@ pub struct ServiceMonitor {
     service: Arc<str>,
     transport: Arc<dyn Transport>,
     loops: Arc<[LoopMonitor]>,
+    inventory: Arc<Inventory>,
     phase: Arc<watch::Sender<ServicePhase>>,
 }
 
@@ -56,6 +61,8 @@ pub struct ServiceHealth {
     pub vanished: Vec<String>,
     /// Consume loops in the order of their parts, one for each queue.
     pub parts: Vec<PartHealth>,
+    /// What needs attention, the most severe first. The [snapshot](ServiceMonitor::snapshot) has the same problems.
+    pub problems: Vec<Problem>,
 }
 
 /// Phase of a service.
@@ -69,6 +76,16 @@ pub enum ServicePhase {
     Draining,
     /// The service has stopped.
     Stopped,
+}
+
+impl ServicePhase {
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Draining => "draining",
+            Self::Stopped => "stopped",
+        }
+    }
 }
 
 /// Health of a consume loop.
@@ -85,6 +102,8 @@ pub struct PartHealth {
     pub stats: RunStats,
     /// Number of messages that are being handled.
     pub unsettled: u64,
+    /// Why the part makes no progress although it runs, such as an unavailable store or a failing event.
+    pub problem: Option<String>,
 }
 
 /// State of a consume loop.
@@ -110,9 +129,21 @@ pub enum PartState {
     Ended(Option<Arc<Error>>),
 }
 
+impl PartState {
+    pub(super) const fn as_str(&self) -> &'static str {
+        match self {
+            Self::Consuming => "consuming",
+            Self::Held => "held",
+            Self::Stalled => "stalled",
+            Self::Paused { .. } => "paused",
+            Self::Ended(_) => "ended",
+        }
+    }
+}
+
 impl ServiceHealth {
     /// Returns whether the service works without a restart: no part is stalled or has ended, and the connection is not
-    /// [refused](Self::is_refused). Outages and missing resources do not count.
+    /// [refused](Self::is_refused). Outages of the broker or a store, and missing resources, do not count.
     #[must_use]
     pub fn is_live(&self) -> bool {
         let is_working =
@@ -126,13 +157,15 @@ impl ServiceHealth {
         }
     }
 
-    /// Returns whether all parts consume, the connection is open and not blocked, and no resource is missing.
+    /// Returns whether all parts consume, the connection is open and not blocked, no resource is missing, and all stores
+    /// accept changes.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.phase == ServicePhase::Running
             && self.parts.iter().all(|part| matches!(part.state, PartState::Consuming))
             && self.connection == ConnectionState::Connected
             && self.missing.is_empty()
+            && self.problems.iter().all(|problem| problem.severity != Severity::Down)
     }
 }
 
@@ -146,24 +179,15 @@ struct LoopMonitor {
 }
 
 impl ServiceMonitor {
-    pub(super) fn new(
-        service: &str,
-        transport: &Arc<dyn Transport>,
-        running_parts: &[RunningPart],
-    ) -> Self {
-        let loops = running_parts.iter().flat_map(|RunningPart { plan, started, .. }| {
-            started.gauges().into_iter().map(|mut gauge| {
-                if plan.has_standby(&gauge.queue) {
-                    // Another instance may be the active consumer.
-                    gauge.capacity = None;
-                }
-                LoopMonitor::new(&plan.part, gauge)
-            })
+    pub(super) fn new(service: &str, transport: &Arc<dyn Transport>, inventory: Inventory) -> Self {
+        let loops = inventory.parts.iter().flat_map(|part| {
+            part.gauges.iter().map(|gauge| LoopMonitor::new(&part.name, gauge.clone()))
         });
         Self {
             service: service.into(),
             transport: Arc::clone(transport),
             loops: loops.collect(),
+            inventory: Arc::new(inventory),
             phase: Arc::default(),
         }
     }
@@ -172,6 +196,14 @@ impl ServiceMonitor {
     #[must_use]
     pub fn service(&self) -> &str {
         &self.service
+    }
+
+    pub(super) fn inventory(&self) -> &Inventory {
+        &self.inventory
+    }
+
+    pub(super) fn env(&self) -> &Env {
+        self.transport.env()
     }
 
     pub(super) fn phase_guard(&self) -> PhaseGuard {
@@ -220,7 +252,7 @@ impl ServiceMonitor {
             missing.extend(new);
             vanished.insert(watch.entity());
         }
-        ServiceHealth {
+        let mut health = ServiceHealth {
             phase: *self.phase.borrow(),
             connection: state,
             node,
@@ -230,7 +262,30 @@ impl ServiceMonitor {
             degraded,
             vanished: vanished.into_iter().collect(),
             parts: self.loops.iter().map(LoopMonitor::health).collect(),
+            problems: Vec::new(),
+        };
+        // During a shutdown, parts end as they should.
+        if health.phase == ServicePhase::Running {
+            self.add_problems(&mut health);
         }
+        health
+    }
+
+    fn add_problems(&self, health: &mut ServiceHealth) {
+        let sampled = self.inventory.problems();
+        for part in &mut health.parts {
+            let is_cause = |it: &&Problem| {
+                it.part.as_ref() == Some(&part.part)
+                    && it.severity == Severity::Degraded
+                    && it.kind != ProblemKind::Backlog
+            };
+            let own = || sampled.iter().find(is_cause).cloned();
+            part.problem =
+                self.inventory.store_problem(&part.part).or_else(own).map(|it| it.message);
+        }
+        health.problems = problems::of_health(health);
+        health.problems.extend(sampled);
+        health.problems.sort_by_key(|problem| (problem.severity, problem.kind));
     }
 }
 
@@ -249,7 +304,13 @@ impl Drop for PhaseGuard {
     }
 }
 
+/// Detects stalls, and records the errors that end loops.
 pub(super) async fn watch(monitor: ServiceMonitor, stalled_after: Duration) {
+    let ends: Vec<_> = monitor.loops.iter().map(|it| it.record_end(monitor.env())).collect();
+    tokio::join!(join_all(ends), detect_stalls(&monitor, stalled_after));
+}
+
+async fn detect_stalls(monitor: &ServiceMonitor, stalled_after: Duration) {
     loop {
         sleep(stalled_after / (STALL_CHECKS - 1)).await;
         for consume_loop in &*monitor.loops {
@@ -280,6 +341,12 @@ impl LoopMonitor {
         match state.wait_for(|state| matches!(state, State::Ended(_))).await.as_deref() {
             Ok(State::Ended(Some(error))) => Some((self.part.clone(), Arc::clone(error))),
             _ => None,
+        }
+    }
+
+    async fn record_end(&self, env: &Env) {
+        if let Some((_, error)) = self.ended().await {
+            self.gauge.counters.last_failure.set(env.timestamp(), error);
         }
     }
 
@@ -330,6 +397,7 @@ impl LoopMonitor {
             state,
             stats,
             unsettled: counters.unsettled(&stats),
+            problem: None,
         }
     }
 }

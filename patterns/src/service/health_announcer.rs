@@ -4,7 +4,10 @@ use postrider_core::Escaped;
 use tokio::{task::JoinHandle, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::health::{PartState, ServiceHealth, ServiceMonitor};
+use super::{
+    health::{PartState, ServiceHealth, ServiceMonitor},
+    snapshot::{ProblemKind, Severity},
+};
 use crate::discovery::{Announcer, InstanceHealth};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,12 +92,28 @@ fn health_of(service: &ServiceHealth) -> InstanceHealth {
     let is_waiting =
         |state: &PartState| matches!(state, PartState::Held | PartState::Paused { .. });
     let find = |is: fn(&PartState) -> bool| service.parts.iter().find(|part| is(&part.state));
+    // The reasons are fixed, because each change is broadcast, and errors can quote messages.
+    let stuck_work =
+        service.problems.iter().filter(|it| it.severity == Severity::Degraded).find_map(|it| {
+            match it.kind {
+                ProblemKind::Projection => Some("a projection makes no progress"),
+                ProblemKind::Saga => Some("a saga makes no progress"),
+                ProblemKind::Outbox => Some("messages stay in the outbox"),
+                _ => None,
+            }
+        });
     if let Some(part) = find(is_bad) {
         let how = match part.state {
             PartState::Stalled => "is stalled",
             _ => "has ended",
         };
         InstanceHealth::Unhealthy(format!("{} {how}", part.part))
+    } else if service
+        .problems
+        .iter()
+        .any(|it| it.kind == ProblemKind::Store && it.severity == Severity::Down)
+    {
+        InstanceHealth::Unhealthy("a store is unavailable".to_owned())
     } else if let Some(part) = find(is_waiting) {
         InstanceHealth::Degraded(match &part.state {
             PartState::Paused { dead_letter_queue, .. } => {
@@ -104,6 +123,8 @@ fn health_of(service: &ServiceHealth) -> InstanceHealth {
         })
     } else if let Some(missing) = service.missing.iter().chain(&service.degraded).next() {
         InstanceHealth::Degraded(format!("{} is not restored", missing.entity))
+    } else if let Some(reason) = stuck_work {
+        InstanceHealth::Degraded(reason.to_owned())
     } else {
         InstanceHealth::Healthy
     }
@@ -130,6 +151,7 @@ mod tests {
             state,
             stats: RunStats::default(),
             unsettled: 0,
+            problem: None,
         };
         health_of(&ServiceHealth {
             node: None,
@@ -140,6 +162,7 @@ mod tests {
             missing,
             degraded: Vec::new(),
             vanished: Vec::new(),
+            problems: Vec::new(),
             parts: states.into_iter().enumerate().map(part).collect(),
         })
     }

@@ -9,9 +9,11 @@ use super::admin;
 use super::{
     background::Background,
     health::{self, ServiceMonitor},
+    inventory::Inventory,
     part::{Part, RunningPart},
     plan::{PartPlan, ServicePlan},
     running::{RunningService, stop_all},
+    sampling::Sampler,
     validation,
 };
 use crate::{
@@ -23,6 +25,7 @@ use crate::{
     routing::{Aggregator, Router, Splitter},
     rpc::RpcServer,
     saga::{RunningSagas, Sagas},
+    store::Store,
     streaming::StreamReceiver,
     work_queue::Worker,
 };
@@ -38,6 +41,7 @@ pub struct Service {
     /// In the order of their phases.
     parts: Vec<Box<dyn Part>>,
     announcements: Vec<Announcement>,
+    stores: Vec<Arc<dyn Store>>,
     stop_deadline: Duration,
     stalled_after: Duration,
     consumer_timeout: Duration,
@@ -53,6 +57,7 @@ impl Service {
             transport: Arc::clone(transport),
             parts: Vec::new(),
             announcements: Vec::new(),
+            stores: Vec::new(),
             stop_deadline: Duration::from_secs(30),
             stalled_after: Duration::from_secs(60),
             consumer_timeout: CONSUMER_TIMEOUT,
@@ -135,11 +140,21 @@ impl Service {
         self.add(Background::new(name.into(), run))
     }
 
+    /// Adds a store that only handlers use. The service is not ready while it is unavailable or refuses changes, and
+    /// reports messages that stay in its outbox. The stores of sagas, relays, projections and idempotent handlers are
+    /// added with their parts.
+    ///
+    /// The check writes one item every 4 seconds, so do not add a store that is meant to be read-only.
+    pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
+        self.stores.push(Arc::clone(store));
+        self
+    }
+
     /// Announces the service for discovery, from the start of all parts until shutdown.
     ///
-    /// The health is unhealthy if a part has ended or is stalled, and degraded if a part is paused or waits for its
-    /// first rules, or a resource is missing. Changes are announced within a second. Call this repeatedly to announce
-    /// several names.
+    /// The health is unhealthy if a part has ended or is stalled, or a store is unavailable. It is degraded if a part is
+    /// paused or waits for its first rules, a resource is missing, or a projection, saga or outbox makes no progress.
+    /// Changes are announced within a second. Call this repeatedly to announce several names.
     pub fn announce(mut self, announcement: Announcement) -> Self {
         self.announcements.push(announcement);
         self
@@ -172,8 +187,8 @@ impl Service {
         self
     }
 
-    /// Serves `/health`, `/ready`, `/metrics` and `/plan` over HTTP at this address while the service runs. With port
-    /// 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication, so only your
+    /// Serves `/health`, `/ready`, `/snapshot`, `/metrics` and `/plan` over HTTP at this address while the service runs.
+    /// With port 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication, so only your
     /// orchestrator should reach it. Default: none.
     ///
     /// `/metrics` contains the metrics of the whole program, if it has not installed a recorder of the crate `metrics`.
@@ -248,26 +263,40 @@ impl Service {
             Some(address) => Some(admin::Listener::bind(address, &plan, &self.transport).await?),
             None => None,
         };
-        let Self { name, transport, parts, announcements, stop_deadline, stalled_after, .. } = self;
+        let Self {
+            name,
+            transport,
+            parts,
+            announcements,
+            stores,
+            stop_deadline,
+            stalled_after,
+            ..
+        } = self;
         let declarations: Vec<_> = parts.iter().map(|part| part.declare()).collect();
         for (declaration, plan) in declarations.into_iter().zip(&plan.parts) {
             declaration.await.map_err(|error| failed(&name, &plan.part, error))?;
         }
         let mut running_parts = Vec::with_capacity(plan.parts.len());
         for (part, plan) in parts.into_iter().zip(plan.parts) {
-            let phase = part.phase();
+            let (phase, stores) =
+                (part.phase(), part.plan(&transport).map(|plan| plan.stores).unwrap_or_default());
             match part.start(Arc::clone(&transport)).await {
-                Ok(started) => running_parts.push(RunningPart { phase, plan, started }),
+                Ok(started) => running_parts.push(RunningPart { phase, plan, stores, started }),
                 Err(error) => {
                     stop_all(running_parts, stop_deadline, &CancellationToken::new()).await;
                     return Err(failed(&name, &plan.part, error));
                 }
             }
         }
-        let monitor = ServiceMonitor::new(&name, &transport, &running_parts);
-        let stall_detector = tokio::spawn(health::watch(monitor.clone(), stalled_after));
-        let mut running =
-            RunningService::new(running_parts, stop_deadline, monitor, stall_detector);
+        let mut sampler = Sampler::new(&transport);
+        let inventory = Inventory::new(&name, &transport, &running_parts, &stores, &mut sampler);
+        let monitor = ServiceMonitor::new(&name, &transport, inventory);
+        let watching = health::watch(monitor.clone(), stalled_after);
+        let watcher = tokio::spawn(async move {
+            tokio::join!(watching, sampler.run());
+        });
+        let mut running = RunningService::new(running_parts, stop_deadline, monitor, watcher);
         for announcement in announcements {
             let part = announcement_name(&announcement);
             match announcement.start(&transport).await {

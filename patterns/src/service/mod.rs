@@ -5,7 +5,7 @@
 //! - [`ServiceMonitor`] reports the health of each part, and detects stalled parts, which receive nothing although
 //!   messages are waiting.
 //! - On shutdown, all parts stop consuming and then finish their messages within one deadline.
-//! - With the feature `admin` it serves `/health`, `/ready`, `/metrics` and `/plan` over HTTP.
+//! - With the feature `admin` it serves `/health`, `/ready`, `/snapshot`, `/metrics` and `/plan` over HTTP.
 //!
 //! # Example: plan, start and stop a service
 //!
@@ -50,20 +50,24 @@ mod describe;
 mod health;
 mod health_announcer;
 mod host;
+mod inventory;
 mod part;
 mod patterns;
 mod plan;
+mod problems;
 mod running;
+mod sampling;
 mod signals;
 mod snapshot;
 mod validation;
 
+pub use crate::message::{Route, RouteKind};
 pub use definitions::definitions;
 pub use health::{PartHealth, PartState, ServiceHealth, ServiceMonitor, ServicePhase};
 pub use host::Service;
 pub use plan::{PartPlan, ServicePlan};
 pub use running::{PartReport, RunningService, ServiceReport};
 pub use snapshot::{
-    LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, Route, RouteKind,
-    ServiceSnapshot, Severity,
+    LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, ServiceSnapshot,
+    Severity,
 };

@@ -7,7 +7,10 @@ use postrider_core::{Result, Transport};
 use tokio_util::sync::CancellationToken;
 
 use super::plan::PartPlan;
-use crate::consumer::{ConsumerPlan, Gauge, Running, StopReport};
+use crate::{
+    consumer::{ConsumerPlan, Gauge, Running, StopReport},
+    store::Store,
+};
 
 /// When a part starts and stops. Parts start in this order, after all of them have [declared](Part::declare).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +65,20 @@ pub(super) trait Started: Send + Sync {
 pub(super) struct RunningPart {
     pub(super) phase: Phase,
     pub(super) plan: PartPlan,
+    /// The stores that the part needs.
+    pub(super) stores: Vec<Arc<dyn Store>>,
     pub(super) started: Box<dyn Started>,
+}
+
+impl RunningPart {
+    pub(super) fn gauges(&self) -> Vec<Gauge> {
+        let mut gauges = self.started.gauges();
+        for gauge in gauges.iter_mut().filter(|gauge| self.plan.has_standby(&gauge.queue)) {
+            // Another instance may be the active consumer.
+            gauge.capacity = None;
+        }
+        gauges
+    }
 }
 
 pub(super) fn starting<S: Started + 'static>(

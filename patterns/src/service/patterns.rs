@@ -144,7 +144,7 @@ impl Part for (RunningSagas, HoldExtension) {
 
     /// Their queues and exchanges were declared when they started.
     fn plan(&self, _: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        Ok(ConsumerPlan::empty())
+        Ok(ConsumerPlan::empty().using([self.0.store()]))
     }
 
     fn start(self: Box<Self>, _: Arc<dyn Transport>) -> Starting {

@@ -1,8 +1,15 @@
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 use postrider_core::{Binding, Exchange, Queue, QueueKind, Target, Topology};
 
-use crate::consumer::{ConsumerPlan, Jitter, RetryPolicy};
+use crate::{
+    consumer::{ConsumerPlan, Jitter, RetryPolicy},
+    message::Route,
+};
 
 /// What a service will declare and consume.
 ///
@@ -39,6 +46,8 @@ pub struct PartPlan {
     pub held: Duration,
     /// The declared queues, exchanges and bindings.
     pub topology: Topology,
+    /// The messages for which the part has handlers.
+    pub handles: Vec<Route>,
 }
 
 impl ServicePlan {
@@ -52,7 +61,7 @@ impl ServicePlan {
 
 impl PartPlan {
     pub(super) fn new(part: String, plan: ConsumerPlan) -> Self {
-        let ConsumerPlan { topology, queues, settings, prefetch, retry, held } = plan;
+        let ConsumerPlan { topology, queues, settings, prefetch, retry, held, handles, .. } = plan;
         Self {
             part,
             queues,
@@ -62,7 +71,18 @@ impl PartPlan {
             retry,
             held,
             topology,
+            handles,
         }
+    }
+
+    /// Names each declared queue, exchange and binding once.
+    pub(super) fn declarations(&self) -> Vec<String> {
+        let Topology { queues, exchanges, bindings, .. } = &self.topology;
+        let queues = queues.iter().map(|queue| format!("queue '{}'", queue.name));
+        let exchanges = exchanges.iter().map(|exchange| format!("exchange '{}'", exchange.name));
+        let bindings = bindings.iter().map(|binding| format!("binding {binding}"));
+        let mut seen = BTreeSet::new();
+        queues.chain(exchanges).chain(bindings).filter(|it| seen.insert(it.clone())).collect()
     }
 
     /// Whether only one instance at a time consumes the queue.

@@ -23,14 +23,15 @@ pub struct RunningService {
     stop_deadline: Duration,
     monitor: ServiceMonitor,
     phase_guard: PhaseGuard,
-    stall_detector: StallDetector,
+    watcher: Watcher,
     #[cfg(feature = "admin")]
     admin: Option<Endpoint>,
 }
 
-struct StallDetector(JoinHandle<()>);
+/// The task that detects stalls and takes samples.
+struct Watcher(JoinHandle<()>);
 
-impl Drop for StallDetector {
+impl Drop for Watcher {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -75,7 +76,7 @@ impl RunningService {
         parts: Vec<RunningPart>,
         stop_deadline: Duration,
         monitor: ServiceMonitor,
-        stall_detector: JoinHandle<()>,
+        watcher: JoinHandle<()>,
     ) -> Self {
         Self {
             parts,
@@ -83,7 +84,7 @@ impl RunningService {
             stop_deadline,
             phase_guard: monitor.phase_guard(),
             monitor,
-            stall_detector: StallDetector(stall_detector),
+            watcher: Watcher(watcher),
             #[cfg(feature = "admin")]
             admin: None,
         }
@@ -180,8 +181,8 @@ impl RunningService {
     }
 
     async fn stop_or_abort(self, abort: &CancellationToken) -> ServiceReport {
-        let Self { parts, announced, stop_deadline, phase_guard, stall_detector, .. } = self;
-        drop(stall_detector);
+        let Self { parts, announced, stop_deadline, phase_guard, watcher, .. } = self;
+        drop(watcher);
         phase_guard.start_draining();
         let (parts, ()) = tokio::join!(
             stop_all(parts, stop_deadline, abort),

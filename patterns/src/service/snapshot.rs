@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
+use crate::message::Route;
+
 /// What one instance of a service does, and how it is doing. [`ServiceMonitor::snapshot`](super::ServiceMonitor::snapshot)
 /// returns it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -84,7 +86,7 @@ pub struct QueueSnapshot {
     pub name: String,
     /// Messages that wait in the broker.
     pub waiting: Option<u64>,
-    /// Messages that this instance is handling.
+    /// Messages that this instance is handling. The first partition of an ordered subscription counts those of all.
     pub unsettled: u64,
     /// The queue of its dead letters.
     pub dead_letter_queue: Option<String>,
@@ -103,44 +105,6 @@ pub struct OutboxSnapshot {
     pub oldest_age_seconds: u64,
     /// Messages that a relay has [set aside](crate::outbox::UnpublishedMessage).
     pub unpublished: u64,
-}
-
-/// A type of message, and where it is sent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Route {
-    /// The pattern.
-    pub kind: RouteKind,
-    /// The type of the event or task, or the name of the method. Subscriptions may have wildcards in it.
-    pub message_type: String,
-    /// The exchange; `None` for messages that are sent to a queue.
-    pub exchange: Option<String>,
-    /// The routing key, or else the name of the queue.
-    pub address: String,
-}
-
-/// The pattern of a [`Route`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum RouteKind {
-    /// An event.
-    Event,
-    /// A task.
-    Task,
-    /// The request of a call.
-    Call,
-    /// A command.
-    Command,
-    /// A query.
-    Query,
-    /// The offer of a large payload.
-    Stream,
-    /// Any other message, such as the input of a router.
-    #[default]
-    #[serde(other)]
-    Message,
 }
 
 /// The latest failure of a part.
@@ -171,6 +135,22 @@ pub struct Problem {
     pub message: String,
 }
 
+impl Problem {
+    pub(crate) const fn new(severity: Severity, kind: ProblemKind, message: String) -> Self {
+        Self { severity, kind, part: None, subject: None, message }
+    }
+
+    pub(crate) fn of_part(mut self, part: &str) -> Self {
+        self.part = Some(part.to_owned());
+        self
+    }
+
+    pub(crate) fn about(mut self, subject: &str) -> Self {
+        self.subject = Some(subject.to_owned());
+        self
+    }
+}
+
 /// How much a [`Problem`] affects a service. The most severe sorts first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -178,7 +158,7 @@ pub struct Problem {
 pub enum Severity {
     /// The service is not ready.
     Down,
-    /// Some work makes no progress, but the service is ready.
+    /// Some work makes no progress or is late, but the service is ready.
     Degraded,
     /// The service works, but something waits for an operator.
     #[default]

@@ -37,5 +37,8 @@ pub(crate) const PRESENCE: &str = "postrider.presence";
 /// The tenant that has taken over the work of another, by the name of that one.
 pub(crate) const SUCCESSOR: &str = "postrider.successor";
 
+/// Written regularly to check that the store accepts changes, by the name of the service.
+pub(crate) const PROBE: &str = "postrider.probe";
+
 /// No kind of items: it stands for messages where a store expects a kind.
 pub(crate) const OUTBOX: &str = "outbox";

@@ -188,6 +188,14 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Env::system().timestamp()
     }
 
+    /// Returns the error of a change that failed for lack of space within the last 15 seconds, without I/O. Default: none.
+    ///
+    /// A [`Service`](crate::Service) is not ready then. Its own check would not notice, because a database on a full disk
+    /// can still overwrite a small item.
+    fn space_shortage(&self) -> Option<String> {
+        None
+    }
+
     /// Whether the store has a feature. Default: none.
     fn supports(&self, _feature: StoreFeature) -> bool {
         false

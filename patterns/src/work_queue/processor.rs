@@ -21,7 +21,7 @@ use crate::{
     codec::{Codec, CodecError, Limits},
     consumer::{
         Context, Count, Counters, Disposition, HandlerRunner, MAX_HOLD, MiddlewareStack, Process,
-        PutBack, RetryPolicy, catch_panic,
+        PutBack, catch_panic,
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
@@ -321,8 +321,8 @@ impl Process for TaskProcessor {
         }
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

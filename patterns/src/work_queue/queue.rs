@@ -13,8 +13,11 @@ use super::{DEFAULT_PRIORITY, SubmitOptions, Task, tracker::Tracker, wire};
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
-    io::{declare_quietly, to_outbox},
-    message::{MessageId, Naming, dead_letter_topology, dead_lettering_queue, headers, random_id},
+    io::{SentRoutes, declare_quietly, to_outbox},
+    message::{
+        MessageId, Naming, RouteKind, dead_letter_topology, dead_lettering_queue, headers,
+        random_id,
+    },
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Tenant},
     telemetry,
@@ -40,6 +43,7 @@ pub(super) struct Inner {
     pub(super) tracker: tokio::sync::Mutex<Option<Arc<Tracker>>>,
     codec: Codec,
     tenant: Tenant,
+    sent: Arc<SentRoutes>,
     declared: Mutex<HashSet<&'static str>>,
     /// Queues with a logged warning.
     without_worker: Mutex<HashSet<&'static str>>,
@@ -225,6 +229,7 @@ impl Inner {
             None => message.correlation_id = Some(id.clone().into()),
         }
         let address = Address::queue(self.naming.task_queue(T::QUEUE));
+        self.sent.add(RouteKind::Task, T::TYPE, &address);
         let envelope = Envelope::new(address, message).after(options.delay_from(now));
         Ok((MessageId::new(id), envelope))
     }
@@ -286,6 +291,7 @@ impl WorkQueueBuilder {
         Ok(WorkQueue {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
+                sent: SentRoutes::of(&self.transport),
                 transport: self.transport,
                 publisher,
                 naming,

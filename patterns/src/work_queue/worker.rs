@@ -1,7 +1,8 @@
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use postrider_core::{
-    Capabilities, ConsumerOptions, Error, ErrorKind, PublisherOptions, Result, Topology, Transport,
+    Address, Capabilities, ConsumerOptions, Error, ErrorKind, PublisherOptions, Result, Topology,
+    Transport,
 };
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,7 @@ use crate::{
     error::HandlerError,
     idempotency::{IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
     io::{BackgroundPublisher, declare, declare_if_permitted},
-    message::Naming,
+    message::{Naming, Route, RouteKind},
     middleware::Defaults,
     store::Tenant,
 };
@@ -205,7 +206,12 @@ impl Worker {
         self.check(&defaults, capabilities)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID, capabilities);
         let queue = defaults.naming.task_queue(&self.queue);
-        let plan = ConsumerPlan::new(topology, vec![queue], self.settings).with_retry(&self.retry);
+        let address = Address::queue(queue.clone());
+        let plan = ConsumerPlan::new(topology, vec![queue], self.settings)
+            .with_retry(&self.retry)
+            .handling(self.handlers.keys().map(|task| Route::new(RouteKind::Task, task, &address)))
+            .using(self.idempotency_store.backing_store())
+            .using(self.middleware.stores(&defaults.middleware));
         Ok(match RetryMode::of_durable_queue(capabilities) {
             RetryMode::ByCaller => plan,
             RetryMode::InProcess => plan.held(self.retry.max_total_delay()),

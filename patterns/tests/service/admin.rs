@@ -126,6 +126,12 @@ async fn reports_the_error_of_an_ended_part(world: &World) {
     assert!(part["error"].as_str().unwrap().contains("job"), "{part}");
     assert_eq!(body["parts"][1]["state"], "consuming");
     assert_eq!(get_json(address, "/ready").await.0, 503);
+    let (status, snapshot) = get_json(address, "/snapshot").await;
+    assert_eq!((status, &snapshot["parts"][0]["state"]), (200, &"ended".into()));
+    for problems in [&body["problems"], &snapshot["problems"]] {
+        let is_ended = |it: &Value| it["kind"] == "part" && it["part"] == "worker job";
+        assert!(problems.as_array().unwrap().iter().any(is_ended), "{problems}");
+    }
     let (_, text) = get(address, "/metrics").await.unwrap();
     assert!(text.contains("postrider_service_live{service=\"mail\"} 0"), "{text}");
 }

@@ -15,10 +15,12 @@ mod outage;
 mod plan;
 #[cfg(unix)]
 mod signals;
+mod snapshot;
 mod stalls;
 mod start;
 mod start_order;
 mod stop;
+mod stores;
 
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
@@ -30,6 +32,9 @@ use postrider_patterns::{
 };
 use support::{Created, TIMEOUT, World};
 use tokio::time::{sleep, timeout};
+
+/// The time within which health and snapshots show a problem.
+const VISIBLE: Duration = Duration::from_secs(15);
 
 fn service(transport: &Arc<dyn Transport>) -> Service {
     Service::new("mail", transport)
@@ -89,6 +94,8 @@ fn main() -> ExitCode {
         stop::TESTS,
         stalls::TESTS,
         durable::TESTS,
+        snapshot::TESTS,
+        stores::TESTS,
         announcement::TESTS,
         outage::TESTS,
         #[cfg(feature = "admin")]

@@ -139,7 +139,7 @@ impl Projection {
     }
 
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
-        self.handler().map(|_| ConsumerPlan::empty())
+        self.handler().map(|_| ConsumerPlan::empty().using([Arc::clone(&self.store)]))
     }
 
     fn handler(&self) -> Result<Handler> {

@@ -21,7 +21,7 @@ use super::{
     standby_probe::StandbyProbe,
 };
 use crate::{
-    io::{Need, standby},
+    io::{Need, SentRoutes, standby},
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
     rpc::{check_limits, unconfirmed},
@@ -194,6 +194,7 @@ impl RpcClientBuilder {
         tokio::spawn(ended.clone().run_until_cancelled_owned(receive));
         Ok(RpcClient {
             inner: Arc::new(Inner {
+                sent: SentRoutes::of(&transport),
                 transport,
                 publisher,
                 unconfirmed,

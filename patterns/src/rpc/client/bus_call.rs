@@ -50,7 +50,7 @@ impl RpcClient {
         let inner = &*self.inner;
         let exchange = bus.exchange(&inner.naming);
         let address = Address::exchange(exchange.clone(), bus.routing_key(routed_as));
-        let call = inner.call_to(address, exchange, request_type, &options)?;
+        let call = inner.call_to((bus.route_kind(), address), exchange, request_type, &options)?;
         let is_foreign = bus == Bus::Commands && inner.results.is_some();
         let codec = if is_foreign { Codec::Json } else { inner.codec };
         let request = inner.message(&call, &options, |id, now| {

@@ -32,9 +32,9 @@ use super::{
 use crate::{
     codec::{Codec, CodecError, Limits},
     consumer::Context,
-    io::{Backoff, ExchangeWatch, standby},
-    message::{Naming, headers},
-    rpc::{RpcError, unconfirmed, wire},
+    io::{Backoff, ExchangeWatch, SentRoutes, standby},
+    message::{Naming, RouteKind, headers},
+    rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
     telemetry::Operation,
 };
 
@@ -64,6 +64,7 @@ pub(super) struct Inner {
     pub(super) limits: Limits,
     pub(super) timeout: Duration,
     pub(super) retries: AtomicU64,
+    pub(super) sent: Arc<SentRoutes>,
     /// Ends the task that receives replies.
     pub(super) _replies: DropGuard,
 }
@@ -79,17 +80,21 @@ impl Inner {
         method: &'a str,
         options: &CallOptions,
     ) -> Result<Call<'a>, RpcError> {
-        self.call_to(Address::queue(self.naming.rpc_queue(service)), service, method, options)
+        let address = Address::queue(self.naming.rpc_queue(service));
+        self.call_to((RouteKind::Call, address), service, method, options)
     }
 
     pub(super) fn call_to<'a>(
         &self,
-        address: Address,
+        (kind, address): (RouteKind, Address),
         service: impl Into<Cow<'a, str>>,
         method: &'a str,
         options: &CallOptions,
     ) -> Result<Call<'a>, RpcError> {
         address.check("call")?;
+        if method != Withdraw::METHOD {
+            self.sent.add(kind, method, &address);
+        }
         let timeout = options.effective_timeout(self.timeout);
         let call = Call {
             service: service.into(),

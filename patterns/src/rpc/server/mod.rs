@@ -21,7 +21,7 @@ use std::{
 
 use futures_util::{Stream, StreamExt, stream};
 use postrider_core::{
-    Binding, Consumer, ConsumerOptions, Error, ErrorKind, Escaped, Exchange, Overflow,
+    Address, Binding, Consumer, ConsumerOptions, Error, ErrorKind, Escaped, Exchange, Overflow,
     PublisherOptions, QueueKind, Result, Topology, Transport,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -42,7 +42,7 @@ use crate::{
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
     io::{Need, declare, declare_if_permitted, keep_bound},
-    message::{Naming, check_name_part, dead_letter_topology},
+    message::{Naming, Route, RouteKind, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::{Store, Tenant},
 };
@@ -311,7 +311,21 @@ impl RpcServer {
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID);
-        Ok(ConsumerPlan::new(topology, vec![self.queue(&defaults.naming)], self.settings))
+        let other_keys = || self.idempotency_store.as_ref()?.backing_store();
+        Ok(ConsumerPlan::new(topology, vec![self.queue(&defaults.naming)], self.settings)
+            .handling(self.methods.keys().map(|method| self.route(&defaults.naming, method)))
+            .using(self.store.clone().or_else(other_keys))
+            .using(self.middleware.stores(&defaults.middleware)))
+    }
+
+    fn route(&self, naming: &Naming, method: &str) -> Route {
+        match self.bus {
+            None => Route::new(RouteKind::Call, method, &Address::queue(self.queue(naming))),
+            Some(bus) => {
+                let address = Address::exchange(bus.exchange(naming), bus.routing_key(method));
+                Route::new(bus.route_kind(), method, &address)
+            }
+        }
     }
 
     pub(crate) fn topology(&self, naming: &Naming, id: &str) -> Topology {

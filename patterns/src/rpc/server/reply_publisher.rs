@@ -66,6 +66,10 @@ impl ReplyPublisher {
             error.message()
         };
         let time = self.env.timestamp();
+        // A rejection is a regular answer.
+        if error.class() != ErrorClass::Rejected {
+            self.counters.last_failure.set(time, error);
+        }
         match self.format(codec).encode_error(error.code(), message, time) {
             Ok(body) => {
                 let mut reply = wire::with_error_headers(Message::new(body), codec, error);

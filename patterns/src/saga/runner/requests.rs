@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use postrider_core::{
-    Binding, DeliveryInfo, Envelope, ErrorKind, Escaped, Exchange, Message, PublisherOptions,
-    Result, Topology, Transport,
+    Address, Binding, DeliveryInfo, Envelope, ErrorKind, Escaped, Exchange, Message,
+    PublisherOptions, Result, Topology, Transport,
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -20,7 +20,7 @@ use crate::{
     },
     error::{ErrorClass, HandlerError, codes},
     io::{Backoff, declare, keep_bound},
-    message::{Naming, dead_letter_topology, dead_lettering_queue},
+    message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
     saga::steps::{SagaStep, StepSaga},
     store::Changes,
@@ -117,6 +117,10 @@ pub(super) fn topology(naming: &Naming, queue: &str) -> Topology {
         .bind(binding)
 }
 
+pub(super) fn route(naming: &Naming) -> Route {
+    Route::new(RouteKind::Message, "", &Address::exchange(naming.saga_exchange(), ROUTING_KEYS))
+}
+
 struct RequestProcessor {
     instance: Arc<Instance>,
     handler_runner: HandlerRunner,
@@ -151,8 +155,8 @@ impl Process for RequestProcessor {
         }
     }
 
-    fn retry_policy(&self) -> Option<&RetryPolicy> {
-        Some(self.handler_runner.policy())
+    fn handler_runner(&self) -> Option<&HandlerRunner> {
+        Some(&self.handler_runner)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
     error::SagaError,
     io::Backoff,
     outbox::{Hold, HoldExtension},
-    store::Changes,
+    store::{Changes, Store},
 };
 
 /// The time in which tasks end after they were aborted, unless they block their thread.
@@ -70,6 +70,10 @@ impl RunningSagas {
             capacity: None,
         };
         [sagas].into_iter().chain(self.tasks().iter().map(Running::gauge)).collect()
+    }
+
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.instance.store)
     }
 
     /// Keeps the relay waiting, unless it has begun to publish.

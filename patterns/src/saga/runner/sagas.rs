@@ -151,7 +151,10 @@ impl Sagas {
         for queue in &queues {
             topology = topology.and(requests::topology(&naming, queue));
         }
-        Ok(ConsumerPlan::new(topology, queues, Settings::default()))
+        let routes =
+            Vec::from_iter(self.options.accepts_requests.then(|| requests::route(&naming)));
+        let plan = ConsumerPlan::new(topology, queues, Settings::default());
+        Ok(plan.handling(routes).using([Arc::clone(&self.store)]))
     }
 
     /// Replays all unfinished sagas of this tenant with the functions of this program, without effects. Returns those that
@@ -191,20 +194,21 @@ impl Sagas {
         }
         let env = transport.env().clone();
         let abort = CancellationToken::new();
+        let counters = Arc::new(Counters::new("sagas"));
         let instance = Arc::new(Instance {
             store,
             owner: env.new_id(),
             lanes: Lanes::new(Tenant::of(&transport), functions.keys()),
             functions,
             options,
-            steps: StepRunner::new(client, env.clone()),
+            steps: StepRunner::new(client, env.clone(), counters.last_failure.clone()),
             env,
             bus,
             slots: Arc::default(),
             alarms: Alarms::default(),
             outcomes: Arc::default(),
             tasks: TaskTracker::new(),
-            counters: Arc::new(Counters::new("sagas")),
+            counters,
             stop: abort.child_token(),
             abort,
         });

@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::{active_saga::ActiveSaga, info::SagaStatus};
 use crate::{
     codec::FiniteJson,
-    error::{HandlerError, RpcError, codes},
+    consumer::LastFailure,
+    error::{ErrorClass, HandlerError, RpcError, codes},
     io::Backoff,
     message::format_time,
     rpc::{Bus, CallOptions, CommandBody, RpcClient},
@@ -49,6 +50,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 pub(super) struct StepRunner {
     client: RpcClient,
     env: Env,
+    last_failure: LastFailure,
     /// Set when the exchange of commands is declared. Programs without commands may lack the permission.
     command_exchange: Arc<OnceCell<()>>,
 }
@@ -68,8 +70,8 @@ pub(super) struct Done {
 }
 
 impl StepRunner {
-    pub(super) fn new(client: RpcClient, env: Env) -> Self {
-        Self { client, env, command_exchange: Arc::default() }
+    pub(super) fn new(client: RpcClient, env: Env, last_failure: LastFailure) -> Self {
+        Self { client, env, last_failure, command_exchange: Arc::default() }
     }
 
     /// Checks that the calls and undos of a new entry can be sent.
@@ -229,6 +231,10 @@ impl Attempts {
                 && self.wait(effect, FIRST_DELAY).await
             {
                 continue;
+            }
+            if error.class() != ErrorClass::Rejected && !self.cancellation.is_cancelled() {
+                let failure = format_args!("a step of saga '{}' failed: {error}", self.saga);
+                self.runner.last_failure.set(self.runner.env.timestamp(), failure);
             }
             let delay = backoff.next_delay().max(error.retry_after().unwrap_or_default());
             let is_last = retries >= self.max_retries || !error.class().is_retryable();

@@ -3,13 +3,13 @@ use serde_json::{Value, json};
 
 use crate::{
     deprecated::admin::with_old_keys,
-    service::{PartHealth, PartState, ServiceHealth, ServicePhase},
+    service::{PartHealth, PartState, ServiceHealth},
 };
 
 pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
     json!({
         "service": service,
-        "phase": phase(health.phase),
+        "phase": health.phase.as_str(),
         "node": health.node,
         "connect_error": health.connect_error,
         "refused": health.is_refused,
@@ -19,6 +19,7 @@ pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
         "degraded": health.degraded.iter().map(missing).collect::<Vec<_>>(),
         "missing": health.missing.iter().map(missing).collect::<Vec<_>>(),
         "vanished": health.vanished,
+        "problems": health.problems,
         "parts": health.parts.iter().map(part).map(with_old_keys).collect::<Vec<_>>(),
     })
 }
@@ -29,21 +30,19 @@ fn missing(resource: &MissingResource) -> Value {
 
 fn part(part: &PartHealth) -> Value {
     let (mut paused_queue, mut full_queue) = (None, None);
-    let (state, error) = match &part.state {
-        PartState::Consuming => ("consuming", None),
-        PartState::Held => ("held", None),
-        PartState::Stalled => ("stalled", None),
+    let error = match &part.state {
         PartState::Paused { queue, dead_letter_queue, reason } => {
             (paused_queue, full_queue) = (Some(queue), Some(dead_letter_queue));
-            ("paused", Some(reason.clone()))
+            Some(reason.clone())
         }
-        PartState::Ended(error) => ("ended", error.as_ref().map(ToString::to_string)),
+        PartState::Ended(error) => error.as_ref().map(ToString::to_string),
+        _ => part.problem.clone(),
     };
     let stats = part.stats;
     json!({
         "part": part.part,
         "queue": part.queue,
-        "state": state,
+        "state": part.state.as_str(),
         "error": error,
         "paused_queue": paused_queue,
         "dead_letter_queue": full_queue,
@@ -62,14 +61,6 @@ fn part(part: &PartHealth) -> Value {
     })
 }
 
-const fn phase(phase: ServicePhase) -> &'static str {
-    match phase {
-        ServicePhase::Running => "running",
-        ServicePhase::Draining => "draining",
-        ServicePhase::Stopped => "stopped",
-    }
-}
-
 const fn connection(state: ConnectionState) -> &'static str {
     match state {
         ConnectionState::Connected => "connected",
@@ -83,7 +74,7 @@ const fn connection(state: ConnectionState) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::RunStats;
+    use crate::{RunStats, service::ServicePhase};
 
     #[test]
     fn health_names_paused_queues_and_missing_resources() {
@@ -97,6 +88,7 @@ mod tests {
             },
             stats: RunStats::default(),
             unsettled: 1,
+            problem: None,
         };
         let missing = MissingResource::new("queue 'invoices'".to_owned(), "locked".to_owned());
         let health = ServiceHealth {
@@ -109,6 +101,7 @@ mod tests {
             degraded: Vec::new(),
             vanished: vec!["queue 'dead_letter_orders'".to_owned()],
             parts: vec![part],
+            problems: Vec::new(),
         };
         let body = json("shop", &health);
         assert_eq!((&body["live"], &body["ready"]), (&json!(true), &json!(false)));

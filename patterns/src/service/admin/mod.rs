@@ -109,6 +109,7 @@ fn routes(monitor: ServiceMonitor, plan: String, definitions: String) -> Router 
     Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
+        .route("/snapshot", get(snapshot))
         .route("/metrics", get(metrics))
         .route("/plan", get(|| async { plan }))
         .route("/definitions", get(|| async { definitions }))
@@ -130,6 +131,10 @@ async fn health(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
 async fn ready(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
     let health = monitor.health();
     (status(health.is_ready()), Json(body::json(monitor.service(), &health)))
+}
+
+async fn snapshot(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
+    Json(monitor.snapshot())
 }
 
 async fn metrics(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {

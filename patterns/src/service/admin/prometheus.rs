@@ -120,6 +120,7 @@ mod tests {
             state,
             stats: RunStats::default(),
             unsettled: 2,
+            problem: None,
         };
         let health = ServiceHealth {
             node: None,
@@ -130,6 +131,7 @@ mod tests {
             missing: Vec::new(),
             degraded: Vec::new(),
             vanished: Vec::new(),
+            problems: Vec::new(),
             parts: vec![part("worker a", PartState::Consuming), part("b", PartState::Stalled)],
         };
         let mut text = String::new();

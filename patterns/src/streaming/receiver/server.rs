@@ -1,8 +1,8 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use postrider_core::{
-    ConsumerOptions, Error, ErrorKind, PublisherOptions, Queue, QueueKind, Result, Topology,
-    Transport, check_name,
+    Address, ConsumerOptions, Error, ErrorKind, PublisherOptions, Queue, QueueKind, Result,
+    Topology, Transport, check_name,
 };
 use tokio::sync::Semaphore;
 
@@ -19,6 +19,7 @@ use crate::{
     deprecated::Overrides,
     error::HandlerError,
     io::{Need, declare},
+    message::{Route, RouteKind},
     middleware::Defaults,
     streaming::{budget::Budget, limits},
 };
@@ -151,7 +152,9 @@ impl StreamReceiver {
             ..consumer::Settings::default()
         };
         let queue = Defaults::of(transport).naming.stream_queue(&self.service);
-        let mut plan = ConsumerPlan::new(topology(&queue, self.queue_kind), vec![queue], settings);
+        let route = Route::new(RouteKind::Stream, "", &Address::queue(queue.clone()));
+        let mut plan = ConsumerPlan::new(topology(&queue, self.queue_kind), vec![queue], settings)
+            .handling([route]);
         plan.prefetch = PREFETCH;
         Ok(plan)
     }
@@ -200,6 +203,7 @@ impl StreamReceiver {
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let options = ConsumerOptions::default().with_prefetch(PREFETCH);
         let counters = Arc::new(Counters::new(&queue));
+        counters.consumes([(queue.clone(), None)]);
         let consumer = offers.consume(options, &counters).await?;
         let control = LoopControl::default();
         let lingering = settings.concurrency.saturating_mul(MAX_LINGERING);

@@ -230,6 +230,7 @@ impl Session {
             }),
             (Err(error), _) => {
                 tracing::warn!(id = %self.id, error = %Escaped(&error), "stream handler failed");
+                self.record_failure(&error);
                 ToSender::Fail(Fail {
                     code: error.code().to_owned(),
                     class: error.class(),
@@ -240,11 +241,16 @@ impl Session {
         });
     }
 
+    fn record_failure(&self, error: impl std::fmt::Display) {
+        self.shared.counters.last_failure.set(self.shared.transport.env().timestamp(), error);
+    }
+
     fn fail(&mut self, error: StreamError) {
         if self.complete.is_some() || self.outcome.is_some() {
             return;
         }
         tracing::warn!(id = %self.id, error = %Escaped(&error), "stream failed");
+        self.record_failure(&error);
         self.outcome = Some(ToSender::Fail(Fail::of(&error, error.is_resumable())));
         self.end_reader(error);
     }

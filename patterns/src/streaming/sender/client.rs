@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     codec::Codec,
-    io::Need,
-    message::{Naming, random_id, well_formed},
+    io::{Need, SentRoutes},
+    message::{Naming, RouteKind, random_id, well_formed},
     middleware::Defaults,
     streaming::{
         Progress, StreamError,
@@ -44,6 +44,7 @@ struct Inner {
     budget: Budget,
     reply_to: String,
     settings: Settings,
+    sent: Arc<SentRoutes>,
     _receiving: DropGuard,
 }
 
@@ -115,6 +116,7 @@ impl StreamSender {
         let chunk_size = settings.chunk_size;
         let (offers, codec) = (settings.naming.stream_queue(service), settings.codec);
         check_name("send", &offers)?;
+        self.inner.sent.add(RouteKind::Stream, "", &Address::queue(offers.clone()));
         let open = Open {
             chunk_size,
             length: outgoing.length,
@@ -235,7 +237,9 @@ impl StreamSenderBuilder {
         );
         tokio::spawn(async move { until.run_until_cancelled_owned(receive).await });
         let _receiving = ended.drop_guard();
-        let inner = Inner { transport, publisher, routes, budget, reply_to, settings, _receiving };
+        let sent = SentRoutes::of(&transport);
+        let inner =
+            Inner { sent, transport, publisher, routes, budget, reply_to, settings, _receiving };
         Ok(StreamSender { inner: Arc::new(inner) })
     }
 }

@@ -1,0 +1,144 @@
+//! What a running service consists of, with the latest samples of its queues and stores.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Address, Transport};
+
+use super::{
+    part::RunningPart,
+    sampling::{Sample, Sampler},
+    snapshot::Problem,
+};
+use crate::{
+    consumer::{ConsumedQueue, Gauge},
+    io::SentRoutes,
+    message::{Route, RouteKind},
+    store::Store,
+};
+
+#[derive(Debug)]
+pub(super) struct Inventory {
+    pub(super) instance: String,
+    pub(super) started_at: DateTime<Utc>,
+    pub(super) sent: Arc<SentRoutes>,
+    pub(super) parts: Vec<PartEntry>,
+    pub(super) stores: Vec<StoreEntry>,
+}
+
+#[derive(Debug)]
+pub(super) struct PartEntry {
+    pub(super) name: String,
+    pub(super) handles: Vec<Route>,
+    pub(super) declares: Vec<String>,
+    pub(super) gauges: Vec<Gauge>,
+    pub(super) queues: Vec<QueueEntry>,
+}
+
+#[derive(Debug)]
+pub(super) struct QueueEntry {
+    pub(super) queue: ConsumedQueue,
+    /// The loop, for the first of its queues.
+    pub(super) gauge: Option<Gauge>,
+    pub(super) waiting: Sample<u64>,
+    pub(super) dead_letters: Option<Sample<u64>>,
+}
+
+#[derive(Debug)]
+pub(super) struct StoreEntry {
+    /// The names of the parts that need the store.
+    pub(super) parts: Vec<String>,
+    pub(super) probe: Sample<()>,
+}
+
+impl Inventory {
+    /// `stores` are those that no part may know.
+    pub(super) fn new(
+        service: &str,
+        transport: &Arc<dyn Transport>,
+        parts: &[RunningPart],
+        stores: &[Arc<dyn Store>],
+        sampler: &mut Sampler,
+    ) -> Self {
+        let mut distinct = Vec::new();
+        for store in parts.iter().flat_map(|part| &part.stores).chain(stores) {
+            if !contains(&distinct, store) {
+                distinct.push(Arc::clone(store));
+            }
+        }
+        let store = |store: &Arc<dyn Store>| {
+            let users = parts.iter().filter(|part| contains(&part.stores, store));
+            StoreEntry {
+                parts: users.map(|part| part.plan.part.clone()).collect(),
+                probe: sampler.probe(service, store),
+            }
+        };
+        Self {
+            instance: transport.env().new_id().to_string(),
+            started_at: transport.env().timestamp(),
+            sent: SentRoutes::of(transport),
+            stores: distinct.iter().map(store).collect(),
+            parts: parts.iter().map(|part| PartEntry::new(part, sampler)).collect(),
+        }
+    }
+
+    /// Returns what the samples show.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for store in &self.stores {
+            problems.extend(store.problems());
+        }
+        for queue in self.parts.iter().flat_map(|part| &part.queues) {
+            problems.extend(queue.waiting.problems());
+            problems.extend(queue.dead_letters.iter().flat_map(Sample::problems));
+        }
+        problems
+    }
+
+    /// Returns why a store of this part is unavailable.
+    pub(super) fn store_problem(&self, part: &str) -> Option<Problem> {
+        let stores = self.stores.iter().filter(|store| store.parts.iter().any(|it| it == part));
+        stores.flat_map(|store| store.probe.problems()).next()
+    }
+}
+
+fn contains(stores: &[Arc<dyn Store>], store: &Arc<dyn Store>) -> bool {
+    stores.iter().any(|it| Arc::ptr_eq(it, store))
+}
+
+impl StoreEntry {
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.probe.problems();
+        if let [part] = &self.parts[..] {
+            problems.iter_mut().for_each(|problem| problem.part = Some(part.clone()));
+        }
+        problems
+    }
+}
+
+impl PartEntry {
+    fn new(part: &RunningPart, sampler: &mut Sampler) -> Self {
+        let (name, gauges) = (part.plan.part.clone(), part.gauges());
+        let mut queues = Vec::new();
+        for gauge in &gauges {
+            for (index, queue) in gauge.counters.consumed.get().into_iter().flatten().enumerate() {
+                let dead_letters = queue.dead_letter_queue.as_ref();
+                queues.push(QueueEntry {
+                    gauge: (index == 0).then(|| gauge.clone()),
+                    waiting: sampler.waiting(&name, &queue.name, gauge),
+                    dead_letters: dead_letters
+                        .map(|it| sampler.dead_letters(&name, &queue.name, it)),
+                    queue: queue.clone(),
+                });
+            }
+        }
+        let mut handles = part.plan.handles.clone();
+        if handles.is_empty() {
+            // Sagas that ran before the service have no plan.
+            let address = |it: &QueueEntry| Address::queue(it.queue.name.clone());
+            handles
+                .extend(queues.iter().map(|it| Route::new(RouteKind::Message, "", &address(it))));
+        }
+        Self { name, handles, declares: part.plan.declarations(), gauges, queues }
+    }
+}

@@ -1,0 +1,70 @@
+//! Describes the state of the connection and of the consume loops as problems.
+
+use postrider_core::{ConnectionState, MissingResource};
+
+use super::{
+    health::{PartHealth, PartState, ServiceHealth},
+    snapshot::{Problem, ProblemKind, Severity},
+};
+use crate::consumer::brief;
+
+/// Each reason why a running service is not ready is a problem with the severity `Down`.
+pub(super) fn of_health(health: &ServiceHealth) -> Vec<Problem> {
+    let missing = |severity| {
+        move |resource: &MissingResource| {
+            let MissingResource { entity, cause, .. } = resource;
+            let message = format!("{entity} is not restored: {}", brief(cause));
+            Problem::new(severity, ProblemKind::Missing, message).about(entity)
+        }
+    };
+    of_connection(health)
+        .into_iter()
+        .chain(health.missing.iter().map(missing(Severity::Down)))
+        .chain(health.degraded.iter().map(missing(Severity::Degraded)))
+        .chain(health.parts.iter().filter_map(of_loop))
+        .collect()
+}
+
+fn of_connection(health: &ServiceHealth) -> Option<Problem> {
+    let state = match health.connection {
+        ConnectionState::Connected => return None,
+        ConnectionState::Blocked => {
+            "the broker blocks publishers; it is low on memory or disk space"
+        }
+        ConnectionState::Closed => "the connection to the broker is closed",
+        _ if health.is_refused => "the broker refuses connections",
+        _ => "the connection to the broker is lost",
+    };
+    Some(Problem::new(
+        Severity::Down,
+        ProblemKind::Broker,
+        with_cause(state, health.connect_error.as_ref()),
+    ))
+}
+
+fn of_loop(health: &PartHealth) -> Option<Problem> {
+    let PartHealth { part, queue, state, .. } = health;
+    let message = match state {
+        PartState::Consuming => return None,
+        PartState::Held => format!("{part} is waiting for its rules"),
+        PartState::Stalled => {
+            format!("{part} is stalled: messages are waiting, but none is delivered")
+        }
+        PartState::Paused { dead_letter_queue, reason, .. } => {
+            let state =
+                format!("{part} is paused, because '{dead_letter_queue}' rejects dead letters");
+            with_cause(&state, Some(reason))
+        }
+        PartState::Ended(error) => with_cause(&format!("{part} has ended"), error.as_ref()),
+    };
+    Some(Problem::new(Severity::Down, ProblemKind::Part, message).of_part(part).about(queue))
+}
+
+fn with_cause(state: &str, cause: Option<impl std::fmt::Display>) -> String {
+    cause.map_or_else(|| state.to_owned(), |cause| format!("{state}: {}", brief(cause)))
+}
+
+/// Returns the number with the words that fit it.
+pub(super) fn counted(number: u64, one: &str, several: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { several })
+}

@@ -1,0 +1,76 @@
+//! Reads the broker and the stores in the background, so that health and snapshots need no I/O.
+//!
+//! Each queue and store has a loop of its own. One that does not answer therefore delays no other.
+
+mod queues;
+mod store_probe;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use postrider_core::Transport;
+use tokio::sync::watch;
+
+use super::snapshot::Problem;
+
+/// The pause between two readings. With it, each problem shows within 15 seconds.
+const INTERVAL: Duration = Duration::from_secs(4);
+
+/// A store or queue that takes longer counts as unavailable.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// What a loop has last found.
+#[derive(Debug)]
+struct Reading<T> {
+    value: Option<T>,
+    problems: Vec<Problem>,
+}
+
+impl<T> Reading<T> {
+    const UNKNOWN: Self = Self { value: None, problems: Vec::new() };
+
+    fn new(value: T, problems: impl IntoIterator<Item = Problem>) -> Self {
+        Self { value: Some(value), problems: problems.into_iter().collect() }
+    }
+}
+
+type Output<T> = watch::Sender<Reading<T>>;
+
+/// The latest result of a loop. It is unknown before the first reading, and after the service has begun to stop.
+#[derive(Debug, Clone)]
+pub(super) struct Sample<T>(watch::Receiver<Reading<T>>);
+
+impl<T: Clone> Sample<T> {
+    pub(super) fn value(&self) -> Option<T> {
+        self.0.has_changed().ok().and_then(|_| self.0.borrow().value.clone())
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        self.0.has_changed().map(|_| self.0.borrow().problems.clone()).unwrap_or_default()
+    }
+}
+
+/// The loops of one service. Only they hold its stores, because a monitor can outlive the service.
+pub(super) struct Sampler {
+    transport: Arc<dyn Transport>,
+    loops: FuturesUnordered<BoxFuture<'static, ()>>,
+}
+
+impl Sampler {
+    pub(super) fn new(transport: &Arc<dyn Transport>) -> Self {
+        Self { transport: Arc::clone(transport), loops: FuturesUnordered::new() }
+    }
+
+    fn add<T, F>(&mut self, run: impl FnOnce(Output<T>) -> F) -> Sample<T>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (output, sample) = watch::channel(Reading::UNKNOWN);
+        self.loops.push(Box::pin(run(output)));
+        Sample(sample)
+    }
+
+    pub(super) async fn run(mut self) {
+        while self.loops.next().await.is_some() {}
+    }
+}

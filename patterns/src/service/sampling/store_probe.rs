@@ -1,0 +1,73 @@
+//! Checks that a store answers, and accepts changes.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::{Env, ErrorKind, Escaped};
+use tokio::time::{sleep, timeout};
+
+use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT};
+use crate::{
+    consumer::brief,
+    service::snapshot::{Problem, ProblemKind, Severity},
+    store::{Changes, ItemChange, MAX_KEY_BYTES, Store, kinds::PROBE},
+};
+
+/// The pause after a failure. One failure alone does not count, because a connection may have been closed while idle.
+const RETRY: Duration = Duration::from_secs(1);
+
+impl Sampler {
+    pub(in crate::service) fn probe(
+        &mut self,
+        service: &str,
+        store: &Arc<dyn Store>,
+    ) -> Sample<()> {
+        let (env, store) = (self.transport.env().clone(), Arc::clone(store));
+        // Instances share the item, so that restarts leave nothing behind.
+        let key = service[..service.floor_char_boundary(MAX_KEY_BYTES)].replace('\0', "");
+        self.add(|output| async move {
+            let (mut failing_since, mut is_down) = (None, false);
+            loop {
+                let start = env.now();
+                let Err(cause) = check(&*store, &key, &env).await else {
+                    if is_down {
+                        tracing::info!(service = key, "store available again");
+                    }
+                    (failing_since, is_down) = (None, false);
+                    output.send_replace(Reading::new((), None));
+                    sleep(INTERVAL).await;
+                    continue;
+                };
+                if env.now() - *failing_since.get_or_insert(start) >= RETRY {
+                    if !is_down {
+                        tracing::error!(service = key, cause = %Escaped(&cause), "store unavailable; not ready");
+                    }
+                    is_down = true;
+                    let problem = Problem::new(Severity::Down, ProblemKind::Store, cause);
+                    output.send_replace(Reading { value: None, problems: vec![problem] });
+                }
+                sleep(RETRY).await;
+            }
+        })
+    }
+}
+
+/// Writes and reads an item. A read alone would miss a full disk and a read-only database.
+async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), String> {
+    // SQLite writes nothing for a row that stays the same.
+    let item = ItemChange::put(PROBE, key, env.timestamp().to_rfc3339());
+    let probe = async {
+        match store.commit(Changes::new().item(item)).await {
+            // Another instance has written the item.
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            written => written?,
+        }
+        store.item(PROBE, key).await
+    };
+    match timeout(TIMEOUT, probe).await {
+        Ok(Ok(_)) => store
+            .space_shortage()
+            .map_or(Ok(()), |cause| Err(format!("the store refuses changes: {}", brief(cause)))),
+        Ok(Err(error)) => Err(format!("the store is unavailable: {}", brief(error))),
+        Err(_) => Err(format!("the store has not answered for {} seconds", TIMEOUT.as_secs())),
+    }
+}
