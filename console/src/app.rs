@@ -1,0 +1,108 @@
+//! What all pages share.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Env, Transport};
+use postrider_patterns::Store;
+use tokio::task::JoinHandle;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    access::Access,
+    audit::AuditLog,
+    backend::{Backend, Missing, Source},
+    page::Failure,
+};
+
+#[derive(Clone)]
+pub(crate) struct App(Arc<Shared>);
+
+struct Shared {
+    transport: Backend<dyn Transport>,
+    store: Backend<dyn Store>,
+    env: Env,
+    access: Access,
+    audit: AuditLog,
+    changes: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl App {
+    pub(crate) fn start(
+        transport: Source<dyn Transport>,
+        store: Source<dyn Store>,
+        access: Access,
+        stop: CancellationToken,
+    ) -> Self {
+        let transport = Backend::start("broker", transport, &stop);
+        Self(Arc::new(Shared {
+            env: transport.get().map_or_else(|_| Env::system(), |it| it.env().clone()),
+            transport,
+            store: Backend::start("store", store, &stop),
+            access,
+            audit: AuditLog::default(),
+            changes: TaskTracker::new(),
+            stop,
+        }))
+    }
+
+    pub(crate) async fn first_attempts(&self) {
+        tokio::join!(self.0.transport.first_attempt(), self.0.store.first_attempt());
+    }
+
+    pub(crate) fn transport(&self) -> Result<Arc<dyn Transport>, Failure> {
+        self.0.transport.get().map_err(|missing| explain("broker", missing))
+    }
+
+    pub(crate) fn store(&self) -> Result<Arc<dyn Store>, Failure> {
+        self.0.store.get().map_err(|missing| explain("store", missing))
+    }
+
+    pub(crate) fn env(&self) -> &Env {
+        &self.0.env
+    }
+
+    pub(crate) fn now(&self) -> DateTime<Utc> {
+        self.env().timestamp()
+    }
+
+    pub(crate) fn access(&self) -> &Access {
+        &self.0.access
+    }
+
+    pub(crate) fn audit(&self) -> &AuditLog {
+        &self.0.audit
+    }
+
+    /// Runs a task until it ends or the console stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.0.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Runs a change to its end, even if the console stops.
+    pub(crate) fn spawn_change<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.0.changes.spawn(change)
+    }
+
+    pub(crate) async fn changes_ended(&self) {
+        self.0.changes.close();
+        self.0.changes.wait().await;
+    }
+}
+
+fn explain(name: &str, missing: Missing) -> Failure {
+    match missing {
+        Missing::Absent => Failure::unconfigured(
+            format!("No {name}"),
+            format!(
+                "This page needs the {name} of your services. Start the console with --{name} URL."
+            ),
+        ),
+        Missing::Connecting => Failure::unavailable(format!("The {name} has not responded yet.")),
+        Missing::Failed(why) => Failure::unavailable(format!("Cannot reach the {name}: {why}")),
+    }
+}

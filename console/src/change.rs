@@ -1,0 +1,80 @@
+//! The input and the result of a handler that changes something.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::{
+    Extension,
+    extract::FromRequestParts,
+    http::request::Parts,
+    response::{IntoResponse, Response},
+};
+
+use crate::page::{Failure, Page};
+
+/// A POST request that has passed the checks of the frame.
+#[derive(Clone)]
+pub(crate) struct Change {
+    pub(crate) action: String,
+    pub(crate) fields: Arc<[(String, String)]>,
+    /// The page with the form.
+    pub(crate) back: String,
+}
+
+#[derive(Template)]
+#[template(path = "confirm.html")]
+struct Confirmation<'a> {
+    change: &'a Change,
+    question: &'a str,
+    consequence: &'a str,
+    button: &'a str,
+}
+
+impl Change {
+    /// Returns the values of a field of the form.
+    pub(crate) fn fields<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.fields.iter().filter(move |(it, _)| it == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Fails with a page that asks the question, unless the request comes from that page.
+    pub(crate) fn confirm(
+        &self,
+        question: impl AsRef<str>,
+        consequence: impl AsRef<str>,
+        button: &str,
+    ) -> Result<(), Failure> {
+        if self.fields("confirmed").any(|value| value == "yes") {
+            return Ok(());
+        }
+        let (question, consequence) = (question.as_ref(), consequence.as_ref());
+        let form = Confirmation { change: self, question, consequence, button };
+        Err(Failure::unconfirmed(Page::new("Confirm", &form)?))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Change {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+        parts.extensions.get().cloned().ok_or_else(|| Failure::invalid("A change needs POST."))
+    }
+}
+
+/// A change that has succeeded. The frame logs it, and redirects to a page that shows the message.
+#[derive(Debug, Clone)]
+pub(crate) struct Done {
+    pub(crate) message: String,
+    pub(crate) next: String,
+}
+
+impl Done {
+    pub(crate) fn new(message: impl Into<String>, next: impl Into<String>) -> Self {
+        Self { message: message.into(), next: next.into() }
+    }
+}
+
+impl IntoResponse for Done {
+    fn into_response(self) -> Response {
+        Extension(self).into_response()
+    }
+}

@@ -1,0 +1,190 @@
+//! The options of a console, its start and its end.
+
+use std::{
+    fmt,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
+use postrider_patterns::Store;
+use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::{
+    access::{Access, Token},
+    app::App,
+    backend::Source,
+    format::link,
+    frame,
+    listener::{Limited, Peer},
+};
+
+/// How long the start waits for the broker and the store.
+const START_WAIT: Duration = Duration::from_secs(2);
+
+/// The options of a web console. See the [example](crate#example).
+///
+/// Broker and store are optional. Pages that need a missing one explain that.
+#[derive(Debug)]
+#[must_use = "call start"]
+pub struct Console {
+    transport: Source<dyn Transport>,
+    store: Source<dyn Store>,
+    address: SocketAddr,
+    token: Option<Token>,
+    hosts: Vec<String>,
+}
+
+impl Default for Console {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Console {
+    /// The default of [`bind`](Self::bind), `127.0.0.1:7678`.
+    pub const DEFAULT_ADDRESS: SocketAddr =
+        SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7678);
+
+    /// Creates a console without a broker and a store.
+    pub const fn new() -> Self {
+        Self {
+            transport: Source::Absent,
+            store: Source::Absent,
+            address: Self::DEFAULT_ADDRESS,
+            token: None,
+            hosts: Vec::new(),
+        }
+    }
+
+    /// Sets the broker. The transport needs the [`Naming`](postrider_patterns::Naming) of the services in its
+    /// [`Defaults`](postrider_patterns::Defaults).
+    pub fn transport(mut self, transport: &Arc<dyn Transport>) -> Self {
+        self.transport = Source::Open(Arc::clone(transport));
+        self
+    }
+
+    /// Sets the store, for sagas, events, projections and the outbox.
+    pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
+        self.store = Source::Open(Arc::clone(store));
+        self
+    }
+
+    /// As [`transport`](Self::transport), for a broker that may be down. The console calls `connect` every 2 seconds until
+    /// it succeeds, and shows its error until then.
+    pub fn transport_with<F, E>(mut self, connect: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Arc<dyn Transport>, E>> + Send + 'static,
+        E: fmt::Display,
+    {
+        self.transport = Source::opened_by(connect);
+        self
+    }
+
+    /// As [`transport_with`](Self::transport_with), for the store.
+    pub fn store_with<F, E>(mut self, open: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Arc<dyn Store>, E>> + Send + 'static,
+        E: fmt::Display,
+    {
+        self.store = Source::opened_by(open);
+        self
+    }
+
+    /// Sets the address to listen on; port 0 selects a free one. Unless it is a loopback address, reading needs the token
+    /// too. The console has no TLS. Default: [`DEFAULT_ADDRESS`](Self::DEFAULT_ADDRESS).
+    pub fn bind(mut self, address: impl Into<SocketAddr>) -> Self {
+        self.address = address.into();
+        self
+    }
+
+    /// Sets the token: 16 to 512 printable ASCII characters without spaces. Default: 256 random bits, new at each start.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(Token::new(token.into()));
+        self
+    }
+
+    /// Adds a host name by which browsers reach the console, such as that of a reverse proxy. Such requests always need the
+    /// token. Default: only `localhost` and IP addresses, which prevents DNS rebinding.
+    pub fn allow_host(mut self, name: impl Into<String>) -> Self {
+        self.hosts.push(name.into());
+        self
+    }
+
+    /// Starts to serve. Waits up to 2 seconds for the broker and the store, but also starts without them. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](ErrorKind::Invalid) for a wrong token or host name, and [`Unavailable`](ErrorKind::Unavailable) if the
+    /// address is in use or belongs to another machine.
+    pub async fn start(self) -> Result<RunningConsole> {
+        let cannot_listen = |error| {
+            let why = format!("cannot listen on {}: {error}. Choose another address", self.address);
+            Error::new(ErrorKind::Unavailable, "console", why)
+        };
+        let listener = TcpListener::bind(self.address).await.map_err(cannot_listen)?;
+        let address = listener.local_addr().map_err(cannot_listen)?;
+        let token = self.token.unwrap_or_else(Token::random);
+        let access = Access::new(address, token.clone(), &self.hosts)?;
+
+        let stop = CancellationToken::new();
+        let guard = stop.clone().drop_guard();
+        let app = App::start(self.transport, self.store, access, stop.clone());
+        let _ = timeout(START_WAIT, app.first_attempts()).await;
+        let routes = frame::routes(app.clone()).into_make_service_with_connect_info::<Peer>();
+        let server = axum::serve(Limited::new(listener, stop.clone()), routes)
+            .with_graceful_shutdown(stop.cancelled_owned());
+        let server = tokio::spawn(async move {
+            if let Err(error) = server.await {
+                tracing::error!(error = %Escaped(&error), "console failed");
+            }
+            app.changes_ended().await;
+        });
+        Ok(RunningConsole { address, token, server, guard })
+    }
+}
+
+/// A console that serves requests until it is stopped or dropped.
+#[derive(Debug)]
+#[must_use = "the console stops when it is dropped"]
+pub struct RunningConsole {
+    address: SocketAddr,
+    token: Token,
+    server: JoinHandle<()>,
+    guard: DropGuard,
+}
+
+impl RunningConsole {
+    /// The address on which the console listens.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The URL of the overview, without the token.
+    #[must_use]
+    pub fn url(&self) -> String {
+        let mut address = self.address;
+        match address {
+            _ if !address.ip().is_unspecified() => {}
+            SocketAddr::V4(_) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+            SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        }
+        format!("http://{address}/")
+    }
+
+    /// The URL with the token, which signs a browser in. Keep it out of logs.
+    #[must_use]
+    pub fn link(&self) -> String {
+        link(&self.url(), &[("token", self.token.reveal())])
+    }
+
+    /// Closes all connections, and waits for the changes that have begun. The transport and the store stay open. If the
+    /// future is dropped, the changes continue.
+    pub async fn stop(self) {
+        drop(self.guard);
+        let _ = self.server.await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Formats numbers, times and links.
+
+use std::{borrow::Borrow, fmt::Display, time::Duration};
+
+use chrono::{DateTime, Utc};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// Percent-encodes a value of a query.
+pub(crate) fn encode(text: &str) -> impl Display {
+    utf8_percent_encode(text, RESERVED)
+}
+
+/// Adds the pairs that have a value to the query of `path`.
+pub(crate) fn link(path: &str, query: &[(&str, &str)]) -> String {
+    let mut link = path.to_owned();
+    for (name, value) in query.iter().filter(|(_, value)| !value.is_empty()) {
+        let separator = if link.contains('?') { '&' } else { '?' };
+        link.push_str(&format!("{separator}{}={}", encode(name), encode(value)));
+    }
+    link
+}
+
+/// `12,345`
+pub(crate) fn count(number: impl Borrow<u64>) -> String {
+    let mut text = number.borrow().to_string();
+    for index in (1..text.len()).rev().skip(2).step_by(3) {
+        text.insert(index, ',');
+    }
+    text
+}
+
+/// `1 saga`, `2 sagas`
+pub(crate) fn plural(number: impl Borrow<u64>, noun: &str) -> String {
+    let number = *number.borrow();
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
+/// `250 ms`, `3 min`
+pub(crate) fn duration(duration: impl Borrow<Duration>) -> String {
+    match duration.borrow().as_secs() {
+        0 => format!("{} ms", duration.borrow().as_millis()),
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => plural(seconds / 86_400, "day"),
+    }
+}
+
+/// `3 min ago`, `just now`, `in 5 s`
+pub(crate) fn ago(then: impl Borrow<DateTime<Utc>>, now: impl Borrow<DateTime<Utc>>) -> String {
+    let seconds = (*now.borrow() - *then.borrow()).num_seconds();
+    let span = duration(Duration::from_secs(seconds.unsigned_abs()));
+    match seconds {
+        0 => "just now".to_owned(),
+        1.. => format!("{span} ago"),
+        _ => format!("in {span}"),
+    }
+}
+
+/// `2026-01-01 12:00:00 UTC`
+pub(crate) fn time(time: impl Borrow<DateTime<Utc>>) -> String {
+    time.borrow().format("%Y-%m-%d %H:%M:%S UTC").to_string()
+}
+
+/// Returns the beginning of a text.
+pub(crate) fn short(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests of the console, through HTTP.
+
+mod access;
+mod support;
