@@ -27,7 +27,10 @@ mod either_form;
 mod error;
 pub(crate) mod exact;
 mod finite;
+pub(crate) mod json_text;
 mod layout;
+pub(crate) mod notation;
+mod readable;
 mod scalar;
 mod shape;
 mod unpack;
@@ -42,7 +45,7 @@ use serde::{
 };
 
 use self::checked::Checked;
-pub use self::error::CodecError;
+pub use self::{error::CodecError, readable::ReadableBody};
 pub(crate) use self::{
     checked::to_json_value, finite::FiniteJson, layout::Layout, scalar::Scalar, unpack::is_gzip,
 };

@@ -6,7 +6,10 @@ use postrider_core::{Address, Envelope, HeaderValue, Headers, Message};
 use serde::{Deserialize, Serialize};
 
 use super::DeadMessage;
-use crate::store::nulls::{has_null, without_nulls};
+use crate::{
+    codec::notation::{self, encode_hex},
+    store::nulls::{has_null, without_nulls},
+};
 
 // These properties are saved as headers, because older versions reject unknown fields of a fixture.
 const CONTENT_ENCODING: &str = "postrider-content-encoding";
@@ -205,18 +208,8 @@ fn read_value(value: Value) -> Result<HeaderValue, InvalidHex> {
 #[error("invalid hexadecimal text '{0}'")]
 pub(super) struct InvalidHex(String);
 
-fn encode_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn decode_hex(hex: &str) -> Result<Bytes, InvalidHex> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => u8::try_from(digit(*high)? << 4 | digit(*low)?).ok(),
-        _ => None,
-    };
-    let bytes: Option<Vec<u8>> = hex.as_bytes().chunks(2).map(byte).collect();
-    bytes.map(Bytes::from).ok_or_else(|| InvalidHex(hex.to_owned()))
+    notation::decode_hex(hex).ok_or_else(|| InvalidHex(hex.to_owned()))
 }
 
 #[cfg(test)]

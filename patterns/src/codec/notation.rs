@@ -1,0 +1,105 @@
+//! The JSON notation for values that only MessagePack has. [`ReadableBody`](super::ReadableBody) describes it.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::{json_text::Fields, value::Value};
+
+const TAGS: [&str; 5] = ["$uuid", "$hex", "$float", "$ext", "$map"];
+
+/// Returns a value that JSON can express.
+pub(super) fn write(value: Value) -> Value {
+    let tagged = |tag: &str, value: Value| Value::Map(vec![(tag.into(), value)]);
+    match value {
+        Value::Bytes(bytes) => match Uuid::from_slice(&bytes) {
+            Ok(id) => tagged("$uuid", id.to_string().into()),
+            Err(_) => tagged("$hex", encode_hex(&bytes).into()),
+        },
+        Value::Float(number) if !number.is_finite() => tagged("$float", number.to_string().into()),
+        Value::Extension(kind, bytes) => {
+            tagged("$ext", Value::List(vec![Value::Int(kind.into()), encode_hex(&bytes).into()]))
+        }
+        Value::List(items) => Value::List(items.into_iter().map(write).collect()),
+        Value::Map(entries) if is_object(&entries) => {
+            Value::Map(entries.into_iter().map(|(key, value)| (key, write(value))).collect())
+        }
+        Value::Map(entries) => {
+            let pair = |(key, value)| Value::List(vec![write(key), write(value)]);
+            tagged("$map", Value::List(entries.into_iter().map(pair).collect()))
+        }
+        plain => plain,
+    }
+}
+
+fn is_object(entries: &[(Value, Value)]) -> bool {
+    match entries {
+        [(Value::Text(key), _)] => !TAGS.contains(&key.as_str()),
+        _ => entries.iter().all(|(key, _)| key.as_text().is_some()),
+    }
+}
+
+/// Reverses [`write`]. The caller limits the depth of `raw`.
+pub(super) fn read(raw: &RawValue) -> Result<Value, String> {
+    let text = raw.get();
+    match text.bytes().next() {
+        Some(b'{') => match &parse::<Fields<'_>>(raw)?.0[..] {
+            [(tag, value)] if TAGS.contains(&tag.as_str()) => {
+                read_tagged(tag, value).map_err(|why| format!("invalid {tag}: {why}"))
+            }
+            fields => {
+                let entry = |(name, raw): &(String, _)| Ok((name.as_str().into(), read(*raw)?));
+                fields.iter().map(entry).collect::<Result<_, _>>().map(Value::Map)
+            }
+        },
+        Some(b'[') => {
+            let items = parse::<Vec<&RawValue>>(raw)?;
+            items.into_iter().map(read).collect::<Result<_, _>>().map(Value::List)
+        }
+        _ => match parse(raw)? {
+            Value::Float(_) if text != "-0" && !text.contains(['.', 'e', 'E']) => {
+                Err(format!("the integer {text} has more than 64 bits"))
+            }
+            value => Ok(value),
+        },
+    }
+}
+
+fn read_tagged(tag: &str, raw: &RawValue) -> Result<Value, String> {
+    let bytes = |hex: &str| decode_hex(hex).ok_or("expected pairs of hexadecimal digits");
+    Ok(match tag {
+        "$uuid" => Value::Bytes(Bytes::copy_from_slice(parse::<Uuid>(raw)?.as_bytes())),
+        "$hex" => Value::Bytes(bytes(&parse::<String>(raw)?)?),
+        "$float" => {
+            Value::Float(parse::<String>(raw)?.parse().map_err(|_| "expected inf, -inf or NaN")?)
+        }
+        "$ext" => {
+            let (kind, hex): (i8, String) = parse(raw)?;
+            Value::Extension(kind, bytes(&hex)?)
+        }
+        _ => {
+            let pairs = parse::<Vec<(&RawValue, &RawValue)>>(raw)?.into_iter();
+            let entries = pairs.map(|(key, value)| Ok((read(key)?, read(value)?)));
+            Value::Map(entries.collect::<Result<_, String>>()?)
+        }
+    })
+}
+
+fn parse<'a, T: Deserialize<'a>>(raw: &'a RawValue) -> Result<T, String> {
+    serde_json::from_str(raw.get()).map_err(|error| error.to_string())
+}
+
+pub(crate) fn encode_hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+pub(crate) fn decode_hex(hex: &str) -> Option<Bytes> {
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    let byte = |pair: &[u8]| match pair {
+        [high, low] => u8::try_from(digit(*high)? << 4 | digit(*low)?).ok(),
+        _ => None,
+    };
+    hex.as_bytes().chunks(2).map(byte).collect()
+}
