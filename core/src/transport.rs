@@ -1,4 +1,4 @@
-use std::{any::Any, fmt, sync::Arc, time::Duration};
+use std::{any::Any, borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
@@ -28,6 +28,23 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
     /// an in-memory broker counts as a path.
     fn virtual_host(&self) -> String {
         self.inner().map_or_else(|| virtual_host(self.url()), Transport::virtual_host)
+    }
+
+    /// The kind of the broker, as the attribute `messaging.system` of OpenTelemetry.
+    ///
+    /// By default that of the [inner](Self::inner) transport. Without one, it is `rabbitmq` for AMQP with
+    /// [topology](Capabilities::topology), `amqp` without it, and else the scheme of the [URL](Self::url).
+    fn messaging_system(&self) -> Cow<'static, str> {
+        if let Some(inner) = self.inner() {
+            return inner.messaging_system();
+        }
+        match self.url().split_once("://").map_or("unknown", |(scheme, _)| scheme) {
+            "amqp" | "amqps" | "amqp10" | "amqp10s" => {
+                if self.capabilities().topology { "rabbitmq" } else { "amqp" }.into()
+            }
+            "memory" => "memory".into(),
+            scheme => scheme.to_owned().into(),
+        }
     }
 
     /// The source of time, random numbers and IDs.

@@ -1,6 +1,6 @@
 use tracing::Span;
 
-use super::Context;
+use super::{Context, MiddlewareStack};
 use crate::{
     error::HandlerError,
     telemetry::{metrics, record_error},
@@ -10,8 +10,8 @@ use crate::{
 pub(crate) struct Attempt(metrics::Timer);
 
 impl Attempt {
-    pub(crate) fn start(context: &Context) -> Self {
-        Self(metrics::Timer::start(context.env(), "process", context.queue()))
+    pub(crate) fn start(context: &Context, middleware: &MiddlewareStack) -> Self {
+        Self(metrics::Timer::start(context.env(), middleware.system(), "process", context.queue()))
     }
 
     pub(crate) fn end(self, result: &Result<(), HandlerError>) {

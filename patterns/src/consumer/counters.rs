@@ -6,10 +6,10 @@ use std::{
     },
 };
 
-use postrider_core::{Delivery, Env};
+use postrider_core::{Delivery, Env, Transport};
 
 use super::{LastFailure, PausedQueues, vanished::Vanished};
-use crate::telemetry::metrics;
+use crate::telemetry::{System, metrics};
 
 /// The results of a server, subscription or worker since its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -135,6 +135,7 @@ pub(crate) enum Count {
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
+    pub(crate) system: System,
     queue: metrics::Queue,
     counts: [AtomicU64; 12],
     unfinished: Mutex<Vec<String>>,
@@ -156,9 +157,15 @@ pub(crate) struct ConsumedQueue {
 }
 
 impl Counters {
-    /// `queue` is its name in the metrics.
+    /// For work that comes from a store. `queue` is its name in the metrics.
     pub(crate) fn new(queue: &str) -> Self {
-        Self { queue: metrics::Queue::new(queue), ..Self::default() }
+        Self { queue: metrics::Queue::new(&System::default(), queue), ..Self::default() }
+    }
+
+    /// For a queue of a broker.
+    pub(crate) fn on(transport: &dyn Transport, queue: &str) -> Self {
+        let system = System::of(transport);
+        Self { queue: metrics::Queue::new(&system, queue), system, ..Self::default() }
     }
 
     /// Records the queues of the loop, with their dead-letter queues.

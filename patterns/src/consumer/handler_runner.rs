@@ -161,7 +161,7 @@ impl HandlerRunner {
         let own_token = self.handler_timeout.map(|_| abort.child_token());
         let token = own_token.as_ref().unwrap_or(abort);
         let context = context(token).after_retries(retries);
-        let attempt = Attempt::start(&context);
+        let attempt = Attempt::start(&context, middleware);
         let handler = with_timeout(self.handler_timeout, token, &context, handler(context.clone()));
         let result = if middleware.is_empty() {
             handler.await

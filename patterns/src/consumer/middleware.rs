@@ -16,6 +16,7 @@ use super::{Context, Outcome, StoreWait, store_wait::LastWait};
 use crate::{
     error::{ErrorClass, HandlerError},
     store::{Store, Tenant},
+    telemetry::{System, metrics},
 };
 
 /// The maximum time of [`Next::wait_for`], 5 minutes. Brokers redeliver messages that are held too
@@ -187,6 +188,7 @@ pub(crate) struct MiddlewareStack {
     list: Vec<Arc<dyn Middleware>>,
     stopping: CancellationToken,
     tenant: Tenant,
+    system: System,
     is_release_uncounted: bool,
     last_store_wait: LastWait,
 }
@@ -205,7 +207,17 @@ impl MiddlewareStack {
     /// Prepares the stack for the messages of a transport.
     pub(crate) fn on(self, transport: &Arc<dyn Transport>) -> Self {
         let is_release_uncounted = transport.capabilities().uncounted_release;
-        Self { tenant: Tenant::of(transport), is_release_uncounted, ..self }
+        let system = System::of(&**transport);
+        Self { tenant: Tenant::of(transport), system, is_release_uncounted, ..self }
+    }
+
+    pub(super) const fn system(&self) -> &System {
+        &self.system
+    }
+
+    /// Counts a message that a middleware has skipped.
+    pub(crate) fn count_duplicate(&self, queue: &str) {
+        metrics::skipped(&metrics::Queue::new(&self.system, queue), "duplicates");
     }
 
     pub(crate) const fn tenant(&self) -> &Tenant {

@@ -287,14 +287,14 @@ impl<P: Process> Runner<P> {
     }
 
     /// Creates the span in which a delivery must be handled.
-    pub(crate) fn span(delivery: &Delivery) -> Span {
+    pub(crate) fn span(&self, delivery: &Delivery) -> Span {
         let (envelope, info) = (delivery.envelope(), delivery.info());
         let Some(failures) = failures_of_copy(envelope) else {
-            return telemetry::delivery_span(P::SPAN_KIND, envelope, info);
+            return telemetry::delivery_span(&self.counters.system, P::SPAN_KIND, envelope, info);
         };
         let mut info = info.clone();
         add_failures(&mut info, failures);
-        telemetry::delivery_span(P::SPAN_KIND, envelope, &info)
+        telemetry::delivery_span(&self.counters.system, P::SPAN_KIND, envelope, &info)
     }
 
     /// Call this before settling the delivery.
@@ -435,7 +435,7 @@ impl<P: Process> ConsumeLoop<P> {
 
     fn handle(&mut self, delivery: Delivery, scope: Arc<Scope>, slot: impl Send + 'static) {
         self.runner.record_received(&delivery);
-        let span = Runner::<P>::span(&delivery);
+        let span = self.runner.span(&delivery);
         let active = ActiveDelivery { runner: Arc::clone(&self.runner), delivery: Some(delivery) };
         let handling = async move {
             active.handle(&scope).await;

@@ -9,6 +9,7 @@ use tracing::{Instrument, Span, field::Empty};
 use super::observed_publisher::{ObservedPublisher, Observer, destination, verdict_text};
 use crate::{
     Context, HandlerError, Middleware, Next, PublisherMiddleware, TraceContext, error::class_of,
+    telemetry::without_ids,
 };
 
 #[doc(hidden)]
@@ -27,7 +28,7 @@ impl Trace {
         let message = context.message();
         tracing::info_span!(
             "process",
-            otel.name = format!("process {}", context.queue()),
+            otel.name = format!("process {}", without_ids(context.queue())),
             otel.kind = "consumer",
             otel.status_code = Empty,
             messaging.system = &*self.system,
@@ -56,7 +57,7 @@ impl Trace {
         let destination = destination(address);
         tracing::info_span!(
             "send",
-            otel.name = format!("send {destination}"),
+            otel.name = format!("send {}", without_ids(destination)),
             otel.kind = "producer",
             otel.status_code = Empty,
             messaging.system = &*self.system,

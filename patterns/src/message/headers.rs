@@ -6,6 +6,8 @@ pub const CONVERSATION_ID: &str = "postrider-conversation-id";
 pub const TRACEPARENT: &str = "traceparent";
 /// Data of tracing systems, by W3C Trace Context.
 pub const TRACESTATE: &str = "tracestate";
+/// Values of the application that travel with a trace, by W3C Baggage.
+pub const BAGGAGE: &str = "baggage";
 
 /// The [`ErrorClass`](crate::ErrorClass) of an error reply or a dead letter.
 pub const ERROR_CLASS: &str = "postrider-error-class";

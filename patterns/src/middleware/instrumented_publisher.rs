@@ -4,7 +4,10 @@ use postrider_core::{Confirm, Env, Envelope, Error, Publisher, Result, Transport
 use tracing::Instrument;
 
 use super::{Defaults, PublisherMiddleware};
-use crate::{error::class_of, telemetry::Operation};
+use crate::{
+    error::class_of,
+    telemetry::{Operation, System},
+};
 
 const WINDOW: usize = 256;
 
@@ -13,6 +16,7 @@ pub(crate) struct InstrumentedPublisher {
     /// Without spans and metrics.
     pub(crate) inner: Arc<dyn Publisher>,
     env: Env,
+    system: System,
     check: Box<dyn Fn(Verdict) -> Result<()> + Send + Sync>,
 }
 
@@ -26,10 +30,11 @@ impl InstrumentedPublisher {
     /// `check` decides which verdicts are errors.
     pub(crate) fn new(
         inner: Arc<dyn Publisher>,
-        env: &Env,
+        transport: &dyn Transport,
         check: impl Fn(Verdict) -> Result<()> + Send + Sync + 'static,
     ) -> Self {
-        Self { inner, env: env.clone(), check: Box::new(check) }
+        let (env, system) = (transport.env().clone(), System::of(transport));
+        Self { inner, env, system, check: Box::new(check) }
     }
 
     pub(crate) async fn publish(&self, envelope: Envelope) -> Result<()> {
@@ -74,7 +79,7 @@ impl InstrumentedPublisher {
 
     async fn send(&self, mut envelope: Envelope) -> Result<(Operation, Confirm)> {
         let Envelope { address, message, .. } = &mut envelope;
-        let operation = Operation::send(&self.env, address, message);
+        let operation = Operation::send(&self.env, &self.system, address, message);
         match self.inner.send(envelope).instrument(operation.span()).await {
             Ok(confirm) => Ok((operation, confirm)),
             Err(error) => {

@@ -401,7 +401,7 @@ impl Inner {
                 PartitionSource::open(&self.transport, partitions.queues(), &mut settings);
             ordered = Some((opening.await?, losses, partitions));
         }
-        let counters = Arc::new(Counters::new(&queue));
+        let counters = Arc::new(Counters::on(&*self.transport, &queue));
         let limits = subscription.overrides.limits.unwrap_or(self.limits);
         let process = Subscriber {
             handlers: subscription.handlers,
@@ -508,12 +508,11 @@ impl EventBusBuilder {
         let plain_publisher = self.transport.publisher(options).await?;
         let inner = Arc::clone(&plain_publisher);
         let publisher = around_publisher(&*self.transport, &self.middleware, inner);
-        let env = self.transport.env();
         let watch = Defaults::of(&self.transport).watch(&self.transport, &exchange);
         watch.remember().await;
         let checker = Arc::clone(&watch);
         let check = move |verdict| checker.check_verdict(verdict);
-        let publisher = InstrumentedPublisher::new(publisher, env, check);
+        let publisher = InstrumentedPublisher::new(publisher, &*self.transport, check);
         Ok(EventBus {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),

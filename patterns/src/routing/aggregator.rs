@@ -21,6 +21,7 @@ use crate::{
     io::SentRoutes,
     message::headers,
     middleware::Defaults,
+    telemetry::System,
 };
 
 type Combine = Arc<dyn Fn(&Group) -> Result<Message, HandlerError> + Send + Sync>;
@@ -254,6 +255,7 @@ impl Aggregator {
         let (until, listen) = (ended.clone(), listen(transport.events(), Arc::clone(&groups)));
         tokio::spawn(async move { until.run_until_cancelled_owned(listen).await });
         let process = AggregatorProcess {
+            system: System::of(&**transport),
             groups,
             _listening: ended.drop_guard(),
             handler_runner: input.handler_runner(transport, RetryMode::InProcess),

@@ -20,6 +20,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     middleware::Defaults,
+    telemetry::{System, metrics},
 };
 
 /// Releases open groups after a lost connection, because another process may receive their messages.
@@ -44,6 +45,7 @@ pub(super) struct AggregatorProcess {
     pub(super) handler_runner: HandlerRunner,
     pub(super) forwarder: Forwarder,
     pub(super) env: Env,
+    pub(super) system: System,
     pub(super) _listening: DropGuard,
 }
 
@@ -81,14 +83,14 @@ impl Process for AggregatorProcess {
                 waiting.await.ok()
             }
             Insertion::Duplicate(waiting, deadline) => {
-                self.forwarder.counters.duplicates.add(1);
+                self.count_duplicate(info);
                 match deadline {
                     Some(deadline) => self.wait_for_end(part_context, waiting, &deadline).await,
                     None => waiting.await.ok(),
                 }
             }
             Insertion::AlreadyCompleted => {
-                self.forwarder.counters.duplicates.add(1);
+                self.count_duplicate(info);
                 Some(Outcome::Done)
             }
             Insertion::Closed | Insertion::Full => Some(Outcome::Released),
@@ -124,6 +126,11 @@ struct PartContext<'a> {
 }
 
 impl AggregatorProcess {
+    fn count_duplicate(&self, info: &DeliveryInfo) {
+        self.forwarder.counters.duplicates.add(1);
+        metrics::skipped(&metrics::Queue::new(&self.system, &info.queue), "duplicates");
+    }
+
     fn key(&self, part: &Inbound) -> Result<String, HandlerError> {
         self.forwarder.next_hop(part)?;
         let by = &self.spec.by;

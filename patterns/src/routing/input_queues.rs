@@ -184,7 +184,8 @@ impl InputQueues {
         let process = Arc::new(process);
         let active_loops = Arc::new(AtomicUsize::new(self.queues.len()));
         for name in &self.queues {
-            let (publisher, counters) = (Arc::clone(publisher), Arc::new(Counters::new(name)));
+            let (publisher, counters) =
+                (Arc::clone(publisher), Arc::new(Counters::on(&**transport, name)));
             let dead_letters =
                 DeadLetterWriter::new(transport, publisher, &naming, name, &counters);
             let settings =

@@ -7,6 +7,9 @@ pub(crate) const SAGA: &str = "saga";
 /// Finished sagas. They are due when they must be deleted.
 pub(crate) const FINISHED_SAGA: &str = "finished_saga";
 
+/// The trace context with which a saga was started, by its ID. It is due when its cleanup should look for the saga.
+pub(crate) const SAGA_TRACE: &str = "postrider.saga_trace";
+
 /// The state of each idempotency key. It is due when it must be deleted.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 

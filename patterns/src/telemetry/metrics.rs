@@ -5,6 +5,8 @@ use postrider_core::{Env, Message};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::{System, names::ID_BYTES};
+
 const SENT: &str = "messaging.client.sent.messages";
 const CONSUMED: &str = "messaging.client.consumed.messages";
 const SKIPPED: &str = "postrider.skipped.messages";
@@ -15,22 +17,26 @@ const SAGAS: &str = "postrider.sagas";
 
 const OPERATION: &str = "messaging.operation.name";
 const DESTINATION: &str = "messaging.destination.name";
-
-/// The length of an ID in the name of a queue.
-const ID_BYTES: usize = 36;
+const SYSTEM: &str = "messaging.system";
 
 /// The start of an operation, with its labels.
 #[derive(Debug)]
 pub(crate) struct Timer {
     env: Env,
     started_at: Instant,
-    labels: [Label; 2],
+    labels: [Label; 3],
 }
 
 impl Timer {
-    pub(crate) fn start(env: &Env, operation: &'static str, destination: &str) -> Self {
+    pub(crate) fn start(
+        env: &Env,
+        system: &System,
+        operation: &'static str,
+        destination: &str,
+    ) -> Self {
         let operation = Label::from_static_parts(OPERATION, operation);
-        let labels = [operation, Label::new(DESTINATION, Queue::new(destination).label())];
+        let [system, destination] = Queue::new(system, destination).0;
+        let labels = [operation, destination, system];
         Self { env: env.clone(), started_at: env.now(), labels }
     }
 
@@ -51,21 +57,28 @@ pub(crate) fn processed(timer: &Timer, error_type: Option<&'static str>) {
     histogram!(PROCESS_DURATION, labels).record(duration);
 }
 
-/// The name of a queue for labels, without the number of its partition.
-#[derive(Debug, Default)]
-pub(crate) struct Queue(Arc<str>);
+/// The labels of a queue: its system, and its name without the ID of an instance or the number of a partition.
+#[derive(Debug)]
+pub(crate) struct Queue([Label; 2]);
+
+impl Default for Queue {
+    fn default() -> Self {
+        Self::new(&System::default(), "")
+    }
+}
 
 impl Queue {
-    pub(crate) fn new(name: &str) -> Self {
+    pub(crate) fn new(system: &System, name: &str) -> Self {
         let name = match name.rsplit_once(".partition.") {
             Some((queue, number)) if number.parse::<u16>().is_ok() => queue,
             _ => name,
         };
-        Self(without_id(name).into())
+        let name = SharedString::from_shared(without_id(name).into());
+        Self([Label::new(SYSTEM, system.0.clone()), Label::new(DESTINATION, name)])
     }
 
-    fn label(&self) -> SharedString {
-        SharedString::from_shared(Arc::clone(&self.0))
+    fn labels(&self, more: Option<Label>) -> Vec<Label> {
+        self.0.iter().cloned().chain(more).collect()
     }
 }
 
@@ -82,16 +95,18 @@ pub(crate) fn received(queue: &Queue, message: &Message, env: &Env) {
     if let Some(published) = message.timestamp {
         // The clock of the publisher may be ahead.
         let lag = (env.timestamp() - published).to_std().unwrap_or_default();
-        histogram!(LAG, DESTINATION => queue.label()).record(lag);
+        histogram!(LAG, queue.labels(None)).record(lag);
     }
 }
 
 pub(crate) fn consumed(queue: &Queue, outcome: &'static str) {
-    counter!(CONSUMED, DESTINATION => queue.label(), "postrider.outcome" => outcome).increment(1);
+    let outcome = Label::from_static_parts("postrider.outcome", outcome);
+    counter!(CONSUMED, queue.labels(Some(outcome))).increment(1);
 }
 
 pub(crate) fn skipped(queue: &Queue, reason: &'static str) {
-    counter!(SKIPPED, DESTINATION => queue.label(), "postrider.reason" => reason).increment(1);
+    let reason = Label::from_static_parts("postrider.reason", reason);
+    counter!(SKIPPED, queue.labels(Some(reason))).increment(1);
 }
 
 /// Counts a new status of a saga.
@@ -123,9 +138,10 @@ mod tests {
     #[test]
     fn labels_have_no_ids() {
         let id = "01890a5d-ac96-774b-bcce-b302099a8057";
-        assert_eq!(&*Queue::new(&format!("rates.{id}")).0, "rates.{id}");
-        assert_eq!(&*Queue::new(&format!("{id}.rates")).0, format!("{id}.rates"));
-        assert_eq!(&*Queue::new("ä").0, "ä");
-        assert_eq!(&*Queue::new("billing.orders.partition.3").0, "billing.orders");
+        let label = |name: &str| Queue::new(&System::default(), name).0[1].value().to_owned();
+        assert_eq!(label(&format!("rates.{id}")), "rates.{id}");
+        assert_eq!(label(&format!("{id}.rates")), format!("{id}.rates"));
+        assert_eq!(label("ä"), "ä");
+        assert_eq!(label("billing.orders.partition.3"), "billing.orders");
     }
 }

@@ -1,8 +1,10 @@
 //! Spans, trace context and metrics of all patterns. Their names follow the OpenTelemetry semantic conventions for
 //! messaging.
 
+mod baggage;
 #[cfg_attr(not(feature = "metrics"), path = "no_metrics.rs")]
 pub(crate) mod metrics;
+mod names;
 mod operation;
 #[cfg_attr(not(feature = "opentelemetry"), path = "no_trace_context.rs")]
 mod trace_context;
@@ -11,8 +13,9 @@ use postrider_core::{DeliveryInfo, Envelope, HeaderValue, Message};
 use tracing::{Span, field::Empty};
 
 pub(crate) use self::{
+    names::{System, without_ids},
     operation::Operation,
-    trace_context::{record_error, record_recovery, write_current},
+    trace_context::{record_error, record_recovery, set_parent, write_current},
 };
 use crate::message::headers;
 
@@ -20,7 +23,12 @@ use crate::message::headers;
 const MAX_HEADER_BYTES: usize = 512;
 
 /// Creates the span of a delivery. Its parent is the span that sent the message.
-pub(crate) fn delivery_span(kind: &'static str, envelope: &Envelope, info: &DeliveryInfo) -> Span {
+pub(crate) fn delivery_span(
+    system: &System,
+    kind: &'static str,
+    envelope: &Envelope,
+    info: &DeliveryInfo,
+) -> Span {
     let message = &envelope.message;
     let span = tracing::error_span!(
         parent: None,
@@ -35,13 +43,31 @@ pub(crate) fn delivery_span(kind: &'static str, envelope: &Envelope, info: &Deli
         "postrider.message.type" = message.message_type.as_deref(),
         postrider.attempt = info.attempt,
     );
-    trace_context::describe(&span, "process", &info.queue, kind);
-    trace_context::set_parent(&span, message);
+    trace_context::describe(&span, system, "process", &info.queue, kind);
+    set_parent(&span, message);
     span
 }
 
-/// Copies the trace context of a received message to a message that it causes.
+/// Creates the span in which an instance executes a saga. Returns `None` unless the program exports traces.
+pub(crate) fn saga_span(name: &str, id: &str) -> Option<Span> {
+    if !cfg!(feature = "opentelemetry") {
+        return None;
+    }
+    let span = tracing::info_span!(
+        parent: None,
+        "saga",
+        otel.name = format!("saga {}", without_ids(name)),
+        postrider.saga.id = id,
+    );
+    Some(span).filter(trace_context::is_exported)
+}
+
+/// Copies the trace context and the baggage of a received message to a message that it causes.
 pub(crate) fn forward_trace(from: &Message, to: &mut Message) {
+    // The handler may have changed the baggage in its context.
+    if let Some(received) = baggage::header(from).filter(|it| !trace_context::has_received(it)) {
+        baggage::add(to, received);
+    }
     let text = |name| from.headers.get(name).and_then(HeaderValue::as_text);
     // A state without its trace context is meaningless.
     if text(headers::TRACEPARENT).is_none() {

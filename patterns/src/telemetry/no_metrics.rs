@@ -2,11 +2,18 @@
 
 use postrider_core::{Env, Message};
 
+use super::System;
+
 #[derive(Debug)]
 pub(crate) struct Timer;
 
 impl Timer {
-    pub(crate) const fn start(_env: &Env, _operation: &'static str, _destination: &str) -> Self {
+    pub(crate) const fn start(
+        _env: &Env,
+        _system: &System,
+        _operation: &'static str,
+        _destination: &str,
+    ) -> Self {
         Self
     }
 }
@@ -19,7 +26,7 @@ pub(crate) const fn processed(_timer: &Timer, _error_type: Option<&'static str>)
 pub(crate) struct Queue;
 
 impl Queue {
-    pub(crate) const fn new(_name: &str) -> Self {
+    pub(crate) const fn new(_system: &System, _name: &str) -> Self {
         Self
     }
 }

@@ -3,13 +3,30 @@
 use postrider_core::Message;
 use tracing::Span;
 
-pub(super) const fn describe(_span: &Span, _operation: &str, _destination: &str, _kind: &str) {}
+use super::System;
+
+pub(super) const fn describe(
+    _span: &Span,
+    _system: &System,
+    _operation: &str,
+    _destination: &str,
+    _kind: &str,
+) {
+}
 
 pub(crate) const fn record_error(_span: &Span, _error_type: &str) {}
 
 pub(crate) const fn record_recovery() {}
 
-pub(super) const fn set_parent(_span: &Span, _message: &Message) {}
+pub(super) const fn is_exported(_span: &Span) -> bool {
+    false
+}
+
+pub(super) const fn has_received(_baggage: &str) -> bool {
+    false
+}
+
+pub(crate) const fn set_parent(_span: &Span, _message: &Message) {}
 
 pub(super) const fn write(_span: &Span, _message: &mut Message) {}
 

@@ -1,7 +1,7 @@
 use postrider_core::{Address, Env, Message};
 use tracing::{Span, field::Empty};
 
-use super::{metrics, record_error, trace_context};
+use super::{System, metrics, record_error, trace_context};
 
 /// The value of `error.type` for errors without a better one.
 const OTHER_ERROR: &str = "_OTHER";
@@ -16,19 +16,30 @@ pub(crate) struct Operation {
 
 impl Operation {
     /// Writes the new span into `message`, as the parent of the receiver's span.
-    pub(crate) fn send(env: &Env, address: &Address, message: &mut Message) -> Self {
-        Self::start("send", "producer", env, address, message)
+    pub(crate) fn send(
+        env: &Env,
+        system: &System,
+        address: &Address,
+        message: &mut Message,
+    ) -> Self {
+        Self::start("send", "producer", env, system, address, message)
     }
 
     /// As [`send`](Self::send), for a request.
-    pub(crate) fn call(env: &Env, address: &Address, message: &mut Message) -> Self {
-        Self::start("call", "client", env, address, message)
+    pub(crate) fn call(
+        env: &Env,
+        system: &System,
+        address: &Address,
+        message: &mut Message,
+    ) -> Self {
+        Self::start("call", "client", env, system, address, message)
     }
 
     fn start(
         name: &'static str,
         kind: &'static str,
         env: &Env,
+        system: &System,
         address: &Address,
         message: &mut Message,
     ) -> Self {
@@ -47,9 +58,9 @@ impl Operation {
             messaging.message.id = message.message_id.as_deref(),
             "postrider.message.type" = message.message_type.as_deref(),
         );
-        trace_context::describe(&span, name, destination, kind);
+        trace_context::describe(&span, system, name, destination, kind);
         trace_context::write(&span, message);
-        let timer = metrics::Timer::start(env, name, destination);
+        let timer = metrics::Timer::start(env, system, name, destination);
         Self { span, timer, error_type: Some(OTHER_ERROR) }
     }
 

@@ -1,21 +1,39 @@
-//! Connects the spans of all processes by the headers of W3C Trace Context.
+//! Connects the spans of all processes by the headers of W3C Trace Context and W3C Baggage.
+
+use std::borrow::Cow;
 
 use opentelemetry::{
     Context,
+    baggage::{Baggage, BaggageExt},
     trace::{SpanContext, SpanId, TraceContextExt, TraceFlags, TraceId},
 };
 use postrider_core::{HeaderValue, Message};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
+use super::{System, baggage, without_ids};
 use crate::message::headers;
 
+/// The header from which the baggage of a context comes.
+struct Received(String);
+
 /// Sets fields that logs do not need.
-pub(super) fn describe(span: &Span, operation: &str, destination: &str, kind: &str) {
+pub(super) fn describe(
+    span: &Span,
+    system: &System,
+    operation: &str,
+    destination: &str,
+    kind: &str,
+) {
     if !span.is_disabled() {
-        span.record("otel.name", format!("{operation} {destination}"))
+        let template = without_ids(destination);
+        span.record("otel.name", format!("{operation} {template}"))
             .record("otel.kind", kind)
             .record("messaging.operation.name", operation);
+        span.set_attribute("messaging.system", system.0.clone());
+        if let Cow::Owned(template) = template {
+            span.set_attribute("messaging.destination.template", template);
+        }
     }
 }
 
@@ -28,14 +46,39 @@ pub(crate) fn record_recovery() {
     Span::current().record("otel.status_code", "OK");
 }
 
-/// Makes a new span the child of the span in the headers.
-pub(super) fn set_parent(span: &Span, message: &Message) {
-    if !span.is_disabled()
-        && let Some(parent) = read(message)
-    {
-        // Fails without an OpenTelemetry layer.
-        let _no_layer = span.set_parent(Context::new().with_remote_span_context(parent));
+/// Returns whether an OpenTelemetry layer receives a new span without a parent.
+pub(super) fn is_exported(span: &Span) -> bool {
+    span.set_parent(Context::new()).is_ok()
+}
+
+/// Makes a new span the child of the span in the headers, with their baggage.
+pub(crate) fn set_parent(span: &Span, message: &Message) {
+    if span.is_disabled() {
+        return;
     }
+    let mut context = read(message).map(|parent| Context::new().with_remote_span_context(parent));
+    if let Some(header) = baggage::header(message) {
+        let with_baggage = context.unwrap_or_default().with_baggage(read_baggage(header));
+        context = Some(with_baggage.with_value(Received(header.to_owned())));
+    }
+    if let Some(context) = context {
+        // Fails without an OpenTelemetry layer.
+        let _no_layer = span.set_parent(context);
+    }
+}
+
+/// Returns whether the current baggage comes from this header.
+pub(super) fn has_received(baggage: &str) -> bool {
+    current().get::<Received>().is_some_and(|received| received.0 == baggage)
+}
+
+/// Entering a span activates its context, unless the program has turned that off.
+fn current() -> Context {
+    let context = Context::current();
+    if context.has_active_span() || !context.baggage().is_empty() {
+        return context;
+    }
+    Span::current().context()
 }
 
 /// Writes a new span into the headers. If it has no parent in this process, it continues the trace in the headers.
@@ -47,11 +90,49 @@ pub(super) fn write(span: &Span, message: &mut Message) {
         set_parent(span, message);
     }
     write_context(&span.context(), message);
+    write_baggage(current().baggage(), message);
 }
 
-/// Writes the current span into the headers. Without one, they stay unchanged.
+/// Writes the current span and baggage into the headers. Without them, the headers stay unchanged.
 pub(crate) fn write_current(message: &mut Message) {
     write_context(&Span::current().context(), message);
+    write_baggage(current().baggage(), message);
+}
+
+fn write_baggage(baggage: &Baggage, message: &mut Message) {
+    if baggage.is_empty() {
+        return;
+    }
+    let text = baggage.to_string();
+    // Their order is random, but the same members should exceed the limits each time.
+    let mut members: Vec<_> = text.split(',').collect();
+    members.sort_unstable();
+    baggage::add(message, &members.join(","));
+}
+
+fn read_baggage(header: &str) -> Baggage {
+    let mut read = Baggage::new();
+    for member in baggage::members(header.split(',')) {
+        let (key, rest) = member.split_once('=').unwrap_or_default();
+        let (value, properties) = rest.split_once(';').unwrap_or((rest, ""));
+        read.insert_with_metadata(key.trim().to_owned(), percent_decoded(value.trim()), properties);
+    }
+    read
+}
+
+fn percent_decoded(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let digits = part.get(..2).filter(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let (byte, rest) = match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) => (byte, &part[2..]),
+            None => (b'%', part),
+        };
+        bytes.push(byte);
+        bytes.extend(rest.as_bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn write_context(context: &Context, message: &mut Message) {
@@ -111,6 +192,17 @@ mod tests {
             write_context(&context, &mut sent);
             assert_eq!(sent.headers, received.headers);
         }
+    }
+
+    #[test]
+    fn decodes_and_encodes_baggage() {
+        let read = read_baggage("b = K%C3%b6ln%2C%20x ; p=1, a=100%,c=%ff%+1");
+        let value = |key| read.get(key).unwrap().as_str();
+        assert_eq!([value("a"), value("b"), value("c")], ["100%", "Köln, x", "\u{fffd}%+1"]);
+        let mut sent = Message::new("");
+        write_baggage(&read, &mut sent);
+        let expected = "a=100%25,b=K%C3%B6ln%2C%20x;p=1,c=%EF%BF%BD%25%2B1";
+        assert_eq!(baggage::header(&sent), Some(expected));
     }
 
     #[test]

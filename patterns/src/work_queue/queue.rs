@@ -286,8 +286,8 @@ impl WorkQueueBuilder {
         let options = PublisherOptions::default();
         let publisher = self.transport.publisher(options).await?;
         let publisher = around_publisher(&*self.transport, &self.middleware, publisher);
-        let env = self.transport.env();
-        let publisher = InstrumentedPublisher::new(publisher, env, Verdict::into_result);
+        let publisher =
+            InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
         Ok(WorkQueue {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),

@@ -268,7 +268,7 @@ impl Worker {
             && declare_if_permitted(&**transport, naming, &control, "cancelling tasks").await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let env = transport.env().clone();
-        let counters = Arc::new(Counters::new(&queue));
+        let counters = Arc::new(Counters::on(&**transport, &queue));
         let cancelled_tasks = Arc::new(CancelledTasks::default());
         let background = BackgroundPublisher::start(transport).await?;
         let ended = CancellationToken::new();

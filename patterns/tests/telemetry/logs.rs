@@ -146,13 +146,15 @@ async fn a_received_trace_continues_in_all_messages_that_a_handler_causes(world:
         .with_content_type("application/json")
         .with_type(Paid::TYPE)
         .with_header(headers::TRACEPARENT, format!("{TRACE}00f067aa0ba902b7-01"))
-        .with_header(headers::TRACESTATE, "rojo=1");
+        .with_header(headers::TRACESTATE, "rojo=1")
+        .with_header(headers::BAGGAGE, "plan=gold,no member");
     publish(&*transport, Address::exchange("event_bus", Paid::TYPE), event).await;
     eventually(|| running.stats(), |stats| stats.acked == 1).await;
     for message in [take(&*transport, "job").await, log.items().remove(0)] {
         let traceparent = text(&message, headers::TRACEPARENT).unwrap();
         assert!(traceparent.starts_with(TRACE), "{traceparent}");
         assert_eq!(text(&message, headers::TRACESTATE), Some("rojo=1"));
+        assert_eq!(text(&message, headers::BAGGAGE), Some("plan=gold"));
         assert_eq!(text(&message, "tenant"), Some("north"));
     }
 }

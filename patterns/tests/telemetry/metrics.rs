@@ -9,7 +9,7 @@ use metrics::{
 };
 use postrider_core::{Address, Message};
 use postrider_patterns::{
-    CallOptions, Context, HandlerError, RpcClient, RpcServer, Store,
+    CallOptions, Context, Deduplicate, HandlerError, RpcClient, RpcServer, Store,
     saga::{Saga, Sagas},
     store::InMemoryStore,
 };
@@ -22,6 +22,7 @@ tests! {
         measures_published_and_consumed_messages,
         measures_calls,
         counts_sagas,
+        counts_duplicates_that_the_middleware_skips,
         counts_requeued_messages_as_released;
 }
 
@@ -114,19 +115,23 @@ async fn measures_published_and_consumed_messages(world: &World) {
     publish(&*transport, Address::queue("job"), Message::new("{")).await;
     sleep(10 * SECOND).await;
     for (outcome, count) in [("acked", 2.0), ("retried", 1.0), ("dead_lettered", 2.0)] {
-        let labels = format!("messaging.destination.name=job,postrider.outcome={outcome}");
+        let labels = format!(
+            "messaging.destination.name=job,messaging.system=memory,postrider.outcome={outcome}"
+        );
         let name = format!("messaging.client.consumed.messages{{{labels}}}");
         assert_eq!(recorded.sum(&name), count, "{name}");
     }
     let attempts = |error| {
-        let labels = "messaging.destination.name=job,messaging.operation.name=process";
+        let labels = "messaging.destination.name=job,messaging.operation.name=process,messaging.system=memory";
         recorded.values(&format!("messaging.process.duration{{{error}{labels}}}"))
     };
     assert_eq!(attempts(""), [1.0; 2]);
     assert_eq!(attempts("error.type=TRANSIENT,"), [1.0]);
     assert_eq!(attempts("error.type=INVALID,"), [1.0]);
-    assert_eq!(recorded.values("postrider.lag{messaging.destination.name=job}").len(), 3);
-    let labels = "{messaging.destination.name=job,messaging.operation.name=send}";
+    let lag = "postrider.lag{messaging.destination.name=job,messaging.system=memory}";
+    assert_eq!(recorded.values(lag).len(), 3);
+    let labels =
+        "{messaging.destination.name=job,messaging.operation.name=send,messaging.system=memory}";
     assert_eq!(recorded.sum(&format!("messaging.client.sent.messages{labels}")), 3.0);
     let durations = recorded.values(&format!("messaging.client.operation.duration{labels}"));
     assert_eq!(durations.len(), 3);
@@ -151,13 +156,28 @@ async fn measures_calls(world: &World) {
     for error in ["", "error.type=INVALID,"] {
         let labels = |operation| {
             let queue = "messaging.destination.name=rpc_bank";
-            format!("{{{error}{queue},messaging.operation.name={operation}}}")
+            format!(
+                "{{{error}{queue},messaging.operation.name={operation},messaging.system=memory}}"
+            )
         };
         let called = format!("messaging.client.operation.duration{}", labels("call"));
         assert_eq!(recorded.values(&called).len(), 1);
         let handled = format!("messaging.process.duration{}", labels("process"));
         assert_eq!(recorded.values(&handled).len(), 1);
     }
+}
+
+async fn counts_duplicates_that_the_middleware_skips(world: &World) {
+    let recorded = Recorded::default();
+    let _guard = metrics::set_default_local_recorder(&recorded);
+    let transport = world.transport().await;
+    let worker = world.worker().with(Deduplicate::by(|_| Some("same".to_owned())));
+    let _running = worker.on(|_: Job, _| async { Ok(()) }).start(&transport).await.unwrap();
+    world.submit(&transport, 1..=3).await;
+    sleep(10 * SECOND).await;
+    let labels =
+        "messaging.destination.name=job,messaging.system=memory,postrider.reason=duplicates";
+    assert_eq!(recorded.sum(&format!("postrider.skipped.messages{{{labels}}}")), 2.0);
 }
 
 async fn counts_sagas(world: &World) {
@@ -187,7 +207,8 @@ async fn counts_requeued_messages_as_released(world: &World) {
     world.submit(&transport, [1]).await;
     gate.wait_for(1).await;
     running.stop(SECOND).await;
-    let labels = "messaging.destination.name=job,postrider.outcome=released";
+    let labels =
+        "messaging.destination.name=job,messaging.system=memory,postrider.outcome=released";
     let name = format!("messaging.client.consumed.messages{{{labels}}}");
     assert_eq!(recorded.sum(&name), 1.0);
 }

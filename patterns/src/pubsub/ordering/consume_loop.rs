@@ -221,7 +221,7 @@ impl<P: Process> OrderedLoop<P> {
             // The broker dead-letters the message at the delivery limit.
             (number, outcome.unwrap_or(Outcome::Retried))
         };
-        self.handlers.spawn(handling.instrument(Runner::<P>::span(delivery)));
+        self.handlers.spawn(handling.instrument(self.runner.span(delivery)));
     }
 
     fn settle(&mut self, number: u64, outcome: Outcome) {

@@ -242,7 +242,8 @@ impl<P: Process> OrderedHandler<P> {
         let envelope = Arc::new(Envelope::new(address, letter.original()));
         let mut delivery = DeliveryInfo::first(Arc::clone(&info.queue));
         delivery.redelivered = true;
-        let span = telemetry::delivery_span(P::SPAN_KIND, &envelope, &delivery);
+        let system = &self.runner.counters.system;
+        let span = telemetry::delivery_span(system, P::SPAN_KIND, &envelope, &delivery);
         let outcome = match self.attempt(&envelope, delivery).instrument(span.clone()).await {
             Some(Ok(())) => Outcome::Acked,
             Some(Err((error, _))) => {

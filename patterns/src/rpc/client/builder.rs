@@ -25,6 +25,7 @@ use crate::{
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
     rpc::{check_limits, unconfirmed},
+    telemetry::System,
 };
 
 /// Configures an [`RpcClient`].
@@ -195,6 +196,7 @@ impl RpcClientBuilder {
         Ok(RpcClient {
             inner: Arc::new(Inner {
                 sent: SentRoutes::of(&transport),
+                system: System::of(&*transport),
                 transport,
                 publisher,
                 unconfirmed,

@@ -193,7 +193,7 @@ impl RpcClient {
         let Gather { goal, expected, call: options } = gather;
         let call = inner.call(service, R::METHOD, &options)?;
         let mut message = inner.request(&call, request, &options)?;
-        let operation = Operation::call(inner.env(), &call.address, &mut message);
+        let operation = Operation::call(inner.env(), &inner.system, &call.address, &mut message);
         let not_sent = |_elapsed| call.not_sent_within(call.timeout);
         let servers = timeout_at(call.deadline, inner.servers(&call)).await.map_err(not_sent)??;
         let expected = expected.unwrap_or(servers);

@@ -35,7 +35,7 @@ use crate::{
     io::{Backoff, ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
     rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
-    telemetry::Operation,
+    telemetry::{Operation, System},
 };
 
 /// The pauses between attempts of an idempotent call. The transport itself waits for the
@@ -49,6 +49,7 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) transport: Arc<dyn Transport>,
+    pub(super) system: System,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) unconfirmed: Option<Arc<dyn Publisher>>,
     pub(super) pending: Arc<PendingCalls>,
@@ -170,7 +171,7 @@ impl Inner {
         parent: Option<&Context>,
         decode: fn(&Message, Limits) -> Result<R, RpcError>,
     ) -> Result<R, RpcError> {
-        let operation = Operation::call(self.env(), &call.address, &mut request);
+        let operation = Operation::call(self.env(), &self.system, &call.address, &mut request);
         let reply = within_parent(parent, self.retry_until_deadline(call, request));
         let reply = reply.instrument(operation.span()).await.flatten();
         let result = reply.and_then(|reply| decode(&reply.message, self.limits));

@@ -179,7 +179,7 @@ impl RpcClient {
         let options = CallOptions { timeout, parent, ..CallOptions::default() };
         let call = inner.call(service, method, &options)?;
         let mut request = inner.request(&call, params, &options)?;
-        let operation = Operation::call(inner.env(), &call.address, &mut request);
+        let operation = Operation::call(inner.env(), &inner.system, &call.address, &mut request);
         request.headers.set(headers::STREAM_CREDIT, control::count_header(window));
         if !has_deadline {
             request.deadline = None;

@@ -405,7 +405,7 @@ impl RpcServer {
         let instance = Instance::new(naming, &self.service, id);
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let unconfirmed = unconfirmed::publisher(&**transport, self.confirms).await?;
-        let counters = Arc::new(Counters::new(&queue));
+        let counters = Arc::new(Counters::on(&**transport, &queue));
         let (calls, ended) = (Arc::new(ActiveCalls::default()), CancellationToken::new());
         let control = ended.clone().drop_guard();
         if let Some(bus) = self.bus {

@@ -353,7 +353,8 @@ impl Run<'_> {
         &self,
         handling: impl Future<Output = Result<(), HandlerError>> + Send,
     ) -> Result<(), HandlerError> {
-        let (middleware, attempt) = (&self.server.middleware, Attempt::start(self.context));
+        let middleware = &self.server.middleware;
+        let attempt = Attempt::start(self.context, middleware);
         let result = if middleware.is_empty() {
             self.cancel_at_deadline(handling).await
         } else {

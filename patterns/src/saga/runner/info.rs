@@ -161,6 +161,10 @@ impl SagaInfo {
         Self { status, problem: Some(format!("{error:?}")), is_unreadable: true, ..info }
     }
 
+    pub(super) const fn run_id(&self) -> Uuid {
+        self.run_id
+    }
+
     pub(super) const fn is_unreadable(&self) -> bool {
         self.is_unreadable
     }

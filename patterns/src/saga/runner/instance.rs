@@ -21,6 +21,7 @@ use super::{
     steps::StepRunner,
     storage::{FINISHED, PAGE, UNFINISHED, commit, journal_name, read_journal},
     task,
+    trace::{self, Trace},
 };
 use crate::{
     consumer::{Count, Counters},
@@ -75,7 +76,8 @@ impl Instance {
     /// Executes a saga that belongs to this instance. Without `saga`, loads it first.
     pub(super) fn spawn(self: &Arc<Self>, mut slot: Slot, saga: Option<ActiveSaga>) {
         slot.activate(usize::MAX);
-        let task = task::run(Arc::clone(self), slot, saga);
+        let trace = saga.as_ref().and_then(|saga| Trace::current(saga.info()));
+        let task = task::run(Arc::clone(self), slot, saga, trace);
         let (abort, counters) = (self.abort.clone(), Arc::clone(&self.counters));
         counters.add(Count::Received);
         self.tasks.spawn(async move {
@@ -159,6 +161,12 @@ impl Instance {
             leased_until: self.env.timestamp_after(self.options.lease),
             kept_until: self.env.timestamp_after(self.options.retention),
         });
+        if saga.stored_entries() == 0
+            && !info.status.is_final()
+            && let Some(trace) = Trace::current(info)
+        {
+            changes = changes.item(trace.change(&info.id, self.env.timestamp()));
+        }
         if self.options.publishes_events {
             for status in saga.new_statuses() {
                 changes = changes.and(events::publish(&self.bus, status, info)?);
@@ -307,7 +315,7 @@ impl Instance {
                 self.store.commit(deletions).await?;
             }
             if is_last {
-                return Ok(());
+                return trace::delete_unused(&*self.store, self.owner).await;
             }
         }
     }

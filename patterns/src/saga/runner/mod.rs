@@ -24,6 +24,7 @@ mod start;
 mod steps;
 mod storage;
 mod task;
+mod trace;
 mod verify;
 
 pub use self::{

@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Escaped, Result};
 use tokio::time::sleep;
+use tracing::Instrument;
 
 use super::{
     active_saga::ActiveSaga,
@@ -13,6 +14,7 @@ use super::{
     load::RETRIES,
     slots::{Slot, Update},
     storage::journal_name,
+    trace::{self, Trace},
 };
 use crate::store::Item;
 
@@ -28,7 +30,12 @@ enum Interruption {
 }
 
 /// Executes a saga until it is at rest or belongs to another instance. Without `saga`, loads it first.
-pub(super) async fn run(instance: Arc<Instance>, mut slot: Slot, mut saga: Option<ActiveSaga>) {
+pub(super) async fn run(
+    instance: Arc<Instance>,
+    mut slot: Slot,
+    mut saga: Option<ActiveSaga>,
+    mut trace: Option<Trace>,
+) {
     loop {
         let loaded = match saga.take() {
             Some(saga) => Some(saga),
@@ -36,7 +43,9 @@ pub(super) async fn run(instance: Arc<Instance>, mut slot: Slot, mut saga: Optio
         };
         if let Some(saga) = loaded {
             let effects = Effects::default();
-            match (Task { instance: &instance, slot: &mut slot, saga, effects }).run().await {
+            let span = trace::span(&*instance.store, saga.info(), trace.take()).await;
+            let task = Task { instance: &instance, slot: &mut slot, saga, effects };
+            match task.run().instrument(span).await {
                 Err(Interruption::Changed) => continue,
                 Ok(status) if status.is_final() => return,
                 Ok(_) | Err(Interruption::Released) => {}

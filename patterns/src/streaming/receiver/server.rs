@@ -202,7 +202,7 @@ impl StreamReceiver {
             RequestQueue::declare(transport, &naming, &topology(&queue, queue_kind)).await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let options = ConsumerOptions::default().with_prefetch(PREFETCH);
-        let counters = Arc::new(Counters::new(&queue));
+        let counters = Arc::new(Counters::on(&**transport, &queue));
         counters.consumes([(queue.clone(), None)]);
         let consumer = offers.consume(options, &counters).await?;
         let control = LoopControl::default();
