@@ -140,6 +140,8 @@ pub mod reexports {
     pub use opentelemetry;
     pub use postrider_core;
     pub use postrider_core::reexports::*;
+    #[cfg(feature = "schemars")]
+    pub use schemars;
     pub use semver;
     pub use serde_json;
     pub use tokio_util;

@@ -44,7 +44,8 @@
 //! | `tls` with one of these | `amqps://…`, `amqp10s://…` | the same with TLS |
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
-//! `opentelemetry` and `metrics` export traces and metrics.
+//! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a
+//! service.
 //!
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 

@@ -48,3 +48,25 @@ install_shellcheck() {
     { apt-get update -qq && apt-get install -qq --yes shellcheck; } >/dev/null ||
         { echo "shellcheck is missing; install it with your package manager" >&2; return 1; }
 }
+
+# Only unpacks the program, because installing Debian's package `prometheus` would start a server.
+install_promtool() {
+    if command -v promtool >/dev/null; then return; fi
+    echo "installing promtool" >&2
+    local download
+    download=$(mktemp -d)
+    mkdir -p "$tools/bin"
+    # The second attempt is for missing or outdated package lists.
+    { unpack_promtool "$download" 2>/dev/null || { apt-get update -qq && unpack_promtool "$download"; }; } ||
+        echo "promtool is missing; install it from Prometheus with your package manager" >&2
+    rm -rf "$download"
+    command -v promtool >/dev/null
+}
+
+unpack_promtool() {
+    local package=prometheus
+    # Later releases of Debian have it in a package of its own.
+    if apt-cache show promtool >/dev/null 2>&1; then package=promtool; fi
+    (cd "$1" && apt-get download -qq "$package" && dpkg-deb --extract "$package"_*.deb .) &&
+        mv "$1/usr/bin/promtool" "$tools/bin"
+}

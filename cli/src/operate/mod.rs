@@ -1,5 +1,7 @@
 //! Commands for operators, which need a store, a broker or a running service.
 
+mod admin;
+mod asyncapi;
 mod connection;
 mod dead_letters;
 mod messages;
@@ -27,6 +29,8 @@ pub(crate) enum Command {
     /// Show and export the queues of a service, or migrate those of a subscription
     #[command(subcommand)]
     Topology(topology::Command),
+    /// Print what a running service sends and handles, as AsyncAPI 3
+    Asyncapi(asyncapi::Arguments),
     /// Create or update the tables of a store
     Migrate(migrate::Arguments),
 }
@@ -39,6 +43,7 @@ impl Command {
             Self::Messages(arguments) => messages::run(arguments).await,
             Self::Tenants(arguments) => tenants::run(arguments).await,
             Self::Topology(command) => topology::run(command).await,
+            Self::Asyncapi(arguments) => asyncapi::run(&arguments),
             Self::Migrate(arguments) => migrate::run(arguments).await,
         }
     }

@@ -11,7 +11,7 @@ use postrider::{
 };
 use serde_json::{Value, json};
 
-use super::connection::BrokerOption;
+use super::{admin::read, connection::BrokerOption};
 use crate::Result;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -84,17 +84,6 @@ pub(crate) async fn run(command: Command) -> Result<String> {
         Command::Export(arguments) => export(arguments),
         Command::Migrate(arguments) => migrate(arguments).await,
     }
-}
-
-fn read(address: &str, route: &str) -> Result<String> {
-    let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
-    let request = ureq::get(format!("http://{address}/{route}"));
-    let response = request.config().timeout_global(Some(TIMEOUT)).build().call();
-    let text = response.and_then(|mut response| response.body_mut().read_to_string());
-    text.map_err(|error| {
-        let advice = "Is it the address that the service passes to `Service::admin`?";
-        format!("cannot read the {route} from {address}: {error}. {advice}").into()
-    })
 }
 
 fn export(Export { addresses, vhost, mut delay, two_priorities }: Export) -> Result<String> {

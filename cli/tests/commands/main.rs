@@ -1,5 +1,6 @@
 //! Runs the tool and checks its output.
 
+mod asyncapi;
 mod live;
 mod messages;
 mod new;

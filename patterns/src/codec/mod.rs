@@ -45,10 +45,10 @@ use serde::{
 };
 
 use self::checked::Checked;
-pub use self::{error::CodecError, readable::ReadableBody};
 pub(crate) use self::{
     checked::to_json_value, finite::FiniteJson, layout::Layout, scalar::Scalar, unpack::is_gzip,
 };
+pub use self::{error::CodecError, readable::ReadableBody};
 
 /// The nesting depth of lists and maps at which a body is neither encoded nor decoded.
 pub const MAX_DEPTH: usize = 128;

@@ -9,7 +9,10 @@ use std::{
 use postrider_core::{Address, Envelope, Transport};
 
 use super::exchange_watch::key;
-use crate::message::{Route, RouteKind};
+use crate::{
+    codec::Codec,
+    message::{Route, RouteKind},
+};
 
 const MAX_ROUTES: usize = 512;
 
@@ -30,7 +33,7 @@ pub(crate) struct SentRoutes {
 #[derive(Debug, Default)]
 struct Known {
     /// By hash, so that a known route is found without an allocation.
-    routes: HashMap<u64, Route>,
+    routes: HashMap<u64, (Route, Option<Codec>)>,
     untyped: usize,
 }
 
@@ -58,26 +61,49 @@ impl SentRoutes {
     }
 
     pub(crate) fn add(&self, kind: RouteKind, message_type: &str, address: &Address) {
-        let hash = self.hasher.hash_one((kind, message_type, address));
+        self.add_in(None, kind, message_type, address);
+    }
+
+    /// Adds a route with the codec of its messages.
+    pub(crate) fn add_in(
+        &self,
+        codec: Option<Codec>,
+        kind: RouteKind,
+        message_type: &str,
+        address: &Address,
+    ) {
+        let hash = self.hasher.hash_one((codec, kind, message_type, address));
         if !self.known.read().unwrap_or_else(PoisonError::into_inner).admits(hash, kind) {
             return;
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.admits(hash, kind) {
             known.untyped += usize::from(kind == RouteKind::Message);
-            known.routes.insert(hash, Route::new(kind, message_type, address));
+            known.routes.insert(hash, (Route::new(kind, message_type, address), codec));
         }
     }
 
     pub(crate) fn add_envelope(&self, kind: RouteKind, envelope: &Envelope) {
-        let message_type = envelope.message.message_type.as_deref();
-        self.add(kind, message_type.unwrap_or_default(), &envelope.address);
+        let Envelope { message, address, .. } = envelope;
+        let content_type = message.content_type.as_deref().filter(|_| kind != RouteKind::Message);
+        let codec = content_type.and_then(|name| Codec::of(Some(name), &message.body).ok());
+        self.add_in(codec, kind, message.message_type.as_deref().unwrap_or_default(), address);
+    }
+
+    /// Returns the codecs in which the messages of a route were sent, as far as they are known.
+    pub(crate) fn codecs(&self, route: &Route) -> Vec<Codec> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let of_route = known.routes.values().filter(|(other, _)| other == route);
+        let mut codecs: Vec<_> = of_route.filter_map(|(_, codec)| *codec).collect();
+        drop(known);
+        codecs.sort_unstable_by_key(|codec| codec.content_type());
+        codecs
     }
 
     /// Returns the routes, sorted.
     pub(crate) fn list(&self) -> Vec<Route> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        let mut routes: Vec<_> = known.routes.values().cloned().collect();
+        let mut routes: Vec<_> = known.routes.values().map(|(route, _)| route.clone()).collect();
         drop(known);
         routes.sort_unstable();
         routes.dedup();

@@ -343,7 +343,7 @@ impl Inner {
             message.key = Some(key.into_owned().into());
         }
         let address = Address::exchange(self.exchange.clone(), E::TYPE);
-        self.sent.add(RouteKind::Event, E::TYPE, &address);
+        self.sent.add_in(Some(self.codec), RouteKind::Event, E::TYPE, &address);
         Ok((MessageId::new(id), Envelope::new(address, message)))
     }
 

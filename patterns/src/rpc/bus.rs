@@ -47,7 +47,7 @@ impl Bus {
         }
     }
 
-    pub(super) fn routing_key(self, request_type: &str) -> String {
+    pub(crate) fn routing_key(self, request_type: &str) -> String {
         format!("{}.{request_type}", self.name())
     }
 }

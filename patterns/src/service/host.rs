@@ -7,6 +7,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(feature = "admin")]
 use super::admin;
 use super::{
+    asyncapi::{AsyncApi, Contract},
     background::Background,
     health::{self, ServiceMonitor},
     inventory::Inventory,
@@ -42,6 +43,7 @@ pub struct Service {
     parts: Vec<Box<dyn Part>>,
     announcements: Vec<Announcement>,
     stores: Vec<Arc<dyn Store>>,
+    contract: Contract,
     stop_deadline: Duration,
     stalled_after: Duration,
     consumer_timeout: Duration,
@@ -58,6 +60,7 @@ impl Service {
             parts: Vec::new(),
             announcements: Vec::new(),
             stores: Vec::new(),
+            contract: Contract::new(),
             stop_deadline: Duration::from_secs(30),
             stalled_after: Duration::from_secs(60),
             consumer_timeout: CONSUMER_TIMEOUT,
@@ -160,6 +163,13 @@ impl Service {
         self
     }
 
+    /// Sets what the service sends, and the schemas of its messages, for its [AsyncAPI document](Self::asyncapi).
+    /// Default: an empty contract.
+    pub fn contract(mut self, contract: Contract) -> Self {
+        self.contract = contract;
+        self
+    }
+
     fn add(mut self, part: impl Part + 'static) -> Self {
         let index = self.parts.partition_point(|earlier| earlier.phase() <= part.phase());
         self.parts.insert(index, Box::new(part));
@@ -187,9 +197,9 @@ impl Service {
         self
     }
 
-    /// Serves `/health`, `/ready`, `/snapshot`, `/metrics` and `/plan` over HTTP at this address while the service runs.
-    /// With port 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication, so only your
-    /// orchestrator should reach it. Default: none.
+    /// Serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP at this address while the
+    /// service runs. With port 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication,
+    /// so only your orchestrator should reach it. Default: none.
     ///
     /// `/metrics` contains the metrics of the whole program, if it has not installed a recorder of the crate `metrics`.
     #[cfg(feature = "admin")]
@@ -234,6 +244,21 @@ impl Service {
         Ok(ServicePlan { service, stop_deadline, parts: parts.collect() })
     }
 
+    /// Returns a document of AsyncAPI 3.0, without I/O. It has what the service handles, what its
+    /// [contract](Self::contract) announces, and what has been sent on its connection.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`plan`](Self::plan).
+    pub fn asyncapi(&self) -> Result<serde_json::Value> {
+        let plan = self.plan()?;
+        Ok(self.describe(&plan).planned(plan))
+    }
+
+    fn describe(&self, plan: &ServicePlan) -> AsyncApi {
+        AsyncApi::new(self.contract.clone(), plan.topology(), &self.transport)
+    }
+
     /// Declares the durable subscriptions, so that they miss no event of another part. Then starts all parts in order, and
     /// sagas, outbox relays and background parts last. If one fails, the others are stopped.
     ///
@@ -257,6 +282,7 @@ impl Service {
                 );
             }
         }
+        let asyncapi = self.describe(&plan);
         // Bound before anything is declared, because the port may be in use.
         #[cfg(feature = "admin")]
         let listener = match self.admin {
@@ -296,7 +322,8 @@ impl Service {
         let watcher = tokio::spawn(async move {
             tokio::join!(watching, sampler.run());
         });
-        let mut running = RunningService::new(running_parts, stop_deadline, monitor, watcher);
+        let mut running =
+            RunningService::new(running_parts, stop_deadline, monitor, watcher, asyncapi);
         for announcement in announcements {
             let part = announcement_name(&announcement);
             match announcement.start(&transport).await {

@@ -5,7 +5,7 @@
 //! - [`ServiceMonitor`] reports the health of each part, and detects stalled parts, which receive nothing although
 //!   messages are waiting.
 //! - On shutdown, all parts stop consuming and then finish their messages within one deadline.
-//! - With the feature `admin` it serves `/health`, `/ready`, `/snapshot`, `/metrics` and `/plan` over HTTP.
+//! - With the feature `admin` it serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP.
 //!
 //! # Example: plan, start and stop a service
 //!
@@ -44,6 +44,7 @@
 
 #[cfg(feature = "admin")]
 mod admin;
+mod asyncapi;
 mod background;
 mod definitions;
 mod describe;
@@ -62,6 +63,7 @@ mod snapshot;
 mod validation;
 
 pub use crate::message::{Route, RouteKind};
+pub use asyncapi::Contract;
 pub use definitions::definitions;
 pub use health::{PartHealth, PartState, ServiceHealth, ServiceMonitor, ServicePhase};
 pub use host::Service;

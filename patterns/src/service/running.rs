@@ -1,4 +1,4 @@
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use postrider_core::{Env, Error, ErrorKind, Result};
@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(feature = "admin")]
 use super::admin::{Endpoint, Listener};
 use super::{
+    asyncapi::AsyncApi,
     health::{PhaseGuard, ServiceMonitor},
     health_announcer::{HealthAnnouncer, leave_all},
     part::{Phase, RunningPart},
@@ -24,6 +25,7 @@ pub struct RunningService {
     monitor: ServiceMonitor,
     phase_guard: PhaseGuard,
     watcher: Watcher,
+    asyncapi: Arc<AsyncApi>,
     #[cfg(feature = "admin")]
     admin: Option<Endpoint>,
 }
@@ -77,6 +79,7 @@ impl RunningService {
         stop_deadline: Duration,
         monitor: ServiceMonitor,
         watcher: JoinHandle<()>,
+        asyncapi: AsyncApi,
     ) -> Self {
         Self {
             parts,
@@ -85,6 +88,7 @@ impl RunningService {
             phase_guard: monitor.phase_guard(),
             monitor,
             watcher: Watcher(watcher),
+            asyncapi: Arc::new(asyncapi),
             #[cfg(feature = "admin")]
             admin: None,
         }
@@ -96,7 +100,7 @@ impl RunningService {
 
     #[cfg(feature = "admin")]
     pub(super) fn with_admin(mut self, listener: Listener) -> Self {
-        self.admin = Some(listener.serve(self.monitor()));
+        self.admin = Some(listener.serve(self.monitor(), Arc::clone(&self.asyncapi)));
         self
     }
 
@@ -110,6 +114,12 @@ impl RunningService {
     #[must_use]
     pub fn monitor(&self) -> ServiceMonitor {
         self.monitor.clone()
+    }
+
+    /// Returns the [AsyncAPI document](super::Service::asyncapi), with the messages that have been sent so far.
+    #[must_use]
+    pub fn asyncapi(&self) -> serde_json::Value {
+        self.asyncapi.document(&self.monitor.snapshot())
     }
 
     /// Returns the address of the [admin endpoint](super::Service::admin).

@@ -229,7 +229,7 @@ impl Inner {
             None => message.correlation_id = Some(id.clone().into()),
         }
         let address = Address::queue(self.naming.task_queue(T::QUEUE));
-        self.sent.add(RouteKind::Task, T::TYPE, &address);
+        self.sent.add_in(Some(self.codec), RouteKind::Task, T::TYPE, &address);
         let envelope = Envelope::new(address, message).after(options.delay_from(now));
         Ok((MessageId::new(id), envelope))
     }

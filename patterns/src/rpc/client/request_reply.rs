@@ -94,7 +94,7 @@ impl Inner {
     ) -> Result<Call<'a>, RpcError> {
         address.check("call")?;
         if method != Withdraw::METHOD {
-            self.sent.add(kind, method, &address);
+            self.sent.add_in(Some(self.codec), kind, method, &address);
         }
         let timeout = options.effective_timeout(self.timeout);
         let call = Call {

@@ -2,6 +2,7 @@
 
 mod body;
 mod bounded_listener;
+mod gauges;
 mod prometheus;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -20,7 +21,7 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::bounded_listener::BoundedListener;
-use super::{definitions::to_json, health::ServiceMonitor, plan::ServicePlan};
+use super::{asyncapi::AsyncApi, definitions::to_json, health::ServiceMonitor, plan::ServicePlan};
 use crate::consumer::{Defaults, RetryPolicy};
 
 /// Time to finish the current responses when the service stops.
@@ -54,12 +55,12 @@ impl Listener {
         })
     }
 
-    pub(super) fn serve(self, monitor: ServiceMonitor) -> Endpoint {
+    pub(super) fn serve(self, monitor: ServiceMonitor, asyncapi: Arc<AsyncApi>) -> Endpoint {
         let Self { socket, address, plan, definitions } = self;
         let ended = CancellationToken::new();
         let close = CancellationToken::new();
         let listener = BoundedListener::new(socket, close.clone());
-        let serve = axum::serve(listener, routes(monitor, plan, definitions))
+        let serve = axum::serve(listener, routes(monitor, plan, definitions, asyncapi))
             .with_graceful_shutdown(ended.clone().cancelled_owned());
         let task = tokio::spawn(async move {
             if let Err(error) = serve.await {
@@ -104,7 +105,15 @@ fn definitions(plan: &ServicePlan, transport: &Arc<dyn Transport>) -> Value {
     json
 }
 
-fn routes(monitor: ServiceMonitor, plan: String, definitions: String) -> Router {
+fn routes(
+    monitor: ServiceMonitor,
+    plan: String,
+    definitions: String,
+    asyncapi: Arc<AsyncApi>,
+) -> Router {
+    let asyncapi = |State(monitor): State<ServiceMonitor>| async move {
+        Json(asyncapi.document(&monitor.snapshot()))
+    };
     let definitions = ([(header::CONTENT_TYPE, "application/json")], definitions);
     Router::new()
         .route("/health", get(health))
@@ -113,6 +122,7 @@ fn routes(monitor: ServiceMonitor, plan: String, definitions: String) -> Router 
         .route("/metrics", get(metrics))
         .route("/plan", get(|| async { plan }))
         .route("/definitions", get(|| async { definitions }))
+        .route("/asyncapi", get(asyncapi))
         .layer(map_response(close_after_response))
         .with_state(monitor)
 }
@@ -139,7 +149,7 @@ async fn snapshot(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
 
 async fn metrics(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
     let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (headers, prometheus::text(monitor.service(), &monitor.health()))
+    (headers, prometheus::text(&monitor.snapshot(), &monitor.health()))
 }
 
 const fn status(is_good: bool) -> StatusCode {

@@ -9,9 +9,10 @@ use std::{
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
+use super::gauges::{self, escaped, head};
 use crate::{
     deprecated,
-    service::{PartHealth, PartState, ServiceHealth},
+    service::{PartHealth, PartState, ServiceHealth, ServiceSnapshot},
     telemetry::{self, metrics::without_id},
 };
 
@@ -50,12 +51,13 @@ pub(super) fn recorder() -> Option<&'static PrometheusHandle> {
     RECORDER.get_or_init(install).as_ref()
 }
 
-pub(super) fn text(service: &str, health: &ServiceHealth) -> String {
+pub(super) fn text(snapshot: &ServiceSnapshot, health: &ServiceHealth) -> String {
     let mut text = recorder().map_or_else(
         || "# The program has another recorder, which exports its metrics.\n".to_owned(),
         PrometheusHandle::render,
     );
-    let _written = write(&mut text, service, health);
+    let _written =
+        write(&mut text, &snapshot.service, health).and(gauges::write(&mut text, snapshot));
     text
 }
 
@@ -85,10 +87,6 @@ fn write(text: &mut String, service: &str, health: &ServiceHealth) -> fmt::Resul
     writeln!(text, r#"postrider_service_ready{{service="{service}"}} {is_ready}"#)
 }
 
-fn head(text: &mut String, name: &str, help: &str) -> fmt::Result {
-    writeln!(text, "# HELP postrider_{name} {help}\n# TYPE postrider_{name} gauge")
-}
-
 fn part_line(
     text: &mut String,
     name: &str,
@@ -99,10 +97,6 @@ fn part_line(
     let (part, queue) = (escaped(&part.part), escaped(&without_id(&part.queue)));
     let labels = format!(r#"service="{service}",part="{part}",queue="{queue}""#);
     writeln!(text, "postrider_{name}{{{labels}}} {value}")
-}
-
-fn escaped(value: &str) -> String {
-    value.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n")
 }
 
 #[cfg(test)]
