@@ -141,7 +141,7 @@ use chrono::Utc;
 use postrider_core::Result;
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
-    OutboxQuery, QueuedMessage, Store, StoreFeature, StoredEvent, Tenant,
+    OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
 };
 use tokio::sync::watch;
 use tokio_postgres::Row;
@@ -249,12 +249,13 @@ impl Store for PostgresStore {
     }
 
     async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        let ItemQuery { kind, prefix, after, owner, skip, max, .. } = query;
+        let ItemQuery { kind, prefix, after, owner, skip, max, saga_group, .. } = query;
+        let in_group = saga_group.map_or(String::new(), in_saga_group);
         // Two statements, because one would not use the index of the owner.
         let owned = if owner.is_some() { "owner = $6" } else { "$6::uuid is null" };
         let sql = format!(
             "select key, version, data, due, owner from postrider.items
-            where kind = $1 and key >= $2 and key <= $3 and (key <> $4 or $4 = '') and {owned}
+            where kind = $1 and key >= $2 and key <= $3 and (key <> $4 or $4 = '') and {owned} {in_group}
             order by key limit $5 offset $7"
         );
         // No key with this prefix sorts after this one.
@@ -381,10 +382,15 @@ impl Store for PostgresStore {
             let sql = "select tenant, lane, count(*) from postrider.items where kind = $1 group by tenant, lane";
             self.query("read", sql, &[&kind]).await?
         };
-        Ok(rows
-            .iter()
-            .map(|row| Backlog::new(lane(row), row.get::<_, i64>(2).unsigned_abs()))
-            .collect())
+        Ok(rows.iter().map(backlog).collect())
+    }
+
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+        let in_group = in_saga_group(group);
+        let sql = format!(
+            "select tenant, lane, count(*) from postrider.items where kind = $1 {in_group} group by tenant, lane"
+        );
+        Ok(self.query("read", &sql, &[&kind]).await?.iter().map(backlog).collect())
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
@@ -415,6 +421,20 @@ fn claim_sql(due: &str) -> String {
     )
 }
 
+/// Returns the condition for a group of sagas, with its `and`.
+///
+/// It has no index. One that reads `data` would end the heap-only updates of all checkpoints and rows of views.
+fn in_saga_group(group: SagaGroup) -> String {
+    let statuses = match group {
+        SagaGroup::Undone => "= 'compens'",
+        SagaGroup::Stuck => "not in ('running', 'complet', 'compens')",
+        _ => "in ('running', 'complet')",
+    };
+    format!(
+        r#"and substring(data from position(',"status":"'::bytea in data) + 11 for 7) {statuses}"#
+    )
+}
+
 /// Limits the lease to 30 years, because a longer one exceeds the largest date.
 fn seconds(lease: Duration) -> f64 {
     lease.as_secs_f64().min(1e9)
@@ -427,6 +447,10 @@ fn distinct<T: Ord>(values: &[T]) -> impl Iterator<Item = &T> {
 
 fn lane(row: &Row) -> Lane {
     Lane::new(Tenant::named(row.get(0)), row.get::<_, String>(1))
+}
+
+fn backlog(row: &Row) -> Backlog {
+    Backlog::new(lane(row), row.get::<_, i64>(2).unsigned_abs())
 }
 
 fn event(row: &Row) -> StoredEvent {

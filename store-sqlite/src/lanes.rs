@@ -56,9 +56,12 @@ pub(crate) fn backlog(connection: &Connection, kind: &str) -> Result<Vec<Backlog
     } else {
         "select tenant, lane, count(*) from postrider_items where kind = ?1 group by tenant, lane"
     };
-    let read =
-        |row: &Row<'_>| Ok(Backlog::new(read_lane(row)?, row.get::<_, i64>(2)?.unsigned_abs()));
-    connection.prepare_cached(sql)?.query_map([kind], read)?.collect()
+    connection.prepare_cached(sql)?.query_map([kind], read_backlog)?.collect()
+}
+
+/// Reads the columns `tenant, lane, count`.
+pub(crate) fn read_backlog(row: &Row<'_>) -> Result<Backlog> {
+    Ok(Backlog::new(read_lane(row)?, row.get::<_, i64>(2)?.unsigned_abs()))
 }
 
 /// Returns the number of moved items and messages.

@@ -111,6 +111,7 @@ mod outbox;
 #[cfg(test)]
 mod plans;
 mod readers;
+mod saga_groups;
 mod transaction;
 mod version;
 mod writer;
@@ -122,7 +123,7 @@ use bytes::Bytes;
 use postrider_core::{Error, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
-    QueuedMessage, Store, StoreFeature, StoredEvent, Tenant,
+    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
 };
 use rusqlite::{OptionalExtension, params};
 use tokio::sync::watch;
@@ -285,9 +286,12 @@ impl Store for SqliteStore {
     }
 
     async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        let ItemQuery { kind, prefix, after, owner, skip, max, .. } = query.clone();
-        let sql = "select key, version, data, due, owner from postrider_items
-            where kind = ?1 and key >= ?2 and key <= ?3 and (key <> ?4 or ?4 = '')";
+        let ItemQuery { kind, prefix, after, owner, skip, max, saga_group, .. } = query.clone();
+        let source = saga_groups::source(saga_group);
+        let sql = format!(
+            "select key, version, data, due, owner from {source}
+            kind = ?1 and key >= ?2 and key <= ?3 and (key <> ?4 or ?4 = '')"
+        );
         let sql = if owner.is_some() {
             format!("{sql} and owner = ?6")
         } else {
@@ -389,6 +393,11 @@ impl Store for SqliteStore {
     async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
         let kind = kind.to_owned();
         self.readers.read(move |connection| lanes::backlog(connection, &kind)).await
+    }
+
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+        let kind = kind.to_owned();
+        self.readers.read(move |connection| saga_groups::count(connection, &kind, group)).await
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {

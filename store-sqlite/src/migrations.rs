@@ -10,8 +10,11 @@ use crate::{connection::open, error::explain};
 ///
 /// An additive script records the negative of its number. Older releases, which do not know it, still start. They
 /// refuse to start after an unknown script with a positive number.
-pub const MIGRATIONS: &[&str] =
-    &[include_str!("../migrations/1.sql"), include_str!("../migrations/2.sql")];
+pub const MIGRATIONS: &[&str] = &[
+    include_str!("../migrations/1.sql"),
+    include_str!("../migrations/2.sql"),
+    include_str!("../migrations/3.sql"),
+];
 
 /// Applies the scripts that the file lacks. After an error, drop the connection to roll them back.
 pub(crate) fn apply(connection: &Connection, scripts: &[&str]) -> Result<()> {

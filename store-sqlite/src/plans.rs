@@ -1,8 +1,9 @@
 //! Tests that frequent queries do not become slower with the size of the tables.
 
+use postrider_patterns::store::SagaGroup;
 use rusqlite::Connection;
 
-use crate::{MIGRATIONS, lanes, migrations, outbox};
+use crate::{MIGRATIONS, lanes, migrations, outbox, saga_groups};
 
 /// Returns the steps of a query that read the store's tables or sort.
 fn plan(sql: &str) -> Vec<String> {
@@ -35,4 +36,14 @@ fn the_outbox_is_read_without_the_messages_of_other_tenants() {
     assert_searches(outbox::OF_ONE_KEY, &["(tenant=? AND key=? AND id>?)"]);
     assert_searches(outbox::PREVIOUS, &["(tenant=? AND key=? AND id<?)"]);
     assert_searches(outbox::NEXT_TENANT, &["(tenant>?)"]);
+}
+
+#[test]
+fn stuck_and_undone_sagas_are_found_without_reading_the_others() {
+    for group in [SagaGroup::Stuck, SagaGroup::Undone] {
+        let source = saga_groups::source(Some(group));
+        let page = format!("select * from {source} kind = ?1 and key >= ?2 order by key");
+        assert_searches(&page, &["(kind=? AND <expr>=? AND key>?)"]);
+        assert!(plan(&saga_groups::count_sql(group))[0].contains("(kind=? AND <expr>=?)"));
+    }
 }

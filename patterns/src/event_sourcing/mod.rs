@@ -72,6 +72,12 @@ mod snapshots;
 mod view;
 
 pub use self::{
-    aggregate::Aggregate, concurrency_error::ConcurrencyError, entity::Entity, page::Page,
-    projection::Projection, recorded::Recorded, repository::Repository, view::View,
+    aggregate::Aggregate,
+    concurrency_error::ConcurrencyError,
+    entity::Entity,
+    page::Page,
+    projection::{Projection, ProjectionFailure, ProjectionStatus},
+    recorded::Recorded,
+    repository::Repository,
+    view::View,
 };

@@ -189,7 +189,7 @@ impl Leader {
 
     async fn is_common_owner_marked(&self) -> Result<bool> {
         let lease = self.link.store.item(OUTBOX_RELAY, "").await?;
-        Ok(lease.and_then(|lease| lease.owner).is_some_and(|owner| owner == mark(owner)))
+        Ok(lease.and_then(|lease| lease.owner).is_some_and(is_marked))
     }
 
     async fn survey(&self) -> Result<Survey> {
@@ -281,8 +281,12 @@ impl Leader {
     }
 }
 
-fn lease_kind(tenant: &Tenant) -> String {
+pub(super) fn lease_kind(tenant: &Tenant) -> String {
     format!("{TENANT_RELAY}{tenant}")
+}
+
+pub(super) fn is_marked(owner: Uuid) -> bool {
+    owner == mark(owner)
 }
 
 /// Marks the owner of a lease as a relay that knows tenants. Other owners have the version 7.

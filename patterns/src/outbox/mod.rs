@@ -52,8 +52,9 @@ mod hold;
 mod leader;
 mod relay;
 mod session;
+mod status;
 mod survey;
 mod unpublished;
 
 pub(crate) use self::hold::{Hold, HoldExtension};
-pub use self::{relay::OutboxRelay, unpublished::UnpublishedMessage};
+pub use self::{relay::OutboxRelay, status::OutboxStatus, unpublished::UnpublishedMessage};

@@ -91,6 +91,7 @@ pub mod steps;
 mod stuck;
 mod waker;
 
+pub(crate) use self::runner::SagaWatch;
 pub use self::{
     attempt::Attempt,
     execution::Execution,
@@ -100,8 +101,9 @@ pub use self::{
     journal::{Action, Call, Cause, JournalEntry, Outcome, StepId, StepRequest},
     progress::{Effect, Progress, StepProgress, StepStatus},
     runner::{
-        RunningSagas, SagaClient, SagaCompensated, SagaCompleted, SagaInfo, SagaStarted,
-        SagaStatus, SagaStuck, Sagas, SagasHandle,
+        FailedAttempts, RunningSagas, SagaClient, SagaCompensated, SagaCompleted, SagaCounts,
+        SagaDetails, SagaFilter, SagaInfo, SagaPage, SagaQuery, SagaStarted, SagaStatus, SagaStuck,
+        SagaTrouble, Sagas, SagasHandle,
     },
     step::Step,
     stuck::StuckReason,

@@ -2,6 +2,8 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
+use super::SagaGroup;
+
 /// A stored item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs)] // Stores create it.
@@ -34,6 +36,8 @@ pub struct ItemQuery {
     pub skip: usize,
     /// The maximum number of items.
     pub max: usize,
+    /// Only sagas of this group are needed. A store may ignore it, but such queries then read all sagas. Default: none.
+    pub saga_group: Option<SagaGroup>,
 }
 
 impl ItemQuery {
@@ -46,6 +50,7 @@ impl ItemQuery {
             owner: None,
             skip: 0,
             max,
+            saga_group: None,
         }
     }
 
@@ -67,6 +72,13 @@ impl ItemQuery {
     #[must_use]
     pub const fn owned_by(mut self, owner: Uuid) -> Self {
         self.owner = Some(owner);
+        self
+    }
+
+    /// Sets [`saga_group`](Self::saga_group).
+    #[must_use]
+    pub const fn in_saga_group(mut self, group: SagaGroup) -> Self {
+        self.saga_group = Some(group);
         self
     }
 

@@ -10,6 +10,12 @@ pub(crate) const FINISHED_SAGA: &str = "finished_saga";
 /// The trace context with which a saga was started, by its ID. It is due when its cleanup should look for the saga.
 pub(crate) const SAGA_TRACE: &str = "postrider.saga_trace";
 
+/// The failed attempts of a step or undo, by the run ID of the saga and the step. They are due when they must be checked.
+pub(crate) const FAILED_ATTEMPTS: &str = "postrider.failed_attempts";
+
+/// Marks a saga with a step that keeps failing, by its ID. It is due when it must be checked.
+pub(crate) const FAILING_SAGA: &str = "postrider.failing_saga";
+
 /// The state of each idempotency key. It is due when it must be deleted.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 
@@ -18,6 +24,12 @@ pub(crate) const SNAPSHOT: &str = "snapshot";
 
 /// Checkpoints, by the name of their projection.
 pub(crate) const PROJECTION: &str = "projection";
+
+/// The event on which a projection fails, by the name of the projection.
+pub(crate) const PROJECTION_FAILURE: &str = "postrider.projection_failure";
+
+/// The views that a rebuild is emptying, by the name of the projection.
+pub(crate) const REBUILD: &str = "postrider.rebuild";
 
 /// Rows of a view. The name of the view follows.
 pub(crate) const VIEW: &str = "view/";

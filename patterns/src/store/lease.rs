@@ -1,12 +1,12 @@
 use std::{sync::Arc, time::Duration};
 
-use chrono::DateTime;
+use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Escaped, Result};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Changes, Expected, ItemChange, ItemQuery, Store};
+use super::{Changes, Expected, Item, ItemChange, ItemQuery, Store};
 
 /// The time between attempts to acquire the lease, or to renew it after an error.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -36,6 +36,11 @@ impl Lease {
     pub(crate) const fn owned_by(mut self, owner: Uuid) -> Self {
         self.owner = owner;
         self
+    }
+
+    /// Whether a process has the lease with this item.
+    pub(crate) fn is_held(item: &Item, now: DateTime<Utc>) -> bool {
+        item.owner.is_some() && item.due.is_some_and(|end| end > now)
     }
 
     /// Acquires the lease if it is free, without renewing it later.

@@ -41,6 +41,7 @@ pub(crate) mod kinds;
 mod lease;
 mod message;
 pub(crate) mod nulls;
+mod saga_group;
 mod tenant;
 mod tenants;
 
@@ -60,6 +61,7 @@ pub use self::{
     in_memory::InMemoryStore,
     item::{Item, ItemQuery},
     message::{OutboxMessage, OutboxQuery, QueuedMessage},
+    saga_group::SagaGroup,
     tenant::{Backlog, Lane, Tenant},
     tenants::{TenantInfo, Tenants},
 };
@@ -256,6 +258,25 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn backlog(&self, _kind: &str) -> Result<Vec<Backlog>> {
         Ok(Vec::new())
+    }
+
+    /// Counts the sagas of a group in each lane. The kind is `saga` or `finished_saga`. Returns them in any order. The
+    /// default implementation reads the [`items`](Self::items), and knows no lanes.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+        let (mut query, mut count) = (ItemQuery::new(kind, 1_000).in_saga_group(group), 0);
+        loop {
+            let page = self.items(&query).await?;
+            count += page.iter().filter(|item| SagaGroup::of(&item.data) == group).count() as u64;
+            match page.last() {
+                Some(last) if page.len() == query.max => query.after.clone_from(&last.key),
+                _ if count == 0 => return Ok(Vec::new()),
+                _ => return Ok(vec![Backlog::new(Lane::default(), count)]),
+            }
+        }
     }
 
     /// Gives the messages and items of `from` to `to` in one transaction, and returns their number. Versions of items do not

@@ -4,6 +4,7 @@ mod conflicts;
 mod erasure;
 mod evolution;
 mod failover;
+mod operations;
 mod projections;
 mod publishing;
 mod requests;

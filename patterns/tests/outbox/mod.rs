@@ -13,8 +13,8 @@ use postrider_core::{
 };
 use postrider_patterns::{
     Context, SubmitOptions, Subscription,
-    outbox::{OutboxRelay, UnpublishedMessage},
-    store::{Changes, InMemoryStore, ItemChange, Store},
+    outbox::{OutboxRelay, OutboxStatus, UnpublishedMessage},
+    store::{Changes, InMemoryStore, ItemChange, Store, Tenant},
 };
 use postrider_testkit::mock::{MockPublisher, MockTransport};
 use store::RemoteStore;
@@ -38,6 +38,7 @@ tests! {
         unpublished_messages_can_be_published_again_or_discarded,
         an_unreadable_unpublished_message_does_not_hide_the_others,
         events_without_subscribers_count_as_published,
+        the_status_shows_messages_without_a_relay,
         ends_when_the_transport_is_closed;
 }
 
@@ -369,3 +370,25 @@ async fn ends_when_the_transport_is_closed(world: &World) {
 }
 
 pub(crate) const MODULES: &[&[Test]] = &[TESTS, backlogs::TESTS, relays::TESTS, tenants::TESTS];
+
+async fn the_status_shows_messages_without_a_relay(world: &World) {
+    let (transport, queue) = (world.transport().await, world.name("orders"));
+    let _consumer = declare(&*transport, &queue).await;
+    let (store, tenant) = (new_store(&transport), Tenant::of(&transport));
+    let created = transport.env().timestamp();
+    let mut first = message(&queue, "a", 1);
+    first.message.timestamp = Some(created);
+    let own = Changes::new().publish("a", first).publish("a", message(&queue, "a", 2));
+    store.commit(own.for_tenant(&tenant)).await.unwrap();
+    let status = OutboxStatus::read(&store).await.unwrap();
+    assert_eq!((status.waiting, status.oldest_at, status.has_relay), (2, Some(created), false));
+
+    let _relay = OutboxRelay::new(&store).start(&transport).await.unwrap();
+    wait_until_empty(&*store).await;
+    let foreign = Changes::new().publish("b", message(&queue, "b", 1));
+    store.commit(foreign.for_tenant(&Tenant::named("other"))).await.unwrap();
+    let own = OutboxStatus::read_for(&store, &tenant).await.unwrap();
+    assert_eq!((own.waiting, own.oldest_id, own.has_relay), (0, None, true));
+    let all = OutboxStatus::read(&store).await.unwrap();
+    assert_eq!((all.waiting, all.oldest_id, all.has_relay), (1, Some(3), false));
+}

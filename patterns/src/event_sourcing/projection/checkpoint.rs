@@ -2,24 +2,41 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use crate::store::{Changes, Expected, ItemChange, Store, kinds::PROJECTION};
 
+/// Stands for the position while a rebuild deletes rows. Earlier releases cannot read it, so they wait too.
+const REBUILDING: &str = "rebuilding";
+
 /// The position up to which a projection has handled all events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) position: u64,
+    pub(super) is_rebuilding: bool,
     expected: Expected,
 }
 
 impl Checkpoint {
     pub(crate) async fn read(store: &dyn Store, projection: &str) -> Result<Self> {
         let Some(item) = store.item(PROJECTION, projection).await? else {
-            return Ok(Self { position: 0, expected: Expected::Absent });
+            return Ok(Self { position: 0, is_rebuilding: false, expected: Expected::Absent });
         };
+        let expected = Expected::Version(item.version);
+        if item.data == REBUILDING {
+            return Ok(Self { position: 0, is_rebuilding: true, expected });
+        }
         let position = serde_json::from_slice(&item.data).map_err(|error| {
             Error::new(ErrorKind::Invalid, "read", "the checkpoint is damaged")
                 .with_context("projection", projection)
                 .with_source(error)
         })?;
-        Ok(Self { position, expected: Expected::Version(item.version) })
+        Ok(Self { position, is_rebuilding: false, expected })
+    }
+
+    pub(super) fn is_stored(self) -> bool {
+        self.expected != Expected::Absent
+    }
+
+    /// Returns changes after which no handler runs or commits, until the checkpoint is moved.
+    pub(super) fn begin_rebuild(projection: &str) -> Changes {
+        Changes::new().item(ItemChange::put(PROJECTION, projection, REBUILDING))
     }
 
     /// Returns the changes that move the checkpoint. They conflict if another process has moved it since it was read.
@@ -31,7 +48,7 @@ impl Checkpoint {
     /// Returns what [`read`](Self::read) returns after the commit of [`move_to`](Self::move_to).
     pub(super) const fn moved_to(self, position: u64) -> Self {
         let version = if let Expected::Version(version) = self.expected { version + 1 } else { 1 };
-        Self { position, expected: Expected::Version(version) }
+        Self { position, is_rebuilding: false, expected: Expected::Version(version) }
     }
 
     /// Returns changes after which a running handler can no longer commit. The projection stores its checkpoint before it
@@ -40,6 +57,8 @@ impl Checkpoint {
         match self.expected {
             Expected::Absent => Changes::new()
                 .item(ItemChange::delete(PROJECTION, projection).expect(self.expected)),
+            _ if self.is_rebuilding => Changes::new()
+                .item(ItemChange::put(PROJECTION, projection, REBUILDING).expect(self.expected)),
             _ => self.move_to(self.position, projection),
         }
     }

@@ -1,5 +1,8 @@
 mod checkpoint;
+mod failure;
+mod rebuild;
 mod skip;
+mod status;
 mod task;
 
 use std::{fmt, future::ready, sync::Arc, time::Duration};
@@ -17,6 +20,7 @@ use crate::{
 
 pub(super) use self::checkpoint::Checkpoint;
 use self::task::ProjectionTask;
+pub use self::{failure::ProjectionFailure, status::ProjectionStatus};
 
 /// The time after which another process takes over from one that has crashed. With the pause between its attempts, it is
 /// below 10 seconds.
@@ -32,12 +36,13 @@ type Handler = Arc<
 /// checkpoint together with its effects. So each event has its effects once, also after a crash. To write your own tables
 /// in this commit, use `SqliteStore::transaction`, or the SQL function `postrider.commit` in PostgreSQL.
 ///
-/// A new projection starts with the first event of the store. To rebuild one, give it a new name, and a new view. Several
-/// processes can run the same projection. One of them is active, and another one takes over if it stops or crashes.
+/// A new projection starts with the first event of the store. [`rebuild`](Self::rebuild) starts an existing one again. To
+/// keep answering queries meanwhile, give it a new name and a new view instead. Several processes
+/// can run the same projection. One of them is active, and another one takes over if it stops or crashes.
 ///
 /// If the handler fails, or an event cannot be decoded, the projection tries fewer events at once, until it has handled
-/// those before the failing one. It logs that event, and retries it after 0.1 to 10 seconds, until it succeeds or is
-/// [skipped](Self::skip).
+/// those before the failing one. It logs that event, shows it in its [`status`](Self::status), and retries it after 0.1 to
+/// 10 seconds, until it succeeds or is [skipped](Self::skip).
 ///
 /// # Example: the total of all payments
 ///

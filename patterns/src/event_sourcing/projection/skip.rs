@@ -2,15 +2,34 @@ use std::sync::Arc;
 
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::{Checkpoint, Projection};
+use super::{Checkpoint, Projection, ProjectionFailure};
 use crate::store::{EventQuery, Store, StoredEvent};
 
 /// A running projection changes its checkpoint once for each retry, so that conflicts are rare.
 const MAX_ATTEMPTS: u32 = 10;
 
 impl Projection {
+    /// As [`skip`](Self::skip), for the event on which the projection [fails](super::ProjectionStatus::failure).
+    ///
+    /// Not cancellation safe. A repeated call skips the next event if the projection fails on that one too.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the projection has stored no failure, and those of [`skip`](Self::skip).
+    pub async fn skip_failing(store: &Arc<dyn Store>, name: &str) -> Result<StoredEvent> {
+        let (kind, reason) = match Self::status(store, name).await?.map(|status| status.failure) {
+            Some(Some(failure)) => return Self::skip(store, name, failure.position).await,
+            Some(None) => (
+                ErrorKind::Invalid,
+                "the projection reports no failing event. If an earlier release runs it, pass the position from its log",
+            ),
+            None => (ErrorKind::NotFound, "no projection has this name"),
+        };
+        Err(Error::new(kind, "skip", reason).with_context("projection", name))
+    }
+
     /// Moves the projection `name` past the event at `position` without handling it, and returns that event. Use it for
-    /// an event on which the handler keeps failing. The warning `projection failed on an event` contains its position.
+    /// an event on which the handler keeps failing. Its [`status`](Self::status) and its log contain the position.
     ///
     /// The event must be the next one of the projection, so that no other is skipped. The projection may be running, also in
     /// other processes: either its handler commits the event, or it is skipped. It continues within 10 seconds. The event
@@ -35,6 +54,12 @@ impl Projection {
         let mut attempts = 0;
         loop {
             let checkpoint = Checkpoint::read(&**store, name).await?;
+            if checkpoint.is_rebuilding {
+                return Err(failed(
+                    ErrorKind::Conflict,
+                    "the projection is being rebuilt".to_owned(),
+                ));
+            }
             if checkpoint.position >= position {
                 let reason = "the projection has passed this position".to_owned();
                 return Err(failed(ErrorKind::Conflict, reason));
@@ -53,7 +78,8 @@ impl Projection {
                 return Err(failed(ErrorKind::Conflict, reason));
             }
             attempts += 1;
-            match store.commit(checkpoint.move_to(position, name)).await {
+            let skip = checkpoint.move_to(position, name).item(ProjectionFailure::delete(name));
+            match store.commit(skip).await {
                 Err(error) if error.kind() == ErrorKind::Conflict && attempts < MAX_ATTEMPTS => {}
                 Err(error) => return Err(error),
                 Ok(()) => {

@@ -3,12 +3,12 @@ use std::{sync::Arc, time::Duration};
 use postrider_core::{Escaped, Result};
 use tokio::time::sleep;
 
-use super::{Checkpoint, Handler};
+use super::{Checkpoint, Handler, ProjectionFailure, rebuild};
 use crate::{
     consumer::{Count, Counters, LoopControl, State, catch_panic},
     error::{ErrorClass, HandlerError},
     io::Backoff,
-    store::{EventQuery, Lease, Store, StoredEvent},
+    store::{Changes, EventQuery, Lease, Store, StoredEvent},
 };
 
 const PAUSE: Duration = Duration::from_millis(100);
@@ -26,6 +26,14 @@ enum Progress {
     /// Several events have failed together.
     BatchFailed,
     EventFailed,
+}
+
+/// What a projection remembers between its attempts.
+struct Failed {
+    /// The end of the last batch that has failed.
+    position: u64,
+    /// Whether the store may have a [`ProjectionFailure`], also one of an earlier process.
+    may_be_stored: bool,
 }
 
 pub(super) struct ProjectionTask {
@@ -52,14 +60,14 @@ impl ProjectionTask {
         let stop = &self.control.stop;
         let mut work = self.store.subscribe();
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
-        let (mut failed_position, mut retried_position) = (0, 0);
+        let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
         while !stop.is_cancelled() {
-            let progress = self.catch_up(&mut failed_position).await;
+            let progress = self.catch_up(&mut failed).await;
             if progress.is_ok() {
                 store_backoff = STORE_BACKOFF;
             }
-            if retried_position != failed_position {
-                (retried_position, event_backoff) = (failed_position, EVENT_BACKOFF);
+            if retried_position != failed.position {
+                (retried_position, event_backoff) = (failed.position, EVENT_BACKOFF);
             }
             let delay = match progress {
                 Ok(Progress::Handled) => continue,
@@ -85,13 +93,17 @@ impl ProjectionTask {
         }
     }
 
-    /// Handles the events that are stored now. `failed_position` is the end of the last batch that has failed.
+    /// Handles the events that are stored now.
     ///
     /// A failover to a lagging standby undoes the last commits, and their positions may be used again. So the checkpoint is
     /// never remembered, and it is written once more before events are read. A database that has lost one of these events has
     /// also lost that write. The commit of the handler then conflicts, and does not pass the new events at these positions.
-    async fn catch_up(&self, failed_position: &mut u64) -> Result<Progress> {
+    async fn catch_up(&self, failed: &mut Failed) -> Result<Progress> {
         let mut checkpoint = self.read_checkpoint().await?;
+        if checkpoint.is_rebuilding {
+            rebuild::finish(&*self.store, &self.name).await?;
+            return Ok(Progress::Handled);
+        }
         let last = EventQuery::all(1).with_after(checkpoint.position).newest_first();
         let Some(end) = self.store.events(&last).await?.pop().map(|event| event.position) else {
             return Ok(Progress::Idle);
@@ -103,50 +115,83 @@ impl ProjectionTask {
             let mut events = self.store.events(&query).await?;
             events.retain(|event| event.position <= end);
             // Halving finds the failing event with few attempts.
-            let suspects = events.partition_point(|event| event.position <= *failed_position);
+            let suspects = events.partition_point(|event| event.position <= failed.position);
             if suspects > 0 {
                 events.truncate(suspects.div_ceil(2));
             }
             let (count, Some(last)) = (events.len(), events.last().cloned()) else { break };
+            let (first, before) = (events[0].clone(), checkpoint);
             let handled = self.handle(events, checkpoint).await;
             self.count(count, if handled.is_ok() { Count::Acked } else { Count::Retried });
             checkpoint = checkpoint.moved_to(last.position);
             match handled {
-                Ok(stored) if stored == checkpoint => {}
+                Ok(stored) if stored == checkpoint => self.clear_failure(failed).await?,
                 Ok(_changed_by_another) => break,
                 Err(error) => {
-                    *failed_position = last.position;
-                    return self.report(&error, count, &last).await;
+                    failed.position = last.position;
+                    if count > 1 {
+                        return self.report_batch(&error, count, &first, &last).await;
+                    }
+                    failed.may_be_stored = true;
+                    return self.report_event(&error, &last, before).await;
                 }
             }
         }
         Ok(Progress::Handled)
     }
 
-    /// Logs the failure of `count` events, up to `last`. Fails if the store is the cause.
-    async fn report(
+    /// Logs the failure of `count` events. Fails if the store is the cause.
+    async fn report_batch(
         &self,
         error: &HandlerError,
         count: usize,
+        first: &StoredEvent,
         last: &StoredEvent,
     ) -> Result<Progress> {
         if matches!(error.class(), ErrorClass::Unavailable | ErrorClass::Unknown) {
             self.read_checkpoint().await?;
         }
-        let projection = &self.name;
-        if count > 1 {
-            tracing::warn!(
-                error = %Escaped(&error), projection, events = count,
-                "projection failed; retrying with fewer events"
-            );
-            return Ok(Progress::BatchFailed);
-        }
+        tracing::warn!(
+            error = %Escaped(&error), projection = self.name, events = count,
+            first_stream = first.stream, first_position = first.position, last_position = last.position,
+            "projection failed; retrying with fewer events"
+        );
+        Ok(Progress::BatchFailed)
+    }
+
+    /// Logs and stores the failure of the event after the checkpoint `before`. Fails if the store is the cause.
+    async fn report_event(
+        &self,
+        error: &HandlerError,
+        event: &StoredEvent,
+        before: Checkpoint,
+    ) -> Result<Progress> {
+        let (store, projection) = (&*self.store, &self.name);
+        let checkpoint = self.read_checkpoint().await?;
         tracing::warn!(
             error = %Escaped(&error), projection,
-            stream = last.stream, version = last.version, position = last.position,
+            stream = event.stream, version = event.version, position = event.position,
             "projection failed on an event; retrying"
         );
+        // Otherwise a skip, rebuild or erasure has made the handler's commit fail, and the event is not the cause.
+        if checkpoint == before {
+            let earlier = ProjectionFailure::read(store, projection).await?;
+            let earlier = earlier.filter(|earlier| earlier.is_about(event));
+            let failure =
+                ProjectionFailure::after(earlier.as_ref(), event, error, store.timestamp());
+            store.commit(Changes::new().item(failure.put(projection)?)).await?;
+        }
         Ok(Progress::EventFailed)
+    }
+
+    async fn clear_failure(&self, failed: &mut Failed) -> Result<()> {
+        if failed.may_be_stored
+            && ProjectionFailure::read(&*self.store, &self.name).await?.is_some()
+        {
+            self.store.commit(Changes::new().item(ProjectionFailure::delete(&self.name))).await?;
+        }
+        failed.may_be_stored = false;
+        Ok(())
     }
 
     /// Returns the new checkpoint.

@@ -1,11 +1,12 @@
 use std::{collections::HashSet, iter, time::Duration};
 
 use chrono::{DateTime, Datelike, TimeDelta, Utc};
-use postrider_core::{Error, Result};
+use postrider_core::{Env, Error, Result};
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    failures::{Failures, is_indispensable},
     info::{Command, SagaInfo, SagaStatus},
     steps::Done,
     storage::{FINISHED, UNFINISHED, encode, journal_name},
@@ -51,6 +52,9 @@ pub(super) struct ActiveSaga {
     resumed_after: Option<DateTime<Utc>>,
     /// The lane, while no instance can run the saga.
     parked_in: Option<Lane>,
+    failures: Failures,
+    /// Whether the saga was loaded during a step whose failures must be continued or cleared.
+    may_have_failures: bool,
 }
 
 /// Times and the owner for [`ActiveSaga::changes`].
@@ -105,6 +109,9 @@ impl ActiveSaga {
         saga.stored_entries = journal.len() as u64;
         saga.first_own_step = saga.execution.progress().steps.len();
         saga.resumed_after = journal.last().map(|entry| entry.at);
+        let progress = saga.execution.progress();
+        saga.may_have_failures =
+            progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
         for command in saga.info.take_commands() {
             saga.receive(command, now);
         }
@@ -155,6 +162,8 @@ impl ActiveSaga {
             passed_deadline: None,
             resumed_after: None,
             parked_in: None,
+            failures: Failures::default(),
+            may_have_failures: false,
         }
     }
 
@@ -287,6 +296,27 @@ impl ActiveSaga {
                 self.stop(&StuckReason::UndoFailed { step, undo, error }, now);
             }
         }
+    }
+
+    pub(super) const fn may_have_failures(&self) -> bool {
+        self.may_have_failures
+    }
+
+    pub(super) fn restore_failures(&mut self, failures: Failures) {
+        self.failures = failures;
+    }
+
+    pub(super) fn add_failure(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
+        self.failures.add(effect, error, now);
+    }
+
+    pub(super) fn has_failure_changes(&self) -> bool {
+        self.failures.has_changes(self.info.status, self.execution.progress())
+    }
+
+    /// Returns what must be stored about failed attempts, together with the [other changes](Self::changes).
+    pub(super) fn failure_changes(&self, lane: Lane, retention: Duration, env: &Env) -> Changes {
+        self.failures.changes(&self.info, self.execution.progress(), lane, retention, env)
     }
 
     pub(super) fn is_after_pivot(&self, step: StepId) -> bool {
@@ -446,6 +476,7 @@ impl ActiveSaga {
         }
         self.stored_entries += self.entries.len() as u64;
         self.entries.clear();
+        self.failures.set_stored(self.info.status, self.execution.progress());
         (self.must_own, self.passed_deadline) = (false, None);
     }
 

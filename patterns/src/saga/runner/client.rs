@@ -122,7 +122,7 @@ impl SagaClient {
     /// last ID as `after`, which is empty at first.
     ///
     /// A saga whose state cannot be decoded has this as its [problem](SagaInfo::problem). Unless it has ended, it is listed
-    /// as stuck.
+    /// as stuck. This decodes the sagas of all statuses; [`page`](Self::page) is faster.
     ///
     /// # Errors
     ///
@@ -139,8 +139,7 @@ impl SagaClient {
         loop {
             let items = self.store.items(&query).await?;
             for item in &items {
-                let info = SagaInfo::from_item(item)
-                    .unwrap_or_else(|error| SagaInfo::unreadable(item, &error, kind == FINISHED));
+                let info = SagaInfo::describe(item, kind == FINISHED);
                 if status.is_none_or(|status| info.status == status) {
                     sagas.push(info);
                 }

@@ -1,4 +1,4 @@
-use std::collections::HashMap;
+use std::{collections::HashMap, mem};
 
 use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -74,7 +74,7 @@ impl Effects {
 
     /// Returns the time at which the saga continues, if the `needed` effects only sleep or wait for a retry.
     pub(super) fn idle_until(&self, saga: &ActiveSaga, needed: &[Effect]) -> Option<DateTime<Utc>> {
-        let retries = self.retries.borrow();
+        let retries = &self.retries.borrow().next;
         let is_working = |(effect, started): (&Effect, &Started)| {
             started.is_closure && !started.has_ended && !retries.contains_key(effect)
         };
@@ -91,7 +91,20 @@ impl Effects {
         })
     }
 
-    /// Waits until a step begins or ends a wait for a retry. Cancellation safe.
+    /// Passes the new failed attempts to the saga. Returns whether there were any.
+    pub(super) fn report_failures(&self, saga: &mut ActiveSaga, now: DateTime<Utc>) -> bool {
+        let mut failures = Vec::new();
+        self.retries.send_if_modified(|state| {
+            failures = mem::take(&mut state.failures);
+            false
+        });
+        for (effect, error) in &failures {
+            saga.add_failure(*effect, error, now);
+        }
+        !failures.is_empty()
+    }
+
+    /// Waits until an attempt fails, or a step begins or ends a wait for a retry. Cancellation safe.
     pub(super) fn next_backoff(&self) -> impl Future<Output = ()> + use<> {
         let mut retries = self.retries.subscribe();
         async move { drop(retries.changed().await) }

@@ -11,13 +11,14 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    failed_attempts::FailedAttempts,
     reply_address::ReplyAddress,
     storage::{decode, encode},
 };
 use crate::{
     error::HandlerError,
-    saga::{Action, Effect, Outcome, Progress, StepId},
-    store::Item,
+    saga::{Action, Effect, Outcome, Progress, StepId, journal::short},
+    store::{Item, SagaGroup},
 };
 
 const MAX_COMMANDS: usize = 100;
@@ -55,6 +56,12 @@ pub struct SagaInfo {
     /// Since when the saga is stuck.
     #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
     pub stuck_since: Option<DateTime<Utc>>,
+    /// The step that keeps failing, after the pivot or in its undo, while the saga is not stuck. A step is reported from its
+    /// second failure on, or from the first if it has timed out or must wait 5 seconds or more.
+    ///
+    /// [`SagaClient::status`](super::SagaClient::status) and [`list`](super::SagaClient::list) do not read it.
+    #[serde(skip)]
+    pub failing: Option<FailedAttempts>,
     /// Part of all idempotency keys. The ID of the saga is not unique: another program, with another store, may call the
     /// same services.
     run_id: Uuid,
@@ -95,6 +102,14 @@ impl SagaStatus {
         matches!(self, Self::Completed | Self::Compensated)
     }
 
+    pub(super) const fn group(self) -> SagaGroup {
+        match self {
+            Self::Running | Self::Completed => SagaGroup::Forward,
+            Self::Compensating | Self::Compensated => SagaGroup::Undone,
+            Self::Stuck => SagaGroup::Stuck,
+        }
+    }
+
     fn of(progress: &Progress) -> Self {
         match &progress.end {
             Some(Ok(_)) if progress.is_finished() => Self::Completed,
@@ -124,6 +139,24 @@ pub(super) enum Command {
 }
 
 impl SagaInfo {
+    /// Describes why the saga needs attention: its [`problem`](Self::problem), or its [`failing`](Self::failing) step.
+    #[must_use]
+    pub fn trouble(&self) -> Option<String> {
+        self.problem.clone().or_else(|| self.failing.as_ref().map(ToString::to_string))
+    }
+
+    /// Describes the signals and other commands that the saga has not received yet, the oldest first.
+    #[must_use]
+    pub fn waiting_commands(&self) -> Vec<String> {
+        let describe = |command: &Command| match command {
+            Command::Signal { name, value, .. } => format!("signal '{name}' {}", short(value)),
+            Command::Cancel(reason) => format!("cancel: {}", reason.message()),
+            Command::Skip(step) => format!("skip the undo of step {step}"),
+            Command::Answer(step, value) => format!("answer step {step} with {}", short(value)),
+        };
+        self.commands.iter().map(describe).collect()
+    }
+
     pub(super) fn new(id: &str, name: &str, run_id: Uuid, now: DateTime<Utc>) -> Self {
         Self {
             id: id.to_owned(),
@@ -134,6 +167,7 @@ impl SagaInfo {
             result: None,
             problem: None,
             stuck_since: None,
+            failing: None,
             run_id,
             commands: Vec::new(),
             refusals: BTreeMap::new(),
@@ -147,8 +181,12 @@ impl SagaInfo {
         Ok(Self { id: item.key.clone(), ..info })
     }
 
-    /// Describes a state that cannot be decoded, with what can be read of it.
-    pub(super) fn unreadable(item: &Item, error: &Error, is_finished: bool) -> Self {
+    /// As [`from_item`](Self::from_item), but a state that cannot be decoded becomes the problem of the saga.
+    pub(super) fn describe(item: &Item, is_finished: bool) -> Self {
+        Self::from_item(item).unwrap_or_else(|error| Self::unreadable(item, &error, is_finished))
+    }
+
+    fn unreadable(item: &Item, error: &Error, is_finished: bool) -> Self {
         let state: Value = serde_json::from_slice(&item.data).unwrap_or_default();
         let started_at = state["started_at"].as_i64().and_then(DateTime::from_timestamp_millis);
         let name = state["name"].as_str().unwrap_or_default();

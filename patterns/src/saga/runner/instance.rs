@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::{
     active_saga::{ActiveSaga, Terms},
     alarms::Alarms,
-    events,
+    events, failures,
     lanes::{self, Lanes, function_lane},
     outcomes::Outcomes,
     sagas::Options,
@@ -167,6 +167,10 @@ impl Instance {
         {
             changes = changes.item(trace.change(&info.id, self.env.timestamp()));
         }
+        if saga.has_failure_changes() {
+            let lane = self.lanes.own(function_lane(&info.name));
+            changes = changes.and(saga.failure_changes(lane, self.options.retention, &self.env));
+        }
         if self.options.publishes_events {
             for status in saga.new_statuses() {
                 changes = changes.and(events::publish(&self.bus, status, info)?);
@@ -297,6 +301,10 @@ impl Instance {
             sleep(CLEANUP_INTERVAL).await;
             if let Err(error) = self.delete_due_sagas().await {
                 tracing::warn!(error = %Escaped(&error), "finished sagas not deleted; retrying");
+            }
+            let swept = failures::sweep(&*self.store, self.owner, self.options.retention).await;
+            if let Err(error) = swept {
+                tracing::debug!(error = %Escaped(&error), "failed attempts not deleted; retrying");
             }
         }
     }

@@ -97,6 +97,19 @@ impl Lanes {
         !lane.tenant.is_none() && lane.tenant != self.tenant
     }
 
+    /// Whether the problems of the sagas in a lane are those of this instance. Sagas of earlier releases have no lane, so
+    /// their `function` decides, if it is known.
+    pub(super) fn is_responsible(&self, lane: &Lane, function: Option<&str>) -> bool {
+        if self.is_foreign(lane) {
+            return false;
+        }
+        if lane.name.is_empty() {
+            return function.is_none_or(|name| self.functions.contains(&function_lane(name)));
+        }
+        // No instance can run a parked saga, so all report it.
+        is_parked(lane) || self.functions.contains(patched_function(lane).unwrap_or(&lane.name))
+    }
+
     /// # Errors
     ///
     /// [`ErrorKind::Mismatch`] if the saga in this lane belongs to another tenant.

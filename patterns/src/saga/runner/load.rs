@@ -7,6 +7,7 @@ use postrider_core::{ErrorKind, Escaped, Result};
 
 use super::{
     active_saga::ActiveSaga,
+    failures::Failures,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
     lanes::{function_lane, is_parked, parked, patch_lane, unparked},
@@ -70,6 +71,9 @@ impl Instance {
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
         let (mut saga, unknown_patch) =
             ActiveSaga::resume(info, item.version, function, &journal, now);
+        if saga.may_have_failures() {
+            saga.restore_failures(Failures::read(store, saga.info()).await?);
+        }
         if !store.supports(StoreFeature::Tenants) {
             return Ok(Some(saga));
         }

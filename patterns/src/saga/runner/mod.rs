@@ -9,6 +9,8 @@ mod attendance;
 mod client;
 mod effects;
 mod events;
+mod failed_attempts;
+mod failures;
 mod info;
 mod instance;
 mod lanes;
@@ -19,19 +21,25 @@ mod requests;
 mod running;
 mod sagas;
 mod sagas_handle;
+mod search;
 mod slots;
 mod start;
 mod steps;
 mod storage;
 mod task;
 mod trace;
+mod trouble;
 mod verify;
 
+pub(crate) use self::trouble::SagaWatch;
 pub use self::{
     client::SagaClient,
     events::{SagaCompensated, SagaCompleted, SagaStarted, SagaStuck},
+    failed_attempts::FailedAttempts,
     info::{SagaInfo, SagaStatus},
     running::RunningSagas,
     sagas::Sagas,
     sagas_handle::SagasHandle,
+    search::{SagaDetails, SagaFilter, SagaPage, SagaQuery},
+    trouble::{SagaCounts, SagaTrouble},
 };

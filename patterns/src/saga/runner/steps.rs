@@ -55,9 +55,17 @@ pub(super) struct StepRunner {
     command_exchange: Arc<OnceCell<()>>,
 }
 
-/// The times of the next attempts of steps that are retried without end. Only they can wait in the store, because it
-/// does not count retries.
-pub(super) type Retries = watch::Sender<HashMap<Effect, DateTime<Utc>>>;
+/// What the effects of a saga report before they end.
+#[derive(Debug, Default)]
+pub(super) struct RetryState {
+    /// The times of the next attempts of steps that are retried without end. Only they can wait in the store, because it
+    /// does not count retries.
+    pub(super) next: HashMap<Effect, DateTime<Utc>>,
+    /// Failed attempts that the saga has not received yet.
+    pub(super) failures: Vec<(Effect, HandlerError)>,
+}
+
+pub(super) type Retries = watch::Sender<RetryState>;
 
 /// The end of an effect.
 pub(super) struct Done {
@@ -132,7 +140,7 @@ impl StepRunner {
             max_retries,
             waits_for_servers: !is_undo && !is_endless && request.retries.is_none(),
             first_delay: age.unwrap_or_default().clamp(FIRST_DELAY, MAX_DELAY),
-            retries: is_endless.then_some(retries),
+            retries,
             cancellation,
         };
         Box::pin(attempts.run(effect, work))
@@ -199,8 +207,7 @@ struct Attempts {
     max_retries: u32,
     waits_for_servers: bool,
     first_delay: Duration,
-    /// `Some` if the retries are endless.
-    retries: Option<Retries>,
+    retries: Retries,
     cancellation: CancellationToken,
 }
 
@@ -239,6 +246,14 @@ impl Attempts {
             let delay = backoff.next_delay().max(error.retry_after().unwrap_or_default());
             let is_last = retries >= self.max_retries || !error.class().is_retryable();
             retries = retries.saturating_add(1);
+            // The journal has the only failure of a step before the pivot.
+            let is_in_journal = is_last
+                && retries == 1
+                && !self.is_endless()
+                && matches!(effect, Effect::Execute(_));
+            if !is_in_journal && !self.cancellation.is_cancelled() {
+                self.retries.send_modify(|state| state.failures.push((effect, error.clone())));
+            }
             if !is_last && !self.cancellation.is_cancelled() {
                 tracing::warn!(
                     saga = self.saga, ?effect, retries, error = %Escaped(&error),
@@ -252,15 +267,19 @@ impl Attempts {
         }
     }
 
+    const fn is_endless(&self) -> bool {
+        self.max_retries == u32::MAX
+    }
+
     /// Waits for the next attempt. Returns false after a cancellation.
     async fn wait(&self, effect: Effect, delay: Duration) -> bool {
-        if let Some(retries) = &self.retries {
+        if self.is_endless() {
             let time = self.runner.env.timestamp_after(delay);
-            retries.send_modify(|retries| _ = retries.insert(effect, time));
+            self.retries.send_modify(|state| _ = state.next.insert(effect, time));
         }
         let has_waited = self.cancellation.run_until_cancelled(sleep(delay)).await.is_some();
-        if let Some(retries) = &self.retries {
-            retries.send_modify(|retries| _ = retries.remove(&effect));
+        if self.is_endless() {
+            self.retries.send_modify(|state| _ = state.next.remove(&effect));
         }
         has_waited
     }

@@ -3,7 +3,7 @@ use std::{sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Escaped, Result};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::{
@@ -20,6 +20,9 @@ use crate::store::Item;
 
 /// A saga that was kept although it only waits leaves the memory after this time, unless it continues soon after.
 const MAX_IDLE: Duration = Duration::from_secs(5);
+
+/// The time that steps wait for the store to record a failed attempt.
+const MAX_REPORT_TIME: Duration = Duration::from_secs(1);
 
 /// Why a task ends before its saga is at rest.
 enum Interruption {
@@ -68,6 +71,7 @@ impl Task<'_> {
     async fn run(mut self) -> Result<SagaStatus, Interruption> {
         loop {
             let now = self.instance.env.timestamp();
+            let has_failed = self.effects.report_failures(&mut self.saga, now);
             self.saga.advance(now, |entry| self.instance.steps.check_entry(entry));
             let effects = self.saga.effects();
             let continues_at = self.effects.idle_until(&self.saga, &effects);
@@ -80,6 +84,9 @@ impl Task<'_> {
                     return Ok(self.saga.info().status);
                 }
                 continue;
+            }
+            if has_failed {
+                self.store_failures().await;
             }
             let is_stopping = self.instance.stop.is_cancelled();
             if !is_stopping {
@@ -132,6 +139,14 @@ impl Task<'_> {
             Update::Item(item) => self.receive(&item),
             // It may be missing because it was just stored.
             Update::Missing => self.refresh().await.unwrap_or(Ok(())),
+        }
+    }
+
+    /// Tries once, because steps must not wait for a report about them. The next commit includes what is missing.
+    async fn store_failures(&mut self) {
+        let stored = timeout(MAX_REPORT_TIME, self.instance.commit(&mut self.saga)).await;
+        if !matches!(stored, Ok(Ok(()))) {
+            tracing::debug!(saga = self.slot.saga_id, "failed attempts not stored yet");
         }
     }
 

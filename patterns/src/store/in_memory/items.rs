@@ -6,7 +6,7 @@ use std::{
 use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
-use crate::store::{Item, ItemChange, ItemQuery, Lane, Tenant};
+use crate::store::{Item, ItemChange, ItemQuery, Lane, SagaGroup, Tenant};
 
 /// How often to look again while an item is due. The caller may be unable to claim it, because of its lane.
 const DUE_POLL_INTERVAL: TimeDelta = TimeDelta::milliseconds(400);
@@ -35,6 +35,13 @@ impl Items {
     /// Returns the lane of each item.
     pub(super) fn lanes(&self) -> impl Iterator<Item = &Lane> {
         self.by_key.values().map(|(_, lane)| lane)
+    }
+
+    /// Returns the lane of each saga of a group.
+    pub(super) fn lanes_in(&self, group: SagaGroup) -> impl Iterator<Item = &Lane> {
+        let sagas =
+            self.by_key.values().filter(move |(item, _)| SagaGroup::of(&item.data) == group);
+        sagas.map(|(_, lane)| lane)
     }
 
     pub(super) fn apply(&mut self, change: ItemChange) {
@@ -129,7 +136,10 @@ impl Items {
             })),
             None => Box::new(self.by_key.range::<str, _>((start, Bound::Unbounded)).map(|it| it.0)),
         };
-        let keys = keys.take_while(|key| key.starts_with(prefix)).skip(query.skip).take(query.max);
-        keys.map(|key| self.by_key[key].0.clone()).collect()
+        let keys = keys.take_while(|key| key.starts_with(prefix));
+        let items = keys
+            .map(|key| &self.by_key[key].0)
+            .filter(|item| query.saga_group.is_none_or(|group| group == SagaGroup::of(&item.data)));
+        items.skip(query.skip).take(query.max).cloned().collect()
     }
 }

@@ -19,7 +19,8 @@ use uuid::Uuid;
 use self::{items::Items, outbox::Outbox};
 use super::{
     Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, Lane, OutboxMessage, OutboxQuery,
-    QueuedMessage, Store, StoreFeature, StoredEvent, Tenant, check_stream, encode_envelope, kinds,
+    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, check_stream,
+    encode_envelope, kinds,
 };
 
 /// Keeps durable state in the memory of this process, for tests and simulations. It is lost when the process ends.
@@ -193,11 +194,11 @@ impl Store for InMemoryStore {
         } else {
             state.kinds.get(kind).into_iter().flat_map(Items::lanes).cloned().collect()
         };
-        let mut counts = BTreeMap::<Lane, u64>::new();
-        for lane in lanes {
-            *counts.entry(lane).or_default() += 1;
-        }
-        Ok(counts.into_iter().map(|(lane, count)| Backlog::new(lane, count)).collect())
+        Ok(count(lanes.iter()))
+    }
+
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+        Ok(count(self.state().kinds.get(kind).into_iter().flat_map(|items| items.lanes_in(group))))
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
@@ -210,6 +211,14 @@ impl Store for InMemoryStore {
         self.work.send_replace(());
         Ok(items + messages)
     }
+}
+
+fn count<'a>(lanes: impl Iterator<Item = &'a Lane>) -> Vec<Backlog> {
+    let mut counts = BTreeMap::<&Lane, u64>::new();
+    for lane in lanes {
+        *counts.entry(lane).or_default() += 1;
+    }
+    counts.into_iter().map(|(lane, count)| Backlog::new(lane.clone(), count)).collect()
 }
 
 /// Returns the selected number of events, from the selected end.

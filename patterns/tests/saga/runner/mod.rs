@@ -8,6 +8,7 @@ mod equality;
 mod instances;
 mod limits;
 mod numbers;
+mod operations;
 mod orders;
 mod patches;
 mod requests;

@@ -1,0 +1,94 @@
+//! Starts a projection again from the first event.
+//!
+//! A view may be too large for one commit. So the checkpoint is first replaced by a mark, with which no release handles
+//! events. Each later commit expects the version of that mark, so that any number of processes can finish the rebuild.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::{Error, ErrorKind, Result};
+use tokio::time::sleep;
+
+use super::{Checkpoint, Projection, ProjectionFailure};
+use crate::store::{
+    Changes, ItemChange, ItemQuery, Store, decode, encode,
+    kinds::{REBUILD, VIEW},
+};
+
+/// The number of rows that one commit deletes.
+const BATCH: usize = 1_000;
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+impl Projection {
+    /// Deletes the rows of the [`View`](crate::View) with the name of the projection, and those of `other_views`. The
+    /// projection then starts again with the first event. Returns the number of rows that these views had.
+    ///
+    /// The projection may be running, also in other processes. Queries see incomplete views until it has caught up.
+    ///
+    /// **All other effects of the handler remain, and happen again**: rows in your own tables or in further views, and
+    /// messages. Unless they are idempotent, stop the projection and remove them first. Skipped events are tried again.
+    ///
+    /// If the future is dropped, a running projection or the next call finishes the rebuild.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if no projection with this name has run, and the errors of the store.
+    pub async fn rebuild(
+        store: &Arc<dyn Store>,
+        name: &str,
+        other_views: &[String],
+    ) -> Result<u64> {
+        let store = &**store;
+        if !Self::has_run(store, name).await? {
+            let error = Error::new(ErrorKind::NotFound, "rebuild", "no projection has this name");
+            return Err(error.with_context("projection", name));
+        }
+        // Those of an interrupted rebuild have lost some of their rows.
+        let mut views = pending_views(store, name).await?;
+        views.extend(other_views.iter().cloned().chain([name.to_owned()]));
+        views.sort();
+        views.dedup();
+        let mut rows = 0;
+        for view in &views {
+            rows += store.count_items(&format!("{VIEW}{view}")).await?;
+        }
+        let begin = Checkpoint::begin_rebuild(name)
+            .item(ItemChange::put(REBUILD, name, encode(&views)?))
+            .item(ProjectionFailure::delete(name));
+        store.commit(begin).await?;
+        tracing::warn!(projection = name, ?views, rows, "rebuilding a projection");
+        finish(store, name).await?;
+        Ok(rows)
+    }
+}
+
+async fn pending_views(store: &dyn Store, projection: &str) -> Result<Vec<String>> {
+    store.item(REBUILD, projection).await?.map_or(Ok(Vec::new()), |item| decode(&item.data))
+}
+
+/// Deletes the remaining rows of a rebuild, and lets the projection start.
+pub(super) async fn finish(store: &dyn Store, projection: &str) -> Result<()> {
+    loop {
+        let checkpoint = Checkpoint::read(store, projection).await?;
+        if !checkpoint.is_rebuilding {
+            return Ok(());
+        }
+        let mut changes = Changes::new();
+        for view in pending_views(store, projection).await? {
+            let kind = format!("{VIEW}{view}");
+            for row in store.items(&ItemQuery::new(&*kind, BATCH)).await? {
+                changes = changes.item(ItemChange::delete(&*kind, row.key));
+            }
+        }
+        let changes = if changes.is_empty() {
+            checkpoint.move_to(0, projection).item(ItemChange::delete(REBUILD, projection))
+        } else {
+            checkpoint.fence(projection).and(changes)
+        };
+        match store.commit(changes).await {
+            // Another process is deleting the same rows.
+            Err(error) if error.kind() == ErrorKind::Conflict => sleep(PAUSE).await,
+            committed => committed?,
+        }
+    }
+}

@@ -1,0 +1,78 @@
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use futures_util::future::try_join_all;
+use postrider_core::Result;
+use serde::Serialize;
+
+use super::{Checkpoint, Projection, ProjectionFailure, lease_kind};
+use crate::store::{EventQuery, ItemQuery, Lease, Store, kinds::PROJECTION};
+
+/// How far a projection is, as its store shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ProjectionStatus {
+    /// The name of the projection.
+    pub name: String,
+    /// The position up to which it has handled all events.
+    pub position: u64,
+    /// The number of positions from its next event to the last one. Fewer events wait if positions are missing.
+    pub lag: u64,
+    /// When its next event was recorded. `None` if no event waits.
+    pub waiting_since: Option<DateTime<Utc>>,
+    /// Whether a process runs it. After a crash, this stays true for up to 9 seconds.
+    pub is_running: bool,
+    /// Whether a [rebuild](Projection::rebuild) is still deleting the rows of its views.
+    pub is_rebuilding: bool,
+    /// The failure of its next event.
+    pub failure: Option<ProjectionFailure>,
+}
+
+impl Projection {
+    /// Returns the status of the projection `name`, in whichever process it runs. `None` if it has never run. Cancellation
+    /// safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn status(store: &Arc<dyn Store>, name: &str) -> Result<Option<ProjectionStatus>> {
+        let (store, lease) = (&**store, lease_kind(name));
+        let (checkpoint, lease, failure) = tokio::try_join!(
+            Checkpoint::read(store, name),
+            store.item(&lease, ""),
+            ProjectionFailure::read(store, name),
+        )?;
+        if lease.is_none() && !checkpoint.is_stored() {
+            return Ok(None);
+        }
+        let waiting = EventQuery::all(1).with_after(checkpoint.position);
+        let next = store.events(&waiting).await?.pop();
+        let lag = match &next {
+            Some(next) => {
+                let last = store.events(&waiting.newest_first()).await?.pop();
+                last.map_or(0, |last| (last.position + 1).saturating_sub(next.position))
+            }
+            None => 0,
+        };
+        Ok(Some(ProjectionStatus {
+            name: name.to_owned(),
+            position: checkpoint.position,
+            lag,
+            waiting_since: next.as_ref().map(|next| next.time),
+            is_running: lease.is_some_and(|lease| Lease::is_held(&lease, store.timestamp())),
+            is_rebuilding: checkpoint.is_rebuilding,
+            failure: failure.filter(|it| next.is_some_and(|next| it.is_about(&next))),
+        }))
+    }
+
+    /// Returns the status of all projections that have received an event, in the order of their names. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn list(store: &Arc<dyn Store>) -> Result<Vec<ProjectionStatus>> {
+        let checkpoints = store.items(&ItemQuery::new(PROJECTION, usize::MAX)).await?;
+        let statuses = checkpoints.iter().map(|item| Self::status(store, &item.key));
+        Ok(try_join_all(statuses).await?.into_iter().flatten().collect())
+    }
+}

@@ -1,0 +1,209 @@
+//! The failed attempts of steps, which are stored beside their saga. A saga without any stores and reads nothing here.
+//!
+//! Earlier releases neither update nor delete these items. So readers compare them with the saga, and instances
+//! [sweep](sweep) them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Env, ErrorKind, Result};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{
+    failed_attempts::FailedAttempts,
+    info::{SagaInfo, SagaStatus},
+    storage::{FINISHED, UNFINISHED, decode, encode, read_journal},
+};
+use crate::{
+    error::HandlerError,
+    saga::{Action, Effect, Progress},
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store,
+        kinds::{FAILED_ATTEMPTS, FAILING_SAGA},
+    },
+};
+
+/// Longer than the delay between two attempts, so that the mark of a saga that still fails is rarely checked.
+const CHECK_MARK_AFTER: Duration = Duration::from_secs(5 * 60);
+
+/// The longest time for which attempts outlive their saga.
+const CHECK_ATTEMPTS_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+
+const MAX_CLAIMS: usize = 100;
+
+/// The data of the items of both kinds.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    saga: String,
+    run_id: Uuid,
+    /// The name of the function.
+    pub(super) name: String,
+    attempts: FailedAttempts,
+}
+
+impl Record {
+    pub(super) fn from_item(item: &Item) -> Option<Self> {
+        decode(&item.key, &item.data).ok()
+    }
+
+    /// Returns the attempts of a mark, if its saga still repeats their step.
+    pub(super) async fn confirm(
+        self,
+        store: &dyn Store,
+        info: &SagaInfo,
+    ) -> Result<Option<FailedAttempts>> {
+        if self.run_id != info.run_id() || info.has_outcome() {
+            return Ok(None);
+        }
+        let progress: Progress = match read_journal(store, &info.id).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
+            journal => journal?.iter().collect(),
+        };
+        Ok(progress.effects().contains(&self.attempts.effect()).then_some(self.attempts))
+    }
+
+    /// Returns the saga of a mark, if it still fails.
+    pub(super) async fn failing_saga(self, store: &dyn Store) -> Result<Option<SagaInfo>> {
+        let item = store.item(UNFINISHED, &self.saga).await?;
+        let Some(Ok(mut info)) = item.as_ref().map(SagaInfo::from_item) else { return Ok(None) };
+        info.failing = self.confirm(store, &info).await?;
+        Ok(info.failing.is_some().then_some(info))
+    }
+
+    async fn has_saga(&self, store: &dyn Store) -> Result<bool> {
+        for kind in [UNFINISHED, FINISHED] {
+            if let Some(item) = store.item(kind, &self.saga).await? {
+                return Ok(!SagaInfo::from_item(&item).is_ok_and(|it| it.run_id() != self.run_id));
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether the saga cannot end before this effect succeeds.
+pub(super) fn is_indispensable(progress: &Progress, effect: Effect) -> bool {
+    let Effect::Execute(step) = effect else { return true };
+    let request = &progress.steps[step].request;
+    matches!(request.action, Action::Call(_) | Action::Run(_))
+        && (progress.is_after_pivot(step) || request.retries == Some(u32::MAX))
+}
+
+/// Returns the failed attempts of a saga, in the order of their steps.
+pub(super) async fn read_attempts(
+    store: &dyn Store,
+    info: &SagaInfo,
+) -> Result<Vec<FailedAttempts>> {
+    let prefix = format!("{}/", info.run_id());
+    let items =
+        store.items(&ItemQuery::new(FAILED_ATTEMPTS, usize::MAX).with_prefix(prefix)).await?;
+    let mut attempts: Vec<_> =
+        items.iter().filter_map(Record::from_item).map(|record| record.attempts).collect();
+    attempts.sort_by_key(|attempts| (attempts.step, attempts.is_undo));
+    Ok(attempts)
+}
+
+/// The failed attempts of an active saga.
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    attempts: BTreeMap<Effect, FailedAttempts>,
+    unstored: Vec<Effect>,
+    /// Whether the store marks the saga as failing, and for which attempts.
+    mark: Option<FailedAttempts>,
+}
+
+impl Failures {
+    pub(super) async fn read(store: &dyn Store, info: &SagaInfo) -> Result<Self> {
+        let (attempts, mark) =
+            tokio::try_join!(read_attempts(store, info), store.item(FAILING_SAGA, &info.id))?;
+        Ok(Self {
+            attempts: attempts.into_iter().map(|it| (it.effect(), it)).collect(),
+            unstored: Vec::new(),
+            mark: mark.as_ref().and_then(Record::from_item).map(|record| record.attempts),
+        })
+    }
+
+    pub(super) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
+        let attempts = FailedAttempts::after(self.attempts.get(&effect), effect, error, now);
+        self.attempts.insert(effect, attempts);
+        self.unstored.push(effect);
+    }
+
+    fn needed_mark(&self, status: SagaStatus, progress: &Progress) -> Option<&FailedAttempts> {
+        if self.attempts.is_empty() || status == SagaStatus::Stuck {
+            return None;
+        }
+        let effects = progress.effects().into_iter().filter(|it| is_indispensable(progress, *it));
+        effects.filter_map(|effect| self.attempts.get(&effect)).find(|it| it.is_lasting())
+    }
+
+    pub(super) fn has_changes(&self, status: SagaStatus, progress: &Progress) -> bool {
+        !self.unstored.is_empty() || self.needed_mark(status, progress) != self.mark.as_ref()
+    }
+
+    /// `retention` is the time for which finished sagas are kept.
+    pub(super) fn changes(
+        &self,
+        info: &SagaInfo,
+        progress: &Progress,
+        lane: Lane,
+        retention: Duration,
+        env: &Env,
+    ) -> Changes {
+        let data = |attempts: &FailedAttempts| {
+            let (saga, name, attempts) = (info.id.clone(), info.name.clone(), attempts.clone());
+            encode(&Record { saga, run_id: info.run_id(), name, attempts })
+        };
+        let mut changes = Changes::new();
+        for attempts in self.unstored.iter().filter_map(|effect| self.attempts.get(effect)) {
+            let undo = if attempts.is_undo { "/undo" } else { "" };
+            let key = format!("{}/{}{undo}", info.run_id(), attempts.step);
+            let due = env.timestamp_after(retention.min(CHECK_ATTEMPTS_AFTER));
+            changes =
+                changes.item(ItemChange::put(FAILED_ATTEMPTS, key, data(attempts)).due_at(due));
+        }
+        match self.needed_mark(info.status, progress) {
+            mark if mark == self.mark.as_ref() => changes,
+            Some(attempts) => {
+                let mark = ItemChange::put(FAILING_SAGA, &info.id, data(attempts)).in_lane(lane);
+                changes.item(mark.due_at(env.timestamp_after(CHECK_MARK_AFTER)))
+            }
+            None => changes.item(ItemChange::delete(FAILING_SAGA, &info.id)),
+        }
+    }
+
+    pub(super) fn set_stored(&mut self, status: SagaStatus, progress: &Progress) {
+        self.unstored.clear();
+        self.mark = self.needed_mark(status, progress).cloned();
+    }
+}
+
+/// Deletes the marks of sagas that no longer fail, and the attempts of deleted sagas.
+pub(super) async fn sweep(store: &dyn Store, owner: Uuid, retention: Duration) -> Result<()> {
+    let attempts_lease = retention.clamp(CHECK_MARK_AFTER, CHECK_ATTEMPTS_AFTER);
+    for (kind, lease) in [(FAILING_SAGA, CHECK_MARK_AFTER), (FAILED_ATTEMPTS, attempts_lease)] {
+        loop {
+            let due = store.claim(kind, owner, lease, MAX_CLAIMS).await?;
+            let mut deletions = Changes::new();
+            for item in &due {
+                let is_needed = match Record::from_item(item) {
+                    Some(mark) if kind == FAILING_SAGA => mark.failing_saga(store).await?.is_some(),
+                    Some(record) => record.has_saga(store).await?,
+                    None => false,
+                };
+                if !is_needed {
+                    let expected = Expected::Version(item.version);
+                    deletions =
+                        deletions.item(ItemChange::delete(kind, &item.key).expect(expected));
+                }
+            }
+            if !deletions.is_empty() {
+                store.commit(deletions).await?;
+            }
+            if due.len() < MAX_CLAIMS {
+                break;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,274 @@
+//! Finds sagas for operators.
+
+use std::{fmt, str::FromStr};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use postrider_core::{Error, ErrorKind, Result};
+
+use super::{
+    client::SagaClient,
+    failed_attempts::FailedAttempts,
+    failures::{Record, read_attempts},
+    info::{SagaInfo, SagaStatus},
+    storage::{FINISHED, PAGE, UNFINISHED},
+};
+use crate::{
+    saga::JournalEntry,
+    store::{ItemQuery, SagaGroup, kinds::FAILING_SAGA},
+};
+
+/// The number of IDs in the error for an ambiguous prefix.
+const MAX_CANDIDATES: usize = 10;
+
+/// The number of sagas that are compared with their marks at the same time.
+const CONCURRENT_READS: usize = 8;
+
+/// Selects sagas by their state. As text, it is `unfinished`, `all`, `failing` or the name of a status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SagaFilter {
+    /// Sagas that are running, compensating or stuck.
+    #[default]
+    Unfinished,
+    /// Unfinished and finished sagas.
+    All,
+    /// Sagas with a step that [keeps failing](SagaInfo::failing).
+    Failing,
+    /// Sagas with this status.
+    Status(SagaStatus),
+}
+
+const FILTERS: [(&str, SagaFilter); 8] = [
+    ("unfinished", SagaFilter::Unfinished),
+    ("all", SagaFilter::All),
+    ("failing", SagaFilter::Failing),
+    ("running", SagaFilter::Status(SagaStatus::Running)),
+    ("compensating", SagaFilter::Status(SagaStatus::Compensating)),
+    ("stuck", SagaFilter::Status(SagaStatus::Stuck)),
+    ("completed", SagaFilter::Status(SagaStatus::Completed)),
+    ("compensated", SagaFilter::Status(SagaStatus::Compensated)),
+];
+
+impl fmt::Display for SagaFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(FILTERS.iter().find(|(_, filter)| filter == self).map_or("", |(name, _)| name))
+    }
+}
+
+impl FromStr for SagaFilter {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        FILTERS.iter().find(|(name, _)| *name == text).map(|(_, filter)| *filter).ok_or_else(|| {
+            let names = FILTERS.map(|(name, _)| name).join(", ");
+            Error::new(ErrorKind::Invalid, "parse", format!("unknown status; use one of {names}"))
+        })
+    }
+}
+
+/// Selects sagas, for [`SagaClient::page`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SagaQuery {
+    /// The state of the sagas.
+    pub filter: SagaFilter,
+    /// The IDs must begin with this text. Default: empty.
+    pub prefix: String,
+    /// The name of the function. Default: any. Sagas of other functions are read too, so a rare one is slow to find.
+    pub name: Option<String>,
+    /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
+    pub after: String,
+    /// The maximum number of sagas.
+    pub max: usize,
+}
+
+impl SagaQuery {
+    /// Selects the first `max` sagas.
+    #[must_use]
+    pub const fn new(filter: SagaFilter, max: usize) -> Self {
+        Self { filter, prefix: String::new(), name: None, after: String::new(), max }
+    }
+
+    /// Sets [`prefix`](Self::prefix).
+    #[must_use]
+    pub fn with_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets [`name`](Self::name).
+    #[must_use]
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets [`after`](Self::after).
+    #[must_use]
+    pub fn with_after(mut self, id: impl Into<String>) -> Self {
+        self.after = id.into();
+        self
+    }
+
+    fn items(&self, kind: &str) -> ItemQuery {
+        // One more shows whether there is a next page.
+        let max = if self.name.is_some() { PAGE } else { self.max.saturating_add(1).min(PAGE) };
+        ItemQuery::new(kind, max).with_prefix(&*self.prefix).with_after(&*self.after)
+    }
+
+    fn selects_name(&self, name: &str) -> bool {
+        self.name.as_ref().is_none_or(|selected| selected == name)
+    }
+}
+
+/// Sagas in the order of their IDs.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct SagaPage {
+    /// The sagas.
+    pub sagas: Vec<SagaInfo>,
+    /// The [`after`](SagaQuery::after) of the next page. `None` on the last one.
+    pub next: Option<String>,
+}
+
+/// Everything that is stored about a saga.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct SagaDetails {
+    /// The state.
+    pub info: SagaInfo,
+    /// The journal. Collect it into a [`Progress`](crate::saga::Progress) for the status of each step.
+    pub journal: Vec<JournalEntry>,
+    /// The failed attempts in the order of their steps, also of steps that have succeeded since.
+    pub attempts: Vec<FailedAttempts>,
+}
+
+impl SagaClient {
+    /// Returns the selected sagas, with their [failing](SagaInfo::failing) steps. Cancellation safe.
+    ///
+    /// A saga whose state cannot be decoded has this as its [problem](SagaInfo::problem).
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn page(&self, query: &SagaQuery) -> Result<SagaPage> {
+        // No ID has a NUL character, and PostgreSQL refuses to look for one.
+        if query.prefix.contains('\0') || query.after.contains('\0') {
+            return Ok(SagaPage::default());
+        }
+        let mut sagas = match query.filter {
+            SagaFilter::Failing => self.find_failing(query).await?,
+            SagaFilter::Status(status) if status.is_final() => self.scan(FINISHED, query).await?,
+            SagaFilter::Status(_) | SagaFilter::Unfinished => self.scan(UNFINISHED, query).await?,
+            SagaFilter::All => {
+                // In this order, a saga that ends between the queries is found. The stable sort keeps its last state.
+                let unfinished = self.scan(UNFINISHED, query).await?;
+                let mut sagas = self.scan(FINISHED, query).await?;
+                sagas.extend(unfinished);
+                sagas.sort_by(|a, b| a.id.cmp(&b.id));
+                sagas.dedup_by(|a, b| a.id == b.id);
+                sagas
+            }
+        };
+        let has_more = sagas.len() > query.max;
+        sagas.truncate(query.max);
+        let next = sagas.last().filter(|_| has_more).map(|last| last.id.clone());
+        if self.store.items(&ItemQuery::new(FAILING_SAGA, 1)).await?.is_empty() {
+            return Ok(SagaPage { sagas, next });
+        }
+        let sagas = stream::iter(sagas).map(|info| self.with_failing(info));
+        Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
+    }
+
+    /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.
+    async fn scan(&self, kind: &str, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
+        let mut items = query.items(kind);
+        if let SagaFilter::Status(status) = query.filter {
+            items.saga_group = Some(status.group());
+        }
+        let mut sagas = Vec::new();
+        loop {
+            let page = self.store.items(&items).await?;
+            let in_group = page.iter().filter(|item| {
+                items.saga_group.is_none_or(|group| group == SagaGroup::of(&item.data))
+            });
+            let infos = in_group.map(|item| SagaInfo::describe(item, kind == FINISHED));
+            sagas.extend(infos.filter(|info| query.selects_name(&info.name)));
+            match page.last() {
+                Some(last) if page.len() == items.max && sagas.len() <= query.max => {
+                    // The store may ignore the group.
+                    (items.after, items.max) = (last.key.clone(), PAGE);
+                }
+                _ => return Ok(sagas),
+            }
+        }
+    }
+
+    /// As [`scan`](Self::scan), for the sagas with a mark.
+    async fn find_failing(&self, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
+        let (mut marks, mut sagas) = (query.items(FAILING_SAGA), Vec::new());
+        loop {
+            let page = self.store.items(&marks).await?;
+            let records: Vec<_> = page.iter().filter_map(Record::from_item).collect();
+            for record in records.into_iter().filter(|record| query.selects_name(&record.name)) {
+                sagas.extend(record.failing_saga(&*self.store).await?);
+                if sagas.len() > query.max {
+                    return Ok(sagas);
+                }
+            }
+            match page.last() {
+                Some(last) if page.len() == marks.max => marks.after.clone_from(&last.key),
+                _ => return Ok(sagas),
+            }
+        }
+    }
+
+    async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {
+        if info.failing.is_none()
+            && !info.has_outcome()
+            && let Some(mark) = self.store.item(FAILING_SAGA, &info.id).await?
+            && let Some(record) = Record::from_item(&mark)
+        {
+            info.failing = record.confirm(&*self.store, &info).await?;
+        }
+        Ok(info)
+    }
+
+    /// Returns the ID of the saga that has this ID, or else of the only one whose ID begins with it. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::NotFound`] if there is no such saga
+    /// - [`ErrorKind::Invalid`] with the first 10 IDs, if there are several
+    /// - the errors of the store
+    pub async fn resolve(&self, prefix: &str) -> Result<String> {
+        let query = SagaQuery::new(SagaFilter::All, MAX_CANDIDATES).with_prefix(prefix);
+        let SagaPage { sagas, next } = self.page(&query).await?;
+        let (kind, reason) = match sagas.as_slice() {
+            // An ID sorts before longer ones that begin with it.
+            [first, ..] if first.id == prefix => return Ok(first.id.clone()),
+            // An empty prefix is more likely an unset variable than a choice.
+            _ if prefix.is_empty() => (ErrorKind::NotFound, "the ID is empty".to_owned()),
+            [only] => return Ok(only.id.clone()),
+            [] => (ErrorKind::NotFound, format!("there is no saga '{prefix}'")),
+            _ => {
+                let ids: Vec<_> = sagas.iter().map(|info| format!("'{}'", info.id)).collect();
+                let (ids, more) = (ids.join(", "), if next.is_some() { " and more" } else { "" });
+                (ErrorKind::Invalid, format!("several IDs begin with '{prefix}': {ids}{more}"))
+            }
+        };
+        Err(Error::new(kind, "find", reason))
+    }
+
+    /// Returns the state, journal and failed attempts of a saga. `None` if there is no such saga. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn details(&self, saga_id: &str) -> Result<Option<SagaDetails>> {
+        let Some(info) = self.status(saga_id).await? else { return Ok(None) };
+        let (journal, attempts) =
+            tokio::try_join!(self.history(saga_id), read_attempts(&*self.store, &info))?;
+        Ok(Some(SagaDetails { info: self.with_failing(info).await?, journal, attempts }))
+    }
+}

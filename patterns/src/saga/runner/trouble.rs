@@ -1,0 +1,239 @@
+//! Counts sagas, and finds those that need attention.
+
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use postrider_core::Result;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::{
+    client::SagaClient,
+    failures::Record,
+    info::SagaInfo,
+    lanes::{Lanes, is_parked},
+    storage::{FINISHED, PAGE, UNFINISHED},
+};
+use crate::store::{
+    Backlog, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature, kinds::FAILING_SAGA,
+};
+
+/// The pause between two counts of the backlog, relative to the time that one takes.
+const COUNT_PAUSE_FACTOR: u32 = 100;
+const MAX_COUNT_PAUSE: Duration = Duration::from_secs(30);
+
+/// The number of failing sagas up to which their count is exact. Each costs two reads.
+const CONFIRMED_MARKS: usize = 10;
+
+/// The number of sagas with each status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct SagaCounts {
+    /// Sagas that are running or waiting.
+    pub running: u64,
+    /// Sagas that are being undone.
+    pub compensating: u64,
+    /// Sagas that are stuck.
+    pub stuck: u64,
+    /// Sagas that have succeeded, and are still kept.
+    pub completed: u64,
+    /// Sagas that were undone, and are still kept.
+    pub compensated: u64,
+    /// Those of the running and compensating sagas with a step that [keeps failing](SagaInfo::failing).
+    pub failing: u64,
+}
+
+impl SagaCounts {
+    /// The number of sagas that have not ended.
+    #[must_use]
+    pub const fn unfinished(&self) -> u64 {
+        self.running + self.compensating + self.stuck
+    }
+}
+
+/// The sagas that need attention.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct SagaTrouble {
+    /// The number of stuck sagas.
+    pub stuck: u64,
+    /// The number of sagas with a step that [keeps failing](SagaInfo::failing).
+    pub failing: u64,
+    /// The first of these sagas, stuck ones before the others. [`SagaInfo::trouble`] describes their problem.
+    pub sagas: Vec<SagaInfo>,
+}
+
+impl SagaClient {
+    /// Counts the sagas. The counts are no snapshot: a saga that changes meanwhile may be counted under its other status.
+    /// Cancellation safe.
+    ///
+    /// The database counts all finished sagas too. To look for problems regularly, use [`trouble`](Self::trouble).
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn counts(&self) -> Result<SagaCounts> {
+        let store = &*self.store;
+        let count = async |kind, group| store.count_sagas(kind, group).await.map(|it| sum(&it));
+        let (unfinished, compensating, stuck, finished, compensated, (failing, _)) = tokio::try_join!(
+            store.count_items(UNFINISHED),
+            count(UNFINISHED, SagaGroup::Undone),
+            count(UNFINISHED, SagaGroup::Stuck),
+            store.count_items(FINISHED),
+            count(FINISHED, SagaGroup::Undone),
+            Survey { store, lanes: None }.failing(CONFIRMED_MARKS),
+        )?;
+        let running = unfinished.saturating_sub(compensating + stuck);
+        let completed = finished.saturating_sub(compensated);
+        Ok(SagaCounts { running, compensating, stuck, completed, compensated, failing })
+    }
+
+    /// Counts the sagas that are stuck or keep failing, and returns the first `max` of them. Cancellation safe.
+    ///
+    /// It reads no finished sagas, and can be called every few seconds.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn trouble(&self, max: usize) -> Result<SagaTrouble> {
+        Survey { store: &*self.store, lanes: None }.trouble(max).await
+    }
+}
+
+/// Reads the state of the sagas that one instance is responsible for.
+#[derive(Debug)]
+pub(crate) struct SagaWatch {
+    client: SagaClient,
+    /// The last count of unfinished sagas, and until when it is used.
+    backlog: Mutex<Option<(u64, Instant)>>,
+}
+
+impl SagaWatch {
+    /// `client` is that of the instance's [`RunningSagas`](super::RunningSagas).
+    pub(crate) const fn new(client: SagaClient) -> Self {
+        Self { client, backlog: Mutex::new(None) }
+    }
+
+    /// Returns the number of unfinished sagas, and the first `max` that need attention.
+    pub(crate) async fn read(&self, max: usize) -> Result<(u64, SagaTrouble)> {
+        let Some(instance) = self.client.instance.upgrade() else { return Ok(Default::default()) };
+        let survey = Survey { store: &*self.client.store, lanes: Some(&instance.lanes) };
+        let trouble = survey.trouble(max).await?;
+        let backlog = || self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let (start, last) = (instance.env.now(), *backlog());
+        if let Some((count, _)) = last.filter(|(_, until)| start < *until) {
+            return Ok((count, trouble));
+        }
+        let count = survey.count(UNFINISHED).await?;
+        // One slow answer of the store must not freeze the count.
+        let pause = ((instance.env.now() - start) * COUNT_PAUSE_FACTOR).min(MAX_COUNT_PAUSE);
+        *backlog() = Some((count, start + pause));
+        Ok((count, trouble))
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Survey<'a> {
+    store: &'a dyn Store,
+    /// The lanes of the instance whose sagas are wanted. `None`: all sagas.
+    lanes: Option<&'a Lanes>,
+}
+
+impl Survey<'_> {
+    async fn trouble(self, max: usize) -> Result<SagaTrouble> {
+        let ((stuck, mut sagas), (failing, others)) =
+            tokio::try_join!(self.stuck(max), self.failing(max))?;
+        sagas.extend(others);
+        sagas.truncate(max);
+        Ok(SagaTrouble { stuck, failing, sagas })
+    }
+
+    async fn count(self, kind: &str) -> Result<u64> {
+        if self.lanes.is_none() || !self.store.supports(StoreFeature::Tenants) {
+            return self.store.count_items(kind).await;
+        }
+        Ok(sum(&self.own(self.store.backlog(kind).await?)))
+    }
+
+    fn own(self, mut backlogs: Vec<Backlog>) -> Vec<Backlog> {
+        backlogs.retain(|it| self.lanes.is_none_or(|lanes| lanes.is_responsible(&it.lane, None)));
+        backlogs
+    }
+
+    /// Returns the number of stuck sagas, and the first ones.
+    async fn stuck(self, max: usize) -> Result<(u64, Vec<SagaInfo>)> {
+        let backlogs = self.own(self.store.count_sagas(UNFINISHED, SagaGroup::Stuck).await?);
+        let (count, mut sagas) = (sum(&backlogs), Vec::new());
+        let has_parked = backlogs.iter().any(|backlog| is_parked(&backlog.lane));
+        let mut query = ItemQuery::new(UNFINISHED, max.saturating_add(1).min(PAGE))
+            .in_saga_group(SagaGroup::Stuck);
+        let is_stuck = |item: &&Item| SagaGroup::of(&item.data) == SagaGroup::Stuck;
+        let mut checked = 0;
+        while count > 0 && checked < PAGE.max(max) {
+            let page = self.store.items(&query).await?;
+            let stuck: Vec<_> = page.iter().filter(is_stuck).collect();
+            for item in stuck {
+                checked += 1;
+                let info = SagaInfo::describe(item, false);
+                let may_be_own =
+                    has_parked || info.is_unreadable() || self.has_function(&info.name);
+                if may_be_own && self.is_own(UNFINISHED, &info.id, &info.name).await? {
+                    if sagas.len() == max {
+                        return Ok((count, sagas));
+                    }
+                    sagas.push(info);
+                }
+            }
+            match page.last() {
+                Some(last) if page.len() == query.max => {
+                    (query.after, query.max) = (last.key.clone(), PAGE);
+                }
+                // The lanes do not show whose the sagas of earlier releases are, but their names do.
+                _ => return Ok((sagas.len() as u64, sagas)),
+            }
+        }
+        Ok((count, sagas))
+    }
+
+    /// Returns the number of failing sagas, and the first ones. Beyond those, the number may include outdated marks.
+    async fn failing(self, max: usize) -> Result<(u64, Vec<SagaInfo>)> {
+        let (count, mut sagas) = (self.count(FAILING_SAGA).await?, Vec::new());
+        if count == 0 {
+            return Ok((0, sagas));
+        }
+        let marks = self.store.items(&ItemQuery::new(FAILING_SAGA, PAGE.max(max))).await?;
+        let mut outdated = 0;
+        for mark in &marks {
+            if sagas.len() == max {
+                break;
+            }
+            let Some(record) = Record::from_item(mark) else { continue };
+            if self.has_function(&record.name)
+                && self.is_own(FAILING_SAGA, &mark.key, &record.name).await?
+            {
+                match record.failing_saga(self.store).await? {
+                    Some(info) => sagas.push(info),
+                    None => outdated += 1,
+                }
+            }
+        }
+        let is_complete = sagas.len() < max && marks.len() < PAGE;
+        let count = if is_complete { 0 } else { count.saturating_sub(outdated) };
+        Ok((count.max(sagas.len() as u64), sagas))
+    }
+
+    fn has_function(self, name: &str) -> bool {
+        self.lanes.is_none_or(|lanes| lanes.is_responsible(&Lane::default(), Some(name)))
+    }
+
+    async fn is_own(self, kind: &str, saga_id: &str, name: &str) -> Result<bool> {
+        let Some(lanes) = self.lanes else { return Ok(true) };
+        Ok(lanes.is_responsible(&self.store.lane(kind, saga_id).await?, Some(name)))
+    }
+}
+
+fn sum(backlogs: &[Backlog]) -> u64 {
+    backlogs.iter().map(|backlog| backlog.count).sum()
+}
