@@ -344,6 +344,10 @@ impl SettlementSink for Subscription {
         Some(&self.revocation)
     }
 
+    fn forget_message(&self, tag: u64) {
+        self.state().unacked.forget_message(tag);
+    }
+
     fn settle(&self, tag: u64, settlement: Settlement) {
         let queue = || self.queue.to_string();
         if settlement == Settlement::Abandon {

@@ -1,6 +1,10 @@
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
-use postrider_core::{DeliveryInfo, Envelope};
+use postrider_core::{Address, DeliveryInfo, Envelope, Message};
 use tokio::time::Instant;
 
 /// A delivery from the broker.
@@ -54,6 +58,15 @@ impl UnackedDeliveries {
         let Some((_, arrived)) = self.open.remove(&tag) else { return false };
         self.unmeasured = Some(self.unmeasured.map_or(arrived, |other| other.min(arrived)));
         true
+    }
+
+    /// Only a retry needs the message, for its copy.
+    pub(crate) fn forget_message(&mut self, tag: u64) {
+        static EMPTY: LazyLock<Arc<Envelope>> =
+            LazyLock::new(|| Arc::new(Envelope::new(Address::queue(""), Message::new(""))));
+        if let Some((delivered, _)) = self.open.get_mut(&tag) {
+            delivered.envelope = Arc::clone(&EMPTY);
+        }
     }
 
     /// Returns the longest time that any delivery has been unsettled. Call this soon after finishing deliveries.
@@ -151,6 +164,15 @@ mod tests {
         assert_eq!((unacked.open(), unacked.acked()), (0, 3));
         assert_eq!(acks(&mut unacked), [(10, true)]);
         assert_eq!((unacked.open(), unacked.acked()), (0, 0));
+    }
+
+    #[test]
+    fn a_delivery_stays_open_without_its_message() {
+        let mut unacked = unacked(1);
+        let message = Arc::downgrade(&unacked.get(1).unwrap().envelope);
+        unacked.forget_message(1);
+        assert!(message.upgrade().is_none());
+        assert_eq!(unacked.tags(), [1]);
     }
 
     #[test]

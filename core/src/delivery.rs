@@ -41,6 +41,9 @@ pub trait SettlementSink: fmt::Debug + Send + Sync {
     fn revocation(&self) -> Option<&Revocation> {
         None
     }
+
+    /// Frees the message of a delivery that [can only be released](Delivery::hold). Default: does nothing.
+    fn forget_message(&self, _tag: u64) {}
 }
 
 /// Information about a delivery from the broker.
@@ -113,6 +116,18 @@ pub struct Delivery {
     envelope: Arc<Envelope>,
     info: DeliveryInfo,
     settle: Settle,
+}
+
+/// An unsettled delivery without its message. Dropping it returns the message to its queue.
+#[derive(Debug)]
+#[must_use = "a delivery that is dropped returns to its queue"]
+pub struct HeldDelivery(Settle);
+
+impl HeldDelivery {
+    /// Returns the message to the queue without counting a failure.
+    pub fn release(self) {
+        self.0.with(Settlement::Release);
+    }
 }
 
 #[derive(Debug)]
@@ -189,6 +204,14 @@ impl Delivery {
     /// Returns the message to the queue without counting a failure.
     pub fn release(self) {
         self.settle(Settlement::Release);
+    }
+
+    /// Frees the memory of the message, and keeps the delivery unsettled. A reader can thus pass over a long queue.
+    pub fn hold(self) -> HeldDelivery {
+        if let Some(sink) = &self.settle.sink {
+            sink.forget_message(self.settle.tag);
+        }
+        HeldDelivery(self.settle)
     }
 
     /// Settles the delivery.

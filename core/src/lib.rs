@@ -56,7 +56,7 @@ pub use address::{Address, Envelope, MAX_DELAY};
 pub use capabilities::{Capabilities, Delay, ReplyMode};
 pub use confirm::{Confirm, ConfirmSender, Verdict};
 pub use consumer::{Consumer, ConsumerOptions, StreamStart};
-pub use delivery::{Delivery, DeliveryInfo, Settlement, SettlementSink};
+pub use delivery::{Delivery, DeliveryInfo, HeldDelivery, Settlement, SettlementSink};
 pub use env::Env;
 pub use error::{Error, ErrorKind, Result};
 pub use escaped::Escaped;
