@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use postrider_core::{Result, Transport};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
@@ -71,15 +71,31 @@ impl CommandBus {
         mut options: CallOptions,
     ) -> Result<C::Reply, RpcError> {
         options.idempotent.get_or_insert(C::IDEMPOTENT);
+        self.send_named(C::METHOD, aggregate_id, command, metadata, options).await
+    }
+
+    /// As [`send_with`](Self::send_with), for a command whose type is known only at run time.
+    ///
+    /// # Errors
+    ///
+    /// As [`send_with`](Self::send_with).
+    pub async fn send_named<C: Serialize + Sync, M: Serialize + Sync, R: DeserializeOwned>(
+        &self,
+        command_type: &str,
+        aggregate_id: &str,
+        command: &C,
+        metadata: &M,
+        options: CallOptions,
+    ) -> Result<R, RpcError> {
         let body = |command_id, timestamp| CommandBody {
             command_id,
-            command_type: C::METHOD,
+            command_type,
             aggregate_id,
             data: command,
             timestamp,
             metadata,
         };
-        self.client.call_bus(Bus::Commands, C::METHOD, options, body).await
+        self.client.call_bus(Bus::Commands, command_type, options, body).await
     }
 }
 

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use postrider_core::{Result, Transport};
+use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     error::RpcError,
@@ -50,17 +51,27 @@ impl QueryBus {
     pub async fn ask_with<Q: Request>(
         &self,
         query: &Q,
-        mut options: CallOptions,
+        options: CallOptions,
     ) -> Result<Q::Reply, RpcError> {
+        self.ask_named(Q::METHOD, query, options).await
+    }
+
+    /// As [`ask_with`](Self::ask_with), for a query whose type is known only at run time.
+    ///
+    /// # Errors
+    ///
+    /// As [`ask_with`](Self::ask_with).
+    pub async fn ask_named<Q: Serialize + Sync, R: DeserializeOwned>(
+        &self,
+        query_type: &str,
+        query: &Q,
+        mut options: CallOptions,
+    ) -> Result<R, RpcError> {
         // Queries change nothing.
         options.idempotent.get_or_insert(true);
-        let body = |query_id, timestamp| QueryBody {
-            query_id,
-            query_type: Q::METHOD,
-            parameters: query,
-            timestamp,
-        };
-        self.client.call_bus(Bus::Queries, Q::METHOD, options, body).await
+        let body =
+            |query_id, timestamp| QueryBody { query_id, query_type, parameters: query, timestamp };
+        self.client.call_bus(Bus::Queries, query_type, options, body).await
     }
 }
 

@@ -1,9 +1,13 @@
-use std::{fmt, sync::Arc};
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use chrono::{DateTime, Utc};
 use postrider_core::HeaderValue;
 
-use super::{DeadMessage, DeadReason};
+use super::{DeadMessage, DeadReason, Fingerprint};
 use crate::{deprecated::dead_letters::current_code, error::ErrorClass};
 
 /// Selects dead letters that meet all conditions.
@@ -82,6 +86,22 @@ impl DeadLetterFilter {
     /// Selects messages dead-lettered before this time.
     pub fn before(self, time: DateTime<Utc>) -> Self {
         self.matching(move |dead| dead.dead_lettered_at().is_some_and(|at| at < time))
+    }
+
+    /// Selects one dead letter for each fingerprint, so that an operation affects only those that were shown before.
+    ///
+    /// Each match uses up its fingerprint, also in clones of the filter. Add this condition last.
+    pub fn once_each(self, fingerprints: impl IntoIterator<Item = Fingerprint>) -> Self {
+        let mut left = HashMap::<_, u64>::new();
+        for fingerprint in fingerprints {
+            *left.entry(fingerprint).or_default() += 1;
+        }
+        let left = Mutex::new(left);
+        self.matching(move |dead| {
+            let mut left = left.lock().unwrap_or_else(PoisonError::into_inner);
+            let count = left.get_mut(&dead.fingerprint()).filter(|count| **count > 0);
+            count.map(|count| *count -= 1).is_some()
+        })
     }
 
     /// Adds a condition.

@@ -7,13 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use super::DeadMessage;
 use crate::{
-    codec::notation::{self, encode_hex},
+    codec::{
+        ReadableBody,
+        notation::{self, encode_hex},
+    },
     store::nulls::{has_null, without_nulls},
 };
 
 // These properties are saved as headers, because older versions reject unknown fields of a fixture.
 const CONTENT_ENCODING: &str = "postrider-content-encoding";
 const APP_ID: &str = "postrider-app-id";
+
+// For the same reason, these are headers too. They are only for people and scripts, and are dropped when read.
+const DERIVED_ID: &str = "postrider-derived-id";
+const READABLE_BODY: &str = "postrider-body";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -69,6 +76,8 @@ struct Header {
     /// Replaces `value`, in which older versions would reject a null. They ignore this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     with_nulls: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none", skip_deserializing)]
+    json: Option<ReadableBody>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -83,6 +92,25 @@ enum Value {
     List(Vec<Self>),
     Map(Vec<Header>),
     Null,
+}
+
+impl DeadMessage {
+    /// Returns the serde form with up to two more headers, which are dropped when it is read:
+    ///
+    /// - `postrider-derived-id` has the [ID](Self::id) of a dead letter without a message ID
+    /// - `postrider-body` has the [body](Self::readable_body) in its field `json`, if it is valid
+    #[must_use]
+    pub fn annotated(&self) -> impl Serialize + use<> {
+        let mut fixture = Fixture::from(self.clone());
+        if self.own_id().is_none() {
+            fixture.headers.push(write_header((DERIVED_ID, &self.id().into())));
+        }
+        if let body @ ReadableBody::Json(_) = self.readable_body() {
+            let header = write_header((READABLE_BODY, &"".into()));
+            fixture.headers.push(Header { json: Some(body), ..header });
+        }
+        fixture
+    }
 }
 
 impl From<DeadMessage> for Fixture {
@@ -138,6 +166,7 @@ impl TryFrom<Fixture> for DeadMessage {
         message.priority = fixture.priority;
         message.durable = fixture.durable;
         message.headers = read_headers(fixture.headers)?;
+        message.headers.retain(|name, _| ![DERIVED_ID, READABLE_BODY].contains(&name));
         message.content_encoding = take_text(&mut message.headers, CONTENT_ENCODING);
         message.app_id = take_text(&mut message.headers, APP_ID);
         Ok(Self::new(Arc::new(Envelope::new(Address::queue(""), message))))
@@ -155,6 +184,7 @@ fn write_header((name, value): (&str, &HeaderValue)) -> Header {
         name: name.to_owned(),
         value: write_value(&without_nulls(value).unwrap_or_else(|| "".into())),
         with_nulls: has_null(value).then(|| write_value(value)),
+        json: None,
     }
 }
 
@@ -163,6 +193,7 @@ fn write_map(headers: &Headers) -> Vec<Header> {
         name: name.to_owned(),
         value: write_value(value),
         with_nulls: None,
+        json: None,
     };
     headers.iter().map(write).collect()
 }
@@ -183,8 +214,9 @@ fn write_value(value: &HeaderValue) -> Value {
 }
 
 fn read_headers(headers: Vec<Header>) -> Result<Headers, InvalidHex> {
-    let read =
-        |Header { name, value, with_nulls }| Ok((name, read_value(with_nulls.unwrap_or(value))?));
+    let read = |Header { name, value, with_nulls, .. }| {
+        Ok((name, read_value(with_nulls.unwrap_or(value))?))
+    };
     headers.into_iter().map(read).collect()
 }
 

@@ -9,9 +9,10 @@ use super::{
     fixture::Fixture,
 };
 use crate::{
+    codec::{ReadableBody, notation::encode_hex},
     deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
-    message::headers,
+    message::{format_time, headers},
 };
 
 const BROKER_HEADERS: [&str; 9] = [
@@ -85,6 +86,30 @@ impl DeadMessage {
     #[must_use]
     pub fn message(&self) -> &Message {
         &self.0.message
+    }
+
+    /// Returns the body as JSON, or else as text or hexadecimal digits.
+    #[must_use]
+    pub fn readable_body(&self) -> ReadableBody {
+        ReadableBody::new(self.message().content_type.as_deref(), &self.message().body)
+    }
+
+    /// Returns the headers with their values as text. Bytes that are not UTF-8 become hexadecimal digits.
+    pub fn readable_headers(&self) -> impl Iterator<Item = (&str, String)> {
+        self.message().headers.iter().map(|(name, value)| (name, readable(value)))
+    }
+
+    /// The W3C trace ID, from the header `traceparent`.
+    #[must_use]
+    pub fn trace_id(&self) -> Option<&str> {
+        let id = self.text(headers::TRACEPARENT)?.split('-').nth(1)?;
+        (id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+    }
+
+    /// Whether the dead letter blocks an ordering key. Redriving it then [drains](crate::EventBus::drain_key) the key.
+    #[must_use]
+    pub fn blocks_key(&self) -> bool {
+        self.origin_queue().is_some_and(|queue| self.blocked_key(&queue).is_some())
     }
 
     /// Returns the message as before its failure, durable and without a time to live.
@@ -207,6 +232,27 @@ impl DeadMessage {
 
     fn text(&self, name: &str) -> Option<&str> {
         self.message().headers.get(name).and_then(HeaderValue::as_text)
+    }
+}
+
+fn readable(value: &HeaderValue) -> String {
+    match value {
+        HeaderValue::Text(text) => text.to_string(),
+        HeaderValue::Bool(value) => value.to_string(),
+        HeaderValue::Int(number) => number.to_string(),
+        HeaderValue::Float(number) => number.to_string(),
+        HeaderValue::Timestamp(time) => format_time(*time),
+        HeaderValue::Bytes(bytes) => {
+            std::str::from_utf8(bytes).map_or_else(|_| encode_hex(bytes), str::to_owned)
+        }
+        HeaderValue::List(items) => {
+            format!("[{}]", items.iter().map(readable).collect::<Vec<_>>().join(", "))
+        }
+        HeaderValue::Map(map) => {
+            let entries = map.iter().map(|(name, value)| format!("{name}: {}", readable(value)));
+            format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
+        }
+        _ => "null".to_owned(),
     }
 }
 

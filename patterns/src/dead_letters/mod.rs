@@ -45,30 +45,39 @@
 //! # }
 //! ```
 
+mod cause;
 mod death;
+mod edit;
 mod filter;
+mod fingerprint;
 mod fixture;
+mod lookup;
 mod message;
 mod negative_limit;
 mod redrive;
 mod scan;
+mod search;
 
 use std::sync::Arc;
 
 use postrider_core::{
     Address, COPY_HEADERS, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions,
-    Result, Transport,
+    QueueInfo, Result, Transport,
 };
 use tokio::time::Instant;
 
 pub(crate) use self::redrive::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request};
 pub use self::{
+    cause::Cause,
     death::{DeadReason, Death},
     filter::DeadLetterFilter,
+    fingerprint::Fingerprint,
+    lookup::Found,
     message::DeadMessage,
     redrive::{DeadLetterReport, RedriveOptions},
+    search::Coverage,
 };
-use self::{redrive::Redrive, scan::Scan};
+use self::{redrive::Redrive, scan::Scan, search::Progress};
 use crate::{
     consumer::Defaults,
     io::{Need, declare_quietly},
@@ -78,8 +87,8 @@ use crate::{
 /// The dead letters of one queue.
 ///
 /// Operations read the dead letters that are in the queue at their start, and hide them from other readers until the
-/// end. Finish within the broker's consumer timeout, 30 minutes in RabbitMQ. Dead letters keep their order, except on
-/// RabbitMQ 4.0.
+/// end. Finish within the broker's consumer timeout, 30 minutes in RabbitMQ. Dead letters keep their order, unless an
+/// operation ends before it has read all of them.
 #[derive(Debug, Clone)]
 pub struct DeadLetters {
     pub(crate) transport: Arc<dyn Transport>,
@@ -87,6 +96,8 @@ pub struct DeadLetters {
     pub(crate) source_queue: String,
     queue: String,
     pub(crate) window: u16,
+    is_whole_queue: bool,
+    progress: Progress,
 }
 
 impl DeadLetters {
@@ -96,13 +107,37 @@ impl DeadLetters {
     pub fn of(transport: &Arc<dyn Transport>, queue: impl Into<String>) -> Self {
         let (naming, source_queue) = (Defaults::of(transport).naming, queue.into());
         let queue = naming.dead_letter_queue(&source_queue);
-        Self { transport: Arc::clone(transport), naming, source_queue, queue, window: 1_000 }
+        let (transport, progress) = (Arc::clone(transport), Progress::default());
+        Self {
+            transport,
+            naming,
+            source_queue,
+            queue,
+            window: 1_000,
+            is_whole_queue: false,
+            progress,
+        }
     }
 
     /// Sets how many dead letters an operation may hold. It ends when more stay in the queue. Default: 1,000.
     #[must_use]
     pub fn with_window(mut self, letters: u16) -> Self {
         self.window = letters.max(1);
+        self
+    }
+
+    /// Lets [`redrive`](Self::redrive) and [`discard`](Self::discard) continue beyond the [window](Self::with_window), as
+    /// [`search`](Self::search) does. They then also wait for other readers.
+    #[must_use]
+    pub const fn whole_queue(mut self) -> Self {
+        self.is_whole_queue = true;
+        self
+    }
+
+    /// Calls `report` for each dead letter that an operation reads, with the number that it has read and the total.
+    #[must_use]
+    pub fn with_progress(mut self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        self.progress = Progress::new(report);
         self
     }
 
@@ -133,9 +168,20 @@ impl DeadLetters {
     ///
     /// [`ErrorKind::NotFound`] if the queue does not exist, and those of [`Transport::queue_info`].
     pub async fn count(&self) -> Result<u64> {
+        Ok(self.info().await?.ready)
+    }
+
+    /// Returns the number of dead letters, or `None` while another reader may hold some.
+    pub(crate) async fn full_count(&self) -> Result<Option<u64>> {
+        let info = self.info().await?;
+        let is_read = info.unsettled.map_or(info.consumers > 0, |held| held > 0);
+        Ok((!is_read).then_some(info.ready))
+    }
+
+    async fn info(&self) -> Result<QueueInfo> {
         Need::QueueCounts.check(self.transport.capabilities(), "reading dead letters")?;
         match self.transport.queue_info(&self.queue).await? {
-            Some(info) => Ok(info.ready),
+            Some(info) => Ok(info),
             None => {
                 let why =
                     "the dead-letter queue does not exist; name the queue in which messages fail";
@@ -166,16 +212,15 @@ impl DeadLetters {
     }
 
     async fn read(&self, filter: &DeadLetterFilter, window: u16) -> Result<Vec<DeadMessage>> {
-        let mut scan = Scan::start(self, window).await?;
+        let mut scan = Scan::within(self, window).await?;
         let mut found = Vec::new();
         while let Some(letter) = scan.next().await? {
-            let dead = DeadMessage::new(Arc::clone(letter.delivery.envelope()));
-            if filter.matches(&dead) {
-                found.push(dead);
+            if filter.matches(&letter.dead) {
+                found.push(letter.dead.clone());
             }
             scan.keep(letter);
         }
-        scan.finish().await;
+        let _within_window = scan.finish().await;
         Ok(found)
     }
 
@@ -196,7 +241,28 @@ impl DeadLetters {
         options: RedriveOptions,
     ) -> Result<DeadLetterReport> {
         options.check()?;
-        Redrive::start(self, options).await?.run(filter).await
+        Redrive::start(self, options, None).await?.run(filter).await
+    }
+
+    /// As [`redrive`](Self::redrive) for the dead letter `dead`, with [another body](DeadMessage::with_json_body). The
+    /// dead letter is removed after the broker has confirmed its copy.
+    ///
+    /// A dead letter that blocks a key is replaced in the dead-letter queue, and the key is drained. The edited event thus
+    /// keeps its place among those of its key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`redrive`](Self::redrive), and before any change those of [`DeadMessage::with_json_body`].
+    pub async fn redrive_edited(
+        &self,
+        dead: &DeadMessage,
+        json: &str,
+        options: RedriveOptions,
+    ) -> Result<DeadLetterReport> {
+        options.check()?;
+        let edited = dead.with_json_body(json)?;
+        let filter = DeadLetterFilter::all().once_each([dead.fingerprint()]);
+        Redrive::start(self, options, Some(edited)).await?.run(&filter).await
     }
 
     /// Deletes the matching dead letters. Cancellation safe. If the connection is lost, some may
@@ -207,9 +273,9 @@ impl DeadLetters {
     /// As [`peek`](Self::peek).
     pub async fn discard(&self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
         let mut report = DeadLetterReport::default();
-        let mut scan = Scan::start(self, self.window).await?;
+        let mut scan = Scan::start(self, u16::MAX).await?;
         while let Some(letter) = scan.next().await? {
-            if filter.matches(&DeadMessage::new(Arc::clone(letter.delivery.envelope()))) {
+            if filter.matches(&letter.dead) {
                 letter.delivery.ack();
                 report.done += 1;
             } else {
@@ -217,7 +283,7 @@ impl DeadLetters {
                 report.skipped += 1;
             }
         }
-        report.unseen = scan.finish().await;
+        report.cover(scan.finish().await);
         Ok(report)
     }
 
@@ -232,12 +298,16 @@ impl DeadLetters {
         let topology = dead_letter_topology(&self.naming, &self.source_queue);
         declare_quietly(&*self.transport, &self.naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
+        publisher.publish(self.stored_copy(dead)).await
+    }
+
+    fn stored_copy(&self, dead: &DeadMessage) -> Envelope {
         let capabilities = self.transport.capabilities();
         // A dead letter of the broker can have its original address in these headers.
         let header = |name| Some((name, dead.message().headers.get(name)?.clone()));
         let address: Headers = COPY_HEADERS.into_iter().filter_map(header).collect();
         let message = dead.message().republished(&address, capabilities);
-        publisher.publish(Envelope::new(Address::queue(self.queue.clone()), message)).await
+        Envelope::new(Address::queue(self.queue.clone()), message)
     }
 }
 

@@ -11,7 +11,7 @@ use postrider_core::{
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    DeadLetterFilter, DeadLetters, DeadMessage,
+    Coverage, DeadLetterFilter, DeadLetters, DeadMessage,
     scan::{Letter, Scan},
 };
 
@@ -105,6 +105,14 @@ pub struct DeadLetterReport {
     pub unseen: u64,
     /// The first error of the failed messages.
     pub failure: Option<Error>,
+    /// How much of the queue was read.
+    pub coverage: Coverage,
+}
+
+impl DeadLetterReport {
+    pub(super) const fn cover(&mut self, coverage: Coverage) {
+        (self.unseen, self.coverage) = (coverage.unread, coverage);
+    }
 }
 
 /// The consumer in `scan` must be dropped before `unconfirmed`, or it receives those messages
@@ -118,6 +126,8 @@ pub(super) struct Redrive<'a> {
     pace: Option<Pace>,
     report: DeadLetterReport,
     blocked_keys: HashSet<String>,
+    /// Published instead of each selected dead letter.
+    edited: Option<DeadMessage>,
 }
 
 struct Pace {
@@ -136,12 +146,14 @@ impl<'a> Redrive<'a> {
     pub(super) async fn start(
         dead_letters: &'a DeadLetters,
         options: RedriveOptions,
+        edited: Option<DeadMessage>,
     ) -> Result<Self> {
         let publisher = dead_letters.transport.publisher(PublisherOptions::default()).await?;
         let next = dead_letters.now();
         let pace = |rate| Pace { next, interval: Duration::from_secs(1) / rate };
         Ok(Self {
             dead_letters,
+            // Publishing is slower than reading, so a large prefetch would fill the memory.
             scan: Scan::start(dead_letters, dead_letters.window).await?,
             unconfirmed: VecDeque::new(),
             publisher,
@@ -149,6 +161,7 @@ impl<'a> Redrive<'a> {
             options,
             report: DeadLetterReport::default(),
             blocked_keys: HashSet::new(),
+            edited,
         })
     }
 
@@ -158,7 +171,7 @@ impl<'a> Redrive<'a> {
         let Self { dead_letters, scan, publisher, pace, blocked_keys, mut report, .. } = self;
         let result = match published {
             Ok(()) => {
-                report.unseen = scan.finish().await;
+                report.cover(scan.finish().await);
                 dead_letters.drain(&*publisher, pace, blocked_keys).await
             }
             Err(error) => Err(error),
@@ -180,8 +193,8 @@ impl<'a> Redrive<'a> {
                 return Ok(());
             }
             let Some(letter) = self.scan.next().await? else { return Ok(()) };
-            let dead = DeadMessage::new(Arc::clone(letter.delivery.envelope()));
-            if filter.matches(&dead) {
+            if filter.matches(&letter.dead) {
+                let dead = self.edited.as_ref().unwrap_or(&letter.dead).clone();
                 self.publish(letter, &dead).await?;
             } else {
                 self.report.skipped += 1;
@@ -203,9 +216,18 @@ impl<'a> Redrive<'a> {
         if self.options.address.is_none()
             && let Some(key) = dead.blocked_key(self.dead_letters.source_queue())
         {
+            if self.edited.is_none() {
+                self.scan.keep(letter);
+            } else if let Err(error) =
+                self.publisher.publish(self.dead_letters.stored_copy(dead)).await
+            {
+                self.fail(letter, error);
+                return Ok(());
+            } else {
+                letter.delivery.ack();
+            }
             self.blocked_keys.insert(key.to_owned());
             self.report.draining += 1;
-            self.scan.keep(letter);
             return Ok(());
         }
         let invalid = |why| Error::new(ErrorKind::Invalid, "redrive", why);

@@ -1,9 +1,13 @@
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use postrider_core::{Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Result};
+use postrider_core::{Consumer, ConsumerOptions, Delivery, Error, ErrorKind, HeldDelivery, Result};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::DeadLetters;
+use super::{Coverage, DeadLetters, DeadMessage, Fingerprint};
 
 /// After this silence, the queue is checked: another reader may hold the rest.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -15,120 +19,225 @@ const CONSUMER_STOP_TIME: Duration = Duration::from_millis(50);
 
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long a scan of the whole queue waits for another reader.
+const MAX_READER_WAIT: Duration = Duration::from_secs(5);
+
+/// Each needs a few hundred bytes here, and more in the broker.
+const MAX_HELD: usize = 500_000;
+
 /// Reads the dead letters that are in the queue at the start.
 ///
-/// Unsettled ones are released in order at the end. The consumer would receive them again.
+/// Unsettled ones are released in order at the end. The consumer would receive them again. A consumer ends at its
+/// prefetch, so a scan of the whole queue continues with further ones.
 pub(super) struct Scan<'a> {
     dead_letters: &'a DeadLetters,
     consumer: Option<Consumer>,
-    held: BTreeMap<u64, Delivery>,
-    window: usize,
-    seen: u64,
-    unseen: u64,
+    /// The number of consumers so far.
+    turn: u32,
+    prefetch: u16,
+    /// The deliveries of the current consumer in `held`.
+    used: usize,
+    is_whole_queue: bool,
+    held: BTreeMap<u64, Held>,
+    /// The keys of `held`, for dead letters with a message ID.
+    numbers: BTreeSet<(Fingerprint, u64)>,
+    coverage: Coverage,
+}
+
+struct Held {
+    delivery: HeldDelivery,
+    attempt: u32,
+    turn: u32,
 }
 
 pub(super) struct Letter {
     number: u64,
+    pub(super) dead: DeadMessage,
     pub(super) delivery: Delivery,
 }
 
 impl<'a> Scan<'a> {
-    pub(super) async fn start(dead_letters: &'a DeadLetters, window: u16) -> Result<Self> {
-        let unseen = dead_letters.count().await?;
-        let window = u16::try_from(unseen).unwrap_or(u16::MAX).min(window);
-        let consumer = if window == 0 {
-            None
-        } else {
-            dead_letters.refuse_negative_limit().await?;
-            let options = ConsumerOptions::default().with_prefetch(window);
-            Some(dead_letters.transport.consumer(&dead_letters.queue, options).await?)
-        };
-        let (held, window) = (BTreeMap::new(), window.into());
-        Ok(Self { dead_letters, consumer, held, window, seen: 0, unseen })
+    /// Reads as far as `dead_letters` is set to. `prefetch` is that of the first consumer for the whole queue.
+    pub(super) async fn start(dead_letters: &'a DeadLetters, prefetch: u16) -> Result<Self> {
+        match dead_letters.is_whole_queue {
+            true => Self::whole_queue(dead_letters, prefetch).await,
+            false => Self::within(dead_letters, dead_letters.window).await,
+        }
+    }
+
+    pub(super) async fn within(dead_letters: &'a DeadLetters, window: u16) -> Result<Self> {
+        let mut scan = Self::new(dead_letters, false);
+        scan.count(Duration::ZERO).await?;
+        scan.consume(window).await?;
+        Ok(scan)
+    }
+
+    pub(super) async fn whole_queue(dead_letters: &'a DeadLetters, prefetch: u16) -> Result<Self> {
+        let mut scan = Self::new(dead_letters, true);
+        scan.count(MAX_READER_WAIT).await?;
+        scan.consume(prefetch).await?;
+        Ok(scan)
+    }
+
+    fn new(dead_letters: &'a DeadLetters, is_whole_queue: bool) -> Self {
+        Self {
+            dead_letters,
+            consumer: None,
+            turn: 0,
+            prefetch: 0,
+            used: 0,
+            is_whole_queue,
+            held: BTreeMap::new(),
+            numbers: BTreeSet::new(),
+            coverage: Coverage::default(),
+        }
+    }
+
+    async fn count(&mut self, max_wait: Duration) -> Result<()> {
+        let deadline = self.dead_letters.now() + max_wait;
+        let mut earlier = None;
+        loop {
+            let count = self.dead_letters.full_count().await?;
+            let is_late = self.dead_letters.now() >= deadline;
+            self.coverage.unread = match count {
+                // A reader stops its consumer before it releases its dead letters, so the count rises for a while.
+                Some(count) if is_late || earlier == Some(count) => count,
+                None if is_late => self.dead_letters.count().await?,
+                _ => {
+                    earlier = count;
+                    sleep(2 * CONSUMER_STOP_TIME).await;
+                    continue;
+                }
+            };
+            self.coverage.has_other_reader = count.is_none();
+            return Ok(());
+        }
+    }
+
+    async fn consume(&mut self, prefetch: u16) -> Result<()> {
+        let prefetch = u16::try_from(self.coverage.unread).unwrap_or(u16::MAX).min(prefetch);
+        if prefetch == 0 {
+            return Ok(());
+        }
+        let DeadLetters { transport, queue, .. } = self.dead_letters;
+        self.dead_letters.refuse_negative_limit().await?;
+        let options = ConsumerOptions::default().with_prefetch(prefetch);
+        self.consumer = Some(transport.consumer(queue, options).await?);
+        (self.turn, self.prefetch, self.used) = (self.turn + 1, prefetch, 0);
+        Ok(())
     }
 
     /// Returns `None` at the end, or if another reader holds the rest or the window is full.
     pub(super) async fn next(&mut self) -> Result<Option<Letter>> {
-        let Some(consumer) = &mut self.consumer else { return Ok(None) };
-        let deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE);
+        let mut deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE);
         let mut was_empty = false;
-        while self.unseen > 0 && self.held.len() < self.window {
-            match timeout(CHECK_INTERVAL, consumer.recv()).await {
-                Ok(Some(delivery)) => {
-                    let delivery = delivery?;
-                    if let Some(number) = find_earlier_delivery(&self.held, &delivery) {
-                        self.held.insert(number, delivery);
-                        continue;
-                    }
-                    self.unseen -= 1;
-                    self.seen += 1;
-                    return Ok(Some(Letter { number: self.seen, delivery }));
+        while self.coverage.unread > 0 && self.held.len() < MAX_HELD {
+            if self.room() == 0 {
+                if !self.is_whole_queue {
+                    break;
                 }
+                self.consume(self.prefetch.saturating_mul(2)).await?;
+            }
+            let Some(consumer) = &mut self.consumer else { break };
+            match timeout(CHECK_INTERVAL, consumer.recv()).await {
+                Ok(Some(delivery)) => match self.accept(delivery?) {
+                    Some(letter) => return Ok(Some(letter)),
+                    None => deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE),
+                },
                 Ok(None) => {
                     let why = "the transport was closed";
                     return Err(Error::new(ErrorKind::Closed, "dead letters", why));
                 }
                 // The rest may be on its way at the first check.
-                Err(_elapsed) if was_empty => break,
+                Err(_elapsed) if was_empty => {
+                    self.coverage.has_other_reader = true;
+                    break;
+                }
                 Err(_elapsed) => was_empty = !self.dead_letters.has_more(deadline).await?,
             }
         }
         Ok(None)
     }
 
-    pub(super) fn keep(&mut self, letter: Letter) {
-        self.held.insert(letter.number, letter.delivery);
+    /// Returns `None` for a dead letter that is held already. After a lost connection, those are redelivered.
+    fn accept(&mut self, delivery: Delivery) -> Option<Letter> {
+        let dead = DeadMessage::new(Arc::clone(delivery.envelope()));
+        if delivery.info().redelivered {
+            let (fingerprint, attempt) = (dead.fingerprint(), delivery.info().attempt);
+            let mut equal = self.numbers.range((fingerprint, 0)..=(fingerprint, u64::MAX));
+            let is_earlier = |number| self.held.get(number).is_some_and(|it| it.attempt < attempt);
+            if let Some(&(_, number)) = equal.find(|(_, number)| is_earlier(number)) {
+                self.keep(Letter { number, dead, delivery });
+                return None;
+            }
+        }
+        let Coverage { read, unread, .. } = &mut self.coverage;
+        (*read, *unread) = (*read + 1, *unread - 1);
+        self.dead_letters.progress.report(*read, *read + *unread);
+        Some(Letter { number: *read, dead, delivery })
+    }
+
+    pub(super) fn keep(&mut self, Letter { number, dead, delivery }: Letter) {
+        if dead.message().message_id.is_some() {
+            self.numbers.insert((dead.fingerprint(), number));
+        }
+        let (attempt, turn) = (delivery.info().attempt, self.turn);
+        let earlier = self.held.insert(number, Held { delivery: delivery.hold(), attempt, turn });
+        self.used += usize::from(earlier.is_none_or(|earlier| earlier.turn != turn));
     }
 
     pub(super) fn room(&self) -> usize {
-        self.window - self.held.len()
+        usize::from(self.prefetch).saturating_sub(self.used)
     }
 
-    /// Waits until a following scan finds the released dead letters. Returns the number of unread ones.
-    pub(super) async fn finish(mut self) -> u64 {
-        let expected = self.unseen + self.held.len() as u64;
+    /// Waits until a following scan finds the released dead letters.
+    pub(super) async fn finish(mut self) -> Coverage {
         drop(self.consumer.take());
-        if self.seen > self.held.len() as u64 {
+        if self.coverage.read > self.held.len() as u64 {
             // Over AMQP 1.0, RabbitMQ may deliver released messages to a stopped consumer with
             // credit.
             sleep(CONSUMER_STOP_TIME).await;
         }
-        self.release();
-        let deadline = self.dead_letters.now() + CHECK_INTERVAL;
-        while matches!(self.dead_letters.count().await, Ok(ready) if ready < expected)
-            && self.dead_letters.now() < deadline
-        {
-            sleep(RELEASE_CHECK_INTERVAL).await;
+        let mut expected = self.coverage.unread;
+        // The releases of different consumers could overtake each other.
+        for turn in 1..=self.turn {
+            let (own, later): (BTreeMap<_, _>, _) =
+                std::mem::take(&mut self.held).into_iter().partition(|(_, held)| held.turn == turn);
+            self.held = later;
+            for held in own.into_values() {
+                held.delivery.release();
+                expected += 1;
+            }
+            self.dead_letters.wait_for_count(expected).await;
         }
-        self.unseen
-    }
-
-    fn release(&mut self) {
-        drop(self.consumer.take());
-        for delivery in std::mem::take(&mut self.held).into_values() {
-            delivery.release();
-        }
+        self.coverage
     }
 }
 
 impl Drop for Scan<'_> {
     fn drop(&mut self) {
-        self.release();
+        drop(self.consumer.take());
+        for held in std::mem::take(&mut self.held).into_values() {
+            held.delivery.release();
+        }
     }
-}
-
-/// After a lost connection, held messages are redelivered.
-fn find_earlier_delivery(held: &BTreeMap<u64, Delivery>, delivery: &Delivery) -> Option<u64> {
-    if !delivery.info().redelivered || delivery.message().message_id.is_none() {
-        return None;
-    }
-    let is_same = |earlier: &Delivery| {
-        earlier.info().attempt < delivery.info().attempt && earlier.message() == delivery.message()
-    };
-    held.iter().find(|(_, earlier)| is_same(earlier)).map(|(number, _)| *number)
 }
 
 impl DeadLetters {
+    async fn wait_for_count(&self, expected: u64) {
+        let (mut highest, mut deadline) = (0, self.now() + CHECK_INTERVAL);
+        while let Ok(ready) = self.count().await
+            && ready < expected
+        {
+            if ready > highest {
+                (highest, deadline) = (ready, self.now() + CHECK_INTERVAL);
+            } else if self.now() >= deadline {
+                return;
+            }
+            sleep(RELEASE_CHECK_INTERVAL).await;
+        }
+    }
+
     async fn has_more(&self, deadline: Instant) -> Result<bool> {
         let is_late = self.now() >= deadline;
         match self.count().await {

@@ -5,6 +5,7 @@ use postrider_core::{
     Address, Envelope, Exchange, Existing, Message, Publisher, PublisherExt, PublisherOptions,
     Result, Topology, Transport,
 };
+use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -183,6 +184,25 @@ impl EventBus {
         Ok(exchange)
     }
 
+    /// As [`publish`](Self::publish), for an event whose type is known only at run time. `version` and `aggregate_id` are
+    /// those of [`Event`].
+    ///
+    /// # Errors
+    ///
+    /// As [`publish`](Self::publish).
+    pub async fn publish_named<T: Serialize + Sync>(
+        &self,
+        event_type: &str,
+        version: u32,
+        aggregate_id: Option<&str>,
+        data: &T,
+    ) -> Result<MessageId, PublishError> {
+        let identity = Identity { aggregate_id, ..self.inner.new_identity() };
+        let kind = (event_type.to_owned().into(), version);
+        let (id, envelope) = self.inner.named_envelope(kind, data, identity, None)?;
+        self.send(event_type, envelope).await.map(|()| id)
+    }
+
     async fn publish_one(
         &self,
         event: EventVariant<'_>,
@@ -190,13 +210,16 @@ impl EventBus {
     ) -> Result<MessageId, PublishError> {
         let identity = self.inner.new_identity();
         let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        self.send(event.event_type(), envelope).await.map(|()| id)
+    }
+
+    async fn send(&self, event_type: &str, envelope: Envelope) -> Result<(), PublishError> {
         let Inner { watch, publisher, .. } = &*self.inner;
         let published = match watch.check() {
             Ok(()) => publisher.publish(envelope).await.inspect_err(|error| watch.report(error)),
             held => held,
         };
-        published.map_err(|error| error.with_context("event", event.event_type()))?;
-        Ok(id)
+        Ok(published.map_err(|error| error.with_context("event", event_type.to_owned()))?)
     }
 
     /// Publishes events in order, without waiting for each confirm, and waits for all confirms at the end.
@@ -309,28 +332,40 @@ impl Inner {
         identity: Identity<'_>,
         cause: Option<&Context>,
     ) -> Result<(MessageId, Envelope), PublishError> {
-        let (id, time) = (identity.id.to_string(), identity.time);
+        let own_id = event.aggregate_id();
+        let aggregate_id = own_id.as_deref().or(identity.aggregate_id);
+        let identity = Identity { aggregate_id, ..identity };
+        self.named_envelope((E::TYPE.into(), E::VERSION), event, identity, cause)
+    }
+
+    fn named_envelope<T: Serialize>(
+        &self,
+        (event_type, version): (Cow<'static, str>, u32),
+        data: &T,
+        Identity { id, time, aggregate_id }: Identity<'_>,
+        cause: Option<&Context>,
+    ) -> Result<(MessageId, Envelope), PublishError> {
+        let id = id.to_string();
         let mut message = Message::new("")
             .with_content_type(self.codec.content_type())
             .with_message_id(id.clone())
-            .with_type(E::TYPE)
+            .with_type(event_type.clone())
             .with_timestamp(time);
         match cause {
             Some(context) => context.mark_caused(&mut message),
             // An event without a cause starts a conversation.
             None => message.correlation_id = Some(id.clone().into()),
         }
-        let aggregate_id = event.aggregate_id().or(identity.aggregate_id.map(Cow::Borrowed));
         message.body = wire::encode(
             self.codec,
             self.limits,
             &EventBody {
                 event_id: &id,
-                event_type: E::TYPE,
-                aggregate_id: aggregate_id.as_deref(),
-                data: event,
+                event_type: &event_type,
+                aggregate_id,
+                data,
                 timestamp: &format_time(time),
-                version: E::VERSION,
+                version,
                 metadata: Metadata {
                     source: self.source.as_deref(),
                     correlation_id: message.correlation_id.as_deref(),
@@ -339,11 +374,11 @@ impl Inner {
             },
         )?;
         if let Some(key) = aggregate_id {
-            message.headers.set(headers::KEY_SLOT, partitions::slot(&key));
-            message.key = Some(key.into_owned().into());
+            message.headers.set(headers::KEY_SLOT, partitions::slot(key));
+            message.key = Some(key.to_owned().into());
         }
-        let address = Address::exchange(self.exchange.clone(), E::TYPE);
-        self.sent.add_in(Some(self.codec), RouteKind::Event, E::TYPE, &address);
+        let address = Address::exchange(self.exchange.clone(), event_type.clone());
+        self.sent.add_in(Some(self.codec), RouteKind::Event, &event_type, &address);
         Ok((MessageId::new(id), Envelope::new(address, message)))
     }
 

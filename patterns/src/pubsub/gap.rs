@@ -60,7 +60,7 @@ pub(super) async fn report(
     }
 }
 
-fn gaps(
+pub(super) fn gaps(
     events: BoxStream<'static, TransportEvent>,
     queue: String,
     env: Env,

@@ -56,6 +56,7 @@ mod pattern;
 mod set;
 mod subscriber;
 mod subscription;
+mod tap;
 mod topology;
 mod wire;
 
@@ -68,6 +69,7 @@ pub use ordering::KeyFailure;
 pub(crate) use pattern::matches as matches_pattern;
 pub use set::{EventSet, EventVariant};
 pub use subscription::Subscription;
+pub use tap::{EventTap, Tapped};
 
 #[doc(hidden)]
 pub use crate::deprecated::paths::pubsub::*;

@@ -1,4 +1,5 @@
 use std::{
+    borrow::Cow,
     collections::HashSet,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -8,6 +9,7 @@ use postrider_core::{
     Address, Envelope, ErrorKind, Message, PublisherOptions, Queue, Result, Topology, Transport,
     Verdict,
 };
+use serde::Serialize;
 
 use super::{DEFAULT_PRIORITY, SubmitOptions, Task, tracker::Tracker, wire};
 use crate::{
@@ -44,9 +46,9 @@ pub(super) struct Inner {
     codec: Codec,
     tenant: Tenant,
     sent: Arc<SentRoutes>,
-    declared: Mutex<HashSet<&'static str>>,
+    declared: Mutex<HashSet<String>>,
     /// Queues with a logged warning.
-    without_worker: Mutex<HashSet<&'static str>>,
+    without_worker: Mutex<HashSet<String>>,
 }
 
 impl WorkQueue {
@@ -95,6 +97,25 @@ impl WorkQueue {
         Ok(id)
     }
 
+    /// As [`submit_with`](Self::submit_with), for a task whose [queue](Task::QUEUE) and [type](Task::TYPE) are known only
+    /// at run time.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit_with`](Self::submit_with).
+    pub async fn submit_named<P: Serialize + Sync>(
+        &self,
+        queue: &str,
+        task_type: &str,
+        params: &P,
+        options: SubmitOptions,
+    ) -> Result<MessageId, PublishError> {
+        let task_type = task_type.to_owned().into();
+        let (id, envelope) = self.inner.named_envelope(queue, task_type, params, &options)?;
+        self.inner.submit(queue, envelope).await?;
+        Ok(id)
+    }
+
     /// Returns changes that submit a task after their commit; see [`outbox`](crate::outbox). Start a worker first: the
     /// task waits for its queue for 10 minutes. A delay counts from this call, so the time in the outbox is a part of it.
     /// The publisher's middleware does not run.
@@ -139,7 +160,7 @@ impl WorkQueue {
 
 impl Inner {
     /// An existing queue may have other limits, which its worker has set.
-    async fn declare(&self, name: &'static str) -> Result<()> {
+    async fn declare(&self, name: &str) -> Result<()> {
         let declared = || self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         if declared().contains(name) {
             return Ok(());
@@ -169,7 +190,7 @@ impl Inner {
             false
         };
         let warned = || self.without_worker.lock().unwrap_or_else(PoisonError::into_inner);
-        if lacks_worker && warned().insert(name) {
+        if lacks_worker && warned().insert(name.to_owned()) {
             tracing::warn!(
                 queue,
                 "no worker is running for this queue; tasks wait for one with the same naming"
@@ -177,17 +198,17 @@ impl Inner {
         }
         let mut declared = declared();
         if declared.len() < MAX_QUEUES {
-            declared.insert(name);
+            declared.insert(name.to_owned());
         }
         Ok(())
     }
 
     /// Makes the next submission check whether the queue exists.
-    fn forget(&self, name: &'static str) {
+    fn forget(&self, name: &str) {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 
-    pub(super) async fn submit(&self, queue: &'static str, envelope: Envelope) -> Result<()> {
+    pub(super) async fn submit(&self, queue: &str, envelope: Envelope) -> Result<()> {
         self.declare(queue).await?;
         let address = envelope.address.clone();
         let submitted = match self.publisher.publish(envelope.clone()).await {
@@ -207,15 +228,25 @@ impl Inner {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<(MessageId, Envelope), PublishError> {
+        self.named_envelope(T::QUEUE, T::TYPE.into(), task, options)
+    }
+
+    fn named_envelope<P: Serialize>(
+        &self,
+        queue: &str,
+        task_type: Cow<'static, str>,
+        params: &P,
+        options: &SubmitOptions,
+    ) -> Result<(MessageId, Envelope), PublishError> {
         options.check(self.transport.capabilities())?;
         let env = self.transport.env();
         let (id, now) = (random_id(env).to_string(), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
-        let body = wire::encode(self.codec, self.limits, T::TYPE, task, now, priority)?;
+        let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
         let mut message = Message::new(body)
             .with_content_type(self.codec.content_type())
             .with_message_id(id.clone())
-            .with_type(T::TYPE)
+            .with_type(task_type.clone())
             .with_timestamp(now)
             .with_priority(priority);
         message.headers = options.headers.clone();
@@ -228,8 +259,8 @@ impl Inner {
             // A task without a cause starts a conversation.
             None => message.correlation_id = Some(id.clone().into()),
         }
-        let address = Address::queue(self.naming.task_queue(T::QUEUE));
-        self.sent.add_in(Some(self.codec), RouteKind::Task, T::TYPE, &address);
+        let address = Address::queue(self.naming.task_queue(queue));
+        self.sent.add_in(Some(self.codec), RouteKind::Task, &task_type, &address);
         let envelope = Envelope::new(address, message).after(options.delay_from(now));
         Ok((MessageId::new(id), envelope))
     }

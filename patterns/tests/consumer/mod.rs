@@ -27,6 +27,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     dead_letter_queue::TESTS,
     dead_letters::inspecting::TESTS,
     dead_letters::moving::TESTS,
+    dead_letters::searching::TESTS,
     dead_letters::connection_loss::TESTS,
     existing::TESTS,
     malformed::TESTS,

@@ -7,6 +7,7 @@ mod exchanges;
 mod failures;
 mod migration;
 mod ordering;
+mod tap;
 
 use postrider_patterns::Subscription;
 
@@ -28,6 +29,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     migration::TESTS,
     failures::TESTS,
     connections::TESTS,
+    tap::TESTS,
     ordering::order::TESTS,
     ordering::failures::TESTS,
     ordering::draining::TESTS,

@@ -373,7 +373,7 @@ impl BlockedKeys {
             // If this future is dropped, they have to return, too.
             self.expected.fetch_max(count, Ordering::Relaxed);
         }
-        let letters = self.list(&DeadLetterFilter::all()).await;
+        let letters = self.list_all().await;
         self.expected.store(0, Ordering::Relaxed);
         let mut state = State { dead_letters: letters.len() as u64, keys: HashMap::new() };
         for letter in &letters {
@@ -384,6 +384,30 @@ impl BlockedKeys {
             }
         }
         state
+    }
+
+    /// Waits for other readers, such as an operator's search: a key would seem free while they hold its dead letters.
+    async fn list_all(&self) -> Vec<DeadMessage> {
+        let deadline = self.dead_letters.now() + MAX_MISSING_TIME;
+        loop {
+            let is_late = self.dead_letters.now() >= deadline;
+            let count = match self.dead_letters.full_count().await {
+                Err(error) if !error.is_retryable() => Some(0),
+                count => count.ok().flatten(),
+            };
+            if count.is_some() || is_late {
+                let letters = self.list(&DeadLetterFilter::all()).await;
+                if count.is_some_and(|count| letters.len() as u64 >= count) {
+                    return letters;
+                }
+                if is_late {
+                    let queue = self.dead_letters.queue();
+                    tracing::warn!(queue, "another reader may hide blocked keys; continuing");
+                    return letters;
+                }
+            }
+            sleep(MAX_RETURN_TIME / 20).await;
+        }
     }
 
     /// Retries until it succeeds, because otherwise the order would be lost.

@@ -1,6 +1,7 @@
 pub(crate) mod connection_loss;
 pub(crate) mod inspecting;
 pub(crate) mod moving;
+pub(crate) mod searching;
 
 use std::sync::Arc;
 

@@ -1,0 +1,104 @@
+use std::collections::BTreeMap;
+
+use postrider_core::{Error, ErrorKind, Result};
+
+use super::{DeadLetterFilter, DeadLetters, DeadMessage, Fingerprint};
+
+const MAX_CANDIDATES: usize = 10;
+
+/// The dead letters that one ID selects.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Found {
+    /// The first of them.
+    pub first: DeadMessage,
+    /// The fingerprints of all of them, for [`DeadLetterFilter::once_each`]. Only a message ID can select several.
+    pub fingerprints: Vec<Fingerprint>,
+}
+
+impl DeadLetters {
+    /// [Searches](Self::search) the dead letters that match `filter` for IDs. Returns `None` for each ID that does not exist.
+    /// Cancellation safe.
+    ///
+    /// An ID is a [fingerprint](DeadMessage::fingerprint), the [ID of a dead letter](DeadMessage::id), or a unique prefix
+    /// of the latter. A prefix cannot end within a counter: `order-1` never selects `order-17`.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Invalid`] for an ambiguous prefix, with its candidates
+    /// - [`ErrorKind::Unavailable`] if the search was cut short before it found each complete ID
+    /// - those of [`search`](Self::search)
+    pub async fn find(
+        &self,
+        filter: &DeadLetterFilter,
+        ids: &[&str],
+    ) -> Result<Vec<Option<Found>>> {
+        let mut lookups: Vec<_> = ids.iter().map(|id| Lookup::new(id)).collect();
+        let visit = |dead: &DeadMessage| {
+            if filter.matches(dead) {
+                let id = dead.id();
+                lookups.iter_mut().for_each(|lookup| lookup.offer(&id, dead));
+            }
+        };
+        let coverage = self.search(visit).await?;
+        let resolve = |lookup: Lookup<'_>| match lookup.exact {
+            Some(found) => Ok(Some(found)),
+            None if lookup.candidates.len() > 1 => Err(lookup.ambiguity()),
+            None if coverage.is_complete() => Ok(lookup.candidates.into_values().next()),
+            None => {
+                let why = format!("cannot resolve the ID '{}': {coverage}", lookup.wanted);
+                Err(Error::new(ErrorKind::Unavailable, "dead letters", why))
+            }
+        };
+        lookups.into_iter().map(resolve).collect()
+    }
+}
+
+struct Lookup<'a> {
+    wanted: &'a str,
+    fingerprint: Option<Fingerprint>,
+    exact: Option<Found>,
+    /// By their complete ID. One more than are listed.
+    candidates: BTreeMap<String, Found>,
+}
+
+impl<'a> Lookup<'a> {
+    fn new(wanted: &'a str) -> Self {
+        Self { wanted, fingerprint: wanted.parse().ok(), exact: None, candidates: BTreeMap::new() }
+    }
+
+    fn offer(&mut self, id: &str, dead: &DeadMessage) {
+        let new = || Found { first: dead.clone(), fingerprints: Vec::new() };
+        let has_room = self.candidates.len() <= MAX_CANDIDATES;
+        let found =
+            if id == self.wanted || self.fingerprint.is_some_and(|it| it == dead.fingerprint()) {
+                self.exact.get_or_insert_with(new)
+            } else if has_room && abbreviates(self.wanted, id) {
+                self.candidates.entry(id.to_owned()).or_insert_with(new)
+            } else {
+                return;
+            };
+        let by_message_id = dead.own_id().is_some_and(|id| id.starts_with(self.wanted));
+        if by_message_id || found.fingerprints.is_empty() {
+            found.fingerprints.push(dead.fingerprint());
+        }
+    }
+
+    fn ambiguity(&self) -> Error {
+        let mut ids: Vec<&str> = self.candidates.keys().map(String::as_str).collect();
+        if let Some(last) = ids.get_mut(MAX_CANDIDATES) {
+            *last = "and more";
+        }
+        let why = format!("the ID '{}' is ambiguous; it begins {}", self.wanted, ids.join(", "));
+        Error::new(ErrorKind::Invalid, "dead letters", why)
+    }
+}
+
+/// Repeating a command for the removed dead letter `1` must not remove `17`.
+fn abbreviates(prefix: &str, id: &str) -> bool {
+    let Some(rest) = id.strip_prefix(prefix).filter(|_| !prefix.is_empty()) else { return false };
+    let is_random = id.bytes().filter(u8::is_ascii_hexdigit).count() >= 32;
+    let splits_counter = prefix.ends_with(|c: char| c.is_ascii_digit())
+        && rest.bytes().all(|byte| byte.is_ascii_digit());
+    is_random || !splits_counter
+}

@@ -1,0 +1,85 @@
+use std::{fmt, sync::Arc};
+
+use postrider_core::Result;
+
+use super::{DeadLetters, DeadMessage, scan::Scan};
+
+/// How much of a dead-letter queue an operation has read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "the operation may have been cut short"]
+pub struct Coverage {
+    /// The dead letters that were read.
+    pub read: u64,
+    /// Those that were counted at the start, and not read.
+    pub unread: u64,
+    /// Whether another reader may have held dead letters. RabbitMQ does not report their number.
+    pub has_other_reader: bool,
+}
+
+impl Coverage {
+    /// Whether all dead letters were read that the queue had at the start.
+    #[must_use]
+    pub const fn is_complete(&self) -> bool {
+        self.unread == 0 && !self.has_other_reader
+    }
+}
+
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { read, unread, has_other_reader } = self;
+        match (unread, has_other_reader) {
+            (0, false) => write!(f, "all {read} dead letters were read"),
+            (_, false) => write!(
+                f,
+                "the search was cut short at its limit, after {read} of {} dead letters",
+                read + unread
+            ),
+            (_, true) => write!(
+                f,
+                "the search was cut short after {read} dead letters, because another reader of the queue may hold \
+                 more. Try again when it has finished"
+            ),
+        }
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Progress(Option<Arc<dyn Fn(u64, u64) + Send + Sync>>);
+
+impl Progress {
+    pub(super) fn new(report: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(report)))
+    }
+
+    pub(super) fn report(&self, read: u64, total: u64) {
+        if let Some(report) = &self.0 {
+            report(read, total);
+        }
+    }
+}
+
+impl fmt::Debug for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Progress").finish_non_exhaustive()
+    }
+}
+
+impl DeadLetters {
+    /// Calls `visit` for each dead letter of the queue, and leaves all of them there. Cancellation safe.
+    ///
+    /// Waits up to 5 seconds for other readers, and ends after 500,000 dead letters. Only a few hundred bytes of each
+    /// stay in memory, if `visit` is fast enough to keep up with the broker.
+    ///
+    /// # Errors
+    ///
+    /// As [`peek`](Self::peek).
+    pub async fn search(&self, mut visit: impl FnMut(&DeadMessage) + Send) -> Result<Coverage> {
+        let mut scan = Scan::whole_queue(self, u16::MAX).await?;
+        while let Some(letter) = scan.next().await? {
+            visit(&letter.dead);
+            scan.keep(letter);
+        }
+        Ok(scan.finish().await)
+    }
+}
