@@ -42,12 +42,18 @@ async fn main() -> ExitCode {
     };
     let Err(error) = output.and_then(|text| print(&text)) else { return ExitCode::SUCCESS };
     // Errors can contain text of messages, which could manipulate the terminal.
-    eprintln!("error: {}", error.to_string().replace(char::is_control, " "));
+    eprintln!("error: {}", error.to_string().replace(is_unprintable, " "));
     #[cfg(feature = "operate")]
     if error.is::<operate::UsageError>() {
         return ExitCode::from(2);
     }
     ExitCode::FAILURE
+}
+
+/// Control characters, Unicode's own line breaks, and the marks that reorder text.
+fn is_unprintable(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 fn print(text: &str) -> Result<()> {

@@ -2,12 +2,19 @@
 
 mod admin;
 mod asyncapi;
+mod call;
+mod completions;
 mod connection;
 mod dead_letters;
+mod json_input;
 mod messages;
 mod migrate;
 mod output;
+mod publish;
 mod sagas;
+mod services;
+mod submit;
+mod tail;
 mod tenants;
 mod topology;
 
@@ -24,6 +31,14 @@ pub(crate) enum Command {
     DeadLetters(dead_letters::Arguments),
     /// List messages that could not be published, publish or discard them
     Messages(messages::Arguments),
+    /// Call a method of a service, or send it a command or a query
+    Call(call::Arguments),
+    /// Publish an event
+    Publish(publish::Arguments),
+    /// Submit a task
+    Submit(submit::Arguments),
+    /// Print copies of events as lines of JSON
+    Tail(tail::Arguments),
     /// List the programs that share a store, and move work between them
     Tenants(tenants::Arguments),
     /// Show and export the queues of a service, or migrate those of a subscription
@@ -33,6 +48,8 @@ pub(crate) enum Command {
     Asyncapi(asyncapi::Arguments),
     /// Create or update the tables of a store
     Migrate(migrate::Arguments),
+    /// Print the completion script for a shell
+    Completions(completions::Arguments),
 }
 
 impl Command {
@@ -41,6 +58,11 @@ impl Command {
             Self::Sagas(arguments) => sagas::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,
+            Self::Call(arguments) => call::run(arguments).await,
+            Self::Publish(arguments) => publish::run(arguments).await,
+            Self::Submit(arguments) => submit::run(arguments).await,
+            Self::Tail(arguments) => tail::run(arguments).await,
+            Self::Completions(arguments) => completions::run(&arguments),
             Self::Tenants(arguments) => tenants::run(arguments).await,
             Self::Topology(command) => topology::run(command).await,
             Self::Asyncapi(arguments) => asyncapi::run(&arguments),

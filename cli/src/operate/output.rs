@@ -5,7 +5,7 @@ use std::array;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::Result;
+use crate::{Result, is_unprintable};
 
 const MAX_SHORT_CHARS: usize = 100;
 
@@ -29,7 +29,7 @@ pub(crate) fn table<const COLUMNS: usize>(
 
 /// Replaces line breaks, and control characters with which a message could manipulate the terminal.
 pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    text.replace(is_unprintable, " ")
 }
 
 /// Returns the beginning of a text.
@@ -49,5 +49,34 @@ pub(crate) fn name(variant: impl Serialize) -> String {
 }
 
 pub(crate) fn json(value: &impl Serialize) -> Result<String> {
-    Ok(serde_json::to_string_pretty(value)? + "\n")
+    Ok(escape_json(&serde_json::to_string_pretty(value)?) + "\n")
+}
+
+pub(crate) fn json_line(value: &impl Serialize) -> Result<String> {
+    Ok(escape_json(&serde_json::to_string(value)?) + "\n")
+}
+
+/// `serde_json` escapes only the control characters below the space.
+fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c > ' ' && is_unprintable(c) {
+            escaped += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prints_no_characters_that_control_a_terminal() {
+        let text = "a\x1b\x7f\u{9b}\u{202e}\u{2066}ä";
+        assert_eq!(printable(text), "a     ä");
+        assert_eq!(json(&text).unwrap(), "\"a\\u001b\\u007f\\u009b\\u202e\\u2066ä\"\n");
+    }
 }

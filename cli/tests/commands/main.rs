@@ -1,10 +1,12 @@
 //! Runs the tool and checks its output.
 
 mod asyncapi;
+mod dead_letters;
 mod live;
 mod messages;
 mod new;
 mod sagas;
+mod sending;
 mod tenants;
 mod topology;
 mod usage;

@@ -1,0 +1,102 @@
+//! The commands `redrive` and `discard`.
+
+use clap::Args;
+use postrider::{
+    DeadLetters,
+    dead_letters::{DeadLetterFilter, DeadLetterReport, Found, RedriveOptions},
+};
+
+use super::{filter::Filter, inspect::find_one};
+use crate::Result;
+
+#[derive(Args)]
+pub(super) struct Selection {
+    /// Queue in which the messages failed
+    pub(super) queue: String,
+    /// IDs of the messages, or unique prefixes
+    #[arg(required_unless_present = "all")]
+    ids: Vec<String>,
+    /// All dead letters of the queue, or those that the other options select
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+    #[command(flatten)]
+    filter: Filter,
+}
+
+/// How many dead letters the IDs of a command stand for.
+#[derive(Clone, Copy)]
+struct Expected {
+    found: u64,
+    missing: u64,
+}
+
+impl Selection {
+    /// Resolves all IDs before anything changes.
+    async fn resolve(self, letters: &DeadLetters) -> Result<(DeadLetterFilter, Option<Expected>)> {
+        let filter = self.filter.build();
+        if self.all {
+            return Ok((filter, None));
+        }
+        let ids: Vec<&str> = self.ids.iter().map(String::as_str).collect();
+        let results = letters.find(&filter, &ids).await?;
+        let missing = results.iter().filter(|found| found.is_none()).count() as u64;
+        let mut fingerprints = Vec::new();
+        for Found { fingerprints: mut own, .. } in results.into_iter().flatten() {
+            // Two arguments can name the same dead letter.
+            own.retain(|fingerprint| !fingerprints.contains(fingerprint));
+            fingerprints.extend(own);
+        }
+        let expected = Expected { found: fingerprints.len() as u64, missing };
+        Ok((DeadLetterFilter::all().once_each(fingerprints), Some(expected)))
+    }
+}
+
+pub(super) async fn redrive(
+    letters: &DeadLetters,
+    selection: Selection,
+    options: RedriveOptions,
+) -> Result<String> {
+    let (filter, expected) = selection.resolve(letters).await?;
+    describe(&letters.redrive(&filter, options).await?, "redriven", expected)
+}
+
+pub(super) async fn discard(letters: &DeadLetters, selection: Selection) -> Result<String> {
+    let (filter, expected) = selection.resolve(letters).await?;
+    describe(&letters.discard(&filter).await?, "discarded", expected)
+}
+
+pub(super) async fn edit(
+    letters: &DeadLetters,
+    Selection { ids, filter, .. }: Selection,
+    json: &str,
+    options: RedriveOptions,
+) -> Result<String> {
+    let [id] = &ids[..] else { return Err("--body needs exactly one ID".into()) };
+    let (dead, others) = find_one(letters, &filter.build(), id).await?;
+    if let Some(others) = others {
+        return Err(others.into());
+    }
+    let report = letters.redrive_edited(&dead, json, options).await?;
+    describe(&report, "redriven", Some(Expected { found: 1, missing: 0 }))
+}
+
+fn describe(report: &DeadLetterReport, verb: &str, expected: Option<Expected>) -> Result<String> {
+    let DeadLetterReport { done, draining, failed, failure, coverage, .. } = report;
+    let mut text = format!("{done} {verb}");
+    if *draining > 0 {
+        text += &format!(", {draining} are handled in order by their subscription");
+    }
+    if let Some(failure) = failure {
+        return Err(format!("{text}, {failed} failed and stay: {failure}").into());
+    }
+    let vanished = expected.map(|expected| expected.found.saturating_sub(done + draining));
+    if vanished != Some(0) && !coverage.is_complete() {
+        return Err(format!("{text}, but {coverage}").into());
+    }
+    let missing = vanished.unwrap_or(0) + expected.map_or(0, |expected| expected.missing);
+    if missing > 0 {
+        let advice = "list the dead letters with `postrider dead-letters list`";
+        return Err(format!("{text}, {missing} not found; {advice}").into());
+    }
+    Ok(text + "\n")
+}

@@ -1,0 +1,44 @@
+use clap::Args;
+use postrider::{SubmitOptions, WorkQueue};
+
+use super::{json_input, output::printable, services::Services};
+use crate::Result;
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    services: Services,
+    /// Queue of the task, without the prefix
+    queue: String,
+    /// The parameters: JSON, @FILE, or - for the standard input
+    #[arg(default_value = "null", allow_negative_numbers = true)]
+    json: String,
+    /// Type of the task, if it is not the name of its queue
+    #[arg(long = "type", value_name = "TYPE")]
+    task_type: Option<String>,
+}
+
+pub(crate) async fn run(
+    Arguments { services, queue, json, task_type }: Arguments,
+) -> Result<String> {
+    let params = json_input::read(&json)?;
+    services
+        .with(async |transport, naming| {
+            // Submitting would create the queue, and hide a wrong name.
+            let name = naming.task_queue(&queue);
+            let info = transport.queue_info(&name).await;
+            if let Ok(None) = info {
+                let advice = "Check its name and --prefix, and start its worker once";
+                return Err(format!("there is no queue '{name}'. {advice}").into());
+            }
+            let (tasks, task_type) =
+                (WorkQueue::new(transport).await?, task_type.as_ref().unwrap_or(&queue));
+            let id =
+                tasks.submit_named(&queue, task_type, &params, SubmitOptions::default()).await?;
+            if matches!(info, Ok(Some(info)) if info.consumers == 0) {
+                eprintln!("warning: '{}' has no worker; the task waits for one", printable(&name));
+            }
+            Ok(format!("{id}\n"))
+        })
+        .await
+}

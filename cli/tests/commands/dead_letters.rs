@@ -1,0 +1,129 @@
+//! Searches and edits dead letters on RabbitMQ.
+
+use std::{env, sync::Arc};
+
+use postrider::{
+    Codec, DeadLetters, Transport,
+    core::{
+        Address, ConsumerOptions, Envelope, Message, PublisherExt, PublisherOptions, Queue,
+        Topology,
+    },
+    dead_letters::DeadMessage,
+    message::dead_letter_topology,
+};
+use serde_json::{Value, json};
+
+use crate::{fail, output, run};
+
+struct World {
+    transport: Arc<dyn Transport>,
+    queue: String,
+    broker: String,
+}
+
+fn letter(code: &str, body: &str) -> Message {
+    Message::new(Codec::MessagePack.encode_json(body).unwrap())
+        .with_content_type("application/msgpack")
+        .with_header("postrider-error-code", code.to_owned())
+}
+
+impl World {
+    async fn start(letters: impl IntoIterator<Item = Message>) -> Self {
+        let broker = env::var("POSTRIDER_AMQP_URL").expect("POSTRIDER_AMQP_URL, a running broker");
+        let transport = postrider::connect(&broker).await.unwrap();
+        let queue = format!("orders_{}", transport.env().new_id());
+        let topology = dead_letter_topology(&Default::default(), &queue);
+        transport.declare(&topology.queue(Queue::durable(queue.clone()))).await.unwrap();
+        let publisher = transport.publisher(PublisherOptions::default()).await.unwrap();
+        let envelopes = letters.into_iter().map(|message| {
+            let message = message.with_header("postrider-origin-queue", queue.clone());
+            publisher
+                .publish(Envelope::new(Address::queue(format!("dead_letter_{queue}")), message))
+        });
+        futures_util::future::try_join_all(envelopes).await.unwrap();
+        Self { transport, queue, broker }
+    }
+
+    fn arguments<'a>(&'a self, arguments: &[&'a str]) -> Vec<&'a str> {
+        let start = ["dead-letters", "--broker", &self.broker, arguments[0], &self.queue];
+        [&start, &arguments[1..]].concat()
+    }
+
+    #[track_caller]
+    fn run(&self, arguments: &[&str]) -> String {
+        run(&self.arguments(arguments))
+    }
+
+    #[track_caller]
+    fn fail(&self, arguments: &[&str]) -> String {
+        fail(1, &self.arguments(arguments))
+    }
+
+    async fn remove(self) {
+        let dead = DeadLetters::of(&self.transport, &self.queue).queue().to_owned();
+        let queues = Topology::new().queue(Queue::durable(self.queue)).queue(Queue::durable(dead));
+        self.transport.remove(&queues).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn finds_and_edits_a_dead_letter_behind_many_others() {
+    let others = (0..1_100).map(|n| letter("OLD", "{}").with_message_id(format!("old-{n}-x")));
+    let body = r#"{"type":"pay","params":{"cents":-5},"nonce":{"$hex":"ff"}}"#;
+    let world = World::start(others.chain([letter("BUG", body).with_message_id("poison")])).await;
+    assert!(world.run(&["list", "--code", "BUG"]).contains("\npoison "));
+    assert!(world.run(&["list"]).ends_with("These are 1000 of 1101. For all, add: --max 1101\n"));
+
+    let shown = world.run(&["show", "poi"]);
+    assert!(shown.contains(r#""cents": -5"#), "{shown}");
+    let dead: DeadMessage = serde_json::from_str(&shown).unwrap();
+    assert!(dead.original().headers.is_empty(), "{shown}");
+
+    let error = world.fail(&["discard", "poison", "old-"]);
+    assert!(error.contains("'old-' is ambiguous") && error.contains("old-0-x"), "{error}");
+    assert!(world.fail(&["redrive", "poi", "--body", "{cents: 5}"]).contains("not valid JSON"));
+    assert_eq!(world.run(&["redrive", "poi", "--body", r#"{"cents": 5}"#]), "1 redriven\n");
+    let mut tasks =
+        world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
+    let task = tasks.recv().await.unwrap().unwrap();
+    assert_eq!(task.message().body, letter("", &body.replace("-5", "5")).body);
+    assert_eq!(world.run(&["discard", "--all"]), "1100 discarded\n");
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn selects_dead_letters_without_an_id() {
+    let foreign = |number: i64| {
+        let error = format!("order {number} is \u{9b}empty\u{202e}");
+        letter("BUG", "{}")
+            .with_header("order", number)
+            .with_header("postrider-error-message", error)
+    };
+    let world = World::start([foreign(1), foreign(2), foreign(3), letter("OLD", "{}")]).await;
+    let list = world.run(&["list", "--header", "order=2"]);
+    assert!(list.lines().count() == 2 && list.ends_with("order 2 is  empty\n"), "{list}");
+    let id = &list.lines().nth(1).unwrap()[..12];
+    assert!(world.run(&["show", id]).contains(r"order 2 is \u009bempty\u202e"));
+    assert_eq!(world.run(&["discard", id]), "1 discarded\n");
+
+    let groups: Value = serde_json::from_str(&world.run(&["groups", "--json"])).unwrap();
+    assert_eq!((&groups[0]["count"], &groups[1]["reason"]), (&json!(2), &json!("OLD")));
+    let group = groups[0]["group"].as_str().unwrap();
+    assert_eq!(world.run(&["redrive", "--all", "--group", group]), "2 redriven\n");
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn fails_while_another_reader_holds_dead_letters() {
+    let world = World::start([letter("BUG", "{}")]).await;
+    let queue = format!("dead_letter_{}", world.queue);
+    let mut reader = world.transport.consumer(&queue, ConsumerOptions::default()).await.unwrap();
+    let _held = reader.recv().await.unwrap().unwrap();
+    let output = output(&world.arguments(&["list"]));
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cut short"), "{output:?}");
+    world.remove().await;
+}
