@@ -15,6 +15,7 @@
 //! | [`config`] | settings of services that change at run time |
 //! | [`middleware`] | limits, circuit breaker, deduplication |
 //! | [`service`] | several servers and workers in one process |
+//! | [`operations`] | the state of all services on a broker; pausing their parts |
 //! | [`dead_letters`] | reading, redriving and discarding dead-lettered messages |
 //! | [`decoder`] | messages of other systems, such as Celery and NestJS |
 //! | [`consumer`] | the consume loop, the context of a message, retries, shutdown |
@@ -74,6 +75,7 @@ pub mod idempotency;
 mod io;
 pub mod message;
 pub mod middleware;
+pub mod operations;
 pub mod outbox;
 pub mod pubsub;
 pub mod routing;

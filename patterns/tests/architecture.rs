@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 /// The modules of the crate, from the lowest layer to the highest.
-const LAYERS: [&[&str]; 7] = [
+const LAYERS: [&[&str]; 8] = [
     &["codec", "message", "store"],
     &["error", "io", "telemetry"],
     &["consumer", "idempotency"],
@@ -11,6 +11,7 @@ const LAYERS: [&[&str]; 7] = [
     &["config", "discovery", "outbox", "pubsub", "rpc", "streaming", "work_queue"],
     &["cqrs", "event_sourcing", "routing", "saga"],
     &["service"],
+    &["operations"],
 ];
 
 #[test]

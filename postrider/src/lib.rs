@@ -84,7 +84,7 @@ pub use postrider_patterns::{
 #[doc(inline)]
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, decoder, discovery, error, event_sourcing,
-    idempotency, message, middleware, outbox, pubsub, reexports, routing, rpc, saga, service,
+    idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga, service,
     store, streaming, work_queue,
 };
 

@@ -48,6 +48,7 @@ mod key_source;
 mod last_failure;
 pub(crate) mod middleware;
 mod overruns;
+mod pause;
 mod paused;
 mod pings;
 mod put_back;
@@ -71,10 +72,11 @@ pub(crate) use self::{
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
+    pause::PauseSwitch,
     paused::PausedQueues,
     put_back::{MAX_HOLD, PutBack},
     request_queue::{RequestQueue, is_about_queue, request_queue},
-    runner::{Disposition, Process, Runner},
+    runner::{Disposition, Process, QUIET_TIME, Runner},
     running::{Gauge, LoopControl, State},
     scope::{Scope, Scopes},
     settings::{ConsumerPlan, Settings},

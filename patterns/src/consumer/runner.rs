@@ -13,7 +13,7 @@ use postrider_core::{
     Transport,
 };
 use tokio::{
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
-    Count, Counters, DeadLetterWriter, HandlerRunner, MiddlewareStack, Outcome, RetryPolicy,
+    Count, Counters, DeadLetterWriter, HandlerRunner, MiddlewareStack, Outcome, PauseSwitch, RetryPolicy,
     Running, Scope, Scopes, Settings,
     dead_letter_writer::is_refused,
     overruns::Overruns,
@@ -37,6 +37,9 @@ const CONSUME_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long a message that may crash the process waits for other handlers.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(30);
+
+/// No more prefetched messages are expected after this time without one.
+pub(crate) const QUIET_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) enum Disposition {
@@ -115,6 +118,7 @@ pub(crate) struct Runner<P> {
     pub(crate) settings: Settings,
     pub(crate) counters: Arc<Counters>,
     pub(crate) control: LoopControl,
+    pub(crate) pause: PauseSwitch,
     overruns: Overruns,
     copies: Copies,
     held_failures: HeldFailures,
@@ -136,7 +140,12 @@ impl<P: Process> Runner<P> {
         if let Some(handler_runner) = process.handler_runner() {
             handler_runner.report_to(&dead_letters.counters().last_failure);
         }
+        let pause = PauseSwitch::current();
+        if settings.is_temporary {
+            pause.refuse("the broker would delete its queue, which has no consumer during a pause");
+        }
         Self {
+            pause,
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),
@@ -155,8 +164,14 @@ impl<P: Process> Runner<P> {
         queue: &str,
     ) -> Result<Running> {
         self.settings.check()?;
-        let consumer = transport.consumer(queue, self.settings.options()).await?;
-        Ok(self.spawn(consumer, Some(Source::new(transport, queue)), queue))
+        let (source, options) = (Source::new(transport, queue), self.settings.options());
+        let consumer = if self.pause.is_paused() {
+            let opener = source.clone();
+            Consumer::new(stream::once(async move { opener.consume(options).await }).try_flatten())
+        } else {
+            transport.consumer(queue, options).await?
+        };
+        Ok(self.spawn(consumer, Some(source), queue))
     }
 
     /// Waits for `condition` before it consumes. If that is false, the loop ends.
@@ -185,7 +200,9 @@ impl<P: Process> Runner<P> {
     }
 
     /// `consumer` must have the [`Settings::options`].
-    pub(crate) fn run(self, consumer: Consumer, queue: &str) -> Running {
+    pub(crate) fn run(mut self, consumer: Consumer, queue: &str) -> Running {
+        // It could not consume again, and a paused router still takes new rules.
+        self.pause = PauseSwitch::default();
         self.spawn(consumer, None, queue)
     }
 
@@ -359,6 +376,13 @@ impl Source {
     }
 }
 
+enum Next {
+    /// A message may be handled in this slot.
+    Slot(Option<OwnedSemaphorePermit>),
+    Paused,
+    Ended(Option<Arc<Error>>),
+}
+
 struct ConsumeLoop<P: Process> {
     runner: Arc<Runner<P>>,
     consumer: Consumer,
@@ -388,22 +412,37 @@ impl<P: Process> ConsumeLoop<P> {
 
     /// Returns the error that ended the consumer.
     async fn receive(&mut self) -> Option<Arc<Error>> {
-        let stop = self.runner.control.stop.clone();
+        let (stop, pause) = (self.runner.control.stop.clone(), self.runner.pause.clone());
+        // Outside the loop, so that a message does not pay for it.
+        let mut paused = Box::pin(pause.paused());
         loop {
-            let slot = stop.run_until_cancelled(Arc::clone(&self.slots).acquire_owned()).await?;
-            let delivery = match stop.run_until_cancelled(self.consumer.recv()).await?? {
-                Ok(delivery) => delivery,
-                Err(error) => {
-                    tracing::error!(error = %Escaped(&error), "consumer failed");
-                    return Some(Arc::new(error));
+            let mut received = None;
+            let next = async {
+                if pause.is_paused() {
+                    return Next::Paused;
+                }
+                tokio::select! {
+                    biased;
+                    next = self.next(&mut received) => next,
+                    () = &mut paused => Next::Paused,
                 }
             };
-            // Prefetched messages wait here until the dead letter before them is stored.
-            let resumed = self.runner.counters.paused.all_resumed();
-            if stop.run_until_cancelled(resumed).await.is_none() {
-                delivery.release();
-                return None;
-            }
+            let (slot, delivery) = match (stop.run_until_cancelled(next).await, received) {
+                (Some(Next::Slot(slot)), Some(delivery)) => (slot, delivery),
+                (Some(Next::Ended(error)), _) => return error,
+                (Some(_), received) => {
+                    paused = Box::pin(pause.paused());
+                    if let Err(error) = self.pause(received).await? {
+                        tracing::error!(error = %Escaped(&error), "consumer failed");
+                        return Some(Arc::new(error));
+                    }
+                    continue;
+                }
+                (None, received) => {
+                    received?.release();
+                    return None;
+                }
+            };
             let (scope, revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
             if revoked.is_some_and(|revoked| !revoked.has_overrun()) && self.lower_prefetch() {
                 self.consumer = Consumer::new(stream::empty());
@@ -431,6 +470,55 @@ impl<P: Process> ConsumeLoop<P> {
             }
             while self.handlers.try_join_next().is_some() {}
         }
+    }
+
+    /// Waits for a free handler and a message, which it leaves in `received`. Cancellation safe.
+    async fn next(&mut self, received: &mut Option<Delivery>) -> Next {
+        let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        match self.consumer.recv().await {
+            Some(Ok(delivery)) => *received = Some(delivery),
+            Some(Err(error)) => {
+                tracing::error!(error = %Escaped(&error), "consumer failed");
+                return Next::Ended(Some(Arc::new(error)));
+            }
+            None => return Next::Ended(None),
+        }
+        // Prefetched messages wait here until the dead letter before them is stored.
+        self.runner.counters.paused.all_resumed().await;
+        if self.runner.pause.allows().await { Next::Slot(slot) } else { Next::Paused }
+    }
+
+    /// Gives up the consumer until an operator resumes the part. Returns `None` at a stop.
+    async fn pause(&mut self, received: Option<Delivery>) -> Option<Result<()>> {
+        let runner = Arc::clone(&self.runner);
+        let (stop, pause) = (&runner.control.stop, &runner.pause);
+        if matches!(*runner.control.state.borrow(), State::Held) {
+            // It has no consumer yet, and must still wait for its condition.
+            return stop.run_until_cancelled(pause.opened()).await.map(Ok);
+        }
+        // Where a release counts as a failure, prefetched messages are handled instead.
+        let is_counted = |source: &Source| !source.transport.capabilities().uncounted_release;
+        let finishes =
+            pause.is_paused_after_prefetch() && self.source.as_ref().is_some_and(is_counted);
+        let mut received = Vec::from_iter(received);
+        while finishes
+            && received.len() < self.prefetch.into()
+            && let Ok(Some(Ok(delivery))) = timeout(QUIET_TIME, self.consumer.recv()).await
+        {
+            received.push(delivery);
+        }
+        self.consumer = Consumer::new(stream::empty());
+        for delivery in received {
+            let slot = Arc::clone(&self.slots).acquire_owned();
+            if finishes && let Some(slot) = stop.run_until_cancelled(slot).await {
+                let (scope, _revoked) = self.scopes.enter(&delivery, &runner.control.abort);
+                self.handle(delivery, scope, slot);
+            } else {
+                delivery.release();
+            }
+        }
+        stop.run_until_cancelled(pause.opened()).await?;
+        stop.run_until_cancelled(self.replace_consumer()).await
     }
 
     fn handle(&mut self, delivery: Delivery, scope: Arc<Scope>, slot: impl Send + 'static) {

@@ -21,6 +21,8 @@ pub(crate) struct Settings {
     pub(crate) dropping_limit: Option<u32>,
     /// Whether an adopted queue delivers to only one of its consumers.
     pub(crate) has_standby: bool,
+    /// Whether the broker deletes an adopted queue that has no consumer.
+    pub(crate) is_temporary: bool,
 }
 
 impl Default for Settings {
@@ -35,6 +37,7 @@ impl Default for Settings {
             requeue: Requeue::Counted,
             dropping_limit: None,
             has_standby: false,
+            is_temporary: false,
         }
     }
 }
@@ -51,6 +54,7 @@ impl Settings {
         self.requeue = Requeue::on(existing, retry.max_retries(), capabilities);
         if let Some(found) = existing.found() {
             self.has_standby = found.single_active_consumer;
+            self.is_temporary = found.auto_delete || found.expires.is_some();
             let limit = found.delivery_limit.filter(|limit| *limit > 0);
             self.dropping_limit = limit.filter(|_| found.dead_letter.is_none());
         }

@@ -60,6 +60,9 @@ pub enum NameTemplate {
     DeadLetterExchange,
     /// Queue, and routing key, of the dead letters of a queue. Default: `dead_letter_{queue}`.
     DeadLetterQueue,
+    /// Direct exchange of the tools of operators, and the beginning of the names of their queues. Default:
+    /// `postrider.operations`.
+    OperationsExchange,
 }
 
 impl NameTemplate {
@@ -91,6 +94,7 @@ impl NameTemplate {
             Self::QueryQueue => "queries_{service}",
             Self::DeadLetterExchange => "dead_letter_exchange",
             Self::DeadLetterQueue => "dead_letter_{queue}",
+            Self::OperationsExchange => "postrider.operations",
         }
     }
 }
@@ -360,6 +364,12 @@ impl Naming {
     #[must_use]
     pub fn dead_letter_queue(&self, queue: &str) -> String {
         self.name(NameTemplate::DeadLetterQueue, &[("{queue}", queue)])
+    }
+
+    /// The direct exchange between services and the [tools of operators](crate::operations).
+    #[must_use]
+    pub fn operations_exchange(&self) -> String {
+        self.name(NameTemplate::OperationsExchange, &[])
     }
 
     fn name(&self, name: NameTemplate, values: &[(&str, &str)]) -> String {

@@ -3,6 +3,7 @@
 use super::{
     health::{PartState, ServiceHealth, ServiceMonitor},
     inventory::{PartEntry, QueueEntry},
+    remote::Pauses,
     sampling::Sample,
     snapshot::{LastError, PartSnapshot, QueueSnapshot, ServiceSnapshot},
 };
@@ -26,7 +27,7 @@ impl ServiceMonitor {
             phase: health.phase.as_str().to_owned(),
             live: health.is_live(),
             ready: health.is_ready(),
-            parts: inventory.parts.iter().map(|entry| part(entry, &health)).collect(),
+            parts: inventory.parts.iter().map(|entry| part(entry, &health, &self.pauses)).collect(),
             sends: inventory.sent.list(),
             outbox: None,
             problems: health.problems,
@@ -34,9 +35,11 @@ impl ServiceMonitor {
     }
 }
 
-fn part(entry: &PartEntry, health: &ServiceHealth) -> PartSnapshot {
+fn part(entry: &PartEntry, health: &ServiceHealth, pauses: &Pauses) -> PartSnapshot {
+    let pause = pauses.switch(&entry.name);
     let loops = || health.parts.iter().filter(|it| it.part == entry.name);
     let state = loops().map(|it| &it.state).find(|it| !matches!(it, PartState::Consuming));
+    let working = if pause.is_paused() { "paused" } else { PartState::Consuming.as_str() };
     // The relay of sagas would count their events as sagas.
     let stats = loops().filter(|it| entry.name != "sagas" || it.queue != "outbox");
     let stats = stats.map(|it| it.stats).fold(RunStats::default(), RunStats::plus);
@@ -45,7 +48,9 @@ fn part(entry: &PartEntry, health: &ServiceHealth) -> PartSnapshot {
     let waiting = queues.iter().map(|queue| queue.waiting).sum::<Option<u64>>();
     PartSnapshot {
         name: entry.name.clone(),
-        state: state.unwrap_or(&PartState::Consuming).as_str().to_owned(),
+        state: state.map_or(working, PartState::as_str).to_owned(),
+        is_paused: pause.is_paused(),
+        pause_refusal: pause.refusal().map(str::to_owned),
         handles: entry.handles.clone(),
         declares: entry.declares.clone(),
         last_error: last_error.map(|(at, message)| LastError { at, message }),

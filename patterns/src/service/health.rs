@@ -15,10 +15,11 @@ use tokio::{sync::watch, time::sleep};
 use super::{
     inventory::Inventory,
     problems,
+    remote::Pauses,
     snapshot::{Problem, ProblemKind, Severity},
 };
 use crate::{
-    consumer::{Gauge, RunStats, State, is_about_queue},
+    consumer::{Defaults, Gauge, RunStats, State, is_about_queue},
     io::{ExchangeWatch, standby},
 };
 
@@ -33,6 +34,7 @@ pub struct ServiceMonitor {
     loops: Arc<[LoopMonitor]>,
     inventory: Arc<Inventory>,
     phase: Arc<watch::Sender<ServicePhase>>,
+    pub(super) pauses: Pauses,
 }
 
 /// Health of a service.
@@ -189,7 +191,12 @@ impl ServiceMonitor {
             loops: loops.collect(),
             inventory: Arc::new(inventory),
             phase: Arc::default(),
+            pauses: Pauses::default(),
         }
+    }
+
+    pub(super) fn with_pauses(self, pauses: Pauses) -> Self {
+        Self { pauses, ..self }
     }
 
     /// Returns the name of the service.
@@ -223,7 +230,9 @@ impl ServiceMonitor {
     fn is_auxiliary(&self, missing: &MissingResource) -> bool {
         let is_its_queue =
             |it: &LoopMonitor| missing.entity.ends_with(&format!("'{}'", it.gauge.queue));
-        missing.is_replaceable && !self.loops.iter().any(is_its_queue)
+        let operations = Defaults::of(&self.transport).naming.operations_exchange();
+        (missing.is_replaceable || missing.entity.contains(&format!("'{operations}")))
+            && !self.loops.iter().any(is_its_queue)
     }
 
     /// Returns the current health, without I/O.
@@ -284,7 +293,7 @@ impl ServiceMonitor {
                 self.inventory.store_problem(&part.part).or_else(own).map(|it| it.message);
         }
         health.problems = problems::of_health(health);
-        health.problems.extend(sampled);
+        health.problems.extend(sampled.into_iter().chain(self.pauses.problems()));
         health.problems.sort_by_key(|problem| (problem.severity, problem.kind));
     }
 }
@@ -314,7 +323,7 @@ async fn detect_stalls(monitor: &ServiceMonitor, stalled_after: Duration) {
     loop {
         sleep(stalled_after / (STALL_CHECKS - 1)).await;
         for consume_loop in &*monitor.loops {
-            if !consume_loop.is_idle() {
+            if !consume_loop.is_idle() || !monitor.pauses.switch(&consume_loop.part).is_open() {
                 consume_loop.failed_checks.store(0, Ordering::Relaxed);
                 continue;
             }

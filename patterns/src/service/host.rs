@@ -13,6 +13,7 @@ use super::{
     inventory::Inventory,
     part::{Part, RunningPart},
     plan::{PartPlan, ServicePlan},
+    remote::{Agent, Pauses},
     running::{RunningService, stop_all},
     sampling::Sampler,
     validation,
@@ -47,6 +48,7 @@ pub struct Service {
     stop_deadline: Duration,
     stalled_after: Duration,
     consumer_timeout: Duration,
+    has_operations: bool,
     #[cfg(feature = "admin")]
     admin: Option<std::net::SocketAddr>,
 }
@@ -64,6 +66,7 @@ impl Service {
             stop_deadline: Duration::from_secs(30),
             stalled_after: Duration::from_secs(60),
             consumer_timeout: CONSUMER_TIMEOUT,
+            has_operations: true,
             #[cfg(feature = "admin")]
             admin: None,
         }
@@ -197,6 +200,13 @@ impl Service {
         self
     }
 
+    /// Sets whether the [tools of operators](crate::operations) can see the service and pause its parts, through the broker.
+    /// Without the permissions for that, the service starts anyway and logs `feature disabled`. Default: true.
+    pub const fn operations(mut self, is_enabled: bool) -> Self {
+        self.has_operations = is_enabled;
+        self
+    }
+
     /// Serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP at this address while the
     /// service runs. With port 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication,
     /// so only your orchestrator should reach it. Default: none.
@@ -289,6 +299,10 @@ impl Service {
             Some(address) => Some(admin::Listener::bind(address, &plan, &self.transport).await?),
             None => None,
         };
+        let refusals = self.parts.iter().map(|part| (part.name(), part.pause_refusal()));
+        let pauses = Pauses::new(&self.name, refusals);
+        let agent =
+            if self.has_operations { Agent::start(&self.transport, &pauses).await } else { None };
         let Self {
             name,
             transport,
@@ -307,7 +321,7 @@ impl Service {
         for (part, plan) in parts.into_iter().zip(plan.parts) {
             let (phase, stores) =
                 (part.phase(), part.plan(&transport).map(|plan| plan.stores).unwrap_or_default());
-            match part.start(Arc::clone(&transport)).await {
+            match pauses.switch(&plan.part).during(part.start(Arc::clone(&transport))).await {
                 Ok(started) => running_parts.push(RunningPart { phase, plan, stores, started }),
                 Err(error) => {
                     stop_all(running_parts, stop_deadline, &CancellationToken::new()).await;
@@ -317,7 +331,7 @@ impl Service {
         }
         let mut sampler = Sampler::new(&transport);
         let inventory = Inventory::new(&name, &transport, &running_parts, &stores, &mut sampler);
-        let monitor = ServiceMonitor::new(&name, &transport, inventory);
+        let monitor = ServiceMonitor::new(&name, &transport, inventory).with_pauses(pauses);
         let watching = health::watch(monitor.clone(), stalled_after);
         let watcher = tokio::spawn(async move {
             tokio::join!(watching, sampler.run());
@@ -333,6 +347,9 @@ impl Service {
                     return Err(failed(&name, &part, error));
                 }
             }
+        }
+        if let Some(agent) = agent {
+            running.reachable(agent);
         }
         tracing::info!(service = name, broker = transport.url(), "service started");
         #[cfg(feature = "admin")]

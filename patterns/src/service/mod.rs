@@ -56,6 +56,7 @@ mod part;
 mod patterns;
 mod plan;
 mod problems;
+pub(crate) mod remote;
 mod running;
 mod sampling;
 mod signals;

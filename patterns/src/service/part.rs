@@ -42,6 +42,11 @@ pub(super) trait Part: Send {
 
     fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan>;
 
+    /// Returns why an operator cannot pause the part.
+    fn pause_refusal(&self) -> Option<&'static str> {
+        Some("only workers, durable subscriptions, routers, splitters and projections can wait")
+    }
+
     /// Declares what must exist before any part publishes, because messages would be lost without it.
     fn declare(&self) -> BoxFuture<'static, Result<()>> {
         Box::pin(ready(Ok(())))

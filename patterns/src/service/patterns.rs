@@ -21,10 +21,14 @@ use crate::{
 
 /// Implements [`Part`] for patterns that have `plan` and `start` with a transport.
 macro_rules! consumers {
-    ($($pattern:ty: $name:expr;)*) => {$(
+    ($($pattern:ty: $name:expr, $pause_refusal:expr;)*) => {$(
         impl Part for $pattern {
             fn name(&self) -> String {
                 ($name)(self)
+            }
+
+            fn pause_refusal(&self) -> Option<&'static str> {
+                $pause_refusal
             }
 
             fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
@@ -38,13 +42,16 @@ macro_rules! consumers {
     )*};
 }
 
+const CALLERS_WAIT: &str = "its callers would time out, and its queue expires without a consumer";
+
 consumers! {
-    Worker: |it: &Worker| format!("worker {}", it.queue());
-    RpcServer: RpcServer::name;
-    StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service());
-    Router: |it: &Router| format!("router {}", it.input().queue_names().join(", "));
-    Splitter: |it: &Splitter| format!("splitter {}", it.input().queue_names().join(", "));
-    Aggregator: |it: &Aggregator| format!("aggregator {}", it.input().queue_names().join(", "));
+    Worker: |it: &Worker| format!("worker {}", it.queue()), None;
+    RpcServer: RpcServer::name, Some(CALLERS_WAIT);
+    StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service()), Some(CALLERS_WAIT);
+    Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None;
+    Splitter: |it: &Splitter| format!("splitter {}", it.input().queue_names().join(", ")), None;
+    Aggregator: |it: &Aggregator| format!("aggregator {}", it.input().queue_names().join(", ")),
+        Some("its open groups would time out without their remaining messages");
 }
 
 impl Started for Flow {
@@ -68,6 +75,12 @@ impl Part for (EventBus, Subscription) {
 
     fn plan(&self, _: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         self.0.plan(&self.1)
+    }
+
+    fn pause_refusal(&self) -> Option<&'static str> {
+        let plan = self.0.plan(&self.1).ok()?;
+        let is_ephemeral = plan.topology.queues.iter().any(|queue| queue.exclusive);
+        is_ephemeral.then_some("the queue of an ephemeral subscription is deleted with its consumer")
     }
 
     fn declare(&self) -> BoxFuture<'static, Result<()>> {
@@ -100,6 +113,10 @@ impl Part for OutboxRelay {
 impl Part for Projection {
     fn name(&self) -> String {
         format!("projection {}", self.name())
+    }
+
+    fn pause_refusal(&self) -> Option<&'static str> {
+        None
     }
 
     fn plan(&self, _: &Arc<dyn Transport>) -> Result<ConsumerPlan> {

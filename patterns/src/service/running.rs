@@ -12,6 +12,7 @@ use super::{
     health::{PhaseGuard, ServiceMonitor},
     health_announcer::{HealthAnnouncer, leave_all},
     part::{Phase, RunningPart},
+    remote::Agent,
     signals::Signals,
 };
 use crate::{consumer::StopReport, discovery::Announcer};
@@ -26,6 +27,7 @@ pub struct RunningService {
     phase_guard: PhaseGuard,
     watcher: Watcher,
     asyncapi: Arc<AsyncApi>,
+    agent: Option<Agent>,
     #[cfg(feature = "admin")]
     admin: Option<Endpoint>,
 }
@@ -89,6 +91,7 @@ impl RunningService {
             monitor,
             watcher: Watcher(watcher),
             asyncapi: Arc::new(asyncapi),
+            agent: None,
             #[cfg(feature = "admin")]
             admin: None,
         }
@@ -96,6 +99,10 @@ impl RunningService {
 
     pub(super) fn announced(&mut self, announcer: Announcer) {
         self.announced.push(HealthAnnouncer::new(announcer, self.monitor()));
+    }
+
+    pub(super) fn reachable(&mut self, agent: Agent) {
+        self.agent.insert(agent).serve(self.monitor.clone());
     }
 
     #[cfg(feature = "admin")]
@@ -208,7 +215,7 @@ impl RunningService {
                 "part stopped with unfinished messages"
             );
         }
-        drop(phase_guard);
+        drop((phase_guard, self.agent));
         #[cfg(feature = "admin")]
         if let Some(admin) = self.admin {
             admin.end().await;

@@ -75,6 +75,10 @@ pub struct PartSnapshot {
     pub stuck_sagas: Option<u64>,
     /// The fields of [`RunStats`](crate::RunStats) since the start of the instance, by their names.
     pub counters: BTreeMap<String, u64>,
+    /// Whether an operator has [paused](crate::operations::Fleet::pause) the part.
+    pub is_paused: bool,
+    /// Why the part cannot be paused.
+    pub pause_refusal: Option<String>,
 }
 
 /// A queue that a part consumes. The numbers of the broker are some seconds old, and `None` if they are unknown.

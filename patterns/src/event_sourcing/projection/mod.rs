@@ -175,6 +175,7 @@ impl Projection {
             max_events,
             lease,
             control: control.clone(),
+            pause: crate::consumer::PauseSwitch::current(),
             counters: Arc::clone(&counters),
         };
         Ok(Running::spawn(&name, counters, None, &control, task.run()))

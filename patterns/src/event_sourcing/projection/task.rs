@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::{Checkpoint, Handler, ProjectionFailure, rebuild};
 use crate::{
-    consumer::{Count, Counters, LoopControl, State, catch_panic},
+    consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
     error::{ErrorClass, HandlerError},
     io::Backoff,
     store::{Changes, EventQuery, Lease, Store, StoredEvent},
@@ -43,6 +43,7 @@ pub(super) struct ProjectionTask {
     pub(super) max_events: usize,
     pub(super) lease: Lease,
     pub(super) control: LoopControl,
+    pub(super) pause: PauseSwitch,
     pub(super) counters: Arc<Counters>,
 }
 
@@ -61,7 +62,7 @@ impl ProjectionTask {
         let mut work = self.store.subscribe();
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
         let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
-        while !stop.is_cancelled() {
+        while stop.run_until_cancelled(self.pause.unpaused()).await.is_some() {
             let progress = self.catch_up(&mut failed).await;
             if progress.is_ok() {
                 store_backoff = STORE_BACKOFF;
@@ -110,7 +111,7 @@ impl ProjectionTask {
         };
         self.store.commit(checkpoint.move_to(checkpoint.position, &self.name)).await?;
         checkpoint = checkpoint.moved_to(checkpoint.position);
-        while checkpoint.position < end && !self.control.stop.is_cancelled() {
+        while checkpoint.position < end && !self.control.stop.is_cancelled() && !self.pause.is_paused() {
             let query = EventQuery::all(self.max_events).with_after(checkpoint.position);
             let mut events = self.store.events(&query).await?;
             events.retain(|event| event.position <= end);

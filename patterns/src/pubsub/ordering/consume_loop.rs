@@ -11,16 +11,14 @@ use futures_util::{
 };
 use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEvent};
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::{
     blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues,
     source::PartitionSource,
 };
-use crate::consumer::{Count, Outcome, Process, Runner, Running, Scope, Scopes, State};
-
-/// A stop expects no more messages after this time without one.
-const QUIET_TIME: Duration = Duration::from_millis(50);
+use crate::consumer::{Count, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State};
 
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
@@ -43,6 +41,7 @@ pub(crate) fn run_in_order<P: Process>(
     let consume_loop = OrderedLoop {
         slots: Arc::new(Semaphore::new(runner.settings.concurrency)),
         runner: Arc::new(runner),
+        halt: control.stop.child_token(),
         consumer,
         events,
         order,
@@ -55,6 +54,8 @@ pub(crate) fn run_in_order<P: Process>(
 
 struct OrderedLoop<P> {
     runner: Arc<Runner<P>>,
+    /// Cancelled at a stop or pause. No handler starts after that.
+    halt: CancellationToken,
     consumer: Consumer,
     events: BoxStream<'static, TransportEvent>,
     order: Order,
@@ -75,12 +76,17 @@ impl<P: Process> OrderedLoop<P> {
         runner.stop_process();
         let _finished = control.abort.run_until_cancelled(self.finish_handlers()).await;
         self.handlers.shutdown().await;
+        self.give_up_consumer(was_stopped).await;
+    }
+
+    /// Returns all messages to their queues, in order.
+    async fn give_up_consumer(&mut self, takes_prefetched: bool) {
         // Later messages must not be delivered to others before these.
-        while was_stopped
+        while takes_prefetched
             && let Ok(Some(Ok(delivery))) = timeout(QUIET_TIME, self.consumer.recv()).await
         {
-            runner.counters.add(Count::Received);
-            let (scope, _revoked) = self.scopes.enter(&delivery, &control.abort);
+            self.runner.counters.add(Count::Received);
+            let (scope, _revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
             self.deliveries.push(None, (delivery, scope));
         }
         // The consumer would receive released messages again.
@@ -88,13 +94,36 @@ impl<P: Process> OrderedLoop<P> {
         self.release_all();
     }
 
+    /// Leaves the partitions as at a stop, until an operator resumes the part. Returns `None` at a stop.
+    async fn pause(&mut self) -> Option<()> {
+        let runner = Arc::clone(&self.runner);
+        let stop = &runner.control.stop;
+        self.halt.cancel();
+        stop.run_until_cancelled(self.finish_handlers()).await?;
+        let holds_messages = self.deliveries.values().next().is_some();
+        self.give_up_consumer(holds_messages).await;
+        stop.run_until_cancelled(runner.pause.opened()).await?;
+        // Another instance may have changed the blocked keys.
+        for partition in self.order.partitions.values() {
+            partition.reset().await;
+        }
+        self.halt = stop.child_token();
+        self.consumer = self.order.source.reopen();
+        Some(())
+    }
+
     /// Returns the error that ended the consumer.
     async fn receive(&mut self) -> Option<Arc<Error>> {
         let runner = Arc::clone(&self.runner);
+        let mut paused = Box::pin(runner.pause.paused());
         loop {
             tokio::select! {
                 biased;
                 () = runner.control.stop.cancelled() => return None,
+                () = &mut paused => {
+                    self.pause().await?;
+                    paused = Box::pin(runner.pause.paused());
+                }
                 Some(event) = self.events.next() => {
                     self.handle_event(&event).await;
                 }
@@ -145,7 +174,7 @@ impl<P: Process> OrderedLoop<P> {
         if is_loss {
             self.handlers.shutdown().await;
             if replaces_consumer {
-                self.consumer = match self.runner.control.stop.is_cancelled() {
+                self.consumer = match self.halt.is_cancelled() {
                     true => Consumer::new(stream::empty()),
                     false => self.order.source.reopen(),
                 };
@@ -210,6 +239,7 @@ impl<P: Process> OrderedLoop<P> {
         let Some(partition) = self.order.partitions.get(&*info.queue) else { return };
         let handler = OrderedHandler {
             runner: Arc::clone(&self.runner),
+            halt: self.halt.clone(),
             key: item.key.clone(),
             partition: Arc::clone(partition),
             slots: Arc::clone(&self.slots),
@@ -225,7 +255,7 @@ impl<P: Process> OrderedLoop<P> {
     }
 
     fn settle(&mut self, number: u64, outcome: Outcome) {
-        let is_stopped = self.runner.control.stop.is_cancelled();
+        let is_stopped = self.halt.is_cancelled();
         // Released later, before the messages that wait behind it.
         if outcome == Outcome::Released && is_stopped {
             return;

@@ -2,6 +2,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use postrider_core::{Address, DeliveryInfo, Envelope, Escaped};
 use tokio::{sync::Semaphore, time::sleep};
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
@@ -28,10 +29,11 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Handles one message after the earlier messages of its key are settled.
 ///
-/// Methods return `None` if the message must be released, because the subscription stops or the
+/// Methods return `None` if the message must be released, because the subscription stops or pauses, or the
 /// transport was closed.
 pub(super) struct OrderedHandler<P> {
     pub(super) runner: Arc<Runner<P>>,
+    pub(super) halt: CancellationToken,
     pub(super) key: Option<Arc<str>>,
     pub(super) partition: Arc<BlockedKeys>,
     pub(super) slots: Arc<Semaphore>,
@@ -49,6 +51,9 @@ impl<P: Process> OrderedHandler<P> {
         let handling = pin!(async {
             if is_takeover {
                 self.unless_stopped(sleep(TAKEOVER_PAUSE)).await?;
+            }
+            if !self.runner.pause.is_open() {
+                self.unless_stopped(self.runner.pause.opened()).await?;
             }
             self.try_handle(envelope, info).await
         });
@@ -87,7 +92,7 @@ impl<P: Process> OrderedHandler<P> {
     }
 
     async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        self.runner.control.stop.run_until_cancelled(future).await
+        self.halt.run_until_cancelled(future).await
     }
 
     async fn attempt(

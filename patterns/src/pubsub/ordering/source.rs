@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Consumer, ConsumerOptions, ErrorKind, Result, Transport};
 use tokio::time::sleep;
 
-use crate::consumer::Settings;
+use crate::consumer::{PauseSwitch, Settings};
 
 /// The maximum of [`ConsumerOptions::timeout`].
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(49 * 24 * 3_600);
@@ -39,7 +39,11 @@ impl PartitionSource {
             // Earlier versions close the channel, which returns all of its messages in order.
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 source.options = settings.options();
-                source.consume().await?
+                // They also count returned messages as failures, so a paused part must not prefetch.
+                match PauseSwitch::current().is_paused() {
+                    true => source.reopen(),
+                    false => source.consume().await?,
+                }
             }
             consumer => {
                 // The broker's limit is unknown, and a guess would abort handlers that it allows.

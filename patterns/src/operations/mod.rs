@@ -1,0 +1,47 @@
+//! The state of all services on a broker, for the tools of operators.
+//!
+//! Each [`Service`](crate::Service) answers through its broker, so a [`Fleet`] needs only a connection. It lists services,
+//! instances, queues and problems, also of services without a running instance. It pauses and resumes a part on all
+//! instances. `postrider status`, `pause` and `resume` use it.
+//!
+//! # Example: pause a worker
+//!
+//! ```
+//! use std::sync::Arc;
+//! use postrider_core::Transport;
+//! use postrider_patterns::{Service, Task, Worker, operations::Fleet};
+//! use postrider_transport_inmemory::InMemory;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize)]
+//! struct SendEmail { to: String }
+//! impl Task for SendEmail { const TYPE: &'static str = "send_email"; }
+//!
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let emails = Worker::new("send_email").on(|_task: SendEmail, _context| async { Ok(()) });
+//! let _running = Service::new("mail", &transport).worker(emails).start().await?;
+//!
+//! let fleet = Fleet::new(&transport);
+//! let report = fleet.pause("mail", "send_email").await?;
+//! assert_eq!((&*report.part, report.confirmed), ("worker send_email", 1));
+//! let overview = fleet.survey().await?;
+//! assert!(overview.services[0].parts[0].is_paused);
+//! # Ok(())
+//! # }
+//! ```
+
+mod answers;
+mod edges;
+mod fleet;
+mod lookups;
+mod merge;
+mod names;
+mod overview;
+mod problems;
+
+pub use self::{
+    fleet::{Fleet, PauseReport},
+    overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
+};

@@ -1,0 +1,113 @@
+//! Collects the problems of all instances, and those that no instance can report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{FleetProblem, Overview, QueueOverview, ServiceOverview};
+use crate::{
+    error::truncate,
+    service::{Problem, ProblemKind, Severity},
+};
+
+/// Of one instance. Snapshots come from the network.
+const MAX_PROBLEMS: usize = 200;
+const MAX_MESSAGE_BYTES: usize = 2_000;
+
+/// Sets the problems of an overview, and the severities of its services. `others` were found in the broker or the store.
+pub(super) fn collect(overview: &mut Overview, others: Vec<FleetProblem>) {
+    let mut problems = Vec::new();
+    for service in &overview.services {
+        problems.extend(reported(service));
+        if service.instances.is_empty() {
+            problems.extend(of_stopped(overview, service));
+        }
+        problems.extend(dead_letters(overview, service));
+    }
+    problems.extend(others);
+    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    for service in &mut overview.services {
+        let own = problems.iter().find(|it| it.service.as_ref() == Some(&service.name));
+        service.severity = own.map(|problem| problem.severity);
+    }
+    overview.problems = problems;
+}
+
+/// Instances word a problem differently, for example with the counts of different moments. So the first problem of an instance
+/// about a subject is the same as the first one of another instance, and so on.
+fn reported(service: &ServiceOverview) -> impl Iterator<Item = FleetProblem> {
+    let mut merged = BTreeMap::new();
+    for instance in &service.instances {
+        let mut counts = BTreeMap::new();
+        let problems = instance.problems.iter().take(MAX_PROBLEMS);
+        // The counts of dead letters are read during the survey, so that a repair shows at once.
+        for problem in problems.filter(|it| it.kind != ProblemKind::DeadLetters) {
+            let topic = (problem.severity, problem.kind, &problem.part, &problem.subject);
+            let number = *counts.entry(topic).and_modify(|count| *count += 1).or_insert(0_usize);
+            let known = merged.entry((topic, number)).or_insert_with(|| FleetProblem {
+                message: truncate(&problem.message, MAX_MESSAGE_BYTES).into_owned(),
+                ..FleetProblem::of(&service.name, problem.clone())
+            });
+            known.instances.push(instance.instance.clone());
+        }
+    }
+    merged.into_values()
+}
+
+fn of_stopped(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProblem> {
+    let last_seen = service.last_seen.format("%F %T UTC");
+    let message = format!("no instance answers; the last known one ran at {last_seen}");
+    let mut problems = vec![FleetProblem {
+        service: Some(service.name.clone()),
+        ..FleetProblem::new(Severity::Down, ProblemKind::NoInstance, message)
+    }];
+    for (part, queue) in queues(overview, service) {
+        if let (Some(waiting @ 1..), Some(0)) = (queue.waiting, queue.consumers) {
+            let waiting = count(waiting, "message");
+            let message = format!("the queue '{}' has {waiting} and no consumer", queue.name);
+            let problem = FleetProblem::new(Severity::Degraded, ProblemKind::Backlog, message);
+            problems.push(about(problem, service, part, queue));
+        }
+    }
+    let paused = service.parts.iter().filter(|part| part.is_paused);
+    problems.extend(paused.map(|part| FleetProblem::of(&service.name, Problem::paused(&part.name))));
+    problems
+}
+
+fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProblem> {
+    // The instances of an ephemeral subscription have their own queues, but share their dead letters.
+    let mut seen = BTreeSet::new();
+    let queues = queues(overview, service).filter(|(_, it)| seen.insert(&it.dead_letter_queue));
+    let problems = queues.filter_map(|(part, queue)| {
+        let letters = count(queue.dead_letters.filter(|count| *count > 0)?, "dead letter");
+        let message = format!("the queue '{}' has {letters}", queue.name);
+        let problem = FleetProblem::new(Severity::Notice, ProblemKind::DeadLetters, message);
+        Some(about(problem, service, part, queue))
+    });
+    problems.collect()
+}
+
+/// Returns the queues of a service, each with the name of its part.
+fn queues<'a>(
+    overview: &'a Overview,
+    service: &'a ServiceOverview,
+) -> impl Iterator<Item = (&'a str, &'a QueueOverview)> {
+    service.parts.iter().flat_map(move |part| {
+        part.queues.iter().filter_map(move |name| {
+            let index = overview.queues.binary_search_by(|queue| queue.name.cmp(name)).ok()?;
+            Some((&*part.name, &overview.queues[index]))
+        })
+    })
+}
+
+fn about(
+    problem: FleetProblem,
+    service: &ServiceOverview,
+    part: &str,
+    queue: &QueueOverview,
+) -> FleetProblem {
+    let (service, subject) = (Some(service.name.clone()), Some(queue.name.clone()));
+    FleetProblem { service, part: Some(part.to_owned()), subject, ..problem }
+}
+
+pub(super) fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}

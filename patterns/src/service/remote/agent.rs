@@ -1,0 +1,184 @@
+//! Answers surveys, and keeps the description of the service in the catalogue.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use postrider_core::{
+    Consumer, ConsumerOptions, ErrorKind, Escaped, Message, Publisher, PublisherOptions, Result,
+    Transport,
+};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{
+    Pauses, catalogue,
+    wire::{Link, Survey},
+};
+use crate::{
+    io::{Backoff, BroadcastEvent, BroadcastListener, declare_quietly},
+    service::ServiceMonitor,
+};
+
+const FEATURE: &str = "status and pauses through the broker";
+
+/// How long a start waits for the pauses, so that a paused part does not even prefetch. After that, messages wait instead.
+const START_WAIT: Duration = Duration::from_millis(250);
+
+/// The second description has the messages that the service has sent meanwhile.
+const FIRST_REFRESH: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// The tasks of one instance. They end when this is dropped.
+#[derive(Debug)]
+pub(in crate::service) struct Agent {
+    link: Link,
+    pauses: Pauses,
+    ended: CancellationToken,
+    _tasks: DropGuard,
+}
+
+impl Agent {
+    /// Begins to follow the pauses. Call this before the parts start. Returns `None` if the broker has no temporary queues.
+    pub(in crate::service) async fn start(
+        transport: &Arc<dyn Transport>,
+        pauses: &Pauses,
+    ) -> Option<Self> {
+        if !transport.capabilities().topology {
+            let error = "this connection cannot declare queues";
+            tracing::info!(feature = FEATURE, error, "feature disabled");
+            return None;
+        }
+        let (link, ended) = (Link::new(transport), CancellationToken::new());
+        let agent =
+            Self { link, pauses: pauses.clone(), _tasks: ended.clone().drop_guard(), ended };
+        let (link, followed, events) = (agent.link.clone(), pauses.clone(), transport.events());
+        pauses.doubt();
+        agent.spawn(async move { followed.follow(&link, events).await });
+        let _is_slow = timeout(START_WAIT, pauses.known()).await;
+        Some(agent)
+    }
+
+    /// Makes the instance reachable, in the background.
+    pub(in crate::service) fn serve(&self, monitor: ServiceMonitor) {
+        let server = Server { link: self.link.clone(), pauses: self.pauses.clone(), monitor };
+        self.spawn(server.run());
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.ended.clone().run_until_cancelled_owned(task));
+    }
+}
+
+struct Server {
+    link: Link,
+    pauses: Pauses,
+    monitor: ServiceMonitor,
+}
+
+impl Server {
+    async fn run(self) {
+        let id = self.link.transport.env().new_id().to_string();
+        let mut backoff = BACKOFF;
+        let (listener, publisher) = loop {
+            match self.open(&id).await {
+                Ok(opened) => break opened,
+                Err(error) if error.kind() == ErrorKind::Closed => return,
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(error = %Escaped(&error), "surveys not received yet");
+                    backoff.wait().await;
+                }
+                Err(error) => {
+                    return tracing::warn!(feature = FEATURE, error = %Escaped(&error), "feature disabled");
+                }
+            }
+        };
+        tokio::select! {
+            () = self.answer_surveys(listener, &*publisher) => {}
+            () = self.stay_present(&id) => {}
+            () = self.stay_listed(&id, &*publisher) => {}
+        }
+    }
+
+    async fn open(&self, id: &str) -> Result<(BroadcastListener, Arc<dyn Publisher>)> {
+        let Link { transport, naming } = &self.link;
+        let (queue, topology) = self.link.instance_topology(id);
+        let listener = BroadcastListener::start(transport, naming, topology, &queue).await?;
+        Ok((listener, transport.publisher(PublisherOptions::default()).await?))
+    }
+
+    /// Restores what an operator has deleted.
+    async fn declare(&self, id: &str) -> Result<()> {
+        let (_queue, topology) = self.link.instance_topology(id);
+        declare_quietly(&*self.link.transport, &self.link.naming, &topology).await
+    }
+
+    /// Returns when the transport is closed.
+    async fn answer_surveys(&self, mut listener: BroadcastListener, publisher: &dyn Publisher) {
+        while let Some(event) = listener.next().await {
+            match event {
+                BroadcastEvent::Message(request) => self.answer(&request.message, publisher).await,
+                BroadcastEvent::Restored => self.pauses.read(&self.link).await,
+                BroadcastEvent::Lost => {}
+            }
+        }
+    }
+
+    async fn answer(&self, request: &Message, publisher: &dyn Publisher) {
+        let Some(survey) = Survey::of(request) else { return };
+        if survey.changed.as_deref() == Some(self.monitor.service()) {
+            self.pauses.read(&self.link).await;
+        }
+        let sent = match self.link.answer((&survey, request), &self.monitor.snapshot()) {
+            // Without the confirm, because the tool may have left.
+            Ok(answer) => publisher.send(answer).await.map(drop).map_err(|it| it.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+        if let Err(error) = sent {
+            tracing::debug!(error = %Escaped(&error), "survey not answered");
+        }
+    }
+
+    async fn stay_present(&self, id: &str) {
+        let (queue, mut backoff) = (self.link.presence_queue(), BACKOFF);
+        let options = ConsumerOptions::default().with_prefetch(1);
+        loop {
+            match self.link.transport.consumer(&queue, options.clone()).await {
+                Ok(consumer) => {
+                    // A pause just before the instance was counted has not waited for it.
+                    self.pauses.read(&self.link).await;
+                    discard_all(consumer).await;
+                }
+                Err(error) if error.kind() == ErrorKind::Unauthorized => return pending().await,
+                Err(error) => tracing::debug!(error = %Escaped(&error), "instance not counted"),
+            }
+            backoff.wait().await;
+            let _tried_again = self.declare(id).await;
+        }
+    }
+
+    async fn stay_listed(&self, id: &str, publisher: &dyn Publisher) {
+        let (mut interval, mut backoff) = (FIRST_REFRESH, BACKOFF);
+        loop {
+            let (service, snapshot) = (self.monitor.service(), Some(self.monitor.snapshot()));
+            match catalogue::write(&self.link, publisher, service, snapshot).await {
+                Ok(_entry) => {
+                    sleep(interval).await;
+                    (interval, backoff) = (REFRESH_INTERVAL, BACKOFF);
+                }
+                Err(error) => {
+                    tracing::debug!(error = %Escaped(&error), "service not described");
+                    let is_lasting = error.kind() == ErrorKind::Unauthorized;
+                    sleep(if is_lasting { REFRESH_INTERVAL } else { backoff.next_delay() }).await;
+                }
+            }
+            let _tried_again = self.declare(id).await;
+        }
+    }
+}
+
+async fn discard_all(mut consumer: Consumer) {
+    while let Some(Ok(delivery)) = consumer.recv().await {
+        delivery.ack();
+    }
+}
