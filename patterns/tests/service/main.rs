@@ -11,6 +11,7 @@ mod discovery;
 mod durable;
 #[cfg(feature = "admin")]
 mod metrics;
+mod operations;
 mod outage;
 mod plan;
 #[cfg(unix)]
@@ -98,6 +99,8 @@ fn main() -> ExitCode {
         stores::TESTS,
         announcement::TESTS,
         outage::TESTS,
+        operations::surveys::TESTS,
+        operations::pauses::TESTS,
         #[cfg(feature = "admin")]
         admin::TESTS,
         #[cfg(feature = "admin")]

@@ -1,0 +1,52 @@
+//! Surveys and pauses through the broker.
+
+pub(crate) mod pauses;
+pub(crate) mod surveys;
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::Transport;
+use postrider_patterns::{
+    RunningService,
+    operations::{Fleet, Overview},
+    service::ProblemKind,
+};
+use tokio::time::sleep;
+
+use crate::support::{TIMEOUT, World, in_time};
+
+/// A fleet that waits for slow instances on a busy machine.
+async fn fleet(world: &World) -> Fleet {
+    Fleet::new(&world.transport().await).timeout(TIMEOUT / 4)
+}
+
+async fn survey_until(fleet: &Fleet, is_expected: impl Fn(&Overview) -> bool) -> Overview {
+    in_time(async {
+        loop {
+            let overview = fleet.survey().await.unwrap();
+            if is_expected(&overview) {
+                return overview;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await
+}
+
+/// Waits until `count` instances of all services answer.
+async fn instances(fleet: &Fleet, count: usize) -> Overview {
+    let answered = |it: &Overview| it.services.iter().map(|it| it.instances.len()).sum::<usize>();
+    survey_until(fleet, |overview| answered(overview) == count).await
+}
+
+/// Stops the only instance after it has described its service.
+async fn stop_described(world: &World, transport: &Arc<dyn Transport>, running: RunningService) {
+    let catalogue = world.name("postrider.operations.catalogue");
+    let is_described = |ready, consumers| ready > 0 && consumers == 0;
+    crate::wait_for_queue(transport, &catalogue, is_described).await;
+    running.stop().await;
+}
+
+fn kinds(overview: &Overview) -> Vec<ProblemKind> {
+    overview.problems.iter().map(|problem| problem.kind).collect()
+}
