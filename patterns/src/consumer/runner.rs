@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
-    Count, Counters, DeadLetterWriter, HandlerRunner, MiddlewareStack, Outcome, PauseSwitch, RetryPolicy,
-    Running, Scope, Scopes, Settings,
+    Count, Counters, DeadLetterWriter, HandlerRunner, MiddlewareStack, Outcome, PauseSwitch,
+    RetryPolicy, Running, Scope, Scopes, Settings,
     dead_letter_writer::is_refused,
     overruns::Overruns,
     requeue::{Copies, HeldFailures, Requeue, add_failures, failures_of_copy, take_failures},

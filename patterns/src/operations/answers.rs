@@ -86,7 +86,11 @@ impl Surveyor {
     }
 
     /// Returns when all connected instances have answered, or at `deadline`. Cancellation safe.
-    pub(super) async fn ask(&mut self, changed: Option<&str>, deadline: Instant) -> Result<Answers> {
+    pub(super) async fn ask(
+        &mut self,
+        changed: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Answers> {
         let mut answers = Answers::default();
         timeout_at(deadline, self.collect(changed, &mut answers)).await.unwrap_or(Ok(()))?;
         Ok(answers)

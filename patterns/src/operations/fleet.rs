@@ -294,8 +294,9 @@ fn notice(message: String) -> FleetProblem {
 impl PauseReport {
     fn count(&mut self, overview: &Overview, is_paused: bool) {
         let instances = overview.service(&self.service).into_iter().flat_map(|it| &it.instances);
-        let parts: Vec<_> =
-            instances.filter_map(|it| it.parts.iter().find(|part| part.name == self.part)).collect();
+        let parts: Vec<_> = instances
+            .filter_map(|it| it.parts.iter().find(|part| part.name == self.part))
+            .collect();
         let queues = parts.iter().flat_map(|part| &part.queues);
         self.unsettled = queues.map(|queue| queue.unsettled).fold(0, u64::saturating_add);
         self.instances = self.instances.max(parts.len());

@@ -30,7 +30,8 @@ pub(super) async fn look_up(link: &Link, overview: &mut Overview, deadline: Inst
             (queue.waiting, queue.consumers) = (Some(info.ready), Some(info.consumers));
         }
         if let Some(info) = queue.dead_letter_queue.as_ref().and_then(|name| found.get(name)) {
-            queue.dead_letters = Some(info.ready);
+            // A tool holds dead letters while it reads them.
+            queue.dead_letters = Some(info.ready.saturating_add(info.unsettled.unwrap_or(0)));
         }
     }
     for service in &mut overview.services {

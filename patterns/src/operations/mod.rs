@@ -40,8 +40,10 @@ mod merge;
 mod names;
 mod overview;
 mod problems;
+mod repairs;
 
 pub use self::{
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
+    repairs::shell_word,
 };

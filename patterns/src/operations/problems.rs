@@ -62,13 +62,14 @@ fn of_stopped(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProble
     for (part, queue) in queues(overview, service) {
         if let (Some(waiting @ 1..), Some(0)) = (queue.waiting, queue.consumers) {
             let waiting = count(waiting, "message");
-            let message = format!("the queue '{}' has {waiting} and no consumer", queue.name);
+            let message = format!("queue '{}' has {waiting} and no consumer", queue.name);
             let problem = FleetProblem::new(Severity::Degraded, ProblemKind::Backlog, message);
             problems.push(about(problem, service, part, queue));
         }
     }
     let paused = service.parts.iter().filter(|part| part.is_paused);
-    problems.extend(paused.map(|part| FleetProblem::of(&service.name, Problem::paused(&part.name))));
+    problems
+        .extend(paused.map(|part| FleetProblem::of(&service.name, Problem::paused(&part.name))));
     problems
 }
 
@@ -78,7 +79,7 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
     let queues = queues(overview, service).filter(|(_, it)| seen.insert(&it.dead_letter_queue));
     let problems = queues.filter_map(|(part, queue)| {
         let letters = count(queue.dead_letters.filter(|count| *count > 0)?, "dead letter");
-        let message = format!("the queue '{}' has {letters}", queue.name);
+        let message = format!("queue '{}' has {letters}", queue.name);
         let problem = FleetProblem::new(Severity::Notice, ProblemKind::DeadLetters, message);
         Some(about(problem, service, part, queue))
     });

@@ -80,7 +80,8 @@ impl Part for (EventBus, Subscription) {
     fn pause_refusal(&self) -> Option<&'static str> {
         let plan = self.0.plan(&self.1).ok()?;
         let is_ephemeral = plan.topology.queues.iter().any(|queue| queue.exclusive);
-        is_ephemeral.then_some("the queue of an ephemeral subscription is deleted with its consumer")
+        is_ephemeral
+            .then_some("the queue of an ephemeral subscription is deleted with its consumer")
     }
 
     fn declare(&self) -> BoxFuture<'static, Result<()>> {

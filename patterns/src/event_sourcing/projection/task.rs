@@ -111,7 +111,10 @@ impl ProjectionTask {
         };
         self.store.commit(checkpoint.move_to(checkpoint.position, &self.name)).await?;
         checkpoint = checkpoint.moved_to(checkpoint.position);
-        while checkpoint.position < end && !self.control.stop.is_cancelled() && !self.pause.is_paused() {
+        while checkpoint.position < end
+            && !self.control.stop.is_cancelled()
+            && !self.pause.is_paused()
+        {
             let query = EventQuery::all(self.max_events).with_after(checkpoint.position);
             let mut events = self.store.events(&query).await?;
             events.retain(|event| event.position <= end);

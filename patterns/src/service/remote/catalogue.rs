@@ -79,7 +79,8 @@ pub(crate) async fn write(
     let failed = |kind, why: String| Error::new(kind, "describe", why);
     let envelope = link.entry(&entry).map_err(|it| failed(ErrorKind::Invalid, it.to_string()))?;
     let stored = timeout(STORE_TIMEOUT, publisher.publish(envelope)).await;
-    stored.map_err(|_| failed(ErrorKind::Unknown, "the broker did not confirm in time".into()))??;
+    stored
+        .map_err(|_| failed(ErrorKind::Unknown, "the broker did not confirm in time".into()))??;
     taken.consumer = None;
     let replaced = taken.deliveries.extract_if(.., |(name, _)| name.as_deref() == Some(service));
     replaced.for_each(|(_, delivery)| delivery.ack());

@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Address, ErrorKind, Message, Queue, Transport};
 use postrider_patterns::{
-    Changes, Projection, RunningService, Store, Subscription,
+    Changes, Projection, Recorded, RunningService, Store, Subscription,
     routing::Router,
     service::ProblemKind,
     store::{EventRecord, InMemoryStore},
@@ -14,7 +14,7 @@ use crate::{
     input, server, service,
     support::{
         Created, Gate, HOUR, Job, Log, Patterns, SECOND, TestTransport, World, declare_queue,
-        publish, ready, tests, wait_until,
+        publish, ready, receive, sorted, tests, wait_until,
     },
     wait_for_queue, welcome, worker,
 };
@@ -35,11 +35,11 @@ tests! {
         finds_a_part_by_an_abbreviation;
 }
 
-/// Starts a worker that logs the number and the attempt of each job.
-async fn start(transport: &Arc<dyn Transport>, log: &Log<(u32, u32)>) -> RunningService {
+/// Starts a worker that logs the number of each job.
+async fn start(transport: &Arc<dyn Transport>, log: &Log<u32>) -> RunningService {
     let log = log.clone();
-    let worker = worker().on(move |job: Job, context| {
-        log.push((job.number, context.attempt()));
+    let worker = worker().on(move |job: Job, _| {
+        log.push(job.number);
         async { Ok(()) }
     });
     service(transport).worker(worker).start().await.unwrap()
@@ -81,15 +81,8 @@ async fn a_stopped_service_can_be_paused(world: &World) {
 
 async fn running_handlers_finish_and_prefetched_tasks_return_without_a_failure(world: &World) {
     let (transport, fleet) = (world.transport().await, fleet(world).await);
-    let (gate, attempts) = (Gate::default(), Log::default());
-    let worker = worker().concurrency(1).on({
-        let (gate, attempts) = (gate.clone(), attempts.clone());
-        move |job: Job, context| {
-            attempts.push(context.attempt());
-            let gate = gate.clone();
-            async move { gate.pass(job.number).await.map(drop) }
-        }
-    });
+    let gate = Gate::default();
+    let worker = gate.handle(worker().concurrency(1));
     let running = service(&transport).worker(worker).start().await.unwrap();
     instances(&fleet, 1).await;
     world.submit(&transport, 0..3).await;
@@ -98,12 +91,14 @@ async fn running_handlers_finish_and_prefetched_tasks_return_without_a_failure(w
     assert_eq!((report.confirmed, report.unsettled), (1, 1));
     if transport.capabilities().uncounted_release {
         wait_for_queue(&transport, &world.job_queue(), |ready, _| ready == 2).await;
+        let returned = receive(&*transport, &world.job_queue()).await;
+        assert_eq!(returned.info().failures, 0);
+        returned.release();
     }
     gate.open(3);
     wait_until(|| running.monitor().health().parts[0].stats.acked >= 1).await;
     fleet.resume("mail", "job").await.unwrap();
-    gate.wait_for(3).await;
-    assert_eq!(attempts.items(), [1, 1, 1]);
+    assert_eq!(sorted(gate.wait_for(3).await), [0, 1, 2]);
 }
 
 async fn a_pause_keeps_the_order_of_keys(world: &World) {
@@ -173,7 +168,7 @@ async fn an_instance_that_was_disconnected_handles_nothing(world: &World) {
         sleep(HOUR).await;
         connection.restore_connection();
         sleep(SECOND).await;
-        assert_eq!(log.items(), if is_paused { vec![] } else { vec![(1, 1); 2] });
+        assert_eq!(log.items(), if is_paused { vec![] } else { vec![1; 2] });
     }
 }
 
@@ -186,6 +181,7 @@ async fn prefetched_tasks_are_handled_where_returning_them_would_count(world: &W
     world.submit(&old, 0..5).await;
     gate.wait_for(1).await;
     fleet.pause("mail", "job").await.unwrap();
+    sleep(SECOND).await;
     gate.open(5);
     sleep(HOUR).await;
     assert_eq!((gate.started(), ready(&*old, "job").await), (vec![0, 1, 2], 2));
@@ -196,22 +192,30 @@ async fn pauses_routers_and_projections(world: &World) {
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
     let projection = Projection::new("totals", &store).on({
         let (store, log) = (store.clone(), log.clone());
-        move |events, checkpoint| {
+        move |events: Vec<Recorded<Created>>, checkpoint| {
             log.push(events.len());
             let store = store.clone();
             async move { Ok(store.commit(checkpoint).await.map(drop)?) }
         }
     });
     declare_queue(&*transport, Queue::classic("elsewhere")).await;
-    let router = Router::new(input(world, "in")).recipients(|_| Ok(vec![Address::queue("elsewhere")]));
+    let router =
+        Router::new(input(world, "in")).recipients(|_| Ok(vec![Address::queue("elsewhere")]));
     let _running = service(&transport).router(router).projection(projection).start().await.unwrap();
     instances(&fleet, 1).await;
     for part in ["router", "totals"] {
         assert_eq!(fleet.pause("mail", part).await.unwrap().confirmed, 1);
     }
     publish(&*transport, Address::queue("in"), Message::new("{}")).await;
-    let (stream, event_type, data) = ("order/1".into(), "made".into(), "{}".into());
-    let event = EventRecord { stream, version: 1, event_type, schema_version: 1, data };
+    let event = EventRecord {
+        stream: "order/1".into(),
+        version: 1,
+        id: transport.env().new_id(),
+        event_type: "order.created".into(),
+        type_version: 1,
+        time: transport.env().timestamp(),
+        data: r#"{"order": 1}"#.into(),
+    };
     store.commit(Changes::new().event(event)).await.unwrap();
     sleep(Duration::from_secs(60)).await;
     assert_eq!((ready(&*transport, "elsewhere").await, log.len()), (0, 0));
@@ -250,5 +254,8 @@ async fn finds_a_part_by_an_abbreviation(world: &World) {
     let error = fleet.pause("mail", "ai").await.unwrap_err();
     assert_eq!(error.message(), format!("'ai' fits several parts: {names}"));
     let error = fleet.pause("mail", "x").await.unwrap_err();
-    assert_eq!(error.message(), format!("the service 'mail' has no part 'x'; its parts are {names}"));
+    assert_eq!(
+        error.message(),
+        format!("the service 'mail' has no part 'x'; its parts are {names}")
+    );
 }

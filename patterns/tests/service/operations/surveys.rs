@@ -48,7 +48,7 @@ const PRESENCE: &str = "postrider.operations.instances";
 /// Starts the service `mail`, whose worker fails on job 0.
 async fn start(world: &World) -> RunningService {
     let worker = worker().on(|job: Job, _| async move {
-        if job.number == 0 { Err(HandlerError::permanent("no address")) } else { Ok(()) }
+        if job.number == 0 { Err(HandlerError::invalid("no address")) } else { Ok(()) }
     });
     service(&world.transport().await).worker(worker).start().await.unwrap()
 }
@@ -58,7 +58,8 @@ fn names(overview: &Overview) -> Vec<&str> {
 }
 
 async fn merges_the_instances_of_a_service(world: &World) {
-    let (transport, fleet, queue) = (world.transport().await, fleet(world).await, world.job_queue());
+    let (transport, fleet, queue) =
+        (world.transport().await, fleet(world).await, world.job_queue());
     let _running = [start(world).await, start(world).await];
     world.submit(&transport, 0..10).await;
     let overview = survey_until(&fleet, |overview| {
@@ -154,7 +155,10 @@ async fn ignores_malformed_and_huge_answers(world: &World) {
     let json = |body: String| Message::new(body).with_content_type("application/json");
     publish(&*transport, to("catalogue".into()), json("[1,".into())).await;
     let binding = Binding::queue("postrider.operations", "foreign", "survey");
-    transport.declare(&Topology::new().queue(Queue::classic("foreign")).bind(binding)).await.unwrap();
+    transport
+        .declare(&Topology::new().queue(Queue::classic("foreign")).bind(binding))
+        .await
+        .unwrap();
     let part = json!({
         "name": "p", "counters": {"acked": u64::MAX},
         "queues": [{"name": "x".repeat(999), "unsettled": u64::MAX}],
@@ -252,8 +256,9 @@ async fn maps_senders_to_handlers(world: &World) {
     world.bus(&transport).await.publish(&Created { order: 1 }).await.unwrap();
     let overview = instances(&fleet(world).await, 3).await;
     let edges = overview.edges.iter();
-    let edges: Vec<_> =
-        edges.map(|it| (it.from.as_deref(), it.to.as_deref(), it.kind, &*it.message_type)).collect();
+    let edges: Vec<_> = edges
+        .map(|it| (it.from.as_deref(), it.to.as_deref(), it.kind, &*it.message_type))
+        .collect();
     let event = (Some("shop"), Some("audit"), RouteKind::Event, "order.created");
     assert_eq!(edges, [(None, Some("mail"), RouteKind::Task, "job"), event]);
 }

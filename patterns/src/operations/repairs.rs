@@ -1,0 +1,77 @@
+//! Suggests the commands that inspect and repair a problem.
+
+use std::borrow::Cow;
+
+use super::FleetProblem;
+use crate::service::ProblemKind;
+
+impl FleetProblem {
+    /// Returns the commands of the tool `postrider` that inspect and repair the problem, without the options for broker,
+    /// store and prefix.
+    ///
+    /// Names are quoted for a POSIX shell. A command is left out if one of its names has a control character.
+    #[must_use]
+    pub fn commands(&self) -> Vec<String> {
+        let (service, part) = (self.service.as_deref(), self.part.as_deref());
+        let subject = self.subject.as_deref();
+        let commands: &[(&str, &[Option<&str>])] = match self.kind {
+            ProblemKind::DeadLetters => {
+                &[("dead-letters list", &[subject]), ("dead-letters redrive --all", &[subject])]
+            }
+            ProblemKind::Saga if subject.is_some() => {
+                &[("sagas show", &[subject]), ("sagas retry", &[subject])]
+            }
+            ProblemKind::Saga => &[("sagas list", &[])],
+            ProblemKind::Projection => {
+                &[("projections list", &[]), ("projections skip", &[subject])]
+            }
+            ProblemKind::Outbox => &[("messages list", &[])],
+            ProblemKind::Paused => &[("resume", &[service, part])],
+            _ => &[],
+        };
+        commands.iter().filter_map(|(command, names)| command_line(command, names)).collect()
+    }
+}
+
+fn command_line(command: &str, names: &[Option<&str>]) -> Option<String> {
+    let names: Vec<_> = names.iter().copied().collect::<Option<_>>()?;
+    let mut line = format!("postrider {command}");
+    if names.iter().any(|name| name.starts_with('-')) {
+        line.push_str(" --");
+    }
+    for name in names {
+        if name.contains(char::is_control) {
+            return None;
+        }
+        line = format!("{line} {}", shell_word(name));
+    }
+    Some(line)
+}
+
+/// Returns a text as one word of a POSIX shell, in quotes if it needs them.
+#[must_use]
+pub fn shell_word(text: &str) -> Cow<'_, str> {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-.:/@".contains(it);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(format!("'{}'", text.replace('\'', r"'\''")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_single_arguments() {
+        let show = |id: &str| {
+            let (kind, subject) = (ProblemKind::Saga, Some(id.to_owned()));
+            FleetProblem { kind, subject, ..FleetProblem::default() }.commands().into_iter().next()
+        };
+        assert_eq!(show("order-7").unwrap(), "postrider sagas show order-7");
+        assert_eq!(show("a'; $(b)").unwrap(), r"postrider sagas show 'a'\''; $(b)'");
+        assert_eq!(show("--all").unwrap(), "postrider sagas show -- --all");
+        assert_eq!(show("").unwrap(), "postrider sagas show ''");
+        assert_eq!(show("a\nb"), None);
+    }
+}
