@@ -14,6 +14,7 @@ use super::{
     merge::merge,
     names,
     problems::{self, count},
+    store_problems,
 };
 use crate::{
     message::Naming,
@@ -95,7 +96,8 @@ impl Fleet {
         self
     }
 
-    /// Sets how long to wait for the instances, and then for the counts of queues. Default: 1 second.
+    /// Sets how long to wait for the instances, and then for the counts of queues. The store has both times.
+    /// Default: 1 second.
     #[must_use]
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = limit;
@@ -112,8 +114,17 @@ impl Fleet {
     /// - [`ErrorKind::Unsupported`] on a broker without temporary queues.
     /// - Errors of [`Transport::declare`], such as a missing permission.
     pub async fn survey(&self) -> Result<Overview> {
-        let (mut overview, found) = self.gather(None).await?;
-        look_up(&self.link, &mut overview, self.deadline()).await;
+        let in_broker = async {
+            let (mut overview, found) = self.gather(None).await?;
+            look_up(&self.link, &mut overview, self.deadline()).await;
+            Ok::<_, Error>((overview, found))
+        };
+        let in_store = async {
+            let Some(store) = &self.store else { return Ok(Vec::new()) };
+            Ok(store_problems::read(store, self.timeout.saturating_mul(2)).await)
+        };
+        let ((mut overview, mut found), stored) = tokio::try_join!(in_broker, in_store)?;
+        found.extend(store_problems::unreported(stored, &overview));
         problems::collect(&mut overview, found);
         Ok(overview)
     }

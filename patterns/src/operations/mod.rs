@@ -41,6 +41,7 @@ mod names;
 mod overview;
 mod problems;
 mod repairs;
+mod store_problems;
 
 pub use self::{
     fleet::{Fleet, PauseReport},

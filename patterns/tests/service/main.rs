@@ -101,6 +101,7 @@ fn main() -> ExitCode {
         outage::TESTS,
         operations::surveys::TESTS,
         operations::pauses::TESTS,
+        operations::stores::TESTS,
         #[cfg(feature = "admin")]
         admin::TESTS,
         #[cfg(feature = "admin")]

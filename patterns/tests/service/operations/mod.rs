@@ -1,15 +1,17 @@
 //! Surveys and pauses through the broker.
 
 pub(crate) mod pauses;
+pub(crate) mod stores;
 pub(crate) mod surveys;
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::Transport;
+use postrider_core::{Env, Transport};
 use postrider_patterns::{
-    RunningService,
+    Changes, RunningService, Store,
     operations::{Fleet, Overview},
     service::ProblemKind,
+    store::EventRecord,
 };
 use tokio::time::sleep;
 
@@ -49,4 +51,17 @@ async fn stop_described(world: &World, transport: &Arc<dyn Transport>, running: 
 
 fn kinds(overview: &Overview) -> Vec<ProblemKind> {
     overview.problems.iter().map(|problem| problem.kind).collect()
+}
+
+async fn store_event(store: &Arc<dyn Store>, env: &Env) {
+    let event = EventRecord {
+        stream: "order/1".into(),
+        version: 1,
+        id: env.new_id(),
+        event_type: "order.created".into(),
+        type_version: 1,
+        time: env.timestamp(),
+        data: r#"{"order": 1}"#.into(),
+    };
+    store.commit(Changes::new().event(event)).await.unwrap();
 }

@@ -2,14 +2,12 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Address, ErrorKind, Message, Queue, Transport};
 use postrider_patterns::{
-    Changes, Projection, Recorded, RunningService, Store, Subscription,
-    routing::Router,
-    service::ProblemKind,
-    store::{EventRecord, InMemoryStore},
+    Projection, Recorded, RunningService, Store, Subscription, routing::Router,
+    service::ProblemKind, store::InMemoryStore,
 };
 use tokio::time::sleep;
 
-use super::{fleet, instances, kinds, stop_described, survey_until};
+use super::{fleet, instances, kinds, stop_described, store_event, survey_until};
 use crate::{
     input, server, service,
     support::{
@@ -207,16 +205,7 @@ async fn pauses_routers_and_projections(world: &World) {
         assert_eq!(fleet.pause("mail", part).await.unwrap().confirmed, 1);
     }
     publish(&*transport, Address::queue("in"), Message::new("{}")).await;
-    let event = EventRecord {
-        stream: "order/1".into(),
-        version: 1,
-        id: transport.env().new_id(),
-        event_type: "order.created".into(),
-        type_version: 1,
-        time: transport.env().timestamp(),
-        data: r#"{"order": 1}"#.into(),
-    };
-    store.commit(Changes::new().event(event)).await.unwrap();
+    store_event(&store, transport.env()).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!((ready(&*transport, "elsewhere").await, log.len()), (0, 0));
     for part in ["router", "totals"] {

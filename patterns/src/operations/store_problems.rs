@@ -1,0 +1,96 @@
+//! The problems that only the store knows, because no running instance reports them.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::Result;
+use tokio::time::timeout;
+
+use super::{FleetProblem, Overview, problems::count};
+use crate::{
+    consumer::brief,
+    event_sourcing::Projection,
+    outbox::OutboxStatus,
+    saga::SagaClient,
+    service::{ProblemKind, Severity},
+    store::Store,
+};
+
+/// Sagas that are listed one by one.
+const MAX_SAGAS: usize = 10;
+
+/// Only reads the store. Cancellation safe.
+pub(super) async fn read(store: &Arc<dyn Store>, limit: Duration) -> Vec<FleetProblem> {
+    let reading = async { tokio::try_join!(sagas(store), projections(store), outbox(store)) };
+    let (severity, message) = match timeout(limit, reading).await {
+        Ok(Ok((sagas, projections, outbox))) => return [sagas, projections, outbox].concat(),
+        Ok(Err(error)) => (Severity::Down, format!("the store is unavailable: {}", brief(error))),
+        Err(_elapsed) => (Severity::Degraded, format!("the store did not answer within {limit:?}")),
+    };
+    vec![FleetProblem::new(severity, ProblemKind::Store, message)]
+}
+
+/// Removes the problems that an instance reports too, and assigns the others to the service that has their part.
+pub(super) fn unreported(mut found: Vec<FleetProblem>, overview: &Overview) -> Vec<FleetProblem> {
+    let instances = overview.services.iter().flat_map(|service| &service.instances);
+    let reported: Vec<_> = instances.flat_map(|instance| &instance.problems).collect();
+    found.retain(|own| {
+        let is_like = |severity| own.kind != ProblemKind::Outbox || severity == own.severity;
+        let mut of_kind = reported.iter().filter(|it| it.kind == own.kind);
+        !of_kind.any(|it| it.subject == own.subject && is_like(it.severity))
+    });
+    for problem in &mut found {
+        let mut owners = overview.services.iter().filter(|service| {
+            service.parts.iter().any(|part| Some(&part.name) == problem.part.as_ref())
+        });
+        problem.service = match (owners.next(), owners.next()) {
+            (Some(only), None) => Some(only.name.clone()),
+            _ => None,
+        };
+    }
+    found
+}
+
+fn degraded(kind: ProblemKind, part: &str, subject: Option<&str>, message: String) -> FleetProblem {
+    let (part, subject) = (Some(part.to_owned()), subject.map(str::to_owned));
+    FleetProblem { part, subject, ..FleetProblem::new(Severity::Degraded, kind, message) }
+}
+
+async fn sagas(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
+    let trouble = SagaClient::new(store).trouble(MAX_SAGAS).await?;
+    let listed = trouble.sagas.iter().filter_map(|saga| {
+        let message = format!("saga '{}' ({}): {}", saga.id, saga.name, brief(saga.trouble()?));
+        Some(degraded(ProblemKind::Saga, "sagas", Some(&saga.id), message))
+    });
+    let mut problems: Vec<_> = listed.collect();
+    let total = trouble.stuck + trouble.failing;
+    if total > MAX_SAGAS as u64 {
+        let message = format!("{total} sagas are stuck or keep failing");
+        problems.push(degraded(ProblemKind::Saga, "sagas", None, message));
+    }
+    Ok(problems)
+}
+
+async fn projections(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
+    let failing = Projection::list(store).await?.into_iter().filter_map(|status| {
+        let message = format!("projection '{}' {}", status.name, brief(status.failure?));
+        let part = format!("projection {}", status.name);
+        Some(degraded(ProblemKind::Projection, &part, Some(&status.name), message))
+    });
+    Ok(failing.collect())
+}
+
+async fn outbox(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
+    let status = OutboxStatus::read(store).await?;
+    let mut problems = Vec::new();
+    if status.waiting > 0 && !status.has_relay {
+        let message = format!("the outbox has {}, but no relay", count(status.waiting, "message"));
+        problems.push(degraded(ProblemKind::Outbox, "outbox", None, message));
+    }
+    if status.unpublished > 0 {
+        let messages = count(status.unpublished, "message");
+        let message = format!("{messages} of the outbox could not be published");
+        let problem = degraded(ProblemKind::Outbox, "outbox", None, message);
+        problems.push(FleetProblem { severity: Severity::Notice, ..problem });
+    }
+    Ok(problems)
+}
