@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Escaped, Result};
 use tokio::{
     sync::Semaphore,
@@ -48,6 +49,7 @@ struct State {
     idle: Vec<Connection>,
     /// The writable server that was reached last.
     primary: Option<ServerId>,
+    last_disk_full: Option<DateTime<Utc>>,
 }
 
 impl State {
@@ -95,6 +97,17 @@ impl Database {
         let vacuum = self.run(async |connection| Ok(connection.client.batch_execute(&sql).await?));
         if let Err(failure) = vacuum.await {
             tracing::warn!(error = %Escaped(&failure.explain("vacuum")), "cannot vacuum the outbox");
+        }
+    }
+
+    pub(crate) fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        self.state().last_disk_full
+    }
+
+    /// Records the failure of a commit if the disk was full.
+    pub(crate) fn note(&self, failure: &Failure) {
+        if failure.is_rejection(&SqlState::DISK_FULL) {
+            self.state().last_disk_full = Some(Env::system().timestamp());
         }
     }
 

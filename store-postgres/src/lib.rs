@@ -137,7 +137,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use chrono::Utc;
+use chrono::{DateTime, Utc};
 use postrider_core::Result;
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
@@ -304,6 +304,10 @@ impl Store for PostgresStore {
 
     fn subscribe(&self) -> watch::Receiver<()> {
         self.work.subscribe()
+    }
+
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        self.database.last_disk_full()
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {

@@ -576,3 +576,21 @@ mod tag_pgbouncer {
         database.delete().await;
     }
 }
+
+#[tokio::test]
+async fn remembers_a_full_disk_although_other_changes_succeed() {
+    let database = TestDatabase::create().await;
+    let store = database.open().await;
+    let fill = "create function no_space() returns trigger language plpgsql as
+            $$ begin raise exception 'could not extend file' using errcode = 'disk_full'; end $$;
+        create trigger no_space before insert on postrider.journal for each row execute function no_space()";
+    execute(&database.url, fill).await;
+    store.commit(Changes::new().append("j", 2, "")).await.unwrap_err();
+    assert_eq!(store.last_disk_full(), None, "a conflict");
+    let error = store.commit(Changes::new().append("j", 1, "")).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    store.commit(Changes::new().item(ItemChange::put("k", "1", ""))).await.unwrap();
+    assert!(store.last_disk_full().is_some());
+    drop(store);
+    database.delete().await;
+}

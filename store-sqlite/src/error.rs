@@ -33,3 +33,7 @@ pub(crate) fn explain(operation: &'static str, error: &rusqlite::Error) -> Error
     };
     Error::new(kind, operation, format!("{reason} ({error})"))
 }
+
+pub(crate) fn is_disk_full(error: &rusqlite::Error) -> bool {
+    error.sqlite_error_code() == Some(ErrorCode::DiskFull)
+}

@@ -5,6 +5,8 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
+use chrono::{DateTime, Utc};
+use postrider_core::Env;
 use rusqlite::{Connection, ErrorCode, ffi};
 use tokio::sync::watch;
 
@@ -12,6 +14,7 @@ use crate::{
     Transaction,
     call::{Call, Origin},
     connection,
+    error::is_disk_full,
 };
 
 /// The connection that writes.
@@ -19,6 +22,7 @@ pub(crate) struct Committer {
     connection: Connection,
     state: Arc<State>,
     work: watch::Sender<()>,
+    last_disk_full: watch::Sender<Option<DateTime<Utc>>>,
 }
 
 /// Shared with SQLite's hooks, which run on the same thread.
@@ -57,7 +61,11 @@ impl Committer {
         let _ = connection.commit_hook(Some(move || !on_commit.may_commit.load(Relaxed)));
         let _ =
             connection.rollback_hook(Some(move || on_rollback.is_rolled_back.store(true, Relaxed)));
-        Self { connection, state, work }
+        Self { connection, state, work, last_disk_full: watch::Sender::default() }
+    }
+
+    pub(crate) fn last_disk_full(&self) -> watch::Receiver<Option<DateTime<Utc>>> {
+        self.last_disk_full.subscribe()
     }
 
     /// Commits and finishes the calls. If there are several, they must be able to run again.
@@ -71,6 +79,11 @@ impl Committer {
         if !self.connection.is_autocommit() {
             // If it fails too, the next transaction reports the reason.
             let _ = self.execute("rollback");
+        }
+        if tx.is_disk_full()
+            || matches!(&committed, Err(Failure::Call(error) | Failure::File(error)) if is_disk_full(error))
+        {
+            self.last_disk_full.send_replace(Some(Env::system().timestamp()));
         }
         let failure = match committed {
             Ok(()) => {

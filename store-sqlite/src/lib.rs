@@ -120,6 +120,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use postrider_core::{Error, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
@@ -156,6 +157,7 @@ pub struct SqliteStore {
     writer: Writer,
     readers: Readers,
     lookups: Lookups,
+    last_disk_full: watch::Receiver<Option<DateTime<Utc>>>,
     work: watch::Sender<()>,
 }
 
@@ -178,8 +180,10 @@ impl SqliteStore {
             Ok((connection, Readers::open(&path)?, Lookups::start(&path)?))
         })
         .await?;
+        let committer = Committer::new(connection, work.clone());
         Ok(Self {
-            writer: Writer::start(Committer::new(connection, work.clone()))?,
+            last_disk_full: committer.last_disk_full(),
+            writer: Writer::start(committer)?,
             readers,
             lookups,
             work,
@@ -360,6 +364,10 @@ impl Store for SqliteStore {
 
     fn subscribe(&self) -> watch::Receiver<()> {
         self.work.subscribe()
+    }
+
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        *self.last_disk_full.borrow()
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {

@@ -9,7 +9,11 @@ use postrider_patterns::store::{
 use rusqlite::{Connection, ErrorCode, OptionalExtension, Params, Row, params};
 use uuid::Uuid;
 
-use crate::{connection, error::explain, lanes, to_integer};
+use crate::{
+    connection,
+    error::{explain, is_disk_full},
+    lanes, to_integer,
+};
 
 /// A transaction of [`SqliteStore::transaction`](crate::SqliteStore::transaction). It dereferences to a [`Connection`].
 #[derive(Debug)]
@@ -18,6 +22,7 @@ pub struct Transaction<'a> {
     creates_work: Cell<bool>,
     erases: Cell<bool>,
     writes: Cell<u64>,
+    is_disk_full: Cell<bool>,
 }
 
 impl<'a> Transaction<'a> {
@@ -27,6 +32,7 @@ impl<'a> Transaction<'a> {
             creates_work: Cell::new(false),
             erases: Cell::new(false),
             writes: Cell::new(0),
+            is_disk_full: Cell::new(false),
         }
     }
 
@@ -36,6 +42,10 @@ impl<'a> Transaction<'a> {
 
     pub(crate) const fn erases(&self) -> bool {
         self.erases.get()
+    }
+
+    pub(crate) const fn is_disk_full(&self) -> bool {
+        self.is_disk_full.get()
     }
 
     /// Increases before the store changes anything.
@@ -209,6 +219,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn explain(&self, error: &rusqlite::Error) -> Error {
+        self.is_disk_full.set(self.is_disk_full() || is_disk_full(error));
         let is_refused = error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
         if is_refused && self.is_autocommit() {
             let reason = format!("a constraint or trigger rolled back the transaction ({error})");

@@ -105,8 +105,10 @@ async fn continues_after_the_disk_was_full() {
             .await
     };
     limit(20).await.unwrap();
+    assert_eq!(store.last_disk_full(), None);
     let large = Changes::new().append("j", 1, vec![0; 1_000_000]);
     let error = store.commit(large.clone()).await.unwrap_err();
+    assert!(store.last_disk_full().is_some());
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("disk"), "{error}");
     assert!(store.journal("j", 1, 1).await.unwrap().is_empty());

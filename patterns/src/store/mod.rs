@@ -190,11 +190,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Env::system().timestamp()
     }
 
-    /// Returns the error of a change that failed for lack of space within the last 15 seconds, without I/O. Default: none.
+    /// Returns when a change has last failed because the disk was full, without I/O. Default: never.
     ///
-    /// A [`Service`](crate::Service) is not ready then. Its own check would not notice, because a database on a full disk
-    /// can still overwrite a small item.
-    fn space_shortage(&self) -> Option<String> {
+    /// A [`Service`](crate::Service) is not ready for the next 15 seconds. Its own check might not notice, because a
+    /// database on a full disk can still overwrite a small item.
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
         None
     }
 

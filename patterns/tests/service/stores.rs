@@ -35,6 +35,7 @@ tests! {
     in_memory:
         each_use_of_a_store_ends_readiness_during_its_outage,
         a_store_that_refuses_changes_is_unavailable_but_not_after_one_failure,
+        a_full_disk_ends_readiness_although_small_changes_succeed,
         a_silent_store_delays_no_other_sample,
         a_monitor_does_not_keep_the_store_open;
 }
@@ -125,6 +126,18 @@ async fn a_store_that_refuses_changes_is_unavailable_but_not_after_one_failure(w
     refusals.store(0, Ordering::Relaxed);
     sleep(3 * SECOND).await;
     assert_eq!(announced(), InstanceHealth::Healthy);
+}
+
+async fn a_full_disk_ends_readiness_although_small_changes_succeed(world: &World) {
+    let transport = world.transport().await;
+    let (database, store) = Database::new(transport.env());
+    let running = service(&transport).store(&store).start().await.unwrap();
+    database.run_out_of_space();
+    sleep(10 * SECOND).await;
+    let health = running.monitor().health();
+    assert!(!health.is_ready() && health.problems[0].message.contains("disk is full"));
+    sleep(10 * SECOND).await;
+    assert!(running.monitor().health().is_ready());
 }
 
 async fn a_silent_store_delays_no_other_sample(world: &World) {

@@ -6,6 +6,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::{
     Changes, Store,
@@ -45,13 +46,20 @@ struct State {
     commits: Vec<Commit>,
     status: Status,
     operations: usize,
+    last_disk_full: Option<DateTime<Utc>>,
 }
 
 impl Database {
     /// Returns the database, and the same one as a store.
     pub(crate) fn new(env: &Env) -> (Arc<Self>, Arc<dyn Store>) {
         let store = Arc::new(InMemoryStore::new(env.clone()));
-        let state = State { store, commits: Vec::new(), status: Status::Up, operations: 0 };
+        let state = State {
+            store,
+            commits: Vec::new(),
+            status: Status::Up,
+            operations: 0,
+            last_disk_full: None,
+        };
         let database = Arc::new(Self { env: env.clone(), state: Mutex::new(state) });
         (Arc::clone(&database), database)
     }
@@ -62,6 +70,11 @@ impl Database {
 
     pub(crate) fn set(&self, status: Status) {
         self.state().status = status;
+    }
+
+    /// Reports that a large change has just failed.
+    pub(crate) fn run_out_of_space(&self) {
+        self.state().last_disk_full = Some(self.env.timestamp());
     }
 
     pub(crate) fn operations(&self) -> usize {
@@ -145,6 +158,10 @@ impl Store for Database {
 
     async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
         self.store().await?.messages(after, max).await
+    }
+
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        self.state().last_disk_full
     }
 
     fn subscribe(&self) -> watch::Receiver<()> {

@@ -71,6 +71,7 @@ async fn run(
             Some((outcomes, track)) = transactions.next() => {
                 let ended = queue.finish(&track, outcomes, Env::system().now());
                 deleted += ended.iter().map(|ended| ended.commit.changes.published.len()).sum::<usize>();
+                ended.iter().filter_map(|it| it.result.as_ref().err()).for_each(|it| database.note(it));
                 reply(ended, &work);
             }
             1.. = commits.recv_many(&mut arrived, MAX_GROUP), if is_idle => {

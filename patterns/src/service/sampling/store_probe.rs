@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use chrono::TimeDelta;
 use postrider_core::{Env, ErrorKind, Escaped};
 use tokio::time::{sleep, timeout};
 
@@ -14,6 +15,9 @@ use crate::{
 
 /// The pause after a failure. One failure alone does not count, because a connection may have been closed while idle.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// Longer than the pauses of sagas, relays and projections between their attempts.
+const FULL_FOR: TimeDelta = TimeDelta::seconds(15);
 
 impl Sampler {
     pub(in crate::service) fn probe(
@@ -64,9 +68,10 @@ async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), String> {
         store.item(PROBE, key).await
     };
     match timeout(TIMEOUT, probe).await {
-        Ok(Ok(_)) => store
-            .space_shortage()
-            .map_or(Ok(()), |cause| Err(format!("the store refuses changes: {}", brief(cause)))),
+        Ok(Ok(_)) if store.last_disk_full().is_some_and(|at| env.timestamp() - at < FULL_FOR) => {
+            Err("the store refuses changes, because its disk is full".to_owned())
+        }
+        Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(format!("the store is unavailable: {}", brief(error))),
         Err(_) => Err(format!("the store has not answered for {} seconds", TIMEOUT.as_secs())),
     }
