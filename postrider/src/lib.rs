@@ -84,8 +84,8 @@ pub use postrider_patterns::{
 #[doc(inline)]
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, decoder, discovery, error, event_sourcing,
-    idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga, service,
-    store, streaming, work_queue,
+    idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga,
+    service, store, streaming, work_queue,
 };
 
 #[doc(hidden)]

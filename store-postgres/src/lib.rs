@@ -475,7 +475,7 @@ fn item(row: &Row) -> Item {
         key: row.get(0),
         version: row.get::<_, i64>(1).unsigned_abs(),
         data: row.get::<_, Vec<u8>>(2).into(),
-        due: row.get::<_, Option<chrono::DateTime<Utc>>>(3),
+        due: row.get::<_, Option<DateTime<Utc>>>(3),
         owner: row.get(4),
     }
 }

@@ -154,6 +154,14 @@ pub(crate) struct Counters {
 pub(crate) struct ConsumedQueue {
     pub(crate) name: String,
     pub(crate) dead_letter_queue: Option<String>,
+    /// The name by which tools find the dead letters. That of an ephemeral subscription has no ID.
+    pub(crate) source: String,
+}
+
+impl ConsumedQueue {
+    pub(crate) fn new(name: &str, dead_letter_queue: Option<String>) -> Self {
+        Self { name: name.to_owned(), dead_letter_queue, source: name.to_owned() }
+    }
 }
 
 impl Counters {
@@ -169,9 +177,8 @@ impl Counters {
     }
 
     /// Records the queues of the loop, with their dead-letter queues.
-    pub(crate) fn consumes(&self, queues: impl IntoIterator<Item = (String, Option<String>)>) {
-        let queue = |(name, dead_letter_queue)| ConsumedQueue { name, dead_letter_queue };
-        self.consumed.get_or_init(|| queues.into_iter().map(queue).collect());
+    pub(crate) fn consumes(&self, queues: impl IntoIterator<Item = ConsumedQueue>) {
+        self.consumed.get_or_init(|| queues.into_iter().collect());
     }
 
     pub(crate) fn add(&self, count: Count) {

@@ -20,6 +20,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct DeadLetterTarget {
     pub(super) queue: String,
+    pub(super) source_queue: String,
     transport: Arc<dyn Transport>,
     naming: Naming,
     topology: Topology,
@@ -37,6 +38,7 @@ impl DeadLetterTarget {
     ) -> Self {
         Self {
             queue: naming.dead_letter_queue(source_queue),
+            source_queue: source_queue.to_owned(),
             transport: Arc::clone(transport),
             naming: naming.clone(),
             topology: dead_letter_topology(naming, source_queue),

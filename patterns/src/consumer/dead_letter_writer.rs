@@ -13,7 +13,7 @@ use postrider_core::{
 use tokio_util::sync::DropGuard;
 
 use super::{
-    Counters,
+    ConsumedQueue, Counters,
     dead_letter_target::DeadLetterTarget,
     paused::{PauseGuard, PausedQueue},
     requeue::Copies,
@@ -79,8 +79,10 @@ impl DeadLetterWriter {
     }
 
     /// Retries share the publisher.
-    pub(super) fn dead_letter_queue(&self) -> &str {
-        &self.target.queue
+    /// Describes the queue whose dead letters this writes.
+    pub(super) fn consumed(&self, queue: &str) -> ConsumedQueue {
+        let source = self.target.source_queue.clone();
+        ConsumedQueue { source, ..ConsumedQueue::new(queue, Some(self.target.queue.clone())) }
     }
 
     pub(super) fn copies(&self) -> Copies {

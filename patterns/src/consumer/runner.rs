@@ -209,8 +209,7 @@ impl<P: Process> Runner<P> {
     fn spawn(self, consumer: Consumer, source: Option<Source>, queue: &str) -> Running {
         let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
-        let dead_letter_queue = self.dead_letters.dead_letter_queue().to_owned();
-        counters.consumes([(queue.to_owned(), Some(dead_letter_queue))]);
+        counters.consumes([self.dead_letters.consumed(queue)]);
         let consume_loop = ConsumeLoop {
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: JoinSet::new(),

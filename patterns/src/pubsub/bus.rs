@@ -22,8 +22,8 @@ use super::{
 use crate::{
     codec::{Codec, Limits},
     consumer::{
-        ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, PutBack, RetryMode,
-        Runner, Running,
+        ConsumedQueue, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, PutBack,
+        RetryMode, Runner, Running,
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
@@ -470,7 +470,8 @@ impl Inner {
         let Some(((source, consumer), losses, partitions)) = ordered else {
             return runner.start(&self.transport, &queue).await;
         };
-        let with_dead_letters = |it: &String| (it.clone(), Some(self.naming.dead_letter_queue(it)));
+        let with_dead_letters =
+            |it: &String| ConsumedQueue::new(it, Some(self.naming.dead_letter_queue(it)));
         counters.consumes(partitions.queues().iter().map(with_dead_letters));
         let blocked_keys = |queue: &String| {
             let dead_letters = DeadLetters::of(&self.transport, queue.clone());

@@ -2,10 +2,11 @@
 
 use super::{
     health::{PartState, ServiceHealth, ServiceMonitor},
-    inventory::{PartEntry, QueueEntry},
+    inventory::{Inventory, PartEntry, QueueEntry, StoreEntry, is_relay},
+    part::Phase,
     remote::Pauses,
-    sampling::Sample,
-    snapshot::{LastError, PartSnapshot, QueueSnapshot, ServiceSnapshot},
+    sampling::{Progress, Sample},
+    snapshot::{LastError, OutboxSnapshot, PartSnapshot, QueueSnapshot, ServiceSnapshot},
 };
 use crate::consumer::{Gauge, RunStats};
 
@@ -27,39 +28,72 @@ impl ServiceMonitor {
             phase: health.phase.as_str().to_owned(),
             live: health.is_live(),
             ready: health.is_ready(),
-            parts: inventory.parts.iter().map(|entry| part(entry, &health, &self.pauses)).collect(),
+            parts: inventory
+                .parts
+                .iter()
+                .map(|entry| part(entry, inventory, &health, &self.pauses))
+                .collect(),
             sends: inventory.sent.list(),
-            outbox: None,
+            outbox: outbox(inventory.stores.iter()),
             problems: health.problems,
         }
     }
 }
 
-fn part(entry: &PartEntry, health: &ServiceHealth, pauses: &Pauses) -> PartSnapshot {
+/// Adds up the outboxes of the stores. `None` without a store, or if one is unknown.
+fn outbox<'a>(stores: impl Iterator<Item = &'a StoreEntry>) -> Option<OutboxSnapshot> {
+    let outboxes: Option<Vec<_>> = stores.map(|store| store.outbox.value()).collect();
+    outboxes?.into_iter().reduce(|sum, next| OutboxSnapshot {
+        waiting: sum.waiting + next.waiting,
+        oldest_age_seconds: sum.oldest_age_seconds.max(next.oldest_age_seconds),
+        unpublished: sum.unpublished + next.unpublished,
+    })
+}
+
+fn part(
+    entry: &PartEntry,
+    inventory: &Inventory,
+    health: &ServiceHealth,
+    pauses: &Pauses,
+) -> PartSnapshot {
     let pause = pauses.switch(&entry.name);
-    let loops = || health.parts.iter().filter(|it| it.part == entry.name);
-    let state = loops().map(|it| &it.state).find(|it| !matches!(it, PartState::Consuming));
     let working = if pause.is_paused() { "paused" } else { PartState::Consuming.as_str() };
+    let mut states = health.parts.iter().filter(|it| it.part == entry.name).map(|it| &it.state);
+    let state = states.find(|it| !matches!(it, PartState::Consuming));
     // The relay of sagas would count their events as sagas.
-    let stats = loops().filter(|it| entry.name != "sagas" || it.queue != "outbox");
-    let stats = stats.map(|it| it.stats).fold(RunStats::default(), RunStats::plus);
+    let is_counted = |it: &&Gauge| entry.phase == Phase::Relays || !is_relay(entry.phase, it);
+    let stats = entry.gauges.iter().filter(is_counted).map(|it| it.counters.stats());
+    let stats = stats.fold(RunStats::default(), RunStats::plus);
     let last_error = entry.gauges.iter().filter_map(|it| it.counters.last_failure.get()).max();
-    let queues: Vec<_> = entry.queues.iter().map(queue).collect();
-    let waiting = queues.iter().map(|queue| queue.waiting).sum::<Option<u64>>();
-    PartSnapshot {
+    let mut part = PartSnapshot {
         name: entry.name.clone(),
         state: state.map_or(working, PartState::as_str).to_owned(),
         is_paused: pause.is_paused(),
         pause_refusal: pause.refusal().map(str::to_owned),
         handles: entry.handles.clone(),
+        queues: entry.queues.iter().map(queue).collect(),
         declares: entry.declares.clone(),
         last_error: last_error.map(|(at, message)| LastError { at, message }),
-        backlog: waiting.filter(|_| !queues.is_empty()),
-        projection_lag: None,
-        stuck_sagas: None,
         counters: stats.by_name().into_iter().map(|(name, n)| (name.to_owned(), n)).collect(),
-        queues,
+        ..PartSnapshot::default()
+    };
+    match entry.progress.as_ref().map(Sample::value) {
+        Some(Some(Progress::Projection { lag })) => {
+            (part.backlog, part.projection_lag) = (Some(lag), Some(lag));
+        }
+        Some(Some(Progress::Sagas { unfinished, stuck })) => {
+            (part.backlog, part.stuck_sagas) = (Some(unfinished), Some(stuck));
+        }
+        None if entry.phase == Phase::Relays => {
+            let stores = inventory.stores.iter().filter(|store| store.parts.contains(&entry.name));
+            part.backlog = outbox(stores).map(|outbox| outbox.waiting);
+        }
+        None if !part.queues.is_empty() => {
+            part.backlog = part.queues.iter().map(|queue| queue.waiting).sum();
+        }
+        _ => {}
     }
+    part
 }
 
 fn queue(entry: &QueueEntry) -> QueueSnapshot {

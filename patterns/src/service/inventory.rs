@@ -6,9 +6,9 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Address, Transport};
 
 use super::{
-    part::RunningPart,
-    sampling::{Sample, Sampler},
-    snapshot::Problem,
+    part::{Phase, RunningPart},
+    sampling::{Progress, Sample, Sampler},
+    snapshot::{OutboxSnapshot, Problem},
 };
 use crate::{
     consumer::{ConsumedQueue, Gauge},
@@ -33,6 +33,9 @@ pub(super) struct PartEntry {
     pub(super) declares: Vec<String>,
     pub(super) gauges: Vec<Gauge>,
     pub(super) queues: Vec<QueueEntry>,
+    /// For projections and sagas.
+    pub(super) progress: Option<Sample<Progress>>,
+    pub(super) phase: Phase,
 }
 
 #[derive(Debug)]
@@ -48,7 +51,9 @@ pub(super) struct QueueEntry {
 pub(super) struct StoreEntry {
     /// The names of the parts that need the store.
     pub(super) parts: Vec<String>,
-    pub(super) probe: Sample<()>,
+    probe: Sample<()>,
+    pub(super) outbox: Sample<OutboxSnapshot>,
+    absent_tenants: Sample<()>,
 }
 
 impl Inventory {
@@ -68,7 +73,11 @@ impl Inventory {
         }
         let store = |store: &Arc<dyn Store>| {
             let users = parts.iter().filter(|part| contains(&part.stores, store));
+            let relay =
+                users.clone().find_map(|part| Some((part.plan.part.clone(), relay_of(part)?)));
             StoreEntry {
+                outbox: sampler.outbox(store, relay),
+                absent_tenants: sampler.absent_tenants(store),
                 parts: users.map(|part| part.plan.part.clone()).collect(),
                 probe: sampler.probe(service, store),
             }
@@ -88,6 +97,9 @@ impl Inventory {
         for store in &self.stores {
             problems.extend(store.problems());
         }
+        for progress in self.parts.iter().flat_map(|part| &part.progress) {
+            problems.extend(progress.problems());
+        }
         for queue in self.parts.iter().flat_map(|part| &part.queues) {
             problems.extend(queue.waiting.problems());
             problems.extend(queue.dead_letters.iter().flat_map(Sample::problems));
@@ -106,12 +118,22 @@ fn contains(stores: &[Arc<dyn Store>], store: &Arc<dyn Store>) -> bool {
     stores.iter().any(|it| Arc::ptr_eq(it, store))
 }
 
+fn relay_of(part: &RunningPart) -> Option<Gauge> {
+    part.gauges().into_iter().find(|gauge| is_relay(part.phase, gauge))
+}
+
+pub(super) fn is_relay(phase: Phase, gauge: &Gauge) -> bool {
+    matches!(phase, Phase::Sagas | Phase::Relays) && &*gauge.queue == "outbox"
+}
+
 impl StoreEntry {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.probe.problems();
         if let [part] = &self.parts[..] {
             problems.iter_mut().for_each(|problem| problem.part = Some(part.clone()));
         }
+        problems.extend(self.outbox.problems());
+        problems.extend(self.absent_tenants.problems());
         problems
     }
 }
@@ -127,7 +149,7 @@ impl PartEntry {
                     gauge: (index == 0).then(|| gauge.clone()),
                     waiting: sampler.waiting(&name, &queue.name, gauge),
                     dead_letters: dead_letters
-                        .map(|it| sampler.dead_letters(&name, &queue.name, it)),
+                        .map(|it| sampler.dead_letters(&name, &queue.source, it)),
                     queue: queue.clone(),
                 });
             }
@@ -139,6 +161,9 @@ impl PartEntry {
             handles
                 .extend(queues.iter().map(|it| Route::new(RouteKind::Message, "", &address(it))));
         }
-        Self { name, handles, declares: part.plan.declarations(), gauges, queues }
+        let work = part.started.work().zip(gauges.first());
+        let progress = work.map(|(work, gauge)| sampler.progress(&name, work, gauge));
+        let (declares, phase) = (part.plan.declarations(), part.phase);
+        Self { name, handles, declares, gauges, queues, progress, phase }
     }
 }

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Result, Transport};
 use tokio_util::sync::CancellationToken;
 
-use super::plan::PartPlan;
+use super::{plan::PartPlan, sampling::Work};
 use crate::{
     consumer::{ConsumerPlan, Gauge, Running, StopReport},
     store::Store,
@@ -58,6 +58,10 @@ pub(super) trait Part: Send {
 /// A part that runs. Dropping it stops it at once.
 pub(super) trait Started: Send + Sync {
     fn gauges(&self) -> Vec<Gauge>;
+
+    fn work(&self) -> Option<Work> {
+        None
+    }
 
     /// Stops at once when `abort` is cancelled.
     fn stop(

@@ -6,15 +6,19 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Result, Transport};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::part::{Part, Phase, Started, Starting, starting};
+use super::{
+    part::{Part, Phase, Started, Starting, starting},
+    sampling::{ProjectionWork, Work},
+};
 use crate::{
-    consumer::{ConsumerPlan, Gauge, StopReport},
+    consumer::{ConsumerPlan, Gauge, PauseSwitch, Running, StopReport},
     event_sourcing::Projection,
     outbox::{HoldExtension, OutboxRelay},
     pubsub::{EventBus, Subscription},
     routing::{Aggregator, Flow, Router, Splitter},
     rpc::RpcServer,
-    saga::{RunningSagas, Sagas},
+    saga::{RunningSagas, SagaClient, SagaWatch, Sagas},
+    store::Store,
     streaming::StreamReceiver,
     work_queue::Worker,
 };
@@ -125,7 +129,41 @@ impl Part for Projection {
     }
 
     fn start(self: Box<Self>, _: Arc<dyn Transport>) -> Starting {
-        starting((*self).start())
+        let (name, store) = (Projection::name(&self).to_owned(), self.store());
+        starting(async move {
+            Ok(StartedProjection {
+                running: (*self).start().await?,
+                name,
+                store,
+                pause: PauseSwitch::current(),
+            })
+        })
+    }
+}
+
+struct StartedProjection {
+    running: Running,
+    name: String,
+    store: Arc<dyn Store>,
+    pause: PauseSwitch,
+}
+
+impl Started for StartedProjection {
+    fn gauges(&self) -> Vec<Gauge> {
+        self.running.gauges()
+    }
+
+    fn work(&self) -> Option<Work> {
+        let (name, store) = (self.name.clone(), Arc::clone(&self.store));
+        Some(Work::Projection(ProjectionWork { name, store, pause: self.pause.clone() }))
+    }
+
+    fn stop(
+        self: Box<Self>,
+        deadline: Duration,
+        abort: &CancellationToken,
+    ) -> BoxFuture<'_, StopReport> {
+        Box::pin(self.running.stop_or(deadline, abort))
     }
 }
 
@@ -187,6 +225,10 @@ impl StartedSagas {
 impl Started for StartedSagas {
     fn gauges(&self) -> Vec<Gauge> {
         self.sagas.gauges()
+    }
+
+    fn work(&self) -> Option<Work> {
+        Some(Work::Sagas(SagaWatch::new(SagaClient::clone(&self.sagas))))
     }
 
     fn stop(

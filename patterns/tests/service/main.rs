@@ -21,6 +21,7 @@ mod stalls;
 mod start;
 mod start_order;
 mod stop;
+mod stored_work;
 mod stores;
 
 use std::{process::ExitCode, sync::Arc, time::Duration};
@@ -97,6 +98,7 @@ fn main() -> ExitCode {
         durable::TESTS,
         snapshot::TESTS,
         stores::TESTS,
+        stored_work::TESTS,
         announcement::TESTS,
         outage::TESTS,
         operations::surveys::TESTS,

@@ -179,6 +179,7 @@ async fn lists_each_partition_with_its_dead_letters(world: &World) {
         assert_eq!(dead_letters, Some(1), "{part:?}");
         assert!(part.last_error.as_ref().unwrap().message.contains("no such order"));
     }
+    assert_eq!(snapshot.problems[1].subject.as_deref(), Some("cache"));
 }
 
 async fn keeps_the_last_error_of_calls_but_no_rejection(world: &World) {

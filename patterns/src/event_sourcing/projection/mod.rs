@@ -143,8 +143,12 @@ impl Projection {
         &self.name
     }
 
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
+    }
+
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
-        self.handler().map(|_| ConsumerPlan::empty().using([Arc::clone(&self.store)]))
+        self.handler().map(|_| ConsumerPlan::empty().using([self.store()]))
     }
 
     fn handler(&self) -> Result<Handler> {

@@ -87,6 +87,7 @@ impl ProjectionTask {
                         error = %Escaped(&error), projection = self.name,
                         "projection failed; retrying"
                     );
+                    self.counters.last_failure.set(self.store.timestamp(), &error);
                     store_backoff.next_delay()
                 }
             };
@@ -132,6 +133,7 @@ impl ProjectionTask {
                 Ok(stored) if stored == checkpoint => self.clear_failure(failed).await?,
                 Ok(_changed_by_another) => break,
                 Err(error) => {
+                    self.counters.last_failure.set(self.store.timestamp(), &error);
                     failed.position = last.position;
                     if count > 1 {
                         return self.report_batch(&error, count, &first, &last).await;

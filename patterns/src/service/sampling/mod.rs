@@ -2,16 +2,20 @@
 //!
 //! Each queue and store has a loop of its own. One that does not answer therefore delays no other.
 
+mod outbox;
 mod queues;
 mod store_probe;
+mod work;
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use postrider_core::Transport;
-use tokio::sync::watch;
+use postrider_core::{Result, Transport};
+use tokio::{sync::watch, time::timeout};
 
+pub(super) use self::work::{Progress, ProjectionWork, Work};
 use super::snapshot::Problem;
+use crate::consumer::brief;
 
 /// The pause between two readings. With it, each problem shows within 15 seconds.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -35,6 +39,24 @@ impl<T> Reading<T> {
 }
 
 type Output<T> = watch::Sender<Reading<T>>;
+
+/// Reads from a store. After a failure, the value of `output` is unknown.
+///
+/// An outage keeps the earlier problems, and is itself reported by the probe. Any other error is the problem `unreadable`.
+async fn read<R, T>(
+    reading: impl Future<Output = Result<R>>,
+    output: &Output<T>,
+    unreadable: impl FnOnce(String) -> Problem,
+) -> Option<R> {
+    match timeout(TIMEOUT, reading).await {
+        Ok(Ok(value)) => return Some(value),
+        Ok(Err(error)) if !error.is_retryable() => {
+            output.send_replace(Reading { value: None, problems: vec![unreadable(brief(error))] });
+        }
+        _ => output.send_modify(|reading| reading.value = None),
+    }
+    None
+}
 
 /// The latest result of a loop. It is unknown before the first reading, and after the service has begun to stop.
 #[derive(Debug, Clone)]

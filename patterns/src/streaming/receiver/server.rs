@@ -203,7 +203,7 @@ impl StreamReceiver {
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let options = ConsumerOptions::default().with_prefetch(PREFETCH);
         let counters = Arc::new(Counters::on(&**transport, &queue));
-        counters.consumes([(queue.clone(), None)]);
+        counters.consumes([consumer::ConsumedQueue::new(&queue, None)]);
         let consumer = offers.consume(options, &counters).await?;
         let control = LoopControl::default();
         let lingering = settings.concurrency.saturating_mul(MAX_LINGERING);

@@ -1,0 +1,146 @@
+//! Finds messages that stay in an outbox, and the work of tenants that are not running.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT, read};
+use crate::{
+    consumer::Gauge,
+    outbox::OutboxStatus,
+    service::{
+        problems::counted,
+        snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
+    },
+    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, TenantInfo, Tenants},
+};
+
+/// A message that is the oldest for this time is not being published.
+const MAX_STANDSTILL: Duration = Duration::from_secs(8);
+
+/// A relay that publishes older messages does not keep up.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// Counting takes time in proportion to the work that waits. Above this number, the pauses grow with that time.
+const MANY: u64 = 10_000;
+const PAUSE_FACTOR: u32 = 100;
+
+/// The last error of a relay is the cause for so long. It retries more often.
+const RELEVANT_ERROR: Duration = Duration::from_secs(60);
+
+impl Sampler {
+    /// `relay` is the part that publishes this outbox, with its loop.
+    pub(in crate::service) fn outbox(
+        &mut self,
+        store: &Arc<dyn Store>,
+        relay: Option<(String, Gauge)>,
+    ) -> Sample<OutboxSnapshot> {
+        let (env, tenant) = (self.transport.env().clone(), Tenant::of(&self.transport));
+        let store = Arc::clone(store);
+        self.add(|output| async move {
+            let problem = |severity, message| Problem {
+                part: relay.as_ref().map(|(part, _)| part.clone()),
+                ..Problem::new(severity, ProblemKind::Outbox, message)
+            };
+            let unreadable = |error| problem(Severity::Degraded, format!("the outbox cannot be read: {error}"));
+            let mut oldest: Option<(u64, Instant)> = None;
+            loop {
+                let start = env.now();
+                let Some(status) = read(OutboxStatus::read_for(&store, &tenant), &output, &unreadable).await else {
+                    // No relay could work meanwhile.
+                    oldest = None;
+                    sleep(INTERVAL).await;
+                    continue;
+                };
+                let OutboxStatus { waiting, unpublished, .. } = status;
+                let (now, time, had_messages) = (env.now(), env.timestamp(), oldest.is_some());
+                let first_seen = |id| oldest.filter(|(earlier, _)| *earlier == id).unwrap_or((id, now));
+                oldest = status.oldest_id.map(first_seen);
+                let standstill = oldest.map_or(Duration::ZERO, |(_, since)| now - since);
+                // A message that an operator has returned to the outbox is old, but has not waited.
+                let created = status.oldest_at.filter(|_| had_messages);
+                let age = created.map_or(Duration::ZERO, |at| since(at, time)).max(standstill);
+                let stays = (standstill >= MAX_STANDSTILL || age > MAX_AGE).then(|| {
+                    let messages = counted(waiting, "message waits", "messages wait");
+                    let cause = cause(&status, relay.as_ref().map(|(_, gauge)| gauge), time);
+                    let message = format!("{messages} in the outbox, the oldest for {} seconds{cause}", age.as_secs());
+                    problem(Severity::Degraded, message)
+                });
+                let set_aside = (unpublished > 0).then(|| {
+                    let messages = counted(unpublished, "message", "messages");
+                    let message = format!("{messages} of the outbox could not be published; see `postrider messages list`");
+                    problem(Severity::Notice, message)
+                });
+                let outbox = OutboxSnapshot { waiting, oldest_age_seconds: age.as_secs(), unpublished };
+                output.send_replace(Reading::new(outbox, stays.into_iter().chain(set_aside)));
+                sleep(pause(INTERVAL, waiting + unpublished, now - start)).await;
+            }
+        })
+    }
+
+    pub(in crate::service) fn absent_tenants(&mut self, store: &Arc<dyn Store>) -> Sample<()> {
+        let (env, own) = (self.transport.env().clone(), Tenant::of(&self.transport));
+        let tenants = Tenants::new(store).with_env(env.clone());
+        let has_tenants = store.supports(StoreFeature::Tenants);
+        self.add(|output| async move {
+            if !has_tenants {
+                return;
+            }
+            let mut earlier = BTreeSet::new();
+            loop {
+                let start = env.now();
+                // The probe reports errors of the store.
+                let listed = timeout(TIMEOUT, tenants.list()).await.ok().and_then(Result::ok);
+                let mut listed = listed.unwrap_or_default();
+                let work = listed.iter().map(|it| it.messages + it.sagas).sum();
+                listed.retain(|it| !it.is_running && !it.tenant.is_none() && it.tenant != own);
+                // After its start or an outage, a tenant needs some time to record its presence.
+                let absent = listed.iter().filter(|it| earlier.contains(&it.tenant));
+                output.send_replace(Reading::new((), absent.flat_map(|it| work_of(it, &own))));
+                earlier = listed.into_iter().map(|it| it.tenant).collect();
+                sleep(pause(PRESENCE_INTERVAL, work, env.now() - start)).await;
+            }
+        })
+    }
+}
+
+fn since(earlier: DateTime<Utc>, now: DateTime<Utc>) -> Duration {
+    (now - earlier).to_std().unwrap_or_default()
+}
+
+fn pause(usual: Duration, counted: u64, took: Duration) -> Duration {
+    if counted < MANY { usual } else { (took * PAUSE_FACTOR).clamp(usual, usual * 10) }
+}
+
+fn cause(status: &OutboxStatus, relay: Option<&Gauge>, now: DateTime<Utc>) -> String {
+    if !status.has_relay {
+        return ": no relay is running".to_owned();
+    }
+    let failure = relay.and_then(|relay| relay.counters.last_failure.get());
+    let failure = failure.filter(|(at, _)| since(*at, now) < RELEVANT_ERROR);
+    failure.map(|(_, error)| format!(": {error}")).unwrap_or_default()
+}
+
+fn work_of(absent: &TenantInfo, own: &Tenant) -> impl Iterator<Item = Problem> {
+    let TenantInfo { tenant, sagas, last_seen, .. } = absent;
+    // A relay on the same virtual host publishes for a tenant that never had one.
+    let is_adopted = last_seen.is_none() && tenant.shares_virtual_host(own);
+    let messages = if is_adopted { 0 } else { absent.messages };
+    let work = [
+        (ProblemKind::Saga, *sagas, "saga waits", "sagas wait"),
+        (
+            ProblemKind::Outbox,
+            messages,
+            "message in the outbox waits",
+            "messages in the outbox wait",
+        ),
+    ];
+    work.into_iter().filter(|(_, count, ..)| *count > 0).map(move |(kind, count, one, several)| {
+        let message = format!(
+            "{} for tenant '{tenant}', which is not running; start it, or use `postrider tenants reassign`",
+            counted(count, one, several)
+        );
+        Problem::new(Severity::Notice, kind, message)
+    })
+}
