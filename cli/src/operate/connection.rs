@@ -59,6 +59,10 @@ impl StoreOption {
         advise(postrider::store(&self.url()?).await, "--store").map(drop)
     }
 
+    pub(crate) const fn is_set(&self) -> bool {
+        self.store.is_some()
+    }
+
     pub(crate) fn postgres_url(&self) -> Option<&str> {
         self.store.as_deref().filter(|url| url.to_ascii_lowercase().starts_with("postgres"))
     }

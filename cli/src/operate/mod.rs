@@ -6,13 +6,17 @@ mod call;
 mod completions;
 mod connection;
 mod dead_letters;
+mod fleet;
+mod forget;
 mod json_input;
 mod messages;
 mod migrate;
 mod output;
+mod pause;
 mod publish;
 mod sagas;
 mod services;
+mod status;
 mod submit;
 mod tail;
 mod tenants;
@@ -25,6 +29,14 @@ use crate::Result;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
+    /// Show problems, services, instances and queues
+    Status(status::Arguments),
+    /// Stop a part of a service from taking messages, on all instances
+    Pause(pause::Arguments),
+    /// Let a paused part take messages again
+    Resume(pause::Arguments),
+    /// Remove a retired service from the status
+    Forget(forget::Arguments),
     /// List sagas, and help those that are stuck
     Sagas(sagas::Arguments),
     /// List dead letters, redrive or discard them
@@ -55,6 +67,10 @@ pub(crate) enum Command {
 impl Command {
     pub(crate) async fn run(self) -> Result<String> {
         match self {
+            Self::Status(arguments) => status::run(arguments).await,
+            Self::Pause(arguments) => pause::run(arguments, true).await,
+            Self::Resume(arguments) => pause::run(arguments, false).await,
+            Self::Forget(arguments) => forget::run(arguments).await,
             Self::Sagas(arguments) => sagas::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,

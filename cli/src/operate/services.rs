@@ -16,15 +16,15 @@ pub(crate) struct Services {
     broker: BrokerOption,
     /// Prefix of the services' queues and exchanges, such as staging.
     #[arg(long, env = "POSTRIDER_PREFIX", default_value = "", hide_default_value = true)]
-    prefix: String,
+    pub(crate) prefix: String,
 }
 
 impl Services {
     /// Connects, runs `command`, and closes the connection.
-    pub(crate) async fn with(
+    pub(crate) async fn with<T>(
         self,
-        command: impl AsyncFnOnce(&Arc<dyn Transport>, &Naming) -> Result<String>,
-    ) -> Result<String> {
+        command: impl AsyncFnOnce(&Arc<dyn Transport>, &Naming) -> Result<T>,
+    ) -> Result<T> {
         let naming = Naming::default().prefixed(&self.prefix);
         // Handlers accept both codecs, and only JSON passes the input on unchanged.
         let defaults = Defaults::new().naming(naming.clone()).codec(Codec::Json);

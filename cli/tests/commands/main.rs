@@ -7,6 +7,7 @@ mod messages;
 mod new;
 mod sagas;
 mod sending;
+mod status;
 mod tenants;
 mod topology;
 mod usage;

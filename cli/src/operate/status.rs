@@ -1,0 +1,153 @@
+//! The command `status`.
+
+use std::{sync::Arc, time::Duration};
+
+use clap::Args;
+use postrider::{
+    Store,
+    operations::{
+        FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview, shell_word,
+    },
+    service::{ProblemKind, ServiceSnapshot, Severity},
+};
+use tokio::time::timeout;
+
+use super::{
+    connection::{StoreOption, UsageError},
+    fleet::FleetOptions,
+    output::{self, printable, short, table},
+};
+use crate::Result;
+
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    /// Show only this service, with its parts
+    service: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    fleet: FleetOptions,
+    #[command(flatten)]
+    store: StoreOption,
+}
+
+pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) -> Result<String> {
+    let (store, store_problem) = open(store).await?;
+    let prefix = fleet.services.prefix.clone();
+    let surveying = fleet.with(async |fleet| match store {
+        Some(store) => fleet.store(store).survey().await,
+        None => fleet.survey().await,
+    });
+    let mut overview = surveying.await?;
+    overview.problems.splice(..0, store_problem);
+    if let Some(service) = &service {
+        overview = overview.only(service)?;
+    }
+    if json { output::json(&overview) } else { Ok(text(&overview, service.is_some(), &prefix)) }
+}
+
+/// A store that cannot be opened is a problem to show, because the operator may be looking for just that.
+async fn open(store: StoreOption) -> Result<(Option<Arc<dyn Store>>, Option<FleetProblem>)> {
+    if !store.is_set() {
+        return Ok((None, None));
+    }
+    let cause = match timeout(STORE_TIMEOUT, store.open()).await {
+        Ok(Ok(store)) => return Ok((Some(store), None)),
+        Ok(Err(error)) if error.is::<UsageError>() => return Err(error),
+        Ok(Err(error)) => error.to_string(),
+        Err(_elapsed) => format!("it has not answered for {STORE_TIMEOUT:?}"),
+    };
+    let mut problem = FleetProblem::default();
+    (problem.severity, problem.kind) = (Severity::Down, ProblemKind::Store);
+    problem.message = format!("the store cannot be opened: {cause}");
+    Ok((None, Some(problem)))
+}
+
+fn text(overview: &Overview, has_parts: bool, prefix: &str) -> String {
+    let Overview { problems, services, queues, .. } = overview;
+    let mut sections = Vec::new();
+    if !problems.is_empty() {
+        sections.push(problems.iter().map(|it| problem(it, prefix)).collect());
+    } else if !services.is_empty() {
+        sections.push("No problems.\n".to_owned());
+    }
+    if services.is_empty() {
+        let advice = "No service is known. Check the virtual host of --broker, and --prefix.\n";
+        sections.push(advice.to_owned());
+        return sections.join("\n");
+    }
+    sections.push(table(["SERVICE", "STATE", "INSTANCES", "PARTS"], services.iter().map(service)));
+    let instances: Vec<_> = services.iter().flat_map(|it| &it.instances).map(instance).collect();
+    if !instances.is_empty() {
+        sections.push(table(["INSTANCE", "SERVICE", "HOST", "STATE", "STARTED"], instances));
+    }
+    let parts: Vec<_> = services.iter().flat_map(|it| &it.parts).map(part).collect();
+    if has_parts && !parts.is_empty() {
+        sections.push(table(["PART", "STATE", "BACKLOG", "HANDLED", "LAST ERROR"], parts));
+    }
+    if !queues.is_empty() {
+        let header = ["QUEUE", "SERVICE", "WAITING", "UNSETTLED", "CONSUMERS", "DEAD LETTERS"];
+        sections.push(table(header, queues.iter().map(queue)));
+    }
+    sections.join("\n")
+}
+
+fn problem(problem: &FleetProblem, prefix: &str) -> String {
+    let severity = output::name(problem.severity).to_uppercase();
+    let service = problem.service.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+    let mut lines = vec![format!("{severity:<8}  {service}{}", problem.message)];
+    for mut command in problem.commands() {
+        if problem.kind == ProblemKind::Paused && !prefix.is_empty() {
+            command =
+                command.replacen("resume", &format!("resume --prefix={}", shell_word(prefix)), 1);
+        }
+        lines.push(format!("{:10}  {command}", ""));
+    }
+    lines.iter().map(|line| printable(line) + "\n").collect()
+}
+
+fn service(service: &ServiceOverview) -> [String; 4] {
+    let state = match service.severity {
+        Some(severity @ (Severity::Down | Severity::Degraded)) => output::name(severity),
+        _ => "ok".to_owned(),
+    };
+    let (instances, parts) = (service.instances.len(), service.parts.len());
+    [short(&service.name), state, instances.to_string(), parts.to_string()]
+}
+
+fn instance(instance: &ServiceSnapshot) -> [String; 5] {
+    let state = match &*instance.phase {
+        "running" if instance.ready => "ready",
+        "running" if instance.live => "not ready",
+        "running" => "not live",
+        phase => phase,
+    };
+    let started = instance.started_at.format("%F %T UTC").to_string();
+    [&*instance.instance, &instance.service, &instance.host, state, &started].map(short)
+}
+
+fn part(part: &PartOverview) -> [String; 5] {
+    let state = if part.is_paused { "paused" } else { &part.state };
+    let error = part.last_error.as_ref();
+    let error = error.map(|it| format!("{}: {}", it.at.format("%F %T"), short(&it.message)));
+    let handled = number(part.counters.get("acked").copied());
+    [short(&part.name), short(state), number(part.backlog), handled, error.unwrap_or_default()]
+}
+
+fn queue(queue: &QueueOverview) -> [String; 6] {
+    [
+        short(&queue.name),
+        short(&queue.service),
+        number(queue.waiting),
+        queue.unsettled.to_string(),
+        number(queue.consumers.map(u64::from)),
+        number(queue.dead_letters),
+    ]
+}
+
+fn number(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+}
