@@ -3,6 +3,7 @@
 mod delayed_tasks;
 mod destinations;
 mod last_release;
+mod operations;
 mod permissions;
 mod policies;
 mod support;

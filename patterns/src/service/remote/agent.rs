@@ -3,8 +3,8 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use postrider_core::{
-    Consumer, ConsumerOptions, ErrorKind, Escaped, Message, Publisher, PublisherOptions, Result,
-    Transport,
+    ConnectionState, Consumer, ConsumerOptions, ErrorKind, Escaped, Message, Publisher,
+    PublisherOptions, Result, Transport,
 };
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -84,7 +84,7 @@ impl Server {
             match self.open(&id).await {
                 Ok(opened) => break opened,
                 Err(error) if error.kind() == ErrorKind::Closed => return,
-                Err(error) if error.is_retryable() => {
+                Err(error) if error.is_retryable() || self.is_reconnecting() => {
                     tracing::debug!(error = %Escaped(&error), "surveys not received yet");
                     backoff.wait().await;
                 }
@@ -98,6 +98,11 @@ impl Server {
             () = self.stay_present(&id) => {}
             () = self.stay_listed(&id, &*publisher) => {}
         }
+    }
+
+    /// A refused login is then no lack of permissions.
+    fn is_reconnecting(&self) -> bool {
+        self.link.transport.health().state == ConnectionState::Reconnecting
     }
 
     async fn open(&self, id: &str) -> Result<(BroadcastListener, Arc<dyn Publisher>)> {
