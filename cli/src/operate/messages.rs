@@ -1,7 +1,15 @@
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use postrider::{Error, ErrorKind, Store, dead_letters::DeadMessage, outbox::UnpublishedMessage};
+use postrider::{
+    Store,
+    codec::ReadableBody,
+    core::Envelope,
+    dead_letters::DeadMessage,
+    outbox::{OutboxStatus, UnpublishedMessage},
+    store::OutboxMessage,
+};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -9,9 +17,6 @@ use super::{
     output::{self, short, table},
 };
 use crate::Result;
-
-/// The number of messages that are read at once.
-const PAGE: usize = 100;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -23,17 +28,25 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the messages of the outbox that could not be published
+    /// List the messages that could not be published, then those that wait in the outbox
     List {
+        /// List only the waiting messages
+        #[arg(long)]
+        waiting: bool,
         /// List only messages after this ID
         #[arg(long, value_name = "ID", default_value_t = 0)]
         after: u64,
         /// Maximum number of messages
         #[arg(long, default_value_t = 100)]
         max: usize,
-        /// Print JSON, with the bodies and headers of the messages
+        /// Print JSON, with bodies and headers. Without --waiting, only the unpublished messages
         #[arg(long)]
         json: bool,
+    },
+    /// Print a waiting or unpublished message as JSON, with its decoded body
+    Show {
+        /// ID of the message
+        id: u64,
     },
     /// Return messages to the outbox, so that a running service publishes them
     Publish(Selection),
@@ -51,22 +64,37 @@ struct Selection {
     all: bool,
 }
 
-pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
-    let store = store.open().await?;
-    match command {
-        Command::List { after, max, json } => list(&*store, after, max, json).await,
-        Command::Publish(selection) => {
-            change(&*store, selection, "returned to the outbox", UnpublishedMessage::publish).await
-        }
-        Command::Discard(selection) => {
-            change(&*store, selection, "discarded", UnpublishedMessage::discard).await
-        }
+impl Selection {
+    async fn ids(self, store: &dyn Store) -> postrider::Result<Vec<u64>> {
+        if self.all { UnpublishedMessage::ids(store).await } else { Ok(self.ids) }
     }
 }
 
-async fn list(store: &dyn Store, after: u64, max: usize, json: bool) -> Result<String> {
-    let found = UnpublishedMessage::list(store, after, max).await?;
+pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
+    let store = store.open().await?;
+    let (changed, done) = match command {
+        Command::List { waiting: true, after, max, json } => {
+            return list_waiting(&store, after, max, json).await;
+        }
+        Command::List { after, max, json, .. } => return list(&store, after, max, json).await,
+        Command::Show { id } => return show(&*store, id).await,
+        Command::Publish(selection) => {
+            let ids = selection.ids(&*store).await?;
+            (UnpublishedMessage::publish_all(&*store, &ids).await, "returned to the outbox")
+        }
+        Command::Discard(selection) => {
+            let ids = selection.ids(&*store).await?;
+            (UnpublishedMessage::discard_all(&*store, &ids).await, "discarded")
+        }
+    };
+    Ok(format!("{} {done}\n", changed.map_err(|error| error.message().to_owned())?))
+}
+
+async fn list(store: &Arc<dyn Store>, after: u64, max: usize, json: bool) -> Result<String> {
+    let found = UnpublishedMessage::list(&**store, after, max).await?;
     if json {
+        let to_json =
+            |it: &UnpublishedMessage| to_json(it.id, &it.key, Some(&it.reason), it.envelope());
         return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
     }
     let row = |message: &UnpublishedMessage| {
@@ -74,22 +102,93 @@ async fn list(store: &dyn Store, after: u64, max: usize, json: bool) -> Result<S
         let (key, reason) = (short(&message.key), short(&message.reason));
         [message.id.to_string(), key, destination.unwrap_or_default(), reason]
     };
-    let messages = table(["ID", "KEY", "DESTINATION", "REASON"], found.iter().map(row));
-    let more = match found.last() {
-        Some(last) if found.len() == max => format!("For more, add: --after {}\n", last.id),
-        _ => String::new(),
+    let mut text = table(["ID", "KEY", "DESTINATION", "REASON"], found.iter().map(row));
+    if let Some(last) = found.last().filter(|_| found.len() == max) {
+        text += &format!("For more, add: --after {}\n", last.id);
+    }
+    if after == 0 && !store.messages(0, 1).await?.is_empty() {
+        let unpublished = if found.is_empty() { "No message is unpublished.\n" } else { &text };
+        text = format!("{unpublished}\n{}", list_waiting(store, 0, max, false).await?);
+    }
+    Ok(text)
+}
+
+async fn list_waiting(
+    store: &Arc<dyn Store>,
+    after: u64,
+    max: usize,
+    json: bool,
+) -> Result<String> {
+    let found = store.messages(after, max).await?;
+    if json {
+        let to_json = |it: &OutboxMessage| readable(it.id, &it.key, None, it.envelope());
+        return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
+    }
+    let row = |message: &OutboxMessage| {
+        let (destination, created) = match message.envelope() {
+            Ok(it) => (it.address.to_string(), OutboxStatus::created_at(&it.message)),
+            Err(error) => (short(&error.to_string()), None),
+        };
+        let created = created.map(|time| time.format("%Y-%m-%d %H:%M:%S").to_string());
+        [message.id.to_string(), short(&message.key), destination, created.unwrap_or_default()]
     };
-    Ok(messages + &more)
+    let status = OutboxStatus::read(store).await?;
+    let relay = if status.has_relay { "a relay is running" } else { "no relay is running" };
+    let mut text = format!("{} waiting in the outbox; {relay}\n", status.waiting);
+    text += &table(["ID", "KEY", "DESTINATION", "CREATED (UTC)"], found.iter().map(row));
+    if let Some(last) = found.last().filter(|_| found.len() == max) {
+        text += &format!("For more, add: --waiting --after {}\n", last.id);
+    }
+    Ok(text)
+}
+
+async fn show(store: &dyn Store, id: u64) -> Result<String> {
+    // In this order, a message that is set aside between the queries is found.
+    let waiting = store.messages(id.saturating_sub(1), 1).await?;
+    if let Some(message) = waiting.iter().find(|message| message.id == id) {
+        return output::json(&readable(id, &message.key, None, message.envelope()));
+    }
+    let message = UnpublishedMessage::find(store, id).await?;
+    let message = message.ok_or("no message has this ID; see `postrider messages list`")?;
+    output::json(&readable(id, &message.key, Some(&message.reason), message.envelope()))
+}
+
+/// A message with its body as JSON.
+#[derive(Serialize)]
+struct Readable {
+    #[serde(flatten)]
+    fields: Value,
+    body: Option<ReadableBody>,
+}
+
+fn readable(
+    id: u64,
+    key: &str,
+    reason: Option<&str>,
+    envelope: postrider::Result<Envelope>,
+) -> Readable {
+    let message = envelope.as_ref().ok().map(|envelope| &envelope.message);
+    let body = message.map(|it| ReadableBody::new(it.content_type.as_deref(), &it.body));
+    let mut fields = to_json(id, key, reason, envelope);
+    if let Some(message) = fields["message"].as_object_mut() {
+        message.remove("body");
+    }
+    Readable { fields, body }
 }
 
 /// The destination and the message are null if they cannot be decoded.
-fn to_json(unpublished: &UnpublishedMessage) -> Value {
-    let envelope = unpublished.envelope().ok();
+fn to_json(
+    id: u64,
+    key: &str,
+    reason: Option<&str>,
+    envelope: postrider::Result<Envelope>,
+) -> Value {
+    let envelope = envelope.ok();
     let mut json = json!({
-        "id": unpublished.id,
-        "key": unpublished.key,
+        "id": id,
+        "key": key,
         "destination": envelope.as_ref().map(|envelope| envelope.address.to_string()),
-        "reason": unpublished.reason,
+        "reason": reason,
         // The readable form of messages.
         "message": envelope.map(|envelope| DeadMessage::new(Arc::new(envelope))),
     });
@@ -98,56 +197,4 @@ fn to_json(unpublished: &UnpublishedMessage) -> Value {
         message.remove("summary");
     }
     json
-}
-
-/// Publishes or discards the selected messages. `done` describes the result.
-async fn change(
-    store: &dyn Store,
-    Selection { ids, all }: Selection,
-    done: &str,
-    change: impl AsyncFn(&UnpublishedMessage, &dyn Store) -> postrider::Result<()>,
-) -> Result<String> {
-    let ids = if all { all_ids(store).await? } else { ids };
-    let (mut count, mut problem) = (0, None);
-    for id in &ids {
-        let result = match find(store, *id).await {
-            Ok(message) => change(&message, store).await,
-            Err(error) => Err(error),
-        };
-        let Err(error) = result else {
-            count += 1;
-            continue;
-        };
-        problem = Some(format!("message {id}: {error}"));
-        // The store is unavailable. Other errors concern only this message.
-        if error.is_retryable() {
-            break;
-        }
-    }
-    match problem {
-        Some(problem) => Err(format!("{count} of {} {done}; {problem}", ids.len()).into()),
-        None => Ok(format!("{count} {done}\n")),
-    }
-}
-
-/// Returns the IDs of all messages. They are read before the first message is published: if it fails again, it gets a
-/// new ID, and would be published without end.
-async fn all_ids(store: &dyn Store) -> Result<Vec<u64>> {
-    let mut ids = Vec::new();
-    loop {
-        let after = ids.last().copied().unwrap_or_default();
-        let page = UnpublishedMessage::list(store, after, PAGE).await?;
-        if page.is_empty() {
-            return Ok(ids);
-        }
-        ids.extend(page.iter().map(|message| message.id));
-    }
-}
-
-async fn find(store: &dyn Store, id: u64) -> postrider::Result<UnpublishedMessage> {
-    let next = UnpublishedMessage::list(store, id.saturating_sub(1), 1).await?;
-    next.into_iter().find(|message| message.id == id).ok_or_else(|| {
-        let reason = "no unpublished message has this ID; see `postrider messages list`";
-        Error::new(ErrorKind::NotFound, "find", reason)
-    })
 }

@@ -13,6 +13,7 @@ mod messages;
 mod migrate;
 mod output;
 mod pause;
+mod projections;
 mod publish;
 mod sagas;
 mod services;
@@ -41,7 +42,9 @@ pub(crate) enum Command {
     Sagas(sagas::Arguments),
     /// List dead letters, redrive or discard them
     DeadLetters(dead_letters::Arguments),
-    /// List messages that could not be published, publish or discard them
+    /// List projections with their lag, skip a failing event, or rebuild one
+    Projections(projections::Arguments),
+    /// List the messages of the outbox, publish or discard those that could not be published
     Messages(messages::Arguments),
     /// Call a method of a service, or send it a command or a query
     Call(call::Arguments),
@@ -73,6 +76,7 @@ impl Command {
             Self::Forget(arguments) => forget::run(arguments).await,
             Self::Sagas(arguments) => sagas::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
+            Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,
             Self::Call(arguments) => call::run(arguments).await,
             Self::Publish(arguments) => publish::run(arguments).await,

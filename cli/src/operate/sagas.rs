@@ -3,21 +3,21 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind, HandlerError,
-    saga::{Cause, JournalEntry, Outcome, Progress, SagaClient, SagaInfo, SagaStatus, StepId},
+    operations::shell_word,
+    saga::{
+        Cause, FailedAttempts, Outcome, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo,
+        SagaQuery, SagaStatus, StepId,
+    },
 };
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
     connection::StoreOption,
-    output::{self, name, short, table},
+    output::{self, name, printable, short, table},
 };
 use crate::Result;
 
 const TIME: &str = "%Y-%m-%d %H:%M:%S";
-
-/// The number of sagas that are read at once.
-const PAGE: usize = 1_000;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -33,7 +33,7 @@ enum Command {
     List(Filter),
     /// Show the state and the steps of a saga
     Show {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
         /// Print JSON
         #[arg(long)]
@@ -41,29 +41,39 @@ enum Command {
     },
     /// Continue a stuck saga, after the cause of its problem was removed
     Retry {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
     },
     /// Record that a step was undone by hand
     Skip {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
         /// Number of the step
         step: StepId,
     },
     /// Supply the result of a step
     Answer {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
         /// Number of the step
         step: StepId,
         /// Result as JSON, such as 7, null or '"text"'
-        #[arg(value_parser = parse_json)]
+        #[arg(value_parser = parse_json, allow_negative_numbers = true)]
         result: Value,
+    },
+    /// Send a signal, which is kept until the saga asks for it
+    Signal {
+        /// ID of the saga, or a unique beginning of it
+        saga: String,
+        /// Name of the signal
+        name: String,
+        /// Value as JSON, such as true or '"text"'
+        #[arg(value_name = "JSON", default_value = "null", value_parser = parse_json, allow_negative_numbers = true)]
+        value: Value,
     },
     /// Undo a saga
     Cancel {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
         /// Reason, which becomes the error of the saga
         #[arg(long, default_value = "cancelled by an operator")]
@@ -71,21 +81,24 @@ enum Command {
     },
     /// Print a saga as a file for `postrider_testkit::saga::replay`
     Export {
-        /// ID of the saga
+        /// ID of the saga, or a unique beginning of it
         saga: String,
     },
 }
 
 #[derive(Args)]
 struct Filter {
-    /// running, compensating, stuck, completed or compensated
-    #[arg(long, value_parser = parse_status)]
-    status: Option<SagaStatus>,
+    /// running, compensating, stuck, completed, compensated, failing, unfinished or all
+    #[arg(long)]
+    status: Option<SagaFilter>,
+    /// List only sagas whose ID begins with this text, also finished ones
+    #[arg(long, value_name = "PREFIX")]
+    id: Option<String>,
     /// Name of the saga function
     #[arg(long)]
     name: Option<String>,
     /// List only sagas after this ID
-    #[arg(long, value_name = "SAGA", default_value = "")]
+    #[arg(long, value_name = "SAGA", default_value = "", allow_hyphen_values = true)]
     after: String,
     /// Maximum number of sagas
     #[arg(long, default_value_t = 100)]
@@ -93,10 +106,6 @@ struct Filter {
     /// Print JSON
     #[arg(long)]
     json: bool,
-}
-
-fn parse_status(text: &str) -> serde_json::Result<SagaStatus> {
-    SagaStatus::deserialize(Value::from(text))
 }
 
 /// Otherwise, clap would accept any text as a JSON string.
@@ -107,37 +116,49 @@ fn parse_json(text: &str) -> std::result::Result<Value, String> {
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
     let sagas = SagaClient::new(&store.open().await?);
-    let (result, saga) = match command {
+    let prefix = match command {
         Command::List(filter) => return list(&sagas, filter).await,
-        Command::Show { saga, json } => return show(&sagas, &saga, json).await,
-        Command::Export { saga } => return export(&sagas, &saga).await,
-        Command::Retry { saga } => (sagas.retry(&saga).await, saga),
-        Command::Skip { saga, step } => (sagas.skip(&saga, step).await, saga),
-        Command::Answer { saga, step, result } => (sagas.answer(&saga, step, &result).await, saga),
-        Command::Cancel { saga, reason } => (sagas.cancel(&saga, &reason).await, saga),
+        Command::Show { saga, json } => return show(&find(&sagas, &saga).await?, json),
+        Command::Export { saga } => return export(&find(&sagas, &saga).await?),
+        Command::Retry { ref saga }
+        | Command::Skip { ref saga, .. }
+        | Command::Answer { ref saga, .. }
+        | Command::Signal { ref saga, .. }
+        | Command::Cancel { ref saga, .. } => saga,
+    };
+    let saga = resolve(&sagas, prefix).await?;
+    let result = match &command {
+        Command::Skip { step, .. } => sagas.skip(&saga, *step).await,
+        Command::Answer { step, result, .. } => sagas.answer(&saga, *step, result).await,
+        Command::Signal { name, value, .. } => sagas.signal(&saga, name, value).await,
+        Command::Cancel { reason, .. } => sagas.cancel(&saga, reason).await,
+        _ => sagas.retry(&saga).await,
     };
     match result {
-        Ok(()) => Ok("stored; a running instance of the service continues the saga\n".to_owned()),
+        Ok(()) => {
+            let resolved =
+                if saga == *prefix { String::new() } else { format!(" {}", printable(&saga)) };
+            Ok(format!("stored; a running instance of the service continues the saga{resolved}\n"))
+        }
         Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {
-            Err(format!("{error}. See its steps with `postrider sagas show {saga}`").into())
+            let end_of_options = if saga.starts_with('-') { "-- " } else { "" };
+            let show = format!("postrider sagas show {end_of_options}{}", shell_word(&saga));
+            Err(format!("{error}. See its steps with `{show}`").into())
         }
         Err(error) => Err(error.into()),
     }
 }
 
 async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
-    let Filter { status, name: function, mut after, max, json } = filter;
-    let mut found = Vec::new();
-    while found.len() < max {
-        let page = sagas.list(status, &after, PAGE).await?;
-        let Some(last) = page.last() else { break };
-        after.clone_from(&last.id);
-        let is_match = |info: &SagaInfo| function.as_ref().is_none_or(|name| *name == info.name);
-        found.extend(page.into_iter().filter(is_match));
-    }
-    found.truncate(max);
+    let Filter { status, id, name: function, after, max, json } = filter;
+    let status =
+        status.unwrap_or(if id.is_some() { SagaFilter::All } else { SagaFilter::Unfinished });
+    let mut query =
+        SagaQuery::new(status, max).with_prefix(id.unwrap_or_default()).with_after(after);
+    query.name = function;
+    let page = sagas.page(&query).await?;
     if json {
-        return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
+        return output::json(&page.sagas.iter().map(to_json).collect::<Vec<_>>());
     }
     let row = |info: &SagaInfo| {
         let started = info.started_at.format(TIME).to_string();
@@ -145,23 +166,35 @@ async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
         [info.id.clone(), info.name.clone(), name(info.status), started, problem]
     };
     let header = ["SAGA", "NAME", "STATUS", "STARTED (UTC)", "PROBLEM"];
-    let sagas = table(header, found.iter().map(row));
-    let more = match found.last() {
-        Some(last) if found.len() == max => format!("For more, add: --after '{}'\n", last.id),
-        _ => String::new(),
-    };
-    Ok(sagas + &more)
+    let mut text = table(header, page.sagas.iter().map(row));
+    if let Some(next) = page.next {
+        text += &format!("For more, add: --after '{}'\n", printable(&next).replace('\'', r"'\''"));
+    }
+    if status == SagaFilter::Status(SagaStatus::Stuck)
+        && !sagas.page(&SagaQuery::new(SagaFilter::Failing, 1)).await?.sagas.is_empty()
+    {
+        text += "Other sagas have a step that keeps failing; see --status failing\n";
+    }
+    Ok(text)
 }
 
-async fn find(sagas: &SagaClient, saga: &str) -> Result<(SagaInfo, Vec<JournalEntry>)> {
-    let info = sagas.status(saga).await?.ok_or_else(|| {
-        format!("there is no saga '{saga}'; list the sagas with `postrider sagas list`")
-    })?;
-    Ok((info, sagas.history(saga).await?))
+async fn resolve(sagas: &SagaClient, prefix: &str) -> Result<String> {
+    sagas.resolve(prefix).await.map_err(|error| match error.kind() {
+        ErrorKind::NotFound => {
+            format!("there is no saga '{prefix}'; list the sagas with `postrider sagas list`")
+                .into()
+        }
+        _ => error.into(),
+    })
 }
 
-async fn show(sagas: &SagaClient, saga: &str, json: bool) -> Result<String> {
-    let (info, journal) = find(sagas, saga).await?;
+async fn find(sagas: &SagaClient, prefix: &str) -> Result<SagaDetails> {
+    let details = sagas.details(&resolve(sagas, prefix).await?).await?;
+    Ok(details.ok_or("the saga was just deleted")?)
+}
+
+fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -> Result<String> {
+    let attempts_of = |id: StepId| attempts.iter().filter(move |attempts| attempts.step == id);
     let outcomes: BTreeMap<StepId, &Outcome> = journal
         .iter()
         .filter_map(|entry| match &entry.cause {
@@ -180,9 +213,11 @@ async fn show(sagas: &SagaClient, saga: &str, json: bool) -> Result<String> {
                 "request": step.request,
                 "result": result,
                 "error": error,
+                "failed_attempts": attempts_of(id).map(attempts_json).collect::<Vec<_>>(),
             })
         });
-        let mut saga = to_json(&info);
+        let mut saga = to_json(info);
+        saga["waiting_commands"] = info.waiting_commands().into();
         saga["steps"] = steps.collect();
         return output::json(&saga);
     }
@@ -192,7 +227,8 @@ async fn show(sagas: &SagaClient, saga: &str, json: bool) -> Result<String> {
         ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
     ];
     facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
-    facts.extend(problem(&info).map(|problem| ["problem".to_owned(), problem]));
+    facts.extend(problem(info).map(|problem| ["problem".to_owned(), problem]));
+    facts.extend(info.waiting_commands().into_iter().map(|it| ["waiting".to_owned(), it]));
     let rows = steps.map(|(id, step, outcome)| {
         let result = match outcome {
             Some(Ok(value)) => value.to_string(),
@@ -200,14 +236,24 @@ async fn show(sagas: &SagaClient, saga: &str, json: bool) -> Result<String> {
             None => String::new(),
         };
         let action = short(&step.request.action.to_string());
-        [id.to_string(), name(step.status), action, short(&result)]
+        let is_failing = info.failing.as_ref().is_some_and(|failing| failing.step == id);
+        let status = if is_failing { "failing".to_owned() } else { name(step.status) };
+        [id.to_string(), status, action, short(&result)]
     });
     let steps = table(["STEP", "STATUS", "ACTION", "RESULT"], rows);
-    Ok(format!("{}\n{steps}", table(["saga", saga], facts)))
+    let failures = attempts.iter().map(|it| {
+        let (undo, last) = (if it.is_undo { " (undo)" } else { "" }, it.last_at.format(TIME));
+        [format!("{}{undo}", it.step), it.count.to_string(), last.to_string(), short(&it.error)]
+    });
+    let mut text = format!("{}\n{steps}", table(["saga", &info.id], facts));
+    if !attempts.is_empty() {
+        text +=
+            &format!("\n{}", table(["STEP", "FAILED ATTEMPTS", "LAST (UTC)", "ERROR"], failures));
+    }
+    Ok(text)
 }
 
-async fn export(sagas: &SagaClient, saga: &str) -> Result<String> {
-    let (info, journal) = find(sagas, saga).await?;
+fn export(SagaDetails { info, journal, .. }: &SagaDetails) -> Result<String> {
     output::json(&json!({ "id": info.id, "name": info.name, "journal": journal }))
 }
 
@@ -220,9 +266,22 @@ fn to_json(info: &SagaInfo) -> Value {
         "started_at": info.started_at,
         "ended_at": info.ended_at,
         "stuck_since": info.stuck_since,
-        "problem": info.problem,
+        "problem": info.trouble(),
+        "failing": info.failing.as_ref().map(attempts_json),
         "result": result,
         "error": error,
+    })
+}
+
+fn attempts_json(attempts: &FailedAttempts) -> Value {
+    let FailedAttempts { step, is_undo, count, error, since, last_at, .. } = attempts;
+    json!({
+        "step": step,
+        "is_undo": is_undo,
+        "attempts": count,
+        "error": error,
+        "since": since,
+        "last_at": last_at,
     })
 }
 
@@ -234,8 +293,8 @@ fn split(outcome: Option<&Outcome>) -> (Option<&Value>, Option<&HandlerError>) {
     }
 }
 
-/// Returns why the saga is stuck or has failed.
+/// Returns why the saga needs attention or has failed.
 fn problem(info: &SagaInfo) -> Option<String> {
     let error = split(info.result.as_ref()).1.map(ToString::to_string);
-    info.problem.clone().or(error)
+    info.trouble().or(error)
 }

@@ -5,6 +5,7 @@ mod dead_letters;
 mod live;
 mod messages;
 mod new;
+mod projections;
 mod sagas;
 mod sending;
 mod status;

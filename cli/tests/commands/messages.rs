@@ -116,3 +116,23 @@ async fn returns_unpublished_messages_to_the_outbox_or_discards_them() {
     );
     assert_eq!(world.run(&["discard", "--all"]), "0 discarded\n");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_the_waiting_messages_after_the_unpublished_ones() {
+    let world = World::start().await;
+    let before = world.run(&["list", "--json"]);
+    // {"a": 1} in MessagePack.
+    let message = Message::new(vec![0x81, 0xa1, b'a', 1]).with_content_type("application/msgpack");
+    let waiting = Changes::new().publish("order 9", Envelope::new(Address::queue("mail"), message));
+    world.store.commit(waiting).await.unwrap();
+
+    let list = world.run(&["list"]);
+    assert!(list.contains("\n\n1 waiting in the outbox; no relay is running\n"), "{list}");
+    assert!(list.ends_with("\n4   order 9  queue 'mail'\n"), "{list}");
+    assert_eq!(world.run(&["list", "--json"]), before);
+    let json = |arguments: &[&str]| serde_json::from_str::<Value>(&world.run(arguments)).unwrap();
+    assert_eq!(json(&["list", "--waiting", "--json"]), json!([json(&["show", "4"])]));
+    assert_eq!(json(&["show", "4"])["body"], json!({"a": 1}));
+    assert_eq!(json(&["show", "2"])["destination"], "queue 'reminders'");
+    assert!(world.fail(&["show", "5"]).contains("no message has this ID"));
+}

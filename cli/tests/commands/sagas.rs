@@ -28,6 +28,12 @@ async fn approve(saga: Saga, order: u64) -> Result<String, HandlerError> {
     saga.signal("decision").await
 }
 
+async fn print(saga: Saga, (): ()) -> Result<(), HandlerError> {
+    let saga = saga.pivot();
+    saga.run("print", |_| async { Err::<(), _>(HandlerError::transient("no paper")) }).await;
+    Ok(())
+}
+
 /// A service that refuses to ship until it is repaired, and never releases a reservation.
 struct World {
     sagas: RunningSagas,
@@ -64,7 +70,7 @@ impl World {
             .await
             .unwrap();
         let sagas = Sagas::new(&transport, &store).on("take_order", take_order);
-        let sagas = sagas.on("approve", approve).start().await.unwrap();
+        let sagas = sagas.on("approve", approve).on("print", print).start().await.unwrap();
         Self { sagas, is_repaired, store: url, _service: service, _folder: folder }
     }
 
@@ -164,4 +170,49 @@ async fn an_unreadable_saga_is_listed_with_the_others() {
         "{list}"
     );
     assert!(lines[2].starts_with("order-7  approve  running"), "{list}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signals_the_saga_with_a_unique_prefix() {
+    let world = World::start().await;
+    for id in ["order-1", "order-12", "order-2's"] {
+        world.sagas.start_saga("approve", id, &7).await.unwrap();
+    }
+    let refusal =
+        |arguments: &[&str]| fail(1, &[&["sagas", "--store", &world.store], arguments].concat());
+    let ambiguous = refusal(&["signal", "order", "decision", "\"no\""]);
+    assert!(ambiguous.contains("'order-1', 'order-12', 'order-2's'"), "{ambiguous}");
+    let advice = refusal(&["retry", "order-2"]);
+    assert!(advice.contains(r"`postrider sagas show 'order-2'\''s'`"), "{advice}");
+
+    world.run(&["signal", "order-1", "decision", "\"exact\""]);
+    assert!(world.run(&["signal", "order-2", "decision", "\"prefix\""]).ends_with("order-2's\n"));
+    for (id, result) in [("order-1", "exact"), ("order-2's", "prefix")] {
+        assert_eq!(world.wait_for(id, SagaStatus::Completed).await.result, Some(Ok(result.into())));
+    }
+    let list = world.run(&["list", "--id", "order-1"]);
+    assert!(
+        list.contains("order-1   approve  completed")
+            && list.contains("order-12  approve  running"),
+        "{list}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shows_a_step_that_keeps_failing_after_the_pivot() {
+    let world = World::start().await;
+    world.sagas.start_saga("print", "label-7", &()).await.unwrap();
+    let fails = async {
+        while world.sagas.trouble(1).await.unwrap().failing == 0 {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), fails).await.expect("two failed attempts");
+    for arguments in [&["list"][..], &["list", "--status", "failing"], &["show", "label"]] {
+        let text = world.run(arguments);
+        assert!(text.contains("step 0 has failed in") && text.contains("no paper"), "{text}");
+    }
+    assert!(world.run(&["list", "--status", "stuck"]).contains("see --status failing"));
+    let saga: Value = serde_json::from_str(&world.run(&["show", "label", "--json"])).unwrap();
+    assert!(saga["steps"][0]["failed_attempts"][0]["attempts"].as_u64() > Some(1), "{saga}");
 }

@@ -1,11 +1,14 @@
 use bytes::Bytes;
-use postrider_core::{Envelope, Error, Result};
+use postrider_core::{Envelope, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
     Changes, Expected, Item, ItemChange, ItemQuery, Lane, OutboxMessage, QueuedMessage, Store,
     decode, decode_envelope, encode, kinds::UNPUBLISHED_MESSAGE,
 };
+
+/// The number of messages that are read at once.
+const PAGE: usize = 100;
 
 /// A message that the [`OutboxRelay`](super::OutboxRelay) could not publish. It waits in the store for an operator.
 /// In a shell, use `postrider messages`.
@@ -71,6 +74,52 @@ impl UnpublishedMessage {
         Ok(store.items(&query).await?.iter().map(Self::read).collect())
     }
 
+    /// Returns the unpublished message with this ID. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn find(store: &dyn Store, id: u64) -> Result<Option<Self>> {
+        Ok(store.item(UNPUBLISHED_MESSAGE, &item_key(id)).await?.as_ref().map(Self::read))
+    }
+
+    /// Returns the IDs of all unpublished messages. Read them before you publish the first: a message that fails again gets
+    /// a new ID, and would be published without end. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn ids(store: &dyn Store) -> Result<Vec<u64>> {
+        let mut ids = Vec::new();
+        loop {
+            let page = Self::list(store, ids.last().copied().unwrap_or_default(), PAGE).await?;
+            ids.extend(page.iter().map(|message| message.id));
+            if page.len() < PAGE {
+                return Ok(ids);
+            }
+        }
+    }
+
+    /// [Publishes](Self::publish) the messages with these IDs in order, and returns their number. If the future is dropped,
+    /// only some are published.
+    ///
+    /// # Errors
+    ///
+    /// The last error, with the number of published messages. It continues after an error that concerns only one message,
+    /// such as [`ErrorKind::NotFound`] for an unknown ID.
+    pub async fn publish_all(store: &dyn Store, ids: &[u64]) -> Result<u64> {
+        Repair::Publish.apply(store, ids).await
+    }
+
+    /// As [`publish_all`](Self::publish_all), but [discards](Self::discard) the messages.
+    ///
+    /// # Errors
+    ///
+    /// As [`publish_all`](Self::publish_all).
+    pub async fn discard_all(store: &dyn Store, ids: &[u64]) -> Result<u64> {
+        Repair::Discard.apply(store, ids).await
+    }
+
     /// Decodes the message and its address.
     ///
     /// # Errors
@@ -105,6 +154,47 @@ impl UnpublishedMessage {
     fn deletion(&self) -> Changes {
         let item = ItemChange::delete(UNPUBLISHED_MESSAGE, item_key(self.id));
         Changes::new().item(item.expect(Expected::Version(self.version)))
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Repair {
+    Publish,
+    Discard,
+}
+
+impl Repair {
+    async fn apply(self, store: &dyn Store, ids: &[u64]) -> Result<u64> {
+        let (mut count, mut failed) = (0, None);
+        for id in ids {
+            let Err(error) = self.apply_to(store, *id).await else {
+                count += 1;
+                continue;
+            };
+            let is_unavailable = error.is_retryable() && error.kind() != ErrorKind::Conflict;
+            failed = Some((id, error));
+            if is_unavailable {
+                break;
+            }
+        }
+        let Some((id, error)) = failed else { return Ok(count) };
+        let (operation, done) = match self {
+            Self::Publish => ("publish", "returned to the outbox"),
+            Self::Discard => ("discard", "discarded"),
+        };
+        let reason = format!("{count} of {} {done}; message {id}: {error}", ids.len());
+        Err(Error::new(error.kind(), operation, reason))
+    }
+
+    async fn apply_to(self, store: &dyn Store, id: u64) -> Result<()> {
+        let message = UnpublishedMessage::find(store, id).await?.ok_or_else(|| {
+            let reason = "no unpublished message has this ID; see `postrider messages list`";
+            Error::new(ErrorKind::NotFound, "find", reason)
+        })?;
+        match self {
+            Self::Publish => message.publish(store).await,
+            Self::Discard => message.discard(store).await,
+        }
     }
 }
 

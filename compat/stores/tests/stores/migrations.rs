@@ -6,6 +6,7 @@ use postrider::{postgres, sqlite};
 const SQLITE: &[&str] = &[
     "fe4e73f9bd006d654c03eae2ac19b39aeaf9995bbbe158afbe87c393847112ff",
     "200d6f2ccf9d223d72d96a1bdbbbd0f556a1f473904e96b91e79ddbe18fb4001",
+    "55afac75655724ec1a5a17666dc9072788850a92ee43aa44b8b2c74f277836b1",
 ];
 const POSTGRES: &[&str] = &[
     "8f3f31d83cf433595dbd074ee002cdc92271522a369bc38d16025f311110e9d9",

@@ -28,6 +28,19 @@ pub struct ProjectionStatus {
     pub failure: Option<ProjectionFailure>,
 }
 
+impl ProjectionStatus {
+    /// Returns `rebuilding`, `failing`, `running` or `stopped`: the first that applies.
+    #[must_use]
+    pub const fn state(&self) -> &'static str {
+        match self {
+            Self { is_rebuilding: true, .. } => "rebuilding",
+            Self { failure: Some(_), .. } => "failing",
+            Self { is_running: true, .. } => "running",
+            _ => "stopped",
+        }
+    }
+}
+
 impl Projection {
     /// Returns the status of the projection `name`, in whichever process it runs. `None` if it has never run. Cancellation
     /// safe.
