@@ -1,11 +1,21 @@
 //! The pages. Each module has its routes, and returns only the content of a page.
 
 mod changes;
+mod events;
+mod outbox;
+mod projections;
+mod sagas;
+mod stored;
 
 use axum::Router;
 
 use crate::app::App;
 
 pub(crate) fn routes() -> Router<App> {
-    Router::new().merge(changes::routes())
+    Router::new()
+        .merge(changes::routes())
+        .merge(events::routes())
+        .merge(outbox::routes())
+        .merge(projections::routes())
+        .merge(sagas::routes())
 }

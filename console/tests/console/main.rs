@@ -1,4 +1,5 @@
 //! Tests of the console, through HTTP.
 
 mod access;
+mod stored;
 mod support;

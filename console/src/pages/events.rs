@@ -1,0 +1,83 @@
+//! The events of an entity, or of the whole store.
+
+use askama::Template;
+use axum::{
+    Router,
+    extract::{Query, State},
+    routing::get,
+};
+use postrider_patterns::store::{EventQuery, StoredEvent};
+use serde::Deserialize;
+
+use super::stored::{self, ROWS, read};
+use crate::{
+    app::App,
+    format::link,
+    page::{Failure, Page},
+};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new().route("/events", get(list))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Search {
+    /// Empty for all streams.
+    stream: String,
+    /// The last version of the stream, or the last position. Default: the latest.
+    until: Option<u64>,
+}
+
+#[derive(Template)]
+#[template(path = "events.html")]
+struct List {
+    search: Search,
+    /// The latest first.
+    events: Vec<StoredEvent>,
+    earlier: Option<String>,
+}
+
+/// Returns the URL of the events of a stream, up to a version.
+pub(super) fn events_link(stream: &str, until: Option<u64>) -> String {
+    let until = until.map(|until| until.to_string()).unwrap_or_default();
+    link("/events", &[("stream", stream), ("until", &until)])
+}
+
+async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
+    let store = app.store()?;
+    let number =
+        |event: &StoredEvent| if search.stream.is_empty() { event.position } else { event.version };
+    let query = match &*search.stream {
+        "" => EventQuery::all(ROWS),
+        stream if stream.contains('\0') => {
+            return Err(Failure::invalid("No stream has this name."));
+        }
+        stream => EventQuery::stream(stream, ROWS),
+    };
+    let (events, before) = if let Some(until) = search.until {
+        let before = until.saturating_sub(ROWS as u64);
+        let mut events = read(store.events(&query.with_after(before))).await?;
+        // Positions may be missing.
+        events.retain(|event| number(event) <= until);
+        events.reverse();
+        (events, before)
+    } else {
+        let events = read(store.events(&query.newest_first())).await?;
+        let last = events.last().filter(|_| events.len() == ROWS);
+        let before = last.map_or(0, |last| number(last) - 1);
+        (events, before)
+    };
+    let earlier = (before > 0).then(|| events_link(&search.stream, Some(before)));
+    let title = if search.stream.is_empty() { "Events" } else { &search.stream }.to_owned();
+    Page::new(title, &List { search, events, earlier })
+}
+
+fn data(event: &StoredEvent) -> String {
+    stored::body(Some("application/json"), &event.data)
+}
+
+/// Returns the beginning of the data, in one line.
+fn preview(event: &StoredEvent) -> String {
+    crate::format::short(&String::from_utf8_lossy(&event.data), 80)
+}

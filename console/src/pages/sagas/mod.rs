@@ -1,0 +1,168 @@
+//! Sagas by status and ID, and the page of one saga.
+
+mod repairs;
+mod timeline;
+
+use std::time::Duration;
+
+use askama::Template;
+use axum::{
+    Router,
+    extract::{Query, State},
+    routing::get,
+};
+use chrono::{DateTime, Utc};
+use postrider_patterns::saga::{
+    Action, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo, SagaQuery, SagaStatus,
+    StepStatus,
+};
+use serde::Deserialize;
+
+use self::timeline::{Entry, Repair};
+use super::stored::{ROWS, read};
+use crate::{
+    app::App,
+    format::link,
+    page::{Failure, Page},
+};
+
+/// Of a longer timeline, only the end is shown at first.
+const MAX_ENTRIES: usize = 200;
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/sagas", get(list))
+        .route("/sagas/show", get(show))
+        .merge(repairs::routes())
+}
+
+fn saga_link(path: &str, id: &str) -> String {
+    link(path, &[("id", id)])
+}
+
+/// Returns the text and the class of a saga's badge.
+fn badge(info: &SagaInfo) -> (String, &'static str) {
+    let tone = match info.status {
+        _ if info.failing.is_some() => return (SagaFilter::Failing.to_string(), "warn"),
+        SagaStatus::Stuck => "bad",
+        SagaStatus::Completed => "ok",
+        SagaStatus::Compensated => "none",
+        _ => "info",
+    };
+    (SagaFilter::Status(info.status).to_string(), tone)
+}
+
+/// Returns why a saga needs attention or has failed.
+fn problem(info: &SagaInfo) -> String {
+    let error = info.result.as_ref().and_then(|result| result.as_ref().err());
+    info.trouble().or_else(|| error.map(ToString::to_string)).unwrap_or_default()
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Search {
+    status: String,
+    id: String,
+    after: String,
+}
+
+#[derive(Template)]
+#[template(path = "sagas/list.html")]
+struct List {
+    search: Search,
+    tabs: Vec<Tab>,
+    sagas: Vec<SagaInfo>,
+    first: String,
+    next: Option<String>,
+    now: DateTime<Utc>,
+}
+
+struct Tab {
+    label: &'static str,
+    count: u64,
+    class: &'static str,
+    link: String,
+    is_current: bool,
+}
+
+async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
+    let client = SagaClient::new(&app.store()?);
+    let filter = if search.status.is_empty() { SagaFilter::All } else { search.status.parse()? };
+    let query = SagaQuery::new(filter, ROWS).with_prefix(&*search.id).with_after(&*search.after);
+    let (counts, page) =
+        read(async { tokio::try_join!(client.counts(), client.page(&query)) }).await?;
+    let to = |status: &str, after: &str| {
+        link("/sagas", &[("status", status), ("id", &search.id), ("after", after)])
+    };
+    let tab = |label, tab: SagaFilter, count, alarm| Tab {
+        label,
+        count,
+        class: if count > 0 { alarm } else { "" },
+        link: to(&tab.to_string(), ""),
+        is_current: tab == filter,
+    };
+    let (all, status) =
+        (counts.unfinished() + counts.completed + counts.compensated, SagaFilter::Status);
+    let tabs = vec![
+        tab("All", SagaFilter::All, all, ""),
+        tab("Stuck", status(SagaStatus::Stuck), counts.stuck, "bad"),
+        tab("Failing", SagaFilter::Failing, counts.failing, "warn"),
+        tab("Running", status(SagaStatus::Running), counts.running, ""),
+        tab("Compensating", status(SagaStatus::Compensating), counts.compensating, ""),
+        tab("Completed", status(SagaStatus::Completed), counts.completed, ""),
+        tab("Compensated", status(SagaStatus::Compensated), counts.compensated, ""),
+    ];
+    let (first, next) = (to(&search.status, ""), page.next.map(|id| to(&search.status, &id)));
+    let list = List { search, tabs, sagas: page.sagas, first, next, now: app.now() };
+    // The database counts all sagas for each refresh.
+    Ok(Page::new("Sagas", &list)?.live_every(Duration::from_secs(5)))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Selection {
+    id: String,
+    /// Whether to show the whole timeline.
+    all: bool,
+}
+
+#[derive(Template)]
+#[template(path = "sagas/show.html")]
+struct Show {
+    info: SagaInfo,
+    entries: Vec<Entry>,
+    /// The number of entries before the shown ones.
+    hidden: u64,
+    can_cancel: bool,
+    /// The name of a signal for which the saga waits, or empty.
+    awaited: String,
+    now: DateTime<Utc>,
+}
+
+async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<Page, Failure> {
+    let client = SagaClient::new(&app.store()?);
+    let details = read(async { client.details(&client.resolve(&saga.id).await?).await }).await?;
+    let SagaDetails { info, journal, attempts, .. } =
+        details.ok_or_else(|| Failure::not_found("The saga was just deleted."))?;
+    let progress: Progress = journal.iter().collect();
+    let mut entries = timeline::entries(&info, &journal, &progress, &attempts);
+    let (total, mut index) = (entries.len(), 0);
+    entries.retain(|entry| {
+        index += 1;
+        saga.all || total - index < MAX_ENTRIES || entry.repair.is_some()
+    });
+    let awaited = progress.steps.iter().find_map(|step| match &step.request.action {
+        Action::Signal(name) if step.status == StepStatus::Running => Some(name.clone()),
+        _ => None,
+    });
+    let show = Show {
+        hidden: (total - entries.len()) as u64,
+        entries,
+        can_cancel: progress.pivot.is_none() && progress.end.is_none(),
+        awaited: awaited.unwrap_or_default(),
+        now: app.now(),
+        info,
+    };
+    let page = Page::new(format!("Saga {}", show.info.id), &show)?;
+    Ok(if show.info.status.is_final() { page } else { page.live() })
+}
