@@ -138,7 +138,7 @@ async fn prints_the_same_document_as_the_service_has_before_its_start() {
         "send queue eu.rpc_bank",
         "send queue eu.rpc_billing",
     ];
-    assert_eq!(Vec::from_iter(messages.keys()), expected);
+    assert_eq!(messages.keys().collect::<Vec<_>>(), expected);
     // The method of the same name at another service was not described.
     let params = |key: &str| &messages[key]["payload"]["properties"]["params"];
     assert_eq!(params("send queue eu.rpc_bank"), &json!({}));
@@ -281,7 +281,7 @@ mod tag_asyncapi {
                 let described =
                     &target(&document, &operation["messages"][0])["payload"]["properties"];
                 let keys =
-                    |map: &Value| BTreeSet::from_iter(map.as_object().unwrap().keys().cloned());
+                    |map: &Value| map.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
                 assert_eq!(keys(described), keys(&body));
                 let replies = operation["reply"]["messages"].as_array().into_iter().flatten();
                 for (described, cents) in replies.zip([5, 0]) {

@@ -10,6 +10,7 @@ pub(super) const ID_BYTES: usize = 36;
 
 /// The value of `messaging.system`.
 #[derive(Debug, Clone)]
+#[cfg_attr(not(any(feature = "metrics", feature = "opentelemetry")), allow(dead_code))]
 pub(crate) struct System(pub(super) Cow<'static, str>);
 
 impl System {

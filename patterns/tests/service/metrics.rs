@@ -107,7 +107,7 @@ async fn metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_
 
 /// Returns the metrics and labels in a query of the dashboard.
 fn names(query: &str) -> Vec<String> {
-    const WORDS: [&str; 5] = ["by", "histogram_quantile", "increase", "rate", "sum"];
+    const WORDS: [&str; 6] = ["by", "histogram_quantile", "increase", "max", "rate", "sum"];
     // Without values of labels and time ranges.
     let code: String = query.split('"').step_by(2).collect::<Vec<_>>().join(" ");
     let code = code.replace("[$__rate_interval]", "");

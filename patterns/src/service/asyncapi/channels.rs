@@ -159,7 +159,7 @@ mod tests {
         let channel = address("*.order.#", true);
         assert_eq!(channel["address"], "{word1}.order.{words3}");
         assert_eq!(
-            Vec::from_iter(channel["parameters"].as_object().unwrap().keys()),
+            channel["parameters"].as_object().unwrap().keys().collect::<Vec<_>>(),
             ["word1", "words3"]
         );
         assert_eq!(address("a.*", false), json!({ "address": "a.*" }));

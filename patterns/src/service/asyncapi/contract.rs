@@ -59,7 +59,7 @@ impl Contract {
         self
     }
 
-    /// Sets a description of the service, in CommonMark. Default: none.
+    /// Sets a description of the service, in Markdown. Default: none.
     pub fn description(mut self, description: impl Into<String>) -> Self {
         self.description = Some(description.into());
         self
