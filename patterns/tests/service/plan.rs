@@ -66,7 +66,9 @@ async fn plan_contains_everything_that_is_declared(world: &World) {
         .splitter(splitter)
         .aggregator(parts)
         .receiver(receiver.on(|_, _| async { Ok(()) }))
-        .announce(announcement());
+        .announce(announcement())
+        // Their queues are optional, and so no part of the plan.
+        .operations(false);
     let plan = service.plan().unwrap();
     let before = transport.plan(&plan.parts[0].topology).await.unwrap();
     assert!(!before.is_up_to_date(), "a plan declares nothing");
