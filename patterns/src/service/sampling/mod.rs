@@ -23,6 +23,15 @@ const INTERVAL: Duration = Duration::from_secs(4);
 /// A store or queue that takes longer counts as unavailable.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Counting takes time in proportion to the work that waits. Above this number, the pauses grow with that time.
+const MANY: u64 = 10_000;
+const PAUSE_FACTOR: u32 = 100;
+
+/// Returns the pause after a reading that has counted this much work. It stays short enough to show problems in time.
+fn pause(usual: Duration, counted: u64, took: Duration) -> Duration {
+    if counted < MANY { usual } else { (took * PAUSE_FACTOR).clamp(usual, usual * 5 / 2) }
+}
+
 /// What a loop has last found.
 #[derive(Debug)]
 struct Reading<T> {

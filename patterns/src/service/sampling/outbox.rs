@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT, read};
+use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT, pause, read};
 use crate::{
     consumer::Gauge,
     outbox::OutboxStatus,
@@ -21,10 +21,6 @@ const MAX_STANDSTILL: Duration = Duration::from_secs(8);
 
 /// A relay that publishes older messages does not keep up.
 const MAX_AGE: Duration = Duration::from_secs(30);
-
-/// Counting takes time in proportion to the work that waits. Above this number, the pauses grow with that time.
-const MANY: u64 = 10_000;
-const PAUSE_FACTOR: u32 = 100;
 
 /// The last error of a relay is the cause for so long. It retries more often.
 const RELEVANT_ERROR: Duration = Duration::from_secs(60);
@@ -107,10 +103,6 @@ impl Sampler {
 
 fn since(earlier: DateTime<Utc>, now: DateTime<Utc>) -> Duration {
     (now - earlier).to_std().unwrap_or_default()
-}
-
-fn pause(usual: Duration, counted: u64, took: Duration) -> Duration {
-    if counted < MANY { usual } else { (took * PAUSE_FACTOR).clamp(usual, usual * 10) }
 }
 
 fn cause(status: &OutboxStatus, relay: Option<&Gauge>, now: DateTime<Utc>) -> String {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use postrider_core::Env;
 use tokio::time::{Instant, sleep};
 
-use super::{INTERVAL, Output, Reading, Sample, Sampler, read};
+use super::{INTERVAL, Output, Reading, Sample, Sampler, pause, read};
 use crate::{
     consumer::{Gauge, PauseSwitch, brief},
     event_sourcing::{Projection, ProjectionFailure, ProjectionStatus},
@@ -57,7 +57,7 @@ impl Sampler {
                 Work::Projection(projection) => {
                     follow_projection(&part, &projection, &gauge, &env, &output).await;
                 }
-                Work::Sagas(sagas) => follow_sagas(&part, &sagas, &output).await,
+                Work::Sagas(sagas) => follow_sagas(&part, &sagas, &env, &output).await,
             }
         })
     }
@@ -118,9 +118,10 @@ fn describe_failure(failure: &ProjectionFailure) -> String {
     format!("fails at position {position} (stream '{stream}', version {version}): {}", brief(error))
 }
 
-async fn follow_sagas(part: &str, sagas: &SagaWatch, output: &Output<Progress>) {
+async fn follow_sagas(part: &str, sagas: &SagaWatch, env: &Env, output: &Output<Progress>) {
     let problem = |message| degraded(ProblemKind::Saga, part, message);
     loop {
+        let (start, mut next) = (env.now(), INTERVAL);
         let unreadable = |error| problem(format!("the sagas cannot be read: {error}"));
         if let Some((unfinished, trouble)) = read(sagas.read(MAX_SAGAS), output, unreadable).await {
             let SagaTrouble { stuck, failing, sagas } = trouble;
@@ -135,8 +136,9 @@ async fn follow_sagas(part: &str, sagas: &SagaWatch, output: &Output<Progress>) 
             });
             let progress = Progress::Sagas { unfinished, stuck };
             output.send_replace(Reading::new(progress, listed.chain(others)));
+            next = pause(INTERVAL, unfinished, env.now() - start);
         }
-        sleep(INTERVAL).await;
+        sleep(next).await;
     }
 }
 
