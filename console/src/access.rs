@@ -159,3 +159,24 @@ impl Access {
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_needs_the_token_on_any_but_a_loopback_address() {
+        // Any client can send this header.
+        let headers = HeaderMap::from_iter([(HOST, "localhost:1".parse().unwrap())]);
+        for (address, can_read) in [
+            ("127.0.0.1:1", true),
+            ("[::1]:1", true),
+            ("0.0.0.0:1", false),
+            ("[::]:1", false),
+            ("192.0.2.1:1", false),
+        ] {
+            let access = Access::new(address.parse().unwrap(), Token::random(), &[]).unwrap();
+            assert_eq!(access.check(&headers, false).unwrap().can_read, can_read, "{address}");
+        }
+    }
+}

@@ -1,10 +1,16 @@
 //! What all pages share.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Transport};
-use postrider_patterns::Store;
+use postrider_patterns::{
+    Store,
+    operations::{Fleet, Overview},
+};
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -13,7 +19,11 @@ use crate::{
     audit::AuditLog,
     backend::{Backend, Missing, Source},
     page::Failure,
+    survey::{Survey, Surveys},
 };
+
+/// How long a page waits for the first survey, if it can be shown without one.
+const GLANCE: Duration = Duration::from_millis(350);
 
 #[derive(Clone)]
 pub(crate) struct App(Arc<Shared>);
@@ -21,6 +31,8 @@ pub(crate) struct App(Arc<Shared>);
 struct Shared {
     transport: Backend<dyn Transport>,
     store: Backend<dyn Store>,
+    fleet: OnceLock<Fleet>,
+    surveys: Arc<Surveys>,
     env: Env,
     access: Access,
     audit: AuditLog,
@@ -36,15 +48,23 @@ impl App {
         stop: CancellationToken,
     ) -> Self {
         let transport = Backend::start("broker", transport, &stop);
-        Self(Arc::new(Shared {
+        let app = Self(Arc::new(Shared {
             env: transport.get().map_or_else(|_| Env::system(), |it| it.env().clone()),
             transport,
             store: Backend::start("store", store, &stop),
+            fleet: OnceLock::new(),
+            surveys: Arc::default(),
             access,
             audit: AuditLog::default(),
             changes: TaskTracker::new(),
             stop,
-        }))
+        }));
+        let surveyor = app.clone();
+        app.spawn(Arc::clone(&app.0.surveys).run(app.env().clone(), move || {
+            let fleet = surveyor.fleet().map_err(|failure| failure.text);
+            async move { fleet?.survey().await.map_err(|error| error.to_string()) }
+        }));
+        app
     }
 
     pub(crate) async fn first_attempts(&self) {
@@ -57,6 +77,30 @@ impl App {
 
     pub(crate) fn store(&self) -> Result<Arc<dyn Store>, Failure> {
         self.0.store.get().map_err(|missing| explain("store", missing))
+    }
+
+    pub(crate) fn fleet(&self) -> Result<Fleet, Failure> {
+        let transport = self.transport()?;
+        let fleet = self.0.fleet.get_or_init(|| Fleet::new(&transport)).clone();
+        Ok(self.store().into_iter().fold(fleet, Fleet::store))
+    }
+
+    /// Returns the latest survey, which may be empty for a moment after the first page was opened.
+    pub(crate) async fn survey(&self) -> Survey {
+        self.0.surveys.get(GLANCE).await
+    }
+
+    /// As [`survey`](Self::survey), for pages that have nothing to show without one.
+    pub(crate) async fn first_survey(&self) -> Survey {
+        self.0.surveys.get(Duration::from_secs(3)).await
+    }
+
+    pub(crate) async fn overview(&self) -> Option<Arc<Overview>> {
+        self.first_survey().await.overview
+    }
+
+    pub(crate) async fn survey_again(&self) {
+        self.0.surveys.renew(self.env()).await;
     }
 
     pub(crate) fn env(&self) -> &Env {

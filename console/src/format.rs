@@ -71,3 +71,20 @@ pub(crate) fn short(text: &str, max_chars: usize) -> String {
         None => text.to_owned(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn groups_digits() {
+        let numbers = [0, 999, 1_000, 123_456, 1_234_567_u64].map(count);
+        assert_eq!(numbers, ["0", "999", "1,000", "123,456", "1,234,567"]);
+    }
+
+    #[test]
+    fn links_keep_any_value_in_its_parameter() {
+        let link = link("/a?x=1", &[("id", "../b&c=d #+é"), ("empty", "")]);
+        assert_eq!(link, "/a?x=1&id=..%2Fb%26c%3Dd%20%23%2B%C3%A9");
+    }
+}

@@ -175,7 +175,10 @@ async fn change(
     let (mut parts, body) = request.into_parts();
     let form = read_form(body, MAX_FORM_BYTES).await?;
     let action = clean(&parts.uri);
-    parts.extensions.insert(Change { action: action.clone(), fields: pairs(&form).into(), back });
+    let fields = pairs(&form);
+    // After a confirmation, the referrer is the question.
+    let back = value(&fields, "confirmed_from").map_or(back, local);
+    parts.extensions.insert(Change { action: action.clone(), fields: fields.into(), back });
     let request = Request::from_parts(parts, form.into());
 
     let (log, id, at) = (app.clone(), app.env().random(), app.now());

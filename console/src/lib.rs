@@ -33,9 +33,11 @@ mod change;
 mod console;
 mod format;
 mod frame;
+mod history;
 mod layout;
 mod listener;
 mod page;
 mod pages;
+mod survey;
 
 pub use console::{Console, RunningConsole};

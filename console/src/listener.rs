@@ -110,3 +110,23 @@ impl AsyncWrite for Connection {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_connection_ends_and_frees_its_place() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut listener = Limited::new(listener, CancellationToken::new());
+        let (mut connection, _) = listener.accept().await;
+        assert_eq!(listener.permits.available_permits(), MAX_CONNECTIONS - 1);
+        tokio::time::pause();
+        assert_eq!(connection.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        drop(connection);
+        assert_eq!(listener.permits.available_permits(), MAX_CONNECTIONS);
+    }
+}

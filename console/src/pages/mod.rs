@@ -3,6 +3,7 @@
 mod changes;
 mod events;
 mod outbox;
+mod overview;
 mod projections;
 mod sagas;
 mod stored;
@@ -16,6 +17,7 @@ pub(crate) fn routes() -> Router<App> {
         .merge(changes::routes())
         .merge(events::routes())
         .merge(outbox::routes())
+        .merge(overview::routes())
         .merge(projections::routes())
         .merge(sagas::routes())
 }

@@ -1,5 +1,6 @@
 //! Tests of the console, through HTTP.
 
 mod access;
+mod overview;
 mod stored;
 mod support;
