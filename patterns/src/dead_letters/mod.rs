@@ -51,6 +51,7 @@ mod edit;
 mod filter;
 mod fingerprint;
 mod fixture;
+mod full_count;
 mod lookup;
 mod message;
 mod negative_limit;
@@ -88,7 +89,7 @@ use crate::{
 ///
 /// Operations read the dead letters that are in the queue at their start, and hide them from other readers until the
 /// end. Finish within the broker's consumer timeout, 30 minutes in RabbitMQ. Dead letters keep their order, unless an
-/// operation ends before it has read all of them.
+/// operation ends before it has read all of them, or the broker is RabbitMQ 4.0.
 #[derive(Debug, Clone)]
 pub struct DeadLetters {
     pub(crate) transport: Arc<dyn Transport>,
@@ -169,13 +170,6 @@ impl DeadLetters {
     /// [`ErrorKind::NotFound`] if the queue does not exist, and those of [`Transport::queue_info`].
     pub async fn count(&self) -> Result<u64> {
         Ok(self.info().await?.ready)
-    }
-
-    /// Returns the number of dead letters, or `None` while another reader may hold some.
-    pub(crate) async fn full_count(&self) -> Result<Option<u64>> {
-        let info = self.info().await?;
-        let is_read = info.unsettled.map_or(info.consumers > 0, |held| held > 0);
-        Ok((!is_read).then_some(info.ready))
     }
 
     async fn info(&self) -> Result<QueueInfo> {
@@ -273,7 +267,7 @@ impl DeadLetters {
     /// As [`peek`](Self::peek).
     pub async fn discard(&self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
         let mut report = DeadLetterReport::default();
-        let mut scan = Scan::start(self, u16::MAX).await?;
+        let mut scan = Scan::start(self).await?;
         while let Some(letter) = scan.next().await? {
             if filter.matches(&letter.dead) {
                 letter.delivery.ack();

@@ -153,8 +153,7 @@ impl<'a> Redrive<'a> {
         let pace = |rate| Pace { next, interval: Duration::from_secs(1) / rate };
         Ok(Self {
             dead_letters,
-            // Publishing is slower than reading, so a large prefetch would fill the memory.
-            scan: Scan::start(dead_letters, dead_letters.window).await?,
+            scan: Scan::start(dead_letters).await?,
             unconfirmed: VecDeque::new(),
             publisher,
             pace: options.per_second.map(pace),

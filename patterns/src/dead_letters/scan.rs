@@ -25,6 +25,15 @@ const MAX_READER_WAIT: Duration = Duration::from_secs(5);
 /// Each needs a few hundred bytes here, and more in the broker.
 const MAX_HELD: usize = 500_000;
 
+/// The sizes of the messages are unknown at first.
+const FIRST_PREFETCH: u16 = 128;
+
+/// The size of the messages that a later consumer may prefetch. A full queue then needs a few dozen consumers.
+const PREFETCH_BYTES: u64 = 32 * 1024 * 1024;
+
+/// An estimate for the headers of a decoded dead letter.
+const HEADER_BYTES: u64 = 2 * 1024;
+
 /// Reads the dead letters that are in the queue at the start.
 ///
 /// Unsettled ones are released in order at the end. The consumer would receive them again. A consumer ends at its
@@ -42,6 +51,7 @@ pub(super) struct Scan<'a> {
     /// The keys of `held`, for dead letters with a message ID.
     numbers: BTreeSet<(Fingerprint, u64)>,
     coverage: Coverage,
+    read_bytes: u64,
 }
 
 struct Held {
@@ -57,10 +67,10 @@ pub(super) struct Letter {
 }
 
 impl<'a> Scan<'a> {
-    /// Reads as far as `dead_letters` is set to. `prefetch` is that of the first consumer for the whole queue.
-    pub(super) async fn start(dead_letters: &'a DeadLetters, prefetch: u16) -> Result<Self> {
+    /// Reads as far as `dead_letters` is set to.
+    pub(super) async fn start(dead_letters: &'a DeadLetters) -> Result<Self> {
         match dead_letters.is_whole_queue {
-            true => Self::whole_queue(dead_letters, prefetch).await,
+            true => Self::whole_queue(dead_letters).await,
             false => Self::within(dead_letters, dead_letters.window).await,
         }
     }
@@ -72,10 +82,10 @@ impl<'a> Scan<'a> {
         Ok(scan)
     }
 
-    pub(super) async fn whole_queue(dead_letters: &'a DeadLetters, prefetch: u16) -> Result<Self> {
+    pub(super) async fn whole_queue(dead_letters: &'a DeadLetters) -> Result<Self> {
         let mut scan = Self::new(dead_letters, true);
         scan.count(MAX_READER_WAIT).await?;
-        scan.consume(prefetch).await?;
+        scan.consume(dead_letters.window.min(FIRST_PREFETCH)).await?;
         Ok(scan)
     }
 
@@ -90,6 +100,7 @@ impl<'a> Scan<'a> {
             held: BTreeMap::new(),
             numbers: BTreeSet::new(),
             coverage: Coverage::default(),
+            read_bytes: 0,
         }
     }
 
@@ -127,6 +138,11 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
+    fn next_prefetch(&self) -> u16 {
+        let fitting = PREFETCH_BYTES * self.coverage.read / self.read_bytes.max(1);
+        u16::try_from(fitting).unwrap_or(u16::MAX).clamp(1, self.prefetch.saturating_mul(8))
+    }
+
     /// Returns `None` at the end, or if another reader holds the rest or the window is full.
     pub(super) async fn next(&mut self) -> Result<Option<Letter>> {
         let mut deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE);
@@ -136,7 +152,7 @@ impl<'a> Scan<'a> {
                 if !self.is_whole_queue {
                     break;
                 }
-                self.consume(self.prefetch.saturating_mul(2)).await?;
+                self.consume(self.next_prefetch()).await?;
             }
             let Some(consumer) = &mut self.consumer else { break };
             match timeout(CHECK_INTERVAL, consumer.recv()).await {
@@ -171,6 +187,7 @@ impl<'a> Scan<'a> {
                 return None;
             }
         }
+        self.read_bytes += dead.message().body.len() as u64 + HEADER_BYTES;
         let Coverage { read, unread, .. } = &mut self.coverage;
         (*read, *unread) = (*read + 1, *unread - 1);
         self.dead_letters.progress.report(*read, *read + *unread);
@@ -204,11 +221,12 @@ impl<'a> Scan<'a> {
             let (own, later): (BTreeMap<_, _>, _) =
                 std::mem::take(&mut self.held).into_iter().partition(|(_, held)| held.turn == turn);
             self.held = later;
+            let patience = CHECK_INTERVAL + Duration::from_millis(own.len() as u64);
             for held in own.into_values() {
                 held.delivery.release();
                 expected += 1;
             }
-            self.dead_letters.wait_for_count(expected).await;
+            self.dead_letters.wait_for_count(expected, patience).await;
         }
         self.coverage
     }
@@ -224,13 +242,14 @@ impl Drop for Scan<'_> {
 }
 
 impl DeadLetters {
-    async fn wait_for_count(&self, expected: u64) {
-        let (mut highest, mut deadline) = (0, self.now() + CHECK_INTERVAL);
+    /// Gives up if the count does not rise for `patience`: another reader may have taken the dead letters.
+    async fn wait_for_count(&self, expected: u64, patience: Duration) {
+        let (mut highest, mut deadline) = (0, self.now() + patience);
         while let Ok(ready) = self.count().await
             && ready < expected
         {
             if ready > highest {
-                (highest, deadline) = (ready, self.now() + CHECK_INTERVAL);
+                (highest, deadline) = (ready, self.now() + patience);
             } else if self.now() >= deadline {
                 return;
             }

@@ -68,14 +68,14 @@ impl fmt::Debug for Progress {
 impl DeadLetters {
     /// Calls `visit` for each dead letter of the queue, and leaves all of them there. Cancellation safe.
     ///
-    /// Waits up to 5 seconds for other readers, and ends after 500,000 dead letters. Only a few hundred bytes of each
-    /// stay in memory, if `visit` is fast enough to keep up with the broker.
+    /// Waits up to 5 seconds for other readers, and ends after 500,000 dead letters. A few hundred bytes of each stay
+    /// in memory. About 32 MiB are read ahead, as estimated from the sizes so far.
     ///
     /// # Errors
     ///
     /// As [`peek`](Self::peek).
     pub async fn search(&self, mut visit: impl FnMut(&DeadMessage) + Send) -> Result<Coverage> {
-        let mut scan = Scan::whole_queue(self, u16::MAX).await?;
+        let mut scan = Scan::whole_queue(self).await?;
         while let Some(letter) = scan.next().await? {
             visit(&letter.dead);
             scan.keep(letter);

@@ -27,6 +27,7 @@ pub(crate) struct TestTransport {
     missing: Mutex<Vec<MissingResource>>,
     has_fixed_timeout: bool,
     frozen: Mutex<Option<String>>,
+    is_busy: Mutex<bool>,
 }
 
 impl TestTransport {
@@ -59,6 +60,7 @@ impl TestTransport {
             missing,
             has_fixed_timeout,
             frozen: Mutex::default(),
+            is_busy: Mutex::default(),
         })
     }
 
@@ -81,6 +83,11 @@ impl TestTransport {
     /// Never answers later declarations and consumers of a queue, as a frozen node.
     pub(crate) fn freeze(&self, queue: Option<&str>) {
         *self.frozen.lock().unwrap() = queue.map(str::to_owned);
+    }
+
+    /// Reports queues as empty after 250 ms, as RabbitMQ does for a busy quorum queue.
+    pub(crate) fn set_busy(&self, is_busy: bool) {
+        *self.is_busy.lock().unwrap() = is_busy;
     }
 
     async fn wait_if_frozen(&self, queue: &str) {
@@ -174,6 +181,10 @@ impl Transport for TestTransport {
     }
 
     async fn queue_info(&self, queue: &str) -> Result<Option<QueueInfo>> {
+        if *self.is_busy.lock().unwrap() {
+            tokio::time::sleep(std::time::Duration::from_millis(250)).await;
+            return Ok(Some(QueueInfo::new(0, 0)));
+        }
         self.inner.queue_info(queue).await
     }
 

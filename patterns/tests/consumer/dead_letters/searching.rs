@@ -10,17 +10,19 @@ use tokio::time::sleep;
 
 use super::{add_dead_letters, id, ids};
 use crate::support::{
-    Created, Log, Patterns, SECOND, World, eventually, in_time, publish, remove_queue, tests,
-    wait_for_ready,
+    Created, Log, Patterns, SECOND, TestTransport, World, eventually, in_time, publish,
+    remove_queue, tests, wait_for_ready,
 };
 
 tests! {
+    not_rabbitmq_4_0:
+        whole_queue_operations_pass_the_window_and_keep_the_order;
     any_broker:
-        whole_queue_operations_pass_the_window_and_keep_the_order,
         ids_are_derived_and_abbreviated,
         an_edited_event_keeps_its_place_in_its_key;
     in_memory:
         reports_another_reader,
+        a_busy_queue_does_not_seem_empty,
         a_reader_does_not_hide_blocked_keys_from_a_starting_subscription,
         an_edited_dead_letter_stays_if_its_copy_fails;
 }
@@ -82,6 +84,19 @@ async fn reports_another_reader(world: &World) {
     let (found, ()) = tokio::join!(all(&dead_letters), async {
         sleep(SECOND).await;
         drop((reader, held));
+    });
+    assert_eq!(found.len(), 3);
+}
+
+async fn a_busy_queue_does_not_seem_empty(world: &World) {
+    let busy = TestTransport::new(world.transport().await);
+    let transport: Arc<dyn Transport> = busy.clone();
+    let dead_letters = add_dead_letters(world, &transport, 3).await;
+    busy.set_busy(true);
+    assert!(!dead_letters.search(|_| {}).await.unwrap().is_complete());
+    let (found, ()) = tokio::join!(all(&dead_letters), async {
+        sleep(SECOND).await;
+        busy.set_busy(false);
     });
     assert_eq!(found.len(), 3);
 }
