@@ -1,6 +1,7 @@
 //! The pages. Each module has its routes, and returns only the content of a page.
 
 mod changes;
+mod dead_letters;
 mod events;
 mod outbox;
 mod overview;
@@ -15,6 +16,7 @@ use crate::app::App;
 pub(crate) fn routes() -> Router<App> {
     Router::new()
         .merge(changes::routes())
+        .merge(dead_letters::routes())
         .merge(events::routes())
         .merge(outbox::routes())
         .merge(overview::routes())

@@ -1,0 +1,228 @@
+//! Searches queues in the background, and rarely: a search hides the dead letters from other readers.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use askama::Template;
+use chrono::{DateTime, Utc};
+use postrider_core::ErrorKind;
+use postrider_patterns::{
+    DeadLetters,
+    dead_letters::{Coverage, Fingerprint},
+};
+use tokio::time::{Instant, timeout};
+
+use super::index::Index;
+use crate::{
+    app::App,
+    page::{Failure, Page},
+};
+
+const MAX_QUEUES: usize = 4;
+const MAX_SELECTIONS: usize = 8;
+
+/// How long a page waits for the broker, and then for a search, before it shows what it has.
+const COUNT_WAIT: Duration = Duration::from_millis(100);
+const SEARCH_WAIT: Duration = Duration::from_millis(200);
+
+/// A queue that has changed is searched again after a pause of this many times the last search.
+const PAUSE_FACTOR: u32 = 20;
+const MIN_PAUSE: Duration = Duration::from_secs(3);
+
+/// The queues that were viewed last, the oldest first.
+#[derive(Default)]
+pub(super) struct Readers(Mutex<Vec<Arc<Reader>>>);
+
+pub(super) struct Reader {
+    /// The queue in which the messages failed.
+    pub(super) queue: String,
+    /// Held by each search and repair, which would hide dead letters from each other.
+    turn: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last: Option<Arc<Search>>,
+    /// The number of dead letters that the running search or repair has read, and the total.
+    progress: Option<(u64, u64)>,
+    is_searching: bool,
+    selections: VecDeque<(String, Arc<Selection>)>,
+}
+
+/// A finished search.
+pub(super) struct Search {
+    pub(super) id: String,
+    pub(super) index: Index,
+    pub(super) coverage: Result<Coverage, Failure>,
+    pub(super) at: DateTime<Utc>,
+    pub(super) wanted: Option<Fingerprint>,
+    pause_ends: Instant,
+}
+
+/// The dead letters of a group, as an operator was asked to confirm them.
+pub(super) struct Selection {
+    pub(super) fingerprints: Vec<Fingerprint>,
+    pub(super) description: String,
+    pub(super) blocks_keys: bool,
+}
+
+#[derive(Template)]
+#[template(path = "dead_letters/reading.html")]
+struct Reading<'a> {
+    queue: &'a str,
+    progress: (u64, u64),
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the queue whose dead letters `name` has, or else `name`.
+pub(super) fn source_queue(app: &App, name: &str) -> Result<String, Failure> {
+    let template = DeadLetters::of(&app.transport()?, "\0");
+    let (start, end) = template.queue().split_once('\0').unwrap_or_default();
+    Ok(name.strip_prefix(start).and_then(|it| it.strip_suffix(end)).unwrap_or(name).to_owned())
+}
+
+impl Readers {
+    pub(super) fn of(&self, app: &App, queue: &str) -> Result<Arc<Reader>, Failure> {
+        let queue = source_queue(app, queue)?;
+        let mut readers = lock(&self.0);
+        let reader = match readers.iter().position(|reader| reader.queue == queue) {
+            Some(position) => readers.remove(position),
+            None => Arc::new(Reader {
+                queue,
+                turn: tokio::sync::Mutex::default(),
+                state: Mutex::default(),
+            }),
+        };
+        if readers.len() >= MAX_QUEUES {
+            let idle = readers.iter().position(|reader| Arc::strong_count(reader) == 1);
+            let busy =
+                || Failure::unavailable("The console is reading other queues. Try again soon.");
+            readers.remove(idle.ok_or_else(busy)?);
+        }
+        readers.push(Arc::clone(&reader));
+        Ok(reader)
+    }
+}
+
+impl Reader {
+    pub(super) fn last(&self) -> Option<Arc<Search>> {
+        lock(&self.state).last.clone()
+    }
+
+    pub(super) fn forget(&self) {
+        lock(&self.state).last = None;
+    }
+
+    pub(super) fn progress(&self) -> Option<(u64, u64)> {
+        let state = lock(&self.state);
+        state.progress.or_else(|| state.is_searching.then_some((0, 0)))
+    }
+
+    /// The page for the time before a result.
+    pub(super) fn progress_page(&self) -> Result<Page, Failure> {
+        let reading = Reading { queue: &self.queue, progress: self.progress().unwrap_or_default() };
+        Ok(Page::new("Dead letters", &reading)?.live_every(Duration::from_millis(500)))
+    }
+
+    /// Starts a search if there was none, if the queue has changed, or if the last one has the ID `outdated`. Returns
+    /// whether a search is due, but pauses.
+    pub(super) async fn refresh(
+        self: &Arc<Self>,
+        app: &App,
+        outdated: &str,
+    ) -> Result<bool, Failure> {
+        if self.progress().is_some() {
+            return Ok(false);
+        }
+        if let Some(last) = self.last().filter(|last| last.id != outdated) {
+            let letters = DeadLetters::of(&app.transport()?, &self.queue);
+            let has_changed = match (timeout(COUNT_WAIT, letters.count()).await, &last.coverage) {
+                (Ok(Err(error)), _) if error.kind() == ErrorKind::NotFound => {
+                    return Err(error.into());
+                }
+                (Ok(Ok(count)), Ok(it)) => it.has_other_reader || count != it.read + it.unread,
+                (_, coverage) => coverage.is_err(),
+            };
+            if !has_changed || app.env().now() < last.pause_ends {
+                return Ok(has_changed);
+            }
+        }
+        self.search(app, None).await.map(|()| false)
+    }
+
+    /// Starts a search unless one is running, and waits briefly for it.
+    pub(super) async fn search(
+        self: &Arc<Self>,
+        app: &App,
+        wanted: Option<Fingerprint>,
+    ) -> Result<(), Failure> {
+        let (letters, reader, env) = (self.letters(app)?, Arc::clone(self), app.env().clone());
+        if std::mem::replace(&mut lock(&self.state).is_searching, true) {
+            return Ok(());
+        }
+        let (done, ended) = tokio::sync::oneshot::channel::<()>();
+        app.spawn(async move {
+            let _turn = reader.turn.lock().await;
+            let (mut index, start) = (Index::default(), env.now());
+            let coverage =
+                letters.search(|dead| index.add(dead, wanted)).await.map_err(Failure::from);
+            let factor = if coverage.as_ref().is_ok_and(|it| !it.has_other_reader) {
+                PAUSE_FACTOR
+            } else {
+                0
+            };
+            let pause_ends = env.now() + MIN_PAUSE.max((env.now() - start) * factor);
+            let (id, at) = (env.new_id().to_string(), env.timestamp());
+            let mut state = lock(&reader.state);
+            state.last = Some(Arc::new(Search { id, index, coverage, at, wanted, pause_ends }));
+            (state.progress, state.is_searching) = (None, false);
+            drop(done);
+        });
+        let _in_time = timeout(SEARCH_WAIT, ended).await;
+        Ok(())
+    }
+
+    /// Runs a change of the queue, after which the last search is outdated.
+    pub(super) async fn repair<T, F: Future<Output = postrider_core::Result<T>>>(
+        self: &Arc<Self>,
+        app: &App,
+        change: impl FnOnce(DeadLetters) -> F,
+    ) -> Result<T, Failure> {
+        let letters = self.letters(app)?;
+        let _turn = self.turn.lock().await;
+        let result = change(letters).await;
+        let mut state = lock(&self.state);
+        (state.last, state.progress) = (None, None);
+        Ok(result?)
+    }
+
+    fn letters(self: &Arc<Self>, app: &App) -> Result<DeadLetters, Failure> {
+        let reader = Arc::clone(self);
+        let letters = DeadLetters::of(&app.transport()?, &self.queue).whole_queue();
+        Ok(letters
+            .with_progress(move |read, total| lock(&reader.state).progress = Some((read, total))))
+    }
+
+    /// Returns the selection with this key. The first call makes it, so that later searches do not change it.
+    pub(super) fn selection(
+        &self,
+        key: String,
+        select: impl FnOnce(&Search) -> Option<Selection>,
+    ) -> Option<Arc<Selection>> {
+        let mut state = lock(&self.state);
+        if let Some((_, selection)) = state.selections.iter().find(|(known, _)| *known == key) {
+            return Some(Arc::clone(selection));
+        }
+        let selection = Arc::new(select(state.last.as_deref()?)?);
+        state.selections.truncate(MAX_SELECTIONS - 1);
+        state.selections.push_front((key, Arc::clone(&selection)));
+        Some(selection)
+    }
+}

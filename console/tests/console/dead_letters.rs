@@ -1,0 +1,107 @@
+use std::sync::Arc;
+
+use postrider_console::Console;
+use postrider_core::{ConsumerOptions, Queue, Topology, Transport};
+use postrider_patterns::{Codec, DeadLetters, DeadMessage};
+use serde_json::{Value, json};
+
+use crate::support::{Reply, Site, transport};
+
+const QUEUE: &str = "/dead-letters?queue=pay";
+
+struct World {
+    site: Site,
+    transport: Arc<dyn Transport>,
+    letters: DeadLetters,
+}
+
+impl World {
+    async fn start() -> Self {
+        let transport = transport();
+        transport.declare(&Topology::new().queue(Queue::durable("pay"))).await.unwrap();
+        let site = Site::start(Console::new().transport(&transport)).await;
+        Self { site, letters: DeadLetters::of(&transport, "pay"), transport }
+    }
+
+    async fn add(&self, code: &str, numbers: impl IntoIterator<Item = u32>) {
+        for number in numbers {
+            let header = |name: &str, text: &str| json!({"name": name, "text": text});
+            let dead: DeadMessage = serde_json::from_value(json!({
+                "body": {"text": format!(r#"{{"type":"pay","params":"</textarea>{number}"}}"#)},
+                "message_id": format!("id-{number}"),
+                "headers": [
+                    header("postrider-error-code", code),
+                    header("postrider-error-message", &format!("order {number} is <b>empty")),
+                    header("postrider-origin-queue", "pay"),
+                    header("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
+                ],
+            }))
+            .unwrap();
+            self.letters.import(&dead).await.unwrap();
+        }
+    }
+}
+
+/// Returns the first link or action of a page that contains `part`.
+fn target(page: &Reply, part: &str) -> String {
+    let found = page.body.split('"').find(|it| it.starts_with('/') && it.contains(part));
+    found.unwrap_or_else(|| panic!("no {part}: {}", page.body)).replace("&#38;", "&")
+}
+
+#[tokio::test]
+async fn a_group_is_changed_only_as_it_was_confirmed() {
+    let world = World::start().await;
+    world.add("BUG", 0..3).await;
+    world.add("OLD", [3]).await;
+    let page = world.site.wait_for(QUEUE, "order # is <b>empty 3").await;
+    assert!(!page.body.contains("<b>"));
+    let discard = target(&page, "/discard");
+    world.site.post(&discard, &[]).await.assert_has("Discard 3 dead letters with BUG?");
+
+    world.add("BUG", [4]).await;
+    world.site.wait_for(&target(&page, "again="), "5 dead letters").await;
+    world.site.post(&discard, &[("confirmed", "yes")]).await.assert_has("Discarded 3 dead letters");
+    let page = world.site.wait_for(QUEUE, "order 4 is").await;
+    page.assert_has("2 dead letters");
+
+    let unknown = target(&page, "/redrive").replace("search=", "search=earlier");
+    world.site.post(&unknown, &[("confirmed", "yes")]).await.assert_has("The queue has changed");
+    world.site.confirm(&target(&page, "/redrive"), &[]).await.assert_has("Redrove 1 dead letter");
+    assert_eq!(world.transport.queue_info("pay").await.unwrap().unwrap().ready, 1);
+}
+
+#[tokio::test]
+async fn a_dead_letter_of_a_later_page_is_shown_and_edited() {
+    let world = World::start().await;
+    world.add("BUG", 0..51).await;
+    let groups =
+        world.site.wait_for("/dead-letters?queue=dead_letter_pay", "51 dead letters").await;
+    let first = world.site.get(&target(&groups, "group=")).await;
+    let show = target(&world.site.get(&target(&first, "page=1")).await, "/show");
+    let page = world.site.wait_for(&show, r#""params": "</textarea>50""#).await;
+    page.assert_has("Trace ID 4bf92f3577b34da6a3ce929d0e0e4736");
+    assert_eq!(page.body.matches("</textarea>").count(), 1);
+
+    let edit = target(&page, "/edit");
+    let refused = world.site.post(&edit, &[("body", "{oops")]).await;
+    refused.assert_has("not valid JSON");
+    refused.assert_has("{oops");
+    world.site.confirm(&edit, &[("body", "7")]).await.assert_has("Redrove the dead letter id-50");
+    let mut tasks = world.transport.consumer("pay", ConsumerOptions::default()).await.unwrap();
+    let task = tasks.recv().await.unwrap().unwrap();
+    let body: Value = Codec::decode(None, &task.message().body).unwrap();
+    assert_eq!(body, json!({"type": "pay", "params": 7}));
+    world.site.wait_for(&show, "no longer in the queue").await;
+}
+
+#[tokio::test]
+async fn explains_a_missing_queue_and_an_empty_one() {
+    let world = World::start().await;
+    world.site.wait_for("/dead-letters?queue=typo", "does not exist").await;
+    world.add("BUG", [1]).await;
+    let page = world.site.wait_for(&format!("{QUEUE}&id=id-"), "id-1").await;
+    let discard = target(&page, "/show").replace("/show", "/discard");
+    world.site.confirm(&discard, &[]).await.assert_has("Discarded the dead letter id-1");
+    world.site.wait_for(QUEUE, "No dead letters").await;
+    world.site.wait_for("/dead-letters", "No dead letters").await;
+}
