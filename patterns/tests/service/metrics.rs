@@ -1,19 +1,25 @@
 //! `/metrics` of the HTTP endpoint.
 
+use std::sync::Arc;
+
 use postrider_patterns::{
-    CallOptions, Context, HandlerError, RpcClient, RpcServer, Service, Task, WorkQueue, Worker,
+    CallOptions, Context, HandlerError, Projection, Recorded, RpcClient, RpcServer, Saga, Sagas,
+    Service, Store, Task, WorkQueue, Worker,
+    service::{PartSnapshot, ServiceSnapshot},
+    store::InMemoryStore,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
     admin::{ANY_PORT, get, get_json},
-    support::{World, eventually, tests},
+    support::{Gate, Paid, Patterns, World, eventually, tests},
 };
 
 tests! {
     in_real_time:
-        metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_shows;
+        metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_shows,
+        serves_each_metric_and_label_that_the_alert_rules_name;
 }
 
 /// Other tests of this process have other queues, because they share the recorder.
@@ -105,9 +111,60 @@ async fn metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_
     }
 }
 
-/// Returns the metrics and labels in a query of the dashboard.
+async fn serves_each_metric_and_label_that_the_alert_rules_name(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+    world.submit(&transport, 1..=200).await;
+    gate.open(1);
+    let sagas = Sagas::new(&transport, &store).on("order", |_: Saga, (): ()| async { Ok(()) });
+    let projection =
+        Projection::new("totals", &store).on(|_: Vec<Recorded<Paid>>, _| async { Ok(()) });
+    let service = Service::new("alerted", &transport).worker(gate.handle(world.worker()));
+    let service = service.with_sagas(sagas).projection(projection).admin(ANY_PORT);
+    let running = service.start().await.unwrap();
+    let is_sampled = |snapshot: &ServiceSnapshot| {
+        let any = |is_known: fn(&PartSnapshot) -> bool| snapshot.parts.iter().any(is_known);
+        snapshot.outbox.is_some()
+            && any(|part| part.projection_lag.is_some())
+            && any(|part| part.stuck_sagas.is_some())
+            && any(|part| {
+                part.counters["acked"] > 0
+                    && part.queues.iter().any(|it| it.waiting.and(it.dead_letters).is_some())
+            })
+    };
+    eventually(|| running.monitor().snapshot(), is_sampled).await;
+    let (_, scrape) = get(running.admin_address().unwrap(), "/metrics").await.unwrap();
+    let samples = |metric: &str| {
+        let start = format!("{metric}{{");
+        scrape.lines().filter(|line| line.starts_with(&start)).collect::<Vec<_>>()
+    };
+    let (_, waiting) = samples("postrider_queue_waiting_messages")[0].rsplit_once(' ').unwrap();
+    assert!(waiting.parse::<u32>().unwrap() > 100, "{scrape}");
+
+    let rules: Vec<_> = include_str!("../../../docs/alerts.yml").split("expr:").skip(1).collect();
+    assert!(rules.len() > 10);
+    for rule in rules {
+        let query = rule.split("for:").next().unwrap().replace("[5m]", "");
+        let is_metric = |name: &String| !samples(name).is_empty();
+        let (metrics, labels): (Vec<_>, Vec<_>) = names(&query).into_iter().partition(is_metric);
+        assert!(!metrics.is_empty(), "no metric for {query} in\n{scrape}");
+        let lines = metrics.iter().flat_map(|metric| samples(metric)).collect::<String>();
+        // Prometheus adds `job`. A metric without samples is among the labels, and fails here.
+        for label in labels.iter().filter(|label| *label != "job") {
+            assert!(lines.contains(&format!("{label}=")), "no {label} for {query} in\n{scrape}");
+        }
+        for kinds in query.split("kind=").skip(1).filter_map(|rest| rest.split('"').nth(1)) {
+            for kind in kinds.split('|') {
+                assert!(lines.contains(&format!("kind=\"{kind}\"")), "no {kind} in\n{scrape}");
+            }
+        }
+    }
+}
+
+/// Returns the metrics and labels in a query.
 fn names(query: &str) -> Vec<String> {
-    const WORDS: [&str; 6] = ["by", "histogram_quantile", "increase", "max", "rate", "sum"];
+    const WORDS: [&str; 7] =
+        ["by", "histogram_quantile", "increase", "max", "rate", "sum", "unless"];
     // Without values of labels and time ranges.
     let code: String = query.split('"').step_by(2).collect::<Vec<_>>().join(" ");
     let code = code.replace("[$__rate_interval]", "");
