@@ -19,7 +19,7 @@ impl fmt::Display for UsageError {
 
 impl Error for UsageError {}
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct StoreOption {
     #[arg(
         help = "The store of your services: sqlite:PATH or postgres://USER:PASSWORD@HOST/DATABASE"
@@ -63,6 +63,11 @@ impl StoreOption {
         self.store.is_some()
     }
 
+    /// Fails for a store that the tool can never open.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.clone().url().map(drop)
+    }
+
     pub(crate) fn postgres_url(&self) -> Option<&str> {
         self.store.as_deref().filter(|url| url.to_ascii_lowercase().starts_with("postgres"))
     }
@@ -83,7 +88,7 @@ fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
     result.map_err(|error| format!("{error}. Check {option}").into())
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct BrokerOption {
     #[arg(
         help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST, or amqps, amqp10 or amqp10s"
@@ -99,6 +104,10 @@ pub(crate) struct BrokerOption {
 }
 
 impl BrokerOption {
+    pub(crate) const fn is_set(&self) -> bool {
+        self.broker.is_some()
+    }
+
     pub(crate) async fn connect(self) -> Result<Arc<dyn Transport>> {
         let reason = "no broker; add --broker URL, or set POSTRIDER_BROKER";
         let url = self.broker.ok_or(UsageError(reason))?;

@@ -5,6 +5,7 @@ mod asyncapi;
 mod call;
 mod completions;
 mod connection;
+mod console;
 mod dead_letters;
 mod fleet;
 mod forget;
@@ -38,6 +39,8 @@ pub(crate) enum Command {
     Resume(pause::Arguments),
     /// Remove a retired service from the status
     Forget(forget::Arguments),
+    /// Serve a web console that shows problems, and repairs them
+    Console(console::Arguments),
     /// List sagas, and help those that are stuck
     Sagas(sagas::Arguments),
     /// List dead letters, redrive or discard them
@@ -74,6 +77,7 @@ impl Command {
             Self::Pause(arguments) => pause::run(arguments, true).await,
             Self::Resume(arguments) => pause::run(arguments, false).await,
             Self::Forget(arguments) => forget::run(arguments).await,
+            Self::Console(arguments) => console::run(arguments).await,
             Self::Sagas(arguments) => sagas::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,

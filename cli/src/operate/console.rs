@@ -1,0 +1,103 @@
+//! Serves the web console.
+
+use std::{env, fs, io, net::SocketAddr, path::PathBuf};
+
+use clap::Args;
+use postrider::{Defaults, Naming, reexports::tracing::Level};
+use postrider_console::Console;
+use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::SubscriberInitExt};
+
+use super::connection::{BrokerOption, StoreOption};
+use crate::Result;
+
+const TOKEN_VARIABLE: &str = "POSTRIDER_CONSOLE_TOKEN";
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    broker: BrokerOption,
+    #[command(flatten)]
+    store: StoreOption,
+    /// Prefix of the names of queues and exchanges, if the services have one
+    #[arg(long, default_value = "", env = "POSTRIDER_PREFIX")]
+    prefix: String,
+    /// Address to listen on. On any but a loopback address, reading needs the token too
+    #[arg(long, value_name = "IP:PORT", default_value_t = Console::DEFAULT_ADDRESS)]
+    bind: SocketAddr,
+    #[arg(help = "File with the token [default: POSTRIDER_CONSOLE_TOKEN, or else a new one]")]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Host name by which browsers reach the console, besides localhost and IP addresses
+    #[arg(long, value_name = "NAME")]
+    allow_host: Vec<String>,
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<String> {
+    let Arguments { broker, store, prefix, bind, token_file, allow_host } = arguments;
+    let mut console = allow_host.into_iter().fold(Console::new().bind(bind), Console::allow_host);
+    let has_store = store.is_set();
+    if has_store {
+        store.check()?;
+        console = console.store_with(move || store.clone().open());
+    }
+    if broker.is_set() {
+        let defaults = Defaults::new().naming(Naming::default().prefixed(&prefix));
+        console = console.transport_with(move || {
+            let (broker, defaults) = (broker.clone(), defaults.clone());
+            async move { broker.connect().await.map(|transport| defaults.on(&transport)) }
+        });
+    } else if !has_store {
+        // Fails with the usual advice.
+        broker.connect().await?;
+    }
+    let token = read_token(token_file)?;
+    let is_generated = token.is_none();
+
+    let levels =
+        Targets::new().with_default(Level::WARN).with_target("postrider_console", Level::INFO);
+    let log = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    tracing_subscriber::registry().with(log).with(levels).init();
+    let interrupted = interrupted()?;
+    let console = token.into_iter().fold(console, Console::token).start().await?;
+    // A token that the operator has chosen outlives this process, so it stays out of its output.
+    let link = if is_generated { console.link() } else { console.url() };
+    crate::print(&format!("The console runs until Ctrl-C at {link}\n"))?;
+    if !console.address().ip().is_loopback() {
+        eprintln!("warning: the console has no TLS; use a trusted network or a reverse proxy");
+    }
+    interrupted.await;
+    tokio::select! {
+        () = console.stop() => Ok(String::new()),
+        () = self::interrupted()? => Err("interrupted while a change was running".into()),
+    }
+}
+
+fn read_token(file: Option<PathBuf>) -> Result<Option<String>> {
+    let Some(file) = file else {
+        return Ok(env::var_os(TOKEN_VARIABLE).map(|it| it.to_string_lossy().trim().to_owned()));
+    };
+    let explain = |error| format!("cannot read the token from {}: {error}", file.display());
+    Ok(Some(fs::read_to_string(&file).map_err(explain)?.trim().to_owned()))
+}
+
+/// Listens at once, and returns a future that waits for the signal.
+#[cfg(unix)]
+fn interrupted() -> io::Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}
+
+#[cfg(windows)]
+fn interrupted() -> io::Result<impl Future<Output = ()>> {
+    let mut interrupt = tokio::signal::windows::ctrl_c()?;
+    Ok(async move {
+        interrupt.recv().await;
+    })
+}
