@@ -13,6 +13,7 @@
 
 mod customers;
 mod deprecated;
+mod live;
 mod output;
 mod processes;
 mod services;
@@ -20,7 +21,8 @@ mod services;
 mod tests;
 
 use std::{
-    error::Error, fs, io::Write, path::PathBuf, process::ExitCode, sync::Arc, time::Duration,
+    error::Error, fs, io::Write, net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc,
+    time::Duration,
 };
 
 use clap::Parser;
@@ -73,6 +75,11 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     orders: Option<PathBuf>,
 
+    /// Take orders slowly until Ctrl-C, with some failures, and serve the web console
+    #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:7678")]
+    #[arg(conflicts_with_all = ["processes", "service", "json", "codec"])]
+    console: Option<SocketAddr>,
+
     /// Print the result as JSON
     #[arg(long)]
     json: bool,
@@ -105,6 +112,10 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
         return Err("other processes cannot use memory: URLs; set --broker and --store".into());
     }
     let input = read_input(args.orders)?;
+    if let Some(address) = args.console {
+        live::run(address, &args.broker, &postrider::store(&store_url).await?, input).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let transport = args.broker.connect().await?;
     let transport = Defaults::of(&transport).codec(args.codec).on(&transport);
     let store = postrider::store(&store_url).await?;

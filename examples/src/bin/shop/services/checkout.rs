@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use postrider::{
-    Context, HandlerError, RpcServer, Running, Saga, Sagas, Store, Transport, saga::RunningSagas,
-    with_state,
+    Context, HandlerError, RpcServer, Saga, Sagas, Store, Transport, saga::RunningSagas, with_state,
 };
 
-use super::{CONCURRENCY, messages::Order};
+use super::{CONCURRENCY, Handlers, messages::Order};
 
 /// So many retries take five minutes, in which a database can restart.
 const RETRIES: u32 = 10;
@@ -31,16 +30,15 @@ pub(crate) async fn take_order(saga: Saga, order: Order) -> Result<(), HandlerEr
     Ok(())
 }
 
-pub(super) async fn start(
+pub(super) async fn handlers(
     transport: &Arc<dyn Transport>,
     store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
+) -> postrider::Result<Handlers> {
     let sagas = Sagas::new(transport, store).on("take_order", take_order).start().await?;
-    RpcServer::new("checkout")
+    let server = RpcServer::new("checkout")
         .method_named("take_order", with_state(&sagas, run_saga))
-        .concurrency(CONCURRENCY)
-        .start(transport)
-        .await
+        .concurrency(CONCURRENCY);
+    Ok(Handlers::Sagas(sagas, server))
 }
 
 /// If the request is repeated, it receives the result of the same saga, because the saga has the ID of the order.

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use postrider::{Context, HandlerError, Running, Store, Transport, with_state};
+use postrider::{Context, HandlerError, Store, with_state};
 
 use super::{
+    Handlers,
     messages::Order,
     records::{done, undone},
     server,
@@ -15,15 +16,11 @@ pub(crate) const MAX_CDS_PER_ORDER: u32 = 20;
 /// The code of rejected orders.
 pub(crate) const TOO_MANY_CDS: &str = "TOO_MANY_CDS";
 
-pub(super) async fn start(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
-    server("inventory", store)
+pub(super) fn handlers(store: &Arc<dyn Store>) -> Handlers {
+    let server = server("inventory", store)
         .method_named("reserve", with_state(store, reserve))
-        .method_named("release", with_state(store, release))
-        .start(transport)
-        .await
+        .method_named("release", with_state(store, release));
+    Handlers::Calls(server)
 }
 
 async fn reserve(

@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use postrider::{RpcServer, Running, Store, Transport};
+use postrider::{
+    EventBus, RpcServer, Running, Store, Subscription, Transport, Worker, saga::RunningSagas,
+};
 
 /// The number of orders at a time. The store commits changes that arrive at the same time together.
 pub(crate) const CONCURRENCY: usize = 64;
@@ -48,16 +50,52 @@ impl Service {
         transport: &Arc<dyn Transport>,
         store: &Arc<dyn Store>,
     ) -> postrider::Result<Running> {
-        match self {
-            Self::Notification => notification::start(transport, store).await,
-            Self::Sales => sales::start(transport, store).await,
-            Self::Orders => orders::start(transport, store).await,
-            Self::Inventory => inventory::start(transport, store).await,
-            Self::Payment => payment::start(transport, store).await,
-            Self::Shipping => shipping::start(transport, store).await,
-            Self::Checkout => checkout::start(transport, store).await,
+        match self.handlers(transport, store).await? {
+            Handlers::Calls(server) | Handlers::Sagas(_, server) => server.start(transport).await,
+            Handlers::Events(bus, subscription) => bus.subscribe(subscription).await,
+            Handlers::Tasks(worker) => worker.start(transport).await,
         }
     }
+
+    /// Puts the handlers into a [`postrider::Service`], which reports to the console.
+    pub(crate) async fn host(
+        self,
+        transport: &Arc<dyn Transport>,
+        store: &Arc<dyn Store>,
+    ) -> postrider::Result<postrider::Service> {
+        let service = postrider::Service::new(format!("{self:?}").to_lowercase(), transport);
+        Ok(match self.handlers(transport, store).await? {
+            Handlers::Calls(server) => service.rpc(server),
+            Handlers::Sagas(sagas, server) => service.rpc(server).sagas(&sagas),
+            Handlers::Events(bus, subscription) => service.subscription(&bus, subscription),
+            Handlers::Tasks(worker) => service.worker(worker),
+        })
+    }
+
+    async fn handlers(
+        self,
+        transport: &Arc<dyn Transport>,
+        store: &Arc<dyn Store>,
+    ) -> postrider::Result<Handlers> {
+        match self {
+            Self::Notification => notification::handlers(transport, store).await,
+            Self::Sales => Ok(sales::handlers(store)),
+            Self::Orders => orders::handlers(transport, store).await,
+            Self::Inventory => Ok(inventory::handlers(store)),
+            Self::Payment => Ok(payment::handlers(store)),
+            Self::Shipping => shipping::handlers(transport, store).await,
+            Self::Checkout => checkout::handlers(transport, store).await,
+        }
+    }
+}
+
+/// What a service consumes.
+enum Handlers {
+    Calls(RpcServer),
+    /// Calls that run sagas.
+    Sagas(RunningSagas, RpcServer),
+    Events(EventBus, Subscription),
+    Tasks(Worker),
 }
 
 /// Waits until one of the services ends, and returns the reason. Returns `None` without services.

@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 
-use postrider::{
-    Changes, EventBus, HandlerError, Running, Store, Subscription, Transport, with_state,
-};
+use postrider::{Changes, EventBus, HandlerError, Store, Subscription, Transport, with_state};
 
 use super::{
-    CONCURRENCY,
+    CONCURRENCY, Handlers,
     messages::{Order, OrderCancelled, OrderShipped},
     records::done,
 };
 
-pub(super) async fn start(
+pub(super) async fn handlers(
     transport: &Arc<dyn Transport>,
     store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
+) -> postrider::Result<Handlers> {
     let subscription = Subscription::durable("notification", "orders")
         .on(with_state(store, |store, OrderShipped { order }, _| {
             let Order { day, cds, price, .. } = order;
@@ -27,7 +25,7 @@ pub(super) async fn start(
             send_email(store, order, text)
         }))
         .concurrency(CONCURRENCY);
-    EventBus::new(transport).await?.subscribe(subscription).await
+    Ok(Handlers::Events(EventBus::new(transport).await?, subscription))
 }
 
 async fn send_email(store: Arc<dyn Store>, order: Order, text: String) -> Result<(), HandlerError> {

@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use postrider::{Context, EventBus, HandlerError, Running, Store, Transport, with_state};
+use postrider::{Context, EventBus, HandlerError, Store, Transport, with_state};
 
 use super::{
+    Handlers,
     messages::{Order, OrderCancelled},
     records::{done, undone},
     server,
 };
 
-pub(super) async fn start(
+pub(super) async fn handlers(
     transport: &Arc<dyn Transport>,
     store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
+) -> postrider::Result<Handlers> {
     let bus = EventBus::new(transport).await?;
-    server("orders", store)
+    let server = server("orders", store)
         .method_named("create", with_state(store, create))
-        .method_named("cancel", with_state(&(Arc::clone(store), bus), cancel))
-        .start(transport)
-        .await
+        .method_named("cancel", with_state(&(Arc::clone(store), bus), cancel));
+    Ok(Handlers::Calls(server))
 }
 
 async fn create(store: Arc<dyn Store>, order: Order, context: Context) -> Result<(), HandlerError> {

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use postrider::{Context, HandlerError, Running, Store, Transport, with_state};
+use postrider::{Context, HandlerError, Store, with_state};
 use postrider_examples::units::Cents;
 
 use super::{
+    Handlers,
     messages::Order,
     records::{done, undone},
     server,
@@ -16,15 +17,11 @@ pub(crate) const MAX_PRICE: Cents = Cents(30_000);
 /// The code of rejected orders.
 pub(crate) const LIMIT_EXCEEDED: &str = "LIMIT_EXCEEDED";
 
-pub(super) async fn start(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
-    server("payment", store)
+pub(super) fn handlers(store: &Arc<dyn Store>) -> Handlers {
+    let server = server("payment", store)
         .method_named("charge", with_state(store, charge))
-        .method_named("refund", with_state(store, refund))
-        .start(transport)
-        .await
+        .method_named("refund", with_state(store, refund));
+    Handlers::Calls(server)
 }
 
 async fn charge(store: Arc<dyn Store>, order: Order, context: Context) -> Result<(), HandlerError> {

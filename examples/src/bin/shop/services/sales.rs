@@ -2,21 +2,16 @@
 
 use std::sync::Arc;
 
-use postrider::{
-    Changes, Context, HandlerError, Running, Store, Transport, Worker, store::ItemChange,
-    with_state,
-};
+use postrider::{Changes, Context, HandlerError, Store, Worker, store::ItemChange, with_state};
 
 use super::{
+    Handlers,
     messages::GenerateReport,
     records::{read, total},
 };
 
-pub(super) async fn start(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
-    Worker::new("generate_report").on(with_state(store, generate_report)).start(transport).await
+pub(super) fn handlers(store: &Arc<dyn Store>) -> Handlers {
+    Handlers::Tasks(Worker::new("generate_report").on(with_state(store, generate_report)))
 }
 
 async fn generate_report(

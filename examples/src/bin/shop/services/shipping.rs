@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
-use postrider::{Context, EventBus, HandlerError, Running, Store, Transport, with_state};
+use postrider::{Context, EventBus, HandlerError, Store, Transport, with_state};
 
 use super::{
+    Handlers,
     messages::{Order, OrderShipped},
     records::done,
     server,
 };
 
-pub(super) async fn start(
+pub(super) async fn handlers(
     transport: &Arc<dyn Transport>,
     store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
+) -> postrider::Result<Handlers> {
     let bus = EventBus::new(transport).await?;
-    server("shipping", store)
-        .method_named("ship", with_state(&(Arc::clone(store), bus), ship))
-        .start(transport)
-        .await
+    let server =
+        server("shipping", store).method_named("ship", with_state(&(Arc::clone(store), bus), ship));
+    Ok(Handlers::Calls(server))
 }
 
 async fn ship(
