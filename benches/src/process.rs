@@ -18,7 +18,13 @@ pub(crate) fn cpu_time(process: &str) -> Option<Duration> {
 /// Returns the resident memory of this process: `VmRSS` for the current size, or `VmHWM` for the peak.
 #[must_use]
 pub fn resident_kib(field: &str) -> u64 {
-    let status = fs::read_to_string("/proc/self/status").expect("Linux");
+    resident_kib_of("self", field)
+}
+
+/// As [`resident_kib`], for a process by its ID.
+#[must_use]
+pub fn resident_kib_of(process: &str, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("Linux");
     let line = status.lines().find(|line| line.starts_with(field)).expect("a resident size");
     line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).expect("a number")
 }

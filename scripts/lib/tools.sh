@@ -70,3 +70,10 @@ unpack_promtool() {
     (cd "$1" && apt-get download -qq "$package" && dpkg-deb --extract "$package"_*.deb .) &&
         mv "$1/usr/bin/promtool" "$tools/bin"
 }
+
+install_chromium() {
+    if command -v chromedriver >/dev/null; then return; fi
+    echo "installing Chromium" >&2
+    { apt-get update -qq && apt-get install -qq --yes --no-install-recommends chromium chromium-driver; } >/dev/null ||
+        { echo "chromedriver is missing; install it and Chromium with your package manager" >&2; return 1; }
+}

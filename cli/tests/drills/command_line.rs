@@ -1,0 +1,113 @@
+//! The drills from a shell. Each follows the commands that `status` suggests.
+
+use std::process::Command;
+
+use tokio::task::block_in_place;
+
+use crate::{
+    billing::{BACKLOG, Billing, SAGA},
+    wait::{until, until_visible, with_all},
+};
+
+#[track_caller]
+fn output(mut command: Command) -> String {
+    let output = block_in_place(|| command.output()).expect("the tool runs");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[track_caller]
+fn run(billing: &Billing, arguments: &[&str]) -> String {
+    let mut tool = billing.tool();
+    tool.args(arguments);
+    output(tool)
+}
+
+/// Pastes the suggested command that begins with these words into a shell.
+#[track_caller]
+fn paste(billing: &Billing, status: &str, words: &str) -> String {
+    let line = status.lines().map(str::trim).find(|line| line.starts_with(words));
+    let line = line.unwrap_or_else(|| panic!("no {words:?} in:\n{status}"));
+    let mut shell = billing.with_urls(Command::new("sh"));
+    shell.args(["-ec", &line.replacen("postrider", "\"$0\"", 1), env!("CARGO_BIN_EXE_postrider")]);
+    output(shell)
+}
+
+/// Returns the problems, which are the first paragraph of `status`.
+async fn shows_problem(billing: &Billing, texts: &[&str]) -> String {
+    let problems = |status: String| status.split("\n\n").next().unwrap_or_default().to_owned();
+    until_visible(texts, async || problems(run(billing, &["status"]))).await
+}
+
+async fn shows_no_problem(billing: &Billing) {
+    until(async || with_all(run(billing, &["status"]), &["No problems."])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog() {
+    let billing = Billing::start().await;
+    billing.cause_backlog().await;
+    shows_problem(&billing, &["billing", "waiting in 'invoice'"]).await;
+    run(&billing, &["pause", "billing", "invoice"]);
+    billing.repair_mail();
+    let status = shows_problem(&billing, &["paused"]).await;
+    assert!(billing.invoiced_cents() < BACKLOG / 2);
+    paste(&billing, &status, "postrider resume");
+    billing.has_invoiced(BACKLOG).await;
+    shows_no_problem(&billing).await;
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn poison_task() {
+    let billing = Billing::start().await;
+    billing.submit(1, -250).await;
+    let status = shows_problem(&billing, &["1 dead letter", "-250 cents"]).await;
+    let list = paste(&billing, &status, "postrider dead-letters list");
+    let row = list.lines().find(|line| line.contains("NEGATIVE")).expect(&list);
+    let prefix = &row[..8];
+    let body = run(&billing, &["dead-letters", "show", "invoice", prefix, "--body"]);
+    let body = with_all(body, &["\"cents\": -250"]).unwrap().replace("-250", "250");
+    run(&billing, &["dead-letters", "redrive", "invoice", prefix, "--body", &body]);
+    billing.has_invoiced(250).await;
+    shows_no_problem(&billing).await;
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_saga() {
+    let billing = Billing::start().await;
+    billing.start_saga().await;
+    let status = shows_problem(&billing, &[SAGA, "the address is missing"]).await;
+    with_all(paste(&billing, &status, "postrider sagas show"), &["billing.ship"]).unwrap();
+    billing.add_address();
+    paste(&billing, &status, "postrider sagas retry");
+    billing.has_completed_its_saga().await;
+    shows_no_problem(&billing).await;
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_projection() {
+    let billing = Billing::start().await;
+    billing.book_bad_event().await;
+    let status = shows_problem(&billing, &["revenue", "account/bad", "below zero"]).await;
+    billing.has_readiness(true).await;
+    paste(&billing, &status, "postrider projections skip");
+    billing.has_booked(12).await;
+    shows_no_problem(&billing).await;
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_database() {
+    let billing = Billing::start().await;
+    shows_no_problem(&billing).await;
+    billing.kill_database();
+    shows_problem(&billing, &["DOWN      billing: the store", "connect"]).await;
+    billing.has_readiness(false).await;
+    billing.restart_database();
+    billing.has_readiness(true).await;
+    shows_no_problem(&billing).await;
+    billing.remove().await;
+}

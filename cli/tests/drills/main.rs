@@ -1,0 +1,9 @@
+//! Five incidents of a service on RabbitMQ and PostgreSQL. Each is found and repaired from the command line, and in Chromium.
+//!
+//! With `POSTRIDER_DRILL_SECONDS`, an incident must be visible within that time, which needs an idle machine.
+
+mod billing;
+mod browser;
+mod command_line;
+mod tag_browser;
+mod wait;

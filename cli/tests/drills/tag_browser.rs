@@ -1,0 +1,93 @@
+//! The drills in the console. It is open before each incident begins.
+
+use crate::{
+    billing::{BACKLOG, Billing, SAGA},
+    browser::Browser,
+};
+
+async fn start() -> (Billing, Browser) {
+    let billing = Billing::start().await;
+    let browser = Browser::open(&billing);
+    browser.shows_no_problem().await;
+    (billing, browser)
+}
+
+async fn end(billing: Billing, browser: Browser) {
+    browser.go_to_overview().await;
+    browser.shows_no_problem().await;
+    drop(browser);
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog() {
+    let (billing, browser) = start().await;
+    billing.cause_backlog().await;
+    browser.shows_problem(&["billing", "waiting in 'invoice'"]).await;
+    browser.click("Open service").await;
+    browser.click_at("//*[@id = 'part-worker invoice']//button[contains(., 'Pause')]").await;
+    browser.confirm().await;
+    browser.shows(&["Resume"]).await;
+    billing.repair_mail();
+    browser.shows(&["paused"]).await;
+    assert!(billing.invoiced_cents() < BACKLOG / 2);
+    browser.click("Resume").await;
+    billing.has_invoiced(BACKLOG).await;
+    end(billing, browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn poison_task() {
+    let (billing, browser) = start().await;
+    billing.submit(1, -250).await;
+    browser.shows_problem(&["1 dead letter", "-250 cents"]).await;
+    browser.click("Open dead letters").await;
+    browser.click("NEGATIVE").await;
+    browser.click_at("//a[contains(@href, '/dead-letters/show')]").await;
+    browser.shows(&["\"cents\": -250", "<img src=x"]).await;
+    browser.click("Edit and redrive").await;
+    browser.edit("-250", "250").await;
+    browser.click("Redrive with this body").await;
+    browser.confirm().await;
+    billing.has_invoiced(250).await;
+    end(billing, browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_saga() {
+    let (billing, browser) = start().await;
+    billing.start_saga().await;
+    browser.shows_problem(&[SAGA, "the address is missing"]).await;
+    browser.click("Open saga").await;
+    browser.shows(&["billing.ship", "NO_ADDRESS"]).await;
+    billing.add_address();
+    browser.click("Retry").await;
+    billing.has_completed_its_saga().await;
+    browser.shows(&["completed"]).await;
+    end(billing, browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_projection() {
+    let (billing, browser) = start().await;
+    billing.book_bad_event().await;
+    browser.shows_problem(&["revenue", "account/bad", "below zero"]).await;
+    browser.click("Open projections").await;
+    browser.click("Skip").await;
+    browser.confirm().await;
+    billing.has_booked(12).await;
+    end(billing, browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_database() {
+    let (billing, browser) = start().await;
+    billing.kill_database();
+    browser.shows_problem(&["billing", "the store", "connect"]).await;
+    billing.has_readiness(false).await;
+    browser.click_at("//nav//a[contains(., 'Sagas')]").await;
+    browser.shows(&["connect"]).await;
+    billing.restart_database();
+    billing.has_readiness(true).await;
+    end(billing, browser).await;
+}
