@@ -47,7 +47,7 @@ async fn shows_no_problem(billing: &Billing) {
 async fn backlog() {
     let billing = Billing::start().await;
     billing.cause_backlog().await;
-    shows_problem(&billing, &["billing", "waiting in 'invoice'"]).await;
+    shows_problem(&billing, &["billing", "wait in queue 'invoice'", "none was taken"]).await;
     run(&billing, &["pause", "billing", "invoice"]);
     billing.repair_mail();
     let status = shows_problem(&billing, &["paused"]).await;

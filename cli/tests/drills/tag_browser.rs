@@ -23,7 +23,7 @@ async fn end(billing: Billing, browser: Browser) {
 async fn backlog() {
     let (billing, browser) = start().await;
     billing.cause_backlog().await;
-    browser.shows_problem(&["billing", "waiting in 'invoice'"]).await;
+    browser.shows_problem(&["billing", "wait in queue 'invoice'", "none was taken"]).await;
     browser.click("Open service").await;
     browser.click_at("//*[@id = 'part-worker invoice']//button[contains(., 'Pause')]").await;
     browser.confirm().await;

@@ -79,7 +79,12 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
     let queues = queues(overview, service).filter(|(_, it)| seen.insert(&it.dead_letter_queue));
     let problems = queues.filter_map(|(part, queue)| {
         let letters = count(queue.dead_letters.filter(|count| *count > 0)?, "dead letter");
-        let message = format!("queue '{}' has {letters}", queue.name);
+        let mut message = format!("queue '{}' has {letters}", queue.name);
+        let failed = service.parts.iter().find(|it| it.name == part);
+        if let Some(error) = failed.and_then(|it| it.last_error.as_ref()) {
+            let error = truncate(&error.message, MAX_MESSAGE_BYTES);
+            message = format!("{message}; the last error was {error}");
+        }
         let problem = FleetProblem::new(Severity::Notice, ProblemKind::DeadLetters, message);
         Some(about(problem, service, part, queue))
     });
