@@ -15,7 +15,7 @@ use postrider_core::{
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
@@ -500,9 +500,11 @@ impl<P: Process> ConsumeLoop<P> {
         let finishes =
             pause.is_paused_after_prefetch() && self.source.as_ref().is_some_and(is_counted);
         let mut received = Vec::from_iter(received);
+        // One limit for all, or a steady flow would add messages that were published after the pause.
+        let until = runner.dead_letters.env().deadline(QUIET_TIME);
         while finishes
             && received.len() < self.prefetch.into()
-            && let Ok(Some(Ok(delivery))) = timeout(QUIET_TIME, self.consumer.recv()).await
+            && let Ok(Some(Ok(delivery))) = timeout_at(until, self.consumer.recv()).await
         {
             received.push(delivery);
         }

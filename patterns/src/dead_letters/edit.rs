@@ -68,7 +68,8 @@ fn in_envelope(old: &str, new: &RawValue) -> Option<String> {
             fields.get(name).is_some() && own.as_ref().is_none_or(|own| own.get(name).is_none())
         };
         let has_marker = fields.get(marker).is_some_and(|it| it.get() == old_marker.get());
-        if is_of_envelope(payload)
+        // Without the marker, a whole body would lose its type.
+        if (is_of_envelope(payload) && fields.get(marker).is_some())
             || (has_marker && is_of_envelope(marker))
             || (has_marker && fields.get(payload).is_some())
         {
@@ -100,12 +101,12 @@ mod tests {
     #[test]
     fn takes_a_whole_body_or_a_payload() {
         let task = r#"{"type":"pay","params":{"type":"card"},"nonce":{"$hex":"ff"}}"#;
-        for payload in [r#"{"type":"cash"}"#, r#"{"type":"pay"}"#, "7", "null"] {
+        for payload in [r#"{"type":"cash"}"#, r#"{"type":"pay"}"#, r#"{"params":{}}"#, "7", "null"]
+        {
             assert_eq!(edit(task, payload), task.replace(r#"{"type":"card"}"#, payload));
         }
-        for whole in [r#"{"type":"refund","params":1}"#, r#"{"params":{}}"#] {
-            assert_eq!(edit(task, whole), whole);
-        }
+        let whole = r#"{"type":"refund","params":1}"#;
+        assert_eq!(edit(task, whole), whole);
         let event = r#"{"event_type":"saved","data":{"data":1}}"#;
         assert_eq!(edit(event, r#"{"data":2}"#), event.replace('1', "2"));
         assert_eq!(edit(event, &event.replace('1', "2")), event.replace('1', "2"));

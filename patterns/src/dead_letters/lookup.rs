@@ -3,6 +3,7 @@ use std::collections::BTreeMap;
 use postrider_core::{Error, ErrorKind, Result};
 
 use super::{DeadLetterFilter, DeadLetters, DeadMessage, Fingerprint};
+use crate::message::abbreviates;
 
 const MAX_CANDIDATES: usize = 10;
 
@@ -92,13 +93,4 @@ impl<'a> Lookup<'a> {
         let why = format!("the ID '{}' is ambiguous; it begins {}", self.wanted, ids.join(", "));
         Error::new(ErrorKind::Invalid, "dead letters", why)
     }
-}
-
-/// Repeating a command for the removed dead letter `1` must not remove `17`.
-fn abbreviates(prefix: &str, id: &str) -> bool {
-    let Some(rest) = id.strip_prefix(prefix).filter(|_| !prefix.is_empty()) else { return false };
-    let is_random = id.bytes().filter(u8::is_ascii_hexdigit).count() >= 32;
-    let splits_counter = prefix.ends_with(|c: char| c.is_ascii_digit())
-        && rest.bytes().all(|byte| byte.is_ascii_digit());
-    is_random || !splits_counter
 }

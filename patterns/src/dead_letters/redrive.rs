@@ -212,7 +212,10 @@ impl<'a> Redrive<'a> {
             self.scan.keep(letter);
             return Ok(());
         }
+        // An edit would store a copy without the parts that could not be read.
+        let is_lossy = self.edited.is_some() && letter.delivery.info().malformed.is_some();
         if self.options.address.is_none()
+            && !is_lossy
             && let Some(key) = dead.blocked_key(self.dead_letters.source_queue())
         {
             if self.edited.is_none() {

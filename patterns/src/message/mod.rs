@@ -11,6 +11,7 @@
 //! assert_eq!(code, Some("OUT_OF_STOCK"));
 //! ```
 
+mod abbreviation;
 mod dead_letter_queue;
 pub mod headers;
 mod id;
@@ -22,6 +23,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use postrider_core::{Delivery, Escaped};
 
 pub(crate) use self::{
+    abbreviation::abbreviates,
     dead_letter_queue::dead_lettering_queue,
     id::{derived_id, random_id},
     key_hash::key_slot,

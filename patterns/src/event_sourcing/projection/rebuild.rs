@@ -32,7 +32,8 @@ impl Projection {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NotFound`] if no projection with this name has run, and the errors of the store.
+    /// [`ErrorKind::NotFound`] if no projection with this name has run, [`ErrorKind::Invalid`] if one of `other_views` has the name
+    /// of another projection, and the errors of the store.
     pub async fn rebuild(
         store: &Arc<dyn Store>,
         name: &str,
@@ -42,6 +43,13 @@ impl Projection {
         if !Self::has_run(store, name).await? {
             let error = Error::new(ErrorKind::NotFound, "rebuild", "no projection has this name");
             return Err(error.with_context("projection", name));
+        }
+        for view in other_views.iter().filter(|view| *view != name) {
+            if Self::has_run(store, view).await? {
+                let why = "another projection fills this view, and would not fill it again";
+                let error = Error::new(ErrorKind::Invalid, "rebuild", why);
+                return Err(error.with_context("view", view.clone()));
+            }
         }
         // Those of an interrupted rebuild have lost some of their rows.
         let mut views = pending_views(store, name).await?;

@@ -1,7 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Escaped, Result};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Checkpoint, Handler, ProjectionFailure, rebuild};
 use crate::{
@@ -10,6 +10,9 @@ use crate::{
     io::Backoff,
     store::{Changes, EventQuery, Lease, Store, StoredEvent},
 };
+
+/// How long a start waits for the broker to tell whether the projection is paused.
+const PAUSE_LOOKUP: Duration = Duration::from_secs(5);
 
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -62,6 +65,7 @@ impl ProjectionTask {
         let mut work = self.store.subscribe();
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
         let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
+        stop.run_until_cancelled(timeout(PAUSE_LOOKUP, self.pause.allows())).await;
         while stop.run_until_cancelled(self.pause.unpaused()).await.is_some() {
             let progress = self.catch_up(&mut failed).await;
             if progress.is_ok() {

@@ -13,6 +13,7 @@ use super::{
     storage::{FINISHED, PAGE, UNFINISHED},
 };
 use crate::{
+    message::abbreviates,
     saga::JournalEntry,
     store::{ItemQuery, SagaGroup, kinds::FAILING_SAGA},
 };
@@ -249,8 +250,8 @@ impl SagaClient {
             [first, ..] if first.id == prefix => return Ok(first.id.clone()),
             // An empty prefix is more likely an unset variable than a choice.
             _ if prefix.is_empty() => (ErrorKind::NotFound, "the ID is empty".to_owned()),
-            [only] => return Ok(only.id.clone()),
-            [] => (ErrorKind::NotFound, format!("there is no saga '{prefix}'")),
+            [only] if abbreviates(prefix, &only.id) => return Ok(only.id.clone()),
+            [] | [_] => (ErrorKind::NotFound, format!("there is no saga '{prefix}'")),
             _ => {
                 let ids: Vec<_> = sagas.iter().map(|info| format!("'{}'", info.id)).collect();
                 let (ids, more) = (ids.join(", "), if next.is_some() { " and more" } else { "" });

@@ -4,10 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::join_all, stream::BoxStream};
 use postrider_core::{ConnectionState, Escaped, TransportEvent};
-use tokio::{
-    sync::Mutex,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Mutex, time::timeout};
 
 use super::wire::Link;
 use crate::{
@@ -69,8 +66,15 @@ impl Pauses {
 
     /// Looks up all markers. Cancellation safe.
     pub(super) async fn read(&self, link: &Link) {
+        self.read_markers(link, true).await;
+    }
+
+    /// RabbitMQ logs an error for each missing marker, so those of open parts are read only for a reason.
+    async fn read_markers(&self, link: &Link, all: bool) {
         let mut must_repeat = self.reading.lock().await;
-        let parts = self.parts.iter().filter(|(_, switch)| switch.refusal().is_none());
+        let all = all || *must_repeat;
+        let parts = self.parts.iter();
+        let parts = parts.filter(|(_, it)| it.refusal().is_none() && (all || !it.is_open()));
         let lookups = parts.map(|(part, switch)| self.look_up(link, part, switch));
         *must_repeat = join_all(lookups).await.contains(&false);
     }
@@ -116,21 +120,13 @@ impl Pauses {
             async {}
         });
         let reading = async {
+            let mut has_changed = true;
             loop {
-                self.read(link).await;
-                loop {
-                    tokio::select! {
-                        _changed = changed.changed() => break,
-                        () = sleep(CHECK_INTERVAL) => if self.needs_check().await { break },
-                    }
-                }
+                self.read_markers(link, has_changed).await;
+                has_changed = timeout(CHECK_INTERVAL, changed.changed()).await.is_ok();
             }
         };
         tokio::join!(noticing, reading);
-    }
-
-    async fn needs_check(&self) -> bool {
-        *self.reading.lock().await || self.parts.iter().any(|(_, switch)| !switch.is_open())
     }
 }
 

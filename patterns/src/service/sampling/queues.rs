@@ -24,6 +24,9 @@ const MAX_WAIT: Duration = Duration::from_secs(10);
 const PAUSE_IF_MISSING: Duration = Duration::from_secs(30);
 const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10 * 60);
 
+/// A consumer of dead letters that stays for longer is no search.
+const MAX_READING_TIME: Duration = Duration::from_secs(60);
+
 impl Sampler {
     /// Counts the messages that wait in a queue of the loop `gauge`.
     pub(in crate::service) fn waiting(
@@ -70,10 +73,14 @@ impl Sampler {
         let transport = Arc::clone(&self.transport);
         let [part, queue, dead_letter_queue] = [part, queue, dead_letter_queue].map(str::to_owned);
         self.add(|output| async move {
+            let (mut count, mut hidden_for) = (0, Duration::ZERO);
             loop {
                 let info = look_up(&*transport, &dead_letter_queue, &output).await;
-                // A tool holds dead letters while it reads them.
-                let count = info.ready + info.unsettled.unwrap_or(0);
+                // A tool holds dead letters while it reads them, and RabbitMQ does not count those.
+                let is_hidden = info.unsettled.is_none() && info.consumers > 0;
+                hidden_for = if is_hidden { hidden_for + INTERVAL } else { Duration::ZERO };
+                let at_least = if is_hidden && hidden_for < MAX_READING_TIME { count } else { 0 };
+                count = at_least.max(info.ready + info.unsettled.unwrap_or(0));
                 let problem = (count > 0).then(|| {
                     let letters = counted(count, "dead letter", "dead letters");
                     let message = format!("queue '{queue}' has {letters}");

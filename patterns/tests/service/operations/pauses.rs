@@ -49,6 +49,7 @@ async fn a_pause_reaches_all_instances_and_those_that_start_later(world: &World)
     instances(&fleet, 2).await;
     let report = fleet.pause("mail", "job").await.unwrap();
     assert_eq!((&*report.part, report.instances, report.confirmed), ("worker job", 2, 2));
+    wait_for_queue(&transport, &world.job_queue(), |_, consumers| consumers == 0).await;
     world.submit(&transport, 0..5).await;
     let _later = start(&world.transport().await, &log).await;
     instances(&fleet, 3).await;
