@@ -198,7 +198,7 @@ impl Billing {
         for (id, cents) in [("good", 5), ("bad", -1), ("good", 7)] {
             let book = |account: &mut postrider::Entity<Account>| {
                 account.record(Booked { cents });
-                Ok(())
+                Ok::<_, HandlerError>(())
             };
             accounts.update(id, book).await.unwrap();
         }

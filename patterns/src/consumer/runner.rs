@@ -38,7 +38,7 @@ const CONSUME_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a message that may crash the process waits for other handlers.
 const MAX_IDLE_WAIT: Duration = Duration::from_secs(30);
 
-/// No more prefetched messages are expected after this time without one.
+/// No more prefetched messages are expected after this time.
 pub(crate) const QUIET_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]

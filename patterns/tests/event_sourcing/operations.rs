@@ -78,6 +78,21 @@ async fn a_rebuild_beside_a_running_handler_counts_each_event_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rebuild_refuses_the_view_of_another_projection() {
+    let (store, accounts) = in_memory();
+    let (projection, deposits) = sum_deposits(&store, async |_| Ok(()));
+    let _running = projection.start().await.unwrap();
+    pay_in(&accounts, "7", 20).await;
+    deposits.at_least(1).await.unwrap();
+    let checkpoint = store.item("projection", "deposits").await.unwrap().unwrap().data;
+    let other = Changes::new().item(ItemChange::put("projection", "other", checkpoint));
+    store.commit(other).await.unwrap();
+    let error = Projection::rebuild(&store, "other", &["deposits".to_owned()]).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert_eq!(deposits.get("7").await.unwrap(), Some(20));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_projection_finishes_an_interrupted_rebuild() {
     let (store, accounts) = in_memory();
     pay_in(&accounts, "7", 20).await;
