@@ -77,6 +77,7 @@ async fn serve(
         path: request.uri().path().to_owned(),
         back: if is_post { referrer(request.headers()) } else { clean(request.uri()) },
         is_post,
+        is_confirmed: false,
         can_read: false,
         can_change: false,
         done: None,
@@ -121,7 +122,7 @@ async fn admit(
             let failure = needs_token("Nothing was changed, because changes need the token.");
             return Err(refuse(failure, &visit.path));
         }
-        return change(app, visit.back.clone(), client, request, next).await;
+        return change(app, visit, client, request, next).await;
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let text = "The console accepts only GET and POST.";
@@ -167,7 +168,7 @@ fn sign_in(app: &App, token: &str, headers: &HeaderMap, next: &str) -> Result<Re
 /// Runs a change in a task of its own, so that it ends and is logged even if the browser leaves.
 async fn change(
     app: &App,
-    back: String,
+    visit: &mut Visit,
     client: IpAddr,
     request: Request,
     next: Next,
@@ -177,7 +178,10 @@ async fn change(
     let action = clean(&parts.uri);
     let fields = pairs(&form);
     // After a confirmation, the referrer is the question.
-    let back = value(&fields, "confirmed_from").map_or(back, local);
+    if let Some(origin) = value(&fields, "confirmed_from") {
+        (visit.back, visit.is_confirmed) = (local(origin), true);
+    }
+    let back = visit.back.clone();
     parts.extensions.insert(Change { action: action.clone(), fields: fields.into(), back });
     let request = Request::from_parts(parts, form.into());
 

@@ -36,6 +36,8 @@ pub(crate) struct Visit {
     /// The page to return to after a failed change or after signing in.
     pub(crate) back: String,
     pub(crate) is_post: bool,
+    /// Whether the previous page in the history of the browser is a confirmation.
+    pub(crate) is_confirmed: bool,
     pub(crate) can_read: bool,
     pub(crate) can_change: bool,
     /// The message of the change that has led here.

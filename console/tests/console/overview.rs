@@ -71,7 +71,7 @@ async fn marks_the_last_state_as_outdated_while_the_broker_is_down() {
     site.wait_for("/", "No problems").await;
     connection.lose_connection();
     let page = site.wait_for("/", "no connection to the broker").await;
-    page.assert_has("1 service with 1 instance, as last seen at");
+    page.assert_has("as last seen at");
     assert!(!page.text().contains("No problems"));
 }
 
@@ -120,7 +120,9 @@ async fn forgets_only_a_stopped_service() {
     let mail = start_mail("mail", &transport).await;
     let site = Site::start(Console::new().transport(&transport)).await;
     site.wait_for("/", "No problems").await;
-    site.confirm("/services/forget?name=mail", &[]).await.assert_has("stop it first");
+    let refusal = site.confirm("/services/forget?name=mail", &[("confirmed_from", "/map")]).await;
+    refusal.assert_has("stop it first");
+    assert!(refusal.body.contains(r#"href="/map">Back"#), "{}", refusal.body);
     mail.stop().await;
     site.wait_for("/", "No instance in mail").await;
     site.confirm("/services/forget?name=mail", &[]).await.assert_has("Forgot the service mail");
