@@ -426,7 +426,9 @@ impl<P: Process> ConsumeLoop<P> {
                     () = &mut paused => Next::Paused,
                 }
             };
-            let (slot, delivery) = match (stop.run_until_cancelled(next).await, received) {
+            // A handler that ends because of the stop frees its slot at the same moment.
+            let next = stop.run_until_cancelled(next).await.filter(|_| !stop.is_cancelled());
+            let (slot, delivery) = match (next, received) {
                 (Some(Next::Slot(slot)), Some(delivery)) => (slot, delivery),
                 (Some(Next::Ended(error)), _) => return error,
                 (Some(_), received) => {
