@@ -145,7 +145,7 @@ async fn fill(args: &Args) -> Result<RunningService> {
 async fn run_shop(args: &Args, has_console: bool) -> Result<f64> {
     let console = has_console.then(|| Console::start(args)).transpose()?;
     let mut shop = program("shop", args)?;
-    shop.arg("--json").stderr(Stdio::inherit());
+    shop.args(["--json", "--observable"]).stderr(Stdio::inherit());
     let mut running = spawn_blocking(move || shop.output());
     let output = loop {
         if let Some(console) = &console {

@@ -17,7 +17,7 @@ use crate::{fail, run};
 struct Line {
     cents: u32,
     note: Option<String>,
-    parts: Vec<Line>,
+    parts: Vec<Self>,
     size: (u8, u8),
     extra: Value,
 }

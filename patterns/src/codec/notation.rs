@@ -49,7 +49,7 @@ pub(super) fn read(raw: &RawValue) -> Result<Value, String> {
                 read_tagged(tag, value).map_err(|why| format!("invalid {tag}: {why}"))
             }
             fields => {
-                let entry = |(name, raw): &(String, _)| Ok((name.as_str().into(), read(*raw)?));
+                let entry = |&(ref name, raw): &(String, _)| Ok((name.as_str().into(), read(raw)?));
                 fields.iter().map(entry).collect::<Result<_, _>>().map(Value::Map)
             }
         },

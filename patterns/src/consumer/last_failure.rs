@@ -10,9 +10,11 @@ use crate::error::truncate;
 /// Snapshots travel in messages, and an error can quote a whole body.
 const MAX_BYTES: usize = 1_000;
 
+type Failure = (DateTime<Utc>, String);
+
 /// The time and text of the latest failure of a loop. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct LastFailure(Arc<Mutex<Option<(DateTime<Utc>, String)>>>);
+pub(crate) struct LastFailure(Arc<Mutex<Option<Failure>>>);
 
 impl LastFailure {
     pub(crate) fn set(&self, at: DateTime<Utc>, error: impl Display) {

@@ -151,7 +151,7 @@ impl RequestQueue {
                 }
                 backoff.wait().await;
             }
-            pending().await
+            pending::<()>().await;
         }
     }
 

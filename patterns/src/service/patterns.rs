@@ -129,7 +129,7 @@ impl Part for Projection {
     }
 
     fn start(self: Box<Self>, _: Arc<dyn Transport>) -> Starting {
-        let (name, store) = (Projection::name(&self).to_owned(), self.store());
+        let (name, store) = (Self::name(&self).to_owned(), self.store());
         starting(async move {
             Ok(StartedProjection {
                 running: (*self).start().await?,

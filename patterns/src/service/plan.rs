@@ -77,7 +77,7 @@ impl PartPlan {
 
     /// Names each declared queue, exchange and binding once.
     pub(super) fn declarations(&self) -> Vec<String> {
-        let Topology { queues, exchanges, bindings, .. } = &self.topology;
+        let Topology { queues, exchanges, bindings } = &self.topology;
         let queues = queues.iter().map(|queue| format!("queue '{}'", queue.name));
         let exchanges = exchanges.iter().map(|exchange| format!("exchange '{}'", exchange.name));
         let bindings = bindings.iter().map(|binding| format!("binding {binding}"));

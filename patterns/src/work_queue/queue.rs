@@ -243,10 +243,12 @@ impl Inner {
         let (id, now) = (random_id(env).to_string(), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
         let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
+        let address = Address::queue(self.naming.task_queue(queue));
+        self.sent.add_in(Some(self.codec), RouteKind::Task, &task_type, &address);
         let mut message = Message::new(body)
             .with_content_type(self.codec.content_type())
             .with_message_id(id.clone())
-            .with_type(task_type.clone())
+            .with_type(task_type)
             .with_timestamp(now)
             .with_priority(priority);
         message.headers = options.headers.clone();
@@ -259,8 +261,6 @@ impl Inner {
             // A task without a cause starts a conversation.
             None => message.correlation_id = Some(id.clone().into()),
         }
-        let address = Address::queue(self.naming.task_queue(queue));
-        self.sent.add_in(Some(self.codec), RouteKind::Task, &task_type, &address);
         let envelope = Envelope::new(address, message).after(options.delay_from(now));
         Ok((MessageId::new(id), envelope))
     }

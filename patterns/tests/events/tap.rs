@@ -22,7 +22,7 @@ async fn a_slow_tap_drops_its_oldest_events_and_reports_that(world: &World) {
     let bus = world.bus(&transport).await;
     let mut tap = EventTap::open(&transport, &["*.created"]).await.unwrap();
     bus.publish(&Paid { order: LAST }).await.unwrap();
-    bus.publish_all(&Vec::from_iter((0..=LAST).map(|order| Created { order }))).await.unwrap();
+    bus.publish_all(&(0..=LAST).map(|order| Created { order }).collect::<Vec<_>>()).await.unwrap();
     let (mut orders, mut has_dropped) = (Vec::new(), false);
     while orders.last() != Some(&LAST) || !has_dropped {
         match in_time(tap.recv()).await.unwrap().unwrap() {

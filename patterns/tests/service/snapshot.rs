@@ -272,10 +272,10 @@ async fn limits_the_routes_of_a_router(world: &World) {
 fn assert_contains(actual: &Value, expected: &Value) {
     match expected {
         Value::Object(fields) => {
-            fields.iter().for_each(|(name, it)| assert_contains(&actual[name], it))
+            fields.iter().for_each(|(name, it)| assert_contains(&actual[name], it));
         }
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(n, it)| assert_contains(&actual[n], it))
+            items.iter().enumerate().for_each(|(n, it)| assert_contains(&actual[n], it));
         }
         _ => assert_eq!(actual, expected),
     }

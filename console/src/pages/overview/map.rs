@@ -96,7 +96,7 @@ impl Map {
         });
         let arrows =
             groups.iter().zip(drawing.routes).map(|((&(from, to, class), types), route)| {
-                let all = short(&Vec::from_iter(types.iter().copied()).join(", "), 300);
+                let all = short(&types.iter().copied().collect::<Vec<_>>().join(", "), 300);
                 let title = format!("{} → {}: {all}", from.name(), to.name());
                 let label = label(types);
                 Arrow { class, title, label_width: label_width(&label), label, route }
@@ -173,7 +173,7 @@ const fn kind(edge: &Edge) -> (&'static str, &'static str) {
 }
 
 fn label(types: &BTreeSet<&str>) -> String {
-    let all = Vec::from_iter(types.iter().copied()).join(", ");
+    let all = types.iter().copied().collect::<Vec<_>>().join(", ");
     match types.first() {
         Some(first) if types.len() > 1 && all.len() > 20 => {
             format!("{} +{}", short(first, 18), types.len() - 1)

@@ -67,6 +67,10 @@ struct Args {
     #[arg(long)]
     processes: bool,
 
+    /// Let `postrider status` and `postrider console` see the services, through the broker
+    #[arg(long, conflicts_with_all = ["processes", "console"])]
+    observable: bool,
+
     /// Run only this service, until the standard input is closed
     #[arg(long, requires = "store", conflicts_with = "processes")]
     service: Option<Service>,
@@ -119,9 +123,16 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     let transport = args.broker.connect().await?;
     let transport = Defaults::of(&transport).codec(args.codec).on(&transport);
     let store = postrider::store(&store_url).await?;
+    let mut hosts = Vec::new();
     let (services, _processes) = match args.processes {
         true => {
             (Vec::new(), Some(Processes::start(args.broker.url(), &store_url, args.codec).await?))
+        }
+        false if args.observable => {
+            for service in Service::ALL {
+                hosts.push(service.host(&transport, &store).await?.start().await?);
+            }
+            (Vec::new(), None)
         }
         false => (start_services(&transport, &store).await?, None),
     };
@@ -144,6 +155,9 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     let duplicates = services.iter().map(|service| service.stats().replayed).sum();
     for service in services.into_iter().rev() {
         service.stop(SHUTDOWN_TIMEOUT).await;
+    }
+    for host in hosts.into_iter().rev() {
+        host.stop().await;
     }
     let Some(results) = result? else {
         eprintln!("shop: interrupted; processed {done} of {} orders", orders.len());

@@ -84,12 +84,12 @@ impl<T: Clone> Sample<T> {
 /// The loops of one service. Only they hold its stores, because a monitor can outlive the service.
 pub(super) struct Sampler {
     transport: Arc<dyn Transport>,
-    loops: FuturesUnordered<BoxFuture<'static, ()>>,
+    loops: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Sampler {
     pub(super) fn new(transport: &Arc<dyn Transport>) -> Self {
-        Self { transport: Arc::clone(transport), loops: FuturesUnordered::new() }
+        Self { transport: Arc::clone(transport), loops: Vec::new() }
     }
 
     fn add<T, F>(&mut self, run: impl FnOnce(Output<T>) -> F) -> Sample<T>
@@ -101,7 +101,8 @@ impl Sampler {
         Sample(sample)
     }
 
-    pub(super) async fn run(mut self) {
-        while self.loops.next().await.is_some() {}
+    pub(super) async fn run(self) {
+        let mut loops: FuturesUnordered<_> = self.loops.into_iter().collect();
+        while loops.next().await.is_some() {}
     }
 }

@@ -239,7 +239,7 @@ impl StreamSenderBuilder {
         let _receiving = ended.drop_guard();
         let sent = SentRoutes::of(&transport);
         let inner =
-            Inner { sent, transport, publisher, routes, budget, reply_to, settings, _receiving };
+            Inner { transport, publisher, routes, budget, reply_to, settings, sent, _receiving };
         Ok(StreamSender { inner: Arc::new(inner) })
     }
 }

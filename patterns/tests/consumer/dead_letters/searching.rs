@@ -40,14 +40,14 @@ async fn whole_queue_operations_pass_the_window_and_keep_the_order(world: &World
     let dead_letters = add_dead_letters(world, &transport, 20).await.with_window(2).whole_queue();
     let dead_letters = dead_letters.with_progress(move |read, total| log.push((read, total)));
     let before = all(&dead_letters).await;
-    assert_eq!(progress.items(), Vec::from_iter((1..=20).map(|read| (read, 20))));
+    assert_eq!(progress.items(), (1..=20).map(|read| (read, 20)).collect::<Vec<_>>());
 
     let last = DeadLetterFilter::all().once_each([before[19].fingerprint()]);
     let report = dead_letters.redrive(&last, RedriveOptions::default()).await.unwrap();
     assert_eq!((report.done, report.skipped, report.coverage.is_complete()), (1, 19, true));
     let late = DeadLetterFilter::all().matching(|dead| id(dead.message()) >= 17);
     assert_eq!(dead_letters.discard(&late).await.unwrap().done, 2);
-    assert_eq!(ids(&all(&dead_letters).await), Vec::from_iter(0..17));
+    assert_eq!(ids(&all(&dead_letters).await), (0..17).collect::<Vec<_>>());
 }
 
 async fn ids_are_derived_and_abbreviated(world: &World) {

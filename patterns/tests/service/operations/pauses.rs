@@ -133,7 +133,7 @@ async fn a_pause_keeps_the_order_of_keys(world: &World) {
     wait_for_queue(&transport, &queue, |ready, consumers| (ready, consumers) == (9, 0)).await;
     assert_eq!(gate.started(), [0]);
     fleet.resume("mail", "steps").await.unwrap();
-    assert_eq!(gate.wait_for(10).await, Vec::from_iter(0..10));
+    assert_eq!(gate.wait_for(10).await, (0..10).collect::<Vec<_>>());
 }
 
 async fn a_paused_service_stays_live_and_ready(world: &World) {

@@ -72,10 +72,11 @@ async fn place_orders(transport: &Arc<dyn Transport>, input: &Input) -> Result<(
         let run_id = new_run_id(env);
         for day in create_orders(input, &run_id).chunk_by(|a, b| a.day == b.day) {
             let mut orders = JoinSet::new();
-            for order in day.iter().cloned() {
+            for order in day {
                 let rush = 1.0 + 0.5 * ((env.now() - started).as_secs_f64() / 8.0).sin();
                 sleep(Duration::from_secs_f64(1.0 / (ORDERS_PER_SECOND * rush))).await;
                 let (client, permit) = (client.clone(), open_orders.clone().acquire_owned().await?);
+                let order = order.clone();
                 orders.spawn(async move {
                     let _permit = permit;
                     let options = CallOptions::default().idempotent(true);
