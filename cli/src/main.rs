@@ -70,14 +70,20 @@ mod tests {
 
     #[test]
     fn the_guide_contains_valid_commands() {
-        let guide = include_str!("../../docs/command_line.md");
+        let guide =
+            [include_str!("../../docs/command_line.md"), include_str!("../../docs/operations.md")]
+                .concat();
         let commands = guide.lines().filter(|line| line.starts_with("postrider "));
         let mut count = 0;
         for command in commands {
+            // Every second piece is in quotes.
+            let pieces = command.split('\'').zip([false, true].into_iter().cycle());
+            let words = pieces.flat_map(|(piece, is_quoted)| match is_quoted {
+                true => vec![piece],
+                false => piece.split_whitespace().collect(),
+            });
             // Without comments, redirections and pipes.
-            let words =
-                command.split_whitespace().take_while(|word| !["#", ">", "|"].contains(word));
-            let words = words.map(|word| word.trim_matches('\''));
+            let words = words.take_while(|word| !["#", ">", "|"].contains(word));
             if let Err(error) = Arguments::try_parse_from(words) {
                 panic!("{command}\n{error}");
             }
