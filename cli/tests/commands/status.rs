@@ -53,7 +53,7 @@ async fn shows_pauses_and_forgets_a_service_of_the_other_protocol() {
         Worker::new("job").on(|_: Job, _| async { Err(HandlerError::invalid("no\x1b[2J way")) });
     let running = Service::new("mail", &transport).worker(worker).start().await.unwrap();
     WorkQueue::new(&transport).await.unwrap().submit(&Job(1)).await.unwrap();
-    let text = status_with("has 1 dead letter; the last error was ").await;
+    let text = status_with("has 1 dead letter; the latest failed with ").await;
     assert!(text.contains(&format!("  postrider dead-letters list {prefix}job\n")), "{text}");
     status_with("  ready  ").await;
 

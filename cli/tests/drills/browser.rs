@@ -1,4 +1,4 @@
-//! Operates `postrider console` in headless Chromium, through the WebDriver protocol of `chromedriver`.
+//! Operates `postrider console` in headless Chromium, through `chromedriver`.
 
 use std::{
     io::{self, BufRead, BufReader},
@@ -14,7 +14,7 @@ use crate::{
     wait::{until, until_visible, with_all},
 };
 
-/// The key of an element's ID, from the WebDriver standard.
+/// The key of an element's ID, from the standard that `chromedriver` implements.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// Kills its process on drop.

@@ -145,6 +145,7 @@ pub(crate) struct Counters {
     pub(crate) paused: PausedQueues,
     pub(crate) vanished: Vanished,
     pub(crate) last_failure: LastFailure,
+    pub(crate) last_dead_letter: LastFailure,
     /// Unset for loops that consume no queue, such as projections.
     pub(crate) consumed: OnceLock<Vec<ConsumedQueue>>,
 }

@@ -131,6 +131,7 @@ impl DeadLetterWriter {
         error: &HandlerError,
     ) -> Result<()> {
         self.counters.last_failure.set(self.env().timestamp(), error);
+        self.counters.last_dead_letter.set(self.env().timestamp(), error);
         let (mut backoff, mut pause) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), None);
         let mut was_refused = false;
         loop {

@@ -54,7 +54,7 @@ fn reported(service: &ServiceOverview) -> impl Iterator<Item = FleetProblem> {
 
 fn of_stopped(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProblem> {
     let last_seen = service.last_seen.format("%F %T UTC");
-    let message = format!("no instance answers; the last known one ran at {last_seen}");
+    let message = format!("no instance answers; one was still running at {last_seen}");
     let mut problems = vec![FleetProblem {
         service: Some(service.name.clone()),
         ..FleetProblem::new(Severity::Down, ProblemKind::NoInstance, message)
@@ -80,10 +80,11 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
     let problems = queues.filter_map(|(part, queue)| {
         let letters = count(queue.dead_letters.filter(|count| *count > 0)?, "dead letter");
         let mut message = format!("queue '{}' has {letters}", queue.name);
-        let failed = service.parts.iter().find(|it| it.name == part);
-        if let Some(error) = failed.and_then(|it| it.last_error.as_ref()) {
+        let parts = service.instances.iter().flat_map(|it| &it.parts).filter(|it| it.name == part);
+        let errors = parts.filter_map(|it| it.last_dead_letter.as_ref());
+        if let Some(error) = errors.max_by_key(|it| it.at) {
             let error = truncate(&error.message, MAX_MESSAGE_BYTES);
-            message = format!("{message}; the last error was {error}");
+            message = format!("{message}; the latest failed with {error}");
         }
         let problem = FleetProblem::new(Severity::Notice, ProblemKind::DeadLetters, message);
         Some(about(problem, service, part, queue))

@@ -65,6 +65,7 @@ fn part(
     let stats = entry.gauges.iter().filter(is_counted).map(|it| it.counters.stats());
     let stats = stats.fold(RunStats::default(), RunStats::plus);
     let last_error = entry.gauges.iter().filter_map(|it| it.counters.last_failure.get()).max();
+    let dead = entry.gauges.iter().filter_map(|it| it.counters.last_dead_letter.get()).max();
     let mut part = PartSnapshot {
         name: entry.name.clone(),
         state: state.map_or(working, PartState::as_str).to_owned(),
@@ -74,6 +75,7 @@ fn part(
         queues: entry.queues.iter().map(queue).collect(),
         declares: entry.declares.clone(),
         last_error: last_error.map(|(at, message)| LastError { at, message }),
+        last_dead_letter: dead.map(|(at, message)| LastError { at, message }),
         counters: stats.by_name().into_iter().map(|(name, n)| (name.to_owned(), n)).collect(),
         ..PartSnapshot::default()
     };

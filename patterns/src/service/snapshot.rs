@@ -66,6 +66,8 @@ pub struct PartSnapshot {
     pub declares: Vec<String>,
     /// The latest failure, even if the part has succeeded since.
     pub last_error: Option<LastError>,
+    /// The error of the latest message that this instance has dead-lettered.
+    pub last_dead_letter: Option<LastError>,
     /// The work that waits: messages in queues or the outbox, unfinished sagas, or events that a projection has not handled.
     /// All instances share it. `None` if it is unknown.
     pub backlog: Option<u64>,

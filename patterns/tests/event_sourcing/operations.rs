@@ -84,8 +84,8 @@ async fn a_rebuild_refuses_the_view_of_another_projection() {
     let _running = projection.start().await.unwrap();
     pay_in(&accounts, "7", 20).await;
     deposits.at_least(1).await.unwrap();
-    let checkpoint = store.item("projection", "deposits").await.unwrap().unwrap().data;
-    let other = Changes::new().item(ItemChange::put("projection", "other", checkpoint));
+    // A projection that has run keeps the item of its lease.
+    let other = Changes::new().item(ItemChange::put("projection_lease/other", "", ""));
     store.commit(other).await.unwrap();
     let error = Projection::rebuild(&store, "other", &["deposits".to_owned()]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
