@@ -7,7 +7,7 @@
 //! # Example: pause a worker
 //!
 //! ```
-//! use std::sync::Arc;
+//! use std::{sync::Arc, time::Duration};
 //! use postrider_core::Transport;
 //! use postrider_patterns::{Service, Task, Worker, operations::Fleet};
 //! use postrider_transport_inmemory::InMemory;
@@ -24,6 +24,10 @@
 //! let _running = Service::new("mail", &transport).worker(emails).start().await?;
 //!
 //! let fleet = Fleet::new(&transport);
+//! // A service becomes reachable shortly after its start.
+//! while fleet.survey().await?.service("mail").is_none_or(|it| it.instances.is_empty()) {
+//!     tokio::time::sleep(Duration::from_millis(10)).await;
+//! }
 //! let report = fleet.pause("mail", "send_email").await?;
 //! assert_eq!((&*report.part, report.confirmed), ("worker send_email", 1));
 //! let overview = fleet.survey().await?;
