@@ -238,7 +238,9 @@ mod tag_asyncapi {
         };
         let receive = async {
             while sent.len() < 5 {
-                sent.push(Envelope::clone(consumer.recv().await.unwrap().unwrap().envelope()));
+                let delivery = consumer.recv().await.unwrap().unwrap();
+                sent.push(Envelope::clone(delivery.envelope()));
+                delivery.ack();
             }
         };
         tokio::select! {
