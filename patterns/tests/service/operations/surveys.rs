@@ -63,15 +63,17 @@ async fn merges_the_instances_of_a_service(world: &World) {
     let _running = [start(world).await, start(world).await];
     world.submit(&transport, 0..10).await;
     let overview = survey_until(&fleet, |overview| {
-        let counters = overview.queue(&queue).map(|it| (it.counters["acked"], it.dead_letters));
-        counters == Some((9, Some(1))) && overview.services[0].instances.len() == 2
+        // There are no counters before an instance answers.
+        overview.queue(&queue).is_some_and(|it| {
+            (it.counters.get("acked"), it.dead_letters, it.consumers)
+                == (Some(&9), Some(1), Some(2))
+        }) && overview.services[0].instances.len() == 2
     })
     .await;
     let mail = overview.service("mail").unwrap();
     let part = &mail.parts[0];
     assert_eq!((&*part.name, &*part.state, part.instances), ("worker job", "consuming", 2));
     assert!(part.can_pause && part.last_error.as_ref().unwrap().message.contains("no address"));
-    assert_eq!(overview.queue(&queue).unwrap().consumers, Some(2));
     assert_eq!(kinds(&overview), [ProblemKind::DeadLetters]);
     assert_eq!(overview.problems[0].subject, Some(queue));
     assert_eq!(mail.severity, Some(Severity::Notice));
