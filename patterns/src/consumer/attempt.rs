@@ -17,6 +17,7 @@ impl Attempt {
     pub(crate) fn end(self, result: &Result<(), HandlerError>) {
         let error_type = match result {
             Err(error) if error.is_released() => return,
+            Err(error) if error.postponed().is_some() => None,
             Err(error) => Some(error.class().as_str()),
             Ok(()) => None,
         };

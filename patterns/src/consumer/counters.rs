@@ -39,6 +39,8 @@ pub struct RunStats {
     /// Handlers that were cancelled because the broker took their message back after its consumer timeout. These
     /// messages also count as released.
     pub revoked: u64,
+    /// Messages that were [postponed](crate::HandlerError::postpone), and tasks that a limit has parked.
+    pub postponed: u64,
 }
 
 impl RunStats {
@@ -55,10 +57,11 @@ impl RunStats {
             duplicates: self.duplicates + other.duplicates,
             ignored: self.ignored + other.ignored,
             revoked: self.revoked + other.revoked,
+            postponed: self.postponed + other.postponed,
         }
     }
 
-    pub(crate) const fn by_name(&self) -> [(&'static str, u64); 11] {
+    pub(crate) const fn by_name(&self) -> [(&'static str, u64); 12] {
         [
             ("acked", self.acked),
             ("retried", self.retried),
@@ -71,11 +74,12 @@ impl RunStats {
             ("duplicates", self.duplicates),
             ("ignored", self.ignored),
             ("revoked", self.revoked),
+            ("postponed", self.postponed),
         ]
     }
 
     const fn settled(&self) -> u64 {
-        self.acked + self.retried + self.dead_lettered + self.released
+        self.acked + self.retried + self.dead_lettered + self.released + self.postponed
     }
 }
 
@@ -91,6 +95,8 @@ pub enum Outcome {
     DeadLettered,
     /// The message returned to its queue without counting a failure.
     Released,
+    /// The message is handled later, without counting a failure.
+    Postponed,
 }
 
 impl Outcome {
@@ -102,6 +108,7 @@ impl Outcome {
             Self::Retried => "retried",
             Self::DeadLettered => "dead_lettered",
             Self::Released => "released",
+            Self::Postponed => "postponed",
         }
     }
 }
@@ -113,6 +120,7 @@ impl From<Outcome> for Count {
             Outcome::Retried => Self::Retried,
             Outcome::DeadLettered => Self::DeadLettered,
             Outcome::Released => Self::Released,
+            Outcome::Postponed => Self::Postponed,
         }
     }
 }
@@ -131,13 +139,14 @@ pub(crate) enum Count {
     Duplicates,
     Ignored,
     Revoked,
+    Postponed,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) system: System,
     queue: metrics::Queue,
-    counts: [AtomicU64; 12],
+    counts: [AtomicU64; 13],
     unfinished: Mutex<Vec<String>>,
     is_sequential: AtomicBool,
     /// Whether a standby queue replaces the queue.
@@ -189,6 +198,7 @@ impl Counters {
             Count::Retried => metrics::consumed(&self.queue, "retried"),
             Count::DeadLettered => metrics::consumed(&self.queue, "dead_lettered"),
             Count::Released => metrics::consumed(&self.queue, "released"),
+            Count::Postponed => metrics::consumed(&self.queue, "postponed"),
             Count::Expired => metrics::skipped(&self.queue, "expired"),
             Count::RepliesDropped => metrics::skipped(&self.queue, "replies_dropped"),
             Count::Cancelled => metrics::skipped(&self.queue, "cancelled"),
@@ -224,6 +234,7 @@ impl Counters {
             duplicates: self.get(Count::Duplicates),
             ignored: self.get(Count::Ignored),
             revoked: self.get(Count::Revoked),
+            postponed: self.get(Count::Postponed),
         }
     }
 

@@ -7,13 +7,13 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher,
-    PublisherExt, Result, Transport,
+    Address, Capabilities, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers,
+    Publisher, PublisherExt, Result, Transport,
 };
 use tokio_util::sync::DropGuard;
 
 use super::{
-    ConsumedQueue, Counters,
+    ConsumedQueue, Counters, PutBack,
     dead_letter_target::DeadLetterTarget,
     paused::{PauseGuard, PausedQueue},
     requeue::Copies,
@@ -78,13 +78,21 @@ impl DeadLetterWriter {
         &self.counters
     }
 
-    /// Retries share the publisher.
     /// Describes the queue whose dead letters this writes.
     pub(super) fn consumed(&self, queue: &str) -> ConsumedQueue {
         let source = self.target.source_queue.clone();
         ConsumedQueue { source, ..ConsumedQueue::new(queue, Some(self.target.queue.clone())) }
     }
 
+    pub(super) fn put_back(&self) -> PutBack {
+        PutBack::new(&self.transport, &self.publisher)
+    }
+
+    pub(super) fn capabilities(&self) -> &Capabilities {
+        self.transport.capabilities()
+    }
+
+    /// Retries share the publisher.
     pub(super) fn copies(&self) -> Copies {
         Copies::new(&self.transport, &self.publisher)
     }

@@ -75,6 +75,11 @@ impl HandlerRunner {
         &self.policy
     }
 
+    /// Durable queues have their retries in the process only if the broker counts no failures.
+    pub(super) fn has_temporary_queue(&self, capabilities: &Capabilities) -> bool {
+        self.mode != RetryMode::of_durable_queue(capabilities) && self.mode == RetryMode::InProcess
+    }
+
     /// `context` creates the context of each attempt.
     pub(crate) async fn run<F>(
         &self,
@@ -106,10 +111,12 @@ impl HandlerRunner {
     where
         F: Future<Output = Result<(), HandlerError>>,
     {
-        let mut failures = match self.mode {
+        let earlier = match self.mode {
             RetryMode::ByCaller => info.failures,
-            RetryMode::InProcess => 0,
+            // Those before the message was postponed.
+            RetryMode::InProcess => info.header_failures,
         };
+        let mut failures = earlier;
         loop {
             let Err(error) = attempt().await else {
                 if self.mode == RetryMode::InProcess && failures > 0 {
@@ -117,6 +124,10 @@ impl HandlerRunner {
                 }
                 return Disposition::Ack;
             };
+            if let Some(delay) = error.postponed() {
+                tracing::debug!(queue = %info.queue, ?delay, "message postponed");
+                return Disposition::Postpone { delay, retries: failures - earlier };
+            }
             let is_aborted = error.class() == ErrorClass::Cancelled && abort.is_cancelled();
             if is_aborted || error.is_released() {
                 return Disposition::Release;
@@ -133,7 +144,7 @@ impl HandlerRunner {
                 Decision::RetryNow => Duration::ZERO,
                 Decision::RetryAfter(delay) => delay,
                 Decision::DeadLetter if self.mode == RetryMode::InProcess => {
-                    return Disposition::DeadLetter(error.after_retries(failures));
+                    return Disposition::DeadLetter(error.after_retries(failures - earlier));
                 }
                 Decision::DeadLetter => return Disposition::DeadLetter(error),
             };

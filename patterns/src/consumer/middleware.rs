@@ -12,7 +12,7 @@ use postrider_core::{DeliveryInfo, Envelope, Error, ErrorKind, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, Outcome, StoreWait, store_wait::LastWait};
+use super::{Context, Outcome, StoreWait, overruns::Waiting, store_wait::LastWait};
 use crate::{
     error::{ErrorClass, HandlerError},
     store::{Store, Tenant},
@@ -138,13 +138,20 @@ impl<'a> Next<'a> {
         F: Future<Output: Send> + Send,
     {
         let (stopping, request) = (&self.stack.stopping, self.request);
+        // A release that the broker counts would end in the dead-letter queue.
+        let after_max_wait = if self.stack.is_release_uncounted {
+            HandlerError::released
+        } else {
+            HandlerError::released_as_copy
+        };
         async move {
+            let _waiting = Waiting;
             tokio::select! {
                 biased;
                 output = future => Ok(output),
                 () = stopping.cancelled() => Err(HandlerError::released()),
                 error = request_ended(request) => Err(error),
-                () = sleep(MAX_WAIT) => Err(HandlerError::released()),
+                () = sleep(MAX_WAIT) => Err(after_max_wait()),
             }
         }
     }

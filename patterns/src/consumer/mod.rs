@@ -37,7 +37,9 @@
 //! # }
 //! ```
 
+mod active_delivery;
 mod attempt;
+mod consume_loop;
 mod context;
 mod counters;
 mod dead_letter_target;
@@ -51,6 +53,7 @@ mod overruns;
 mod pause;
 mod paused;
 mod pings;
+mod process;
 mod put_back;
 mod request_queue;
 mod requeue;
@@ -65,6 +68,7 @@ mod vanished;
 
 pub(crate) use self::{
     attempt::Attempt,
+    consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
@@ -74,9 +78,10 @@ pub(crate) use self::{
     middleware::{Middleware, MiddlewareStack},
     pause::PauseSwitch,
     paused::PausedQueues,
-    put_back::{MAX_HOLD, PutBack},
+    process::{Disposition, Process},
+    put_back::{MAX_HOLD, MIN_HOLD, PutBack},
     request_queue::{RequestQueue, is_about_queue, request_queue},
-    runner::{Disposition, Process, QUIET_TIME, Runner},
+    runner::Runner,
     running::{Gauge, LoopControl, State},
     scope::{Scope, Scopes},
     settings::{ConsumerPlan, Settings},

@@ -10,8 +10,9 @@ use std::{
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use postrider_core::{
-    DeliveryInfo, Envelope, ErrorKind, Escaped, HeaderValue, Headers, MAX_DELAY, Publisher,
+    Delay, DeliveryInfo, Envelope, ErrorKind, Escaped, HeaderValue, Headers, MAX_DELAY, Publisher,
     PublisherExt, Result, Transport,
 };
 use tokio::time::sleep;
@@ -21,6 +22,9 @@ use crate::{error::HandlerError, io::Backoff, message::headers};
 
 /// The longest time for which a message occupies a handler while it waits.
 pub(crate) const MAX_HOLD: Duration = Duration::from_secs(1);
+
+/// The shortest time for which a postponed message waits in the process, so that its handler cannot spin.
+pub(crate) const MIN_HOLD: Duration = Duration::from_millis(1);
 
 /// The delay of a message for other consumers doubles with each pass, because they may be down for long.
 const MIN_PASS_DELAY: Duration = Duration::from_millis(50);
@@ -40,7 +44,8 @@ pub(crate) struct PutBack {
 impl PutBack {
     pub(crate) fn new(transport: &Arc<dyn Transport>, publisher: &Arc<dyn Publisher>) -> Self {
         let (transport, publisher) = (Arc::clone(transport), Arc::clone(publisher));
-        Self { transport, publisher, can_delay: AtomicBool::new(true) }
+        let can_delay = AtomicBool::new(transport.capabilities().delayed_publish != Delay::None);
+        Self { transport, publisher, can_delay }
     }
 
     /// Leaves a message to the other consumers of its queue.
@@ -62,17 +67,51 @@ impl PutBack {
         self.copy(envelope, info, Headers::new(), delay.min(MAX_DELAY)).await
     }
 
-    async fn copy(
+    /// Returns whether the broker has stored the copy. It has the time at which it is due, because it may return earlier.
+    pub(super) async fn postpone(
+        &self,
+        envelope: &Envelope,
+        info: &DeliveryInfo,
+        delay: Duration,
+    ) -> bool {
+        let until = self.transport.env().timestamp_after(delay).timestamp_millis();
+        let headers = Headers::from_iter([(headers::POSTPONED_UNTIL, until)]);
+        let stored = self.store(self.copy_of(envelope, info, headers), delay.min(MAX_DELAY)).await;
+        if let Err(error) = &stored {
+            tracing::warn!(
+                queue = %info.queue, error = %Escaped(error),
+                "copy of a postponed message not stored; it waits in this process"
+            );
+        }
+        stored.is_ok()
+    }
+
+    fn copy_of(
         &self,
         Envelope { message, address, .. }: &Envelope,
         info: &DeliveryInfo,
-        headers: Headers,
-        delay: Duration,
-    ) -> Disposition {
+        mut headers: Headers,
+    ) -> Envelope {
+        // The queue counts the failures of a copy from zero.
+        if info.failures > 0 {
+            headers.set(headers::RETRIES, i64::from(info.failures));
+        }
         let capabilities = self.transport.capabilities();
         let mut copy = message.republished_to_queue(&info.queue, address, headers, capabilities);
         // The time to live could end the delay early.
         copy.message.ttl = None;
+        copy
+    }
+
+    async fn copy(
+        &self,
+        envelope: &Envelope,
+        info: &DeliveryInfo,
+        headers: Headers,
+        delay: Duration,
+    ) -> Disposition {
+        let (copy, capabilities) =
+            (self.copy_of(envelope, info, headers), self.transport.capabilities());
         // Boxed, because this future is part of that of each delivery.
         match Box::pin(self.store(copy, delay)).await {
             Ok(()) => Disposition::Ack,
@@ -119,6 +158,13 @@ impl PutBack {
             }
         }
     }
+}
+
+/// Removes the time at which a postponed message is due from its headers.
+pub(super) fn take_postponed_until(envelope: &mut Arc<Envelope>) -> Option<DateTime<Utc>> {
+    let until = envelope.message.headers.get(headers::POSTPONED_UNTIL)?.as_int();
+    Arc::make_mut(envelope).message.headers.remove(headers::POSTPONED_UNTIL);
+    DateTime::from_timestamp_millis(until?)
 }
 
 /// Delay queues need a permission to declare, or must have been provisioned.

@@ -66,7 +66,8 @@ impl StopReport {
     /// `before` are the results when the stop began.
     pub(crate) fn new(counters: &Counters, before: RunStats) -> Self {
         let after = counters.stats();
-        let finished = |stats: RunStats| stats.acked + stats.retried + stats.dead_lettered;
+        let finished =
+            |stats: RunStats| stats.acked + stats.retried + stats.dead_lettered + stats.postponed;
         Self {
             finished: finished(after) - finished(before),
             released: after.released - before.released,

@@ -78,7 +78,7 @@ impl Middleware for Measure {
         drop(in_flight);
         let labels = [("queue", queue), ("type", message_type)];
         match &result {
-            Err(error) if error.is_released() => return result,
+            Err(error) if error.is_released() || error.postponed().is_some() => return result,
             Err(error) => {
                 let [queue, message_type] = labels.clone();
                 let class = ("class", SharedString::const_str(error.class().as_str()));

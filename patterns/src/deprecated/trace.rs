@@ -88,6 +88,7 @@ impl Middleware for Trace {
         let result = next.run(context).instrument(span.clone()).await;
         if let Err(error) = &result
             && !error.is_released()
+            && error.postponed().is_none()
         {
             record_error(&span, error.class().as_str());
         }

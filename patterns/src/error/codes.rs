@@ -44,6 +44,8 @@ pub const HANDLER_TIMEOUT: &str = "HANDLER_TIMEOUT";
 pub const CONSUMER_TIMEOUT: &str = "CONSUMER_TIMEOUT";
 /// A middleware returned the message to its queue.
 pub const RELEASED: &str = "RELEASED";
+/// A handler has [postponed](crate::HandlerError::postpone) a request or a step.
+pub const POSTPONED: &str = "POSTPONED";
 /// A middleware refused a request, or delayed it until its deadline.
 pub const NOT_HANDLED: &str = "NOT_HANDLED";
 /// A middleware accepted a request without calling its method.

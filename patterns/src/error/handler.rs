@@ -27,6 +27,8 @@ pub struct HandlerError {
     #[serde(skip)]
     is_unhandled: bool,
     #[serde(skip)]
+    is_postponed: bool,
+    #[serde(skip)]
     retries: u32,
 }
 
@@ -41,6 +43,7 @@ impl HandlerError {
             detail: None,
             is_released: false,
             is_unhandled: false,
+            is_postponed: false,
             retries: 0,
         }
     }
@@ -53,6 +56,35 @@ impl HandlerError {
     /// Creates a [`Throttled`](ErrorClass::Throttled) error.
     pub fn throttled(message: impl Into<Cow<'static, str>>, retry_after: Duration) -> Self {
         Self::new(ErrorClass::Throttled, message).with_retry_after(retry_after)
+    }
+
+    /// Makes a worker or subscription handle the message again after `delay`. This is no failure: it uses up neither a
+    /// retry nor the delivery limit, however often it happens, and earlier failures stay counted.
+    ///
+    /// The message waits in the broker, and loses its time to live. In an ordered or ephemeral subscription it waits in the
+    /// process, and later events of an ordered key wait behind it. RPC methods and saga steps cannot wait: there it is a
+    /// [`throttled`](Self::throttled) error with the code [`POSTPONED`](codes::POSTPONED). A projection treats it as any
+    /// other error.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use postrider_patterns::HandlerError;
+    ///
+    /// fn collect(is_ready: bool) -> Result<(), HandlerError> {
+    ///     if !is_ready {
+    ///         return Err(HandlerError::postpone(Duration::from_secs(600)));
+    ///     }
+    ///     Ok(())
+    /// }
+    ///
+    /// assert_eq!(collect(false).unwrap_err().postponed(), Some(Duration::from_secs(600)));
+    /// ```
+    #[must_use]
+    pub fn postpone(delay: Duration) -> Self {
+        let error = Self::throttled(format!("the handler asks to wait for {delay:?}"), delay);
+        Self { is_postponed: true, ..error.with_code(codes::POSTPONED) }
     }
 
     /// Creates a [`Conflict`](ErrorClass::Conflict) error.
@@ -126,6 +158,11 @@ impl HandlerError {
         error
     }
 
+    /// As [`released`](Self::released), for brokers that count a release as a failure.
+    pub(crate) fn released_as_copy() -> Self {
+        Self { is_postponed: true, ..Self::released().with_retry_after(Duration::ZERO) }
+    }
+
     pub(crate) fn not_handled(message: impl Into<Cow<'static, str>>) -> Self {
         let mut error = Self::new(ErrorClass::Throttled, message).with_code(codes::NOT_HANDLED);
         error.is_unhandled = true;
@@ -174,6 +211,12 @@ impl HandlerError {
     #[must_use]
     pub const fn is_released(&self) -> bool {
         self.is_released
+    }
+
+    /// The delay of a message that is [postponed](Self::postpone). Middleware should not count it as a failure.
+    #[must_use]
+    pub const fn postponed(&self) -> Option<Duration> {
+        if self.is_postponed { self.retry_after } else { None }
     }
 
     /// Whether a middleware prevented the handler from running.
@@ -230,7 +273,8 @@ impl HandlerError {
             return Some(new(error.class()).with_code(error.code().to_owned()));
         }
         if let Some(SagaError::Failed(error)) = error.downcast_ref() {
-            return Some(error.clone());
+            // The saga has failed for good, even if its step asked to wait.
+            return Some(Self { is_postponed: false, ..error.clone() });
         }
         let class = if let Some(error) = error.downcast_ref::<PublishError>() {
             error.class()

@@ -17,8 +17,10 @@ pub const ERROR_CODE: &str = "postrider-error-code";
 pub const ERROR_MESSAGE: &str = "postrider-error-message";
 /// How often a dead letter was delivered.
 pub const ATTEMPTS: &str = "postrider-attempts";
-/// How often a message has failed in an adopted or provisioned queue. Consumers remove it.
+/// How often a message has failed in an adopted or provisioned queue, or before it was postponed. Consumers remove it.
 pub const RETRIES: &str = "postrider-retries";
+/// When a postponed message is due, in milliseconds since 1970. Consumers remove it.
+pub const POSTPONED_UNTIL: &str = "postrider-postponed-until";
 /// The host on which a dead letter failed last.
 pub const HOST: &str = "postrider-host";
 /// The original queue of a dead letter.

@@ -129,6 +129,7 @@ impl Middleware for CircuitBreaker {
         let result = next.run(context).await;
         admitted.outcome = match &result {
             Ok(()) => CallOutcome::Success,
+            Err(error) if error.postponed().is_some() => CallOutcome::Unrelated,
             Err(error) if !error.is_unhandled() && (self.counts)(error) => CallOutcome::Failure,
             Err(_) => CallOutcome::Unrelated,
         };

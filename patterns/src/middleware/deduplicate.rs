@@ -180,7 +180,7 @@ async fn after_failure(
     claimed: Option<&ClaimedKey>,
     mut wait: StoreWait,
 ) -> Result<(), HandlerError> {
-    let is_retryable = error.class().is_retryable();
+    let is_retryable = error.class().is_retryable() && error.postponed().is_none();
     if error.is_released() || !(is_retryable || context.is_committing()) {
         return Err(error);
     }

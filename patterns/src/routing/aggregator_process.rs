@@ -232,6 +232,10 @@ impl AggregatorProcess {
             Disposition::Ack => Outcome::Done,
             Disposition::DeadLetter(error) => Outcome::DeadLettered(error),
             Disposition::Release | Disposition::Retry(_) => Outcome::Released,
+            Disposition::Postpone { delay, .. } => {
+                tokio::time::sleep(delay).await;
+                Outcome::Released
+            }
         };
         group.end(&outcome);
     }

@@ -94,7 +94,7 @@ impl<R> TaskHandle<R> {
         if self.entry.set_cancelled() {
             self.entry.expire_after(
                 CANCEL_TIMEOUT,
-                |_status| true,
+                |_entry| true,
                 "it was cancelled, but no worker reported its end",
             );
         }

@@ -285,7 +285,9 @@ impl Process for TaskProcessor {
                 }
                 Disposition::Ack
             }
-            Disposition::Retry(_) | Disposition::DeadLetter(_) if running_task.is_cancelled() => {
+            Disposition::Retry(_) | Disposition::DeadLetter(_) | Disposition::Postpone { .. }
+                if running_task.is_cancelled() =>
+            {
                 self.skip(reporter.as_ref(), TaskEvent::Cancelled, Count::Cancelled).await
             }
             Disposition::Retry(after) => {
@@ -293,6 +295,12 @@ impl Process for TaskProcessor {
                     reporter.report(TaskEvent::Retrying);
                 }
                 Disposition::Retry(after)
+            }
+            postponed @ Disposition::Postpone { .. } => {
+                if let Some(reporter) = &reporter {
+                    reporter.report(TaskEvent::Postponed);
+                }
+                postponed
             }
             other => other,
         }

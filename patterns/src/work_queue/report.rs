@@ -34,6 +34,9 @@ struct ReportBody<'a, R> {
     error: Option<ErrorBody<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<&'a R>,
+    /// Qualifies `Running`, because earlier releases cannot read new states.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    postponed: bool,
 }
 
 #[derive(Serialize)]
@@ -48,6 +51,7 @@ pub(super) enum TaskEvent<'a> {
     Running,
     Progress(f64, &'a str),
     Retrying,
+    Postponed,
     Failed(&'a HandlerError),
     Cancelled,
     Duplicate,
@@ -66,9 +70,10 @@ pub(super) fn encode(
         message: None,
         error: None,
         result: None,
+        postponed: matches!(event, TaskEvent::Postponed),
     };
     body.state = match event {
-        TaskEvent::Running => State::Running,
+        TaskEvent::Running | TaskEvent::Postponed => State::Running,
         TaskEvent::Progress(fraction, message) => {
             body.progress = Some(fraction);
             body.message = Some(shorten(message));
@@ -96,7 +101,15 @@ pub(super) fn encode_done<R: Serialize>(
     result: Option<&R>,
 ) -> Result<Bytes, CodecError> {
     let state = State::Done;
-    let body = ReportBody { state, attempt, progress: None, message: None, error: None, result };
+    let body = ReportBody {
+        state,
+        attempt,
+        progress: None,
+        message: None,
+        error: None,
+        result,
+        postponed: false,
+    };
     codec.encode_within(&body, limits)
 }
 
@@ -111,6 +124,8 @@ struct ReportHead {
     message: Option<String>,
     #[serde(default)]
     error: Option<ErrorHead>,
+    #[serde(default)]
+    postponed: bool,
 }
 
 #[derive(Deserialize)]
@@ -131,6 +146,7 @@ pub(super) fn decode(message: &Message, limits: Limits) -> Result<ReceivedReport
     let head: ReportHead = codec.read(&message.body, limits)?;
     let attempt = head.attempt;
     let status = match head.state {
+        State::Running if head.postponed => TaskStatus::Queued,
         State::Running => TaskStatus::Running { attempt },
         State::Retrying => TaskStatus::Retrying { attempt },
         State::Progress => {

@@ -6,7 +6,7 @@ use crate::{codec::CodecError, error::HandlerError};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TaskStatus {
-    /// No worker has started the task.
+    /// No worker has started the task, or its handler has [postponed](HandlerError::postpone) it.
     Queued,
     /// A worker is handling the task.
     Running {

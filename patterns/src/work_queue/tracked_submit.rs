@@ -3,8 +3,9 @@ use std::{sync::Arc, time::Duration};
 use postrider_core::{ErrorKind, Result, Verdict};
 
 use super::{
-    SubmitOptions, Task, TaskHandle, TaskStatus, TaskWithResult, WorkQueue, cancellation,
-    queue::Inner, tracker::Tracker,
+    SubmitOptions, Task, TaskHandle, TaskWithResult, WorkQueue, cancellation,
+    queue::Inner,
+    tracker::{Entry, Tracker},
 };
 use crate::{
     error::PublishError,
@@ -19,7 +20,7 @@ impl WorkQueue {
     /// Returns a handle that reports the status of the task. Otherwise like [`submit_with`](Self::submit_with).
     ///
     /// The task is not submitted if this work queue tracks an unfinished task with the same
-    /// [unique key](SubmitOptions::unique()). The status is then [`Duplicate`](TaskStatus::Duplicate).
+    /// [unique key](SubmitOptions::unique()). The status is then [`Duplicate`](super::TaskStatus::Duplicate).
     ///
     /// # Errors
     ///
@@ -66,7 +67,7 @@ impl WorkQueue {
         if let Some(ttl) = options.ttl {
             tracked.entry.expire_after(
                 delay.saturating_add(ttl).saturating_add(EXPIRY_TIMEOUT),
-                |status| *status == TaskStatus::Queued,
+                Entry::was_never_started,
                 "no worker started it within its time to live; it may have expired",
             );
         }

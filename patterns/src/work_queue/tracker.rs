@@ -70,15 +70,10 @@ impl Entry {
         !self.is_cancelled.swap(true, Ordering::Relaxed)
     }
 
-    fn set(&self, status: TaskStatus) {
-        self.set_if(|_before| true, status);
-    }
-
     /// Does nothing if the current status is final.
-    fn set_if(&self, condition: impl FnOnce(&TaskStatus) -> bool, status: TaskStatus) {
+    fn set(&self, status: TaskStatus) {
         self.state.send_if_modified(|state| {
-            let changes =
-                !state.status.is_final() && state.status != status && condition(&state.status);
+            let changes = !state.status.is_final() && state.status != status;
             if changes {
                 state.status = status;
             }
@@ -110,10 +105,16 @@ impl Entry {
         }
     }
 
+    /// A postponed task is queued, too, but has no time to live any more.
+    pub(super) fn was_never_started(&self) -> bool {
+        self.state.borrow().status == TaskStatus::Queued
+            && self.attempt.load(Ordering::Relaxed) == 0
+    }
+
     pub(super) fn expire_after(
         self: &Arc<Self>,
         after: Duration,
-        condition: fn(&TaskStatus) -> bool,
+        condition: fn(&Self) -> bool,
         cause: &'static str,
     ) {
         let mut watched = self.watch();
@@ -122,8 +123,9 @@ impl Entry {
             let ended = watched.wait_for(|state| state.status.is_final());
             if timeout(after, ended).await.is_err()
                 && let Some(entry) = entry.upgrade()
+                && condition(&entry)
             {
-                entry.set_if(condition, TaskStatus::Unknown(cause.to_owned()));
+                entry.set(TaskStatus::Unknown(cause.to_owned()));
             }
         });
     }

@@ -11,6 +11,7 @@ mod missing_dead_letter_queue;
 mod missing_resources;
 mod old_messages;
 mod old_programs;
+mod postponing;
 mod retries;
 mod state;
 
@@ -18,6 +19,7 @@ use crate::support::Test;
 
 pub(crate) const MODULES: &[&[Test]] = &[
     retries::TESTS,
+    postponing::TESTS,
     consumer_timeout::TESTS,
     state::TESTS,
     old_messages::TESTS,

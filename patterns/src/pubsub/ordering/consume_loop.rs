@@ -265,7 +265,7 @@ impl<P: Process> OrderedLoop<P> {
         match outcome {
             Outcome::Acked | Outcome::DeadLettered => delivery.ack(),
             Outcome::Retried => delivery.retry(Duration::ZERO),
-            Outcome::Released => delivery.release(),
+            Outcome::Released | Outcome::Postponed => delivery.release(),
         }
         if let Some(next) = next
             && !is_stopped

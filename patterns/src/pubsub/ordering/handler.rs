@@ -7,7 +7,7 @@ use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
 use crate::{
-    consumer::{Count, Disposition, Outcome, Process, Runner, Scope},
+    consumer::{Count, Disposition, MIN_HOLD, Outcome, Process, Runner, Scope},
     dead_letters::{DeadMessage, is_drain_request},
     error::{HandlerError, codes},
     telemetry,
@@ -129,6 +129,15 @@ impl<P: Process> OrderedHandler<P> {
                 Disposition::Release => {
                     handling = None;
                     self.unless_stopped(sleep(RELEASE_PAUSE)).await?;
+                    continue;
+                }
+                // A copy would also lose its place.
+                Disposition::Postpone { delay, .. } => {
+                    handling = None;
+                    runner.counters.add(Count::Received);
+                    runner.record(envelope, &info, Outcome::Postponed);
+                    self.unless_stopped(sleep(delay.max(MIN_HOLD))).await?;
+                    self.unless_stopped(runner.pause.opened()).await?;
                     continue;
                 }
                 Disposition::DeadLetter(error) => return Some(Err((error, info))),

@@ -58,6 +58,7 @@ fn part(part: &PartHealth) -> Value {
         "duplicates": stats.duplicates,
         "ignored": stats.ignored,
         "revoked": stats.revoked,
+        "postponed": stats.postponed,
     })
 }
 

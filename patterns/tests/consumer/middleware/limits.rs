@@ -8,14 +8,15 @@ use std::{
 
 use postrider_core::Transport;
 use postrider_patterns::{
-    CircuitBreaker, ConcurrencyLimit, Context, HandlerError, Middleware, RateLimit, Running,
-    middleware::MAX_WAIT,
+    CircuitBreaker, ConcurrencyLimit, Context, HandlerError, Middleware, RateLimit, RetryPolicy,
+    Running, middleware::MAX_WAIT,
 };
 use tokio::time::sleep;
 
 use super::{deduplicate_by_params, start_slow_worker};
 use crate::support::{
-    Gate, Job, Log, Patterns, SECOND, TIMEOUT, World, eventually, ready, tests, wait_for_ready,
+    Gate, Job, Log, Patterns, SECOND, TIMEOUT, TestTransport, World, eventually, ready, tests,
+    wait_for_ready,
 };
 
 tests! {
@@ -27,7 +28,9 @@ tests! {
         rate_limit_is_exact_above_the_timer_resolution,
         workers_share_a_limit,
         stopping_does_not_wait_for_any_middleware,
-        waiting_does_not_use_up_attempts;
+        waiting_does_not_use_up_attempts,
+        waiting_is_no_overrun_of_the_consumer_timeout,
+        waiting_releases_nothing_if_the_broker_counts_that;
 }
 
 async fn limits_concurrency_and_rate_without_failures(world: &World) {
@@ -191,4 +194,34 @@ async fn waiting_does_not_use_up_attempts(world: &World) {
     sleep(MAX_WAIT).await;
     let stats = running.stats();
     assert_eq!((stats.acked, stats.dead_lettered, log.len()), (2, 0, 2));
+}
+
+async fn waiting_is_no_overrun_of_the_consumer_timeout(_: &World) {
+    async fn assert_all_handled(middleware: impl Middleware) {
+        let world = World::in_memory();
+        let transport = world.transport().await;
+        let worker = world.worker().retry(RetryPolicy::never()).consumer_timeout(10 * SECOND);
+        let worker = worker.with(middleware).on(|_: Job, _| async {
+            sleep(3 * SECOND).await;
+            Ok(())
+        });
+        let running = worker.start(&transport).await.unwrap();
+        world.submit(&transport, 0..40).await;
+        sleep(600 * SECOND).await;
+        let stats = running.stats();
+        assert_eq!((stats.acked, stats.dead_lettered), (40, 0));
+    }
+    assert_all_handled(RateLimit::new(1, 4 * SECOND)).await;
+    assert_all_handled(ConcurrencyLimit::new(1)).await;
+}
+
+async fn waiting_releases_nothing_if_the_broker_counts_that(world: &World) {
+    let transport =
+        TestTransport::claiming(world.transport().await, |it| it.uncounted_release = false);
+    let (limit, log) = (RateLimit::new(1, 25 * MAX_WAIT + SECOND), Log::default());
+    let running = start_timed_worker(world, &transport, limit, &log).await;
+    world.submit(&transport, [1, 2]).await;
+    sleep(26 * MAX_WAIT).await;
+    let stats = running.stats();
+    assert_eq!((stats.acked, stats.released, stats.postponed), (2, 0, 25));
 }

@@ -1,0 +1,308 @@
+//! Receives the messages of a queue, and spawns a task for each.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{TryStreamExt, stream};
+use postrider_core::{
+    Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Escaped, Result, Transport,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinSet,
+    time::{sleep, timeout, timeout_at},
+};
+use tracing::Instrument;
+
+use super::{
+    PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
+    active_delivery::ActiveDelivery,
+};
+
+const CONSUME_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How long a message that may crash the process waits for other handlers.
+const MAX_IDLE_WAIT: Duration = Duration::from_secs(30);
+
+/// No more prefetched messages are expected after this time.
+pub(crate) const QUIET_TIME: Duration = Duration::from_millis(50);
+
+impl<P: Process> Runner<P> {
+    pub(crate) async fn start(
+        self,
+        transport: &Arc<dyn Transport>,
+        queue: &str,
+    ) -> Result<Running> {
+        self.settings.check()?;
+        let (source, options) = (Source::new(transport, queue), self.settings.options());
+        let consumer = if self.pause.is_paused() {
+            let opener = source.clone();
+            Consumer::new(stream::once(async move { opener.consume(options).await }).try_flatten())
+        } else {
+            transport.consumer(queue, options).await?
+        };
+        Ok(self.spawn(consumer, Some(source), queue))
+    }
+
+    /// Waits for `condition` before it consumes. If that is false, the loop ends.
+    pub(crate) fn start_after(
+        self,
+        condition: impl Future<Output = bool> + Send + 'static,
+        transport: &Arc<dyn Transport>,
+        queue: &str,
+    ) -> Result<Running> {
+        self.settings.check()?;
+        let source = Source::new(transport, queue);
+        let (opener, options) = (source.clone(), self.settings.options());
+        let state = self.control.state.clone();
+        state.send_replace(State::Held);
+        let open = async move {
+            if !condition.await {
+                let why = "the condition for consuming can no longer be met";
+                return Err(Error::new(ErrorKind::Closed, "consume", why));
+            }
+            let consumer = opener.consume(options).await?;
+            state.send_replace(State::Running);
+            Ok(consumer)
+        };
+        let consumer = Consumer::new(stream::once(open).try_flatten());
+        Ok(self.spawn(consumer, Some(source), queue))
+    }
+
+    /// `consumer` must have the [`Settings::options`].
+    pub(crate) fn run(mut self, consumer: Consumer, queue: &str) -> Running {
+        // It could not consume again, and a paused router still takes new rules.
+        self.pause = PauseSwitch::default();
+        self.spawn(consumer, None, queue)
+    }
+
+    fn spawn(self, consumer: Consumer, source: Option<Source>, queue: &str) -> Running {
+        let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
+        let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
+        counters.consumes([self.dead_letters.consumed(queue)]);
+        let consume_loop = ConsumeLoop {
+            slots: Arc::new(Semaphore::new(self.settings.concurrency)),
+            handlers: JoinSet::new(),
+            consumer,
+            source,
+            is_sequential: false,
+            prefetch: self.settings.prefetch(),
+            scopes: Scopes::default(),
+            runner: Arc::new(self),
+        };
+        Running::spawn(queue, counters, capacity, &control, consume_loop.run())
+    }
+}
+
+#[derive(Clone)]
+struct Source {
+    transport: Arc<dyn Transport>,
+    queue: String,
+}
+
+impl Source {
+    fn new(transport: &Arc<dyn Transport>, queue: &str) -> Self {
+        Self { transport: Arc::clone(transport), queue: queue.to_owned() }
+    }
+
+    /// Retries until it succeeds.
+    async fn consume(&self, options: ConsumerOptions) -> Result<Consumer> {
+        loop {
+            match self.transport.consumer(&self.queue, options.clone()).await {
+                Err(error) if error.is_retryable() => sleep(CONSUME_BACKOFF).await,
+                result => return result,
+            }
+        }
+    }
+}
+
+enum Next {
+    /// A message may be handled in this slot.
+    Slot(Option<OwnedSemaphorePermit>),
+    Paused,
+    Ended(Option<Arc<Error>>),
+}
+
+struct ConsumeLoop<P: Process> {
+    runner: Arc<Runner<P>>,
+    consumer: Consumer,
+    /// `None` if the consumer cannot be replaced.
+    source: Option<Source>,
+    /// Whether messages are handled one at a time: if one crashes the process, the others count as
+    /// failed, too.
+    is_sequential: bool,
+    /// The prefetch unless the loop is sequential.
+    prefetch: u16,
+    scopes: Scopes,
+    handlers: JoinSet<()>,
+    slots: Arc<Semaphore>,
+}
+
+impl<P: Process> ConsumeLoop<P> {
+    async fn run(mut self) {
+        let error = self.receive().await;
+        let Self { runner, consumer, mut handlers, .. } = self;
+        runner.stop_process();
+        // Returns prefetched messages to the queue.
+        drop(consumer);
+        runner.control.state.send_replace(State::Ended(error));
+        let _finished = runner.control.abort.run_until_cancelled(join_all(&mut handlers)).await;
+        handlers.shutdown().await;
+    }
+
+    /// Returns the error that ended the consumer.
+    async fn receive(&mut self) -> Option<Arc<Error>> {
+        let (stop, pause) = (self.runner.control.stop.clone(), self.runner.pause.clone());
+        // Outside the loop, so that a message does not pay for it.
+        let mut paused = Box::pin(pause.paused());
+        loop {
+            let mut received = None;
+            let next = async {
+                if pause.is_paused() {
+                    return Next::Paused;
+                }
+                tokio::select! {
+                    biased;
+                    next = self.next(&mut received) => next,
+                    () = &mut paused => Next::Paused,
+                }
+            };
+            // A handler that ends because of the stop frees its slot at the same moment.
+            let next = stop.run_until_cancelled(next).await.filter(|_| !stop.is_cancelled());
+            let (slot, delivery) = match (next, received) {
+                (Some(Next::Slot(slot)), Some(delivery)) => (slot, delivery),
+                (Some(Next::Ended(error)), _) => return error,
+                (Some(_), received) => {
+                    paused = Box::pin(pause.paused());
+                    if let Err(error) = self.pause(received).await? {
+                        tracing::error!(error = %Escaped(&error), "consumer failed");
+                        return Some(Arc::new(error));
+                    }
+                    continue;
+                }
+                (None, received) => {
+                    received?.release();
+                    return None;
+                }
+            };
+            let (scope, revoked) = self.scopes.enter(&delivery, &self.runner.control.abort);
+            if revoked.is_some_and(|revoked| !revoked.has_overrun()) && self.lower_prefetch() {
+                self.consumer = Consumer::new(stream::empty());
+                delivery.release();
+                if let Err(error) = stop.run_until_cancelled(self.replace_consumer()).await? {
+                    return Some(Arc::new(error));
+                }
+                continue;
+            }
+            let is_suspect = self.runner.is_suspect(&delivery);
+            let switches_mode = self.source.is_some() && is_suspect != self.is_sequential;
+            if switches_mode && is_suspect {
+                self.consumer = Consumer::new(stream::empty());
+                let finished = timeout(MAX_IDLE_WAIT, join_all(&mut self.handlers));
+                let _finished = stop.run_until_cancelled(finished).await?;
+                delivery.release();
+            } else {
+                self.handle(delivery, scope, slot);
+            }
+            if switches_mode
+                && let Err(error) =
+                    stop.run_until_cancelled(self.set_sequential(is_suspect)).await?
+            {
+                return Some(Arc::new(error));
+            }
+            while self.handlers.try_join_next().is_some() {}
+        }
+    }
+
+    /// Waits for a free handler and a message, which it leaves in `received`. Cancellation safe.
+    async fn next(&mut self, received: &mut Option<Delivery>) -> Next {
+        let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        match self.consumer.recv().await {
+            Some(Ok(delivery)) => *received = Some(delivery),
+            Some(Err(error)) => {
+                tracing::error!(error = %Escaped(&error), "consumer failed");
+                return Next::Ended(Some(Arc::new(error)));
+            }
+            None => return Next::Ended(None),
+        }
+        // Prefetched messages wait here until the dead letter before them is stored.
+        self.runner.counters.paused.all_resumed().await;
+        if self.runner.pause.allows().await { Next::Slot(slot) } else { Next::Paused }
+    }
+
+    /// Gives up the consumer until an operator resumes the part. Returns `None` at a stop.
+    async fn pause(&mut self, received: Option<Delivery>) -> Option<Result<()>> {
+        let runner = Arc::clone(&self.runner);
+        let (stop, pause) = (&runner.control.stop, &runner.pause);
+        if matches!(*runner.control.state.borrow(), State::Held) {
+            // It has no consumer yet, and must still wait for its condition.
+            return stop.run_until_cancelled(pause.opened()).await.map(Ok);
+        }
+        // Where a release counts as a failure, prefetched messages are handled instead.
+        let is_counted = |source: &Source| !source.transport.capabilities().uncounted_release;
+        let finishes =
+            pause.is_paused_after_prefetch() && self.source.as_ref().is_some_and(is_counted);
+        let mut received = Vec::from_iter(received);
+        // One limit for all, or a steady flow would add messages that were published after the pause.
+        let until = runner.dead_letters.env().deadline(QUIET_TIME);
+        while finishes
+            && received.len() < self.prefetch.into()
+            && let Ok(Some(Ok(delivery))) = timeout_at(until, self.consumer.recv()).await
+        {
+            received.push(delivery);
+        }
+        self.consumer = Consumer::new(stream::empty());
+        for delivery in received {
+            let slot = Arc::clone(&self.slots).acquire_owned();
+            if finishes && let Some(slot) = stop.run_until_cancelled(slot).await {
+                let (scope, _revoked) = self.scopes.enter(&delivery, &runner.control.abort);
+                self.handle(delivery, scope, slot);
+            } else {
+                delivery.release();
+            }
+        }
+        stop.run_until_cancelled(pause.opened()).await?;
+        stop.run_until_cancelled(self.replace_consumer()).await
+    }
+
+    fn handle(&mut self, delivery: Delivery, scope: Arc<Scope>, slot: impl Send + 'static) {
+        self.runner.record_received(&delivery);
+        let span = self.runner.span(&delivery);
+        let active = ActiveDelivery::new(&self.runner, delivery);
+        let handling = async move {
+            active.handle(&scope).await;
+            drop(slot);
+        };
+        self.handlers.spawn(handling.instrument(span));
+    }
+
+    /// Lowers the prefetch so that no message waits for a handler. Returns whether it has changed.
+    fn lower_prefetch(&mut self) -> bool {
+        let Settings { concurrency, adapts_prefetch, .. } = self.runner.settings;
+        let prefetch = u16::try_from(concurrency).unwrap_or(u16::MAX);
+        let Some(Source { queue, .. }) = &self.source else { return false };
+        if !adapts_prefetch || prefetch >= self.prefetch {
+            return false;
+        }
+        tracing::warn!(queue, prefetch, "prefetch lowered to stay within the consumer timeout");
+        self.prefetch = prefetch;
+        true
+    }
+
+    async fn set_sequential(&mut self, is_sequential: bool) -> Result<()> {
+        self.is_sequential = is_sequential;
+        self.runner.counters.set_sequential(is_sequential);
+        self.replace_consumer().await
+    }
+
+    async fn replace_consumer(&mut self) -> Result<()> {
+        let Some(source) = &self.source else { return Ok(()) };
+        let prefetch = if self.is_sequential { 1 } else { self.prefetch };
+        let options = self.runner.settings.options().with_prefetch(prefetch);
+        self.consumer = source.consume(options).await?;
+        Ok(())
+    }
+}
+
+async fn join_all(handlers: &mut JoinSet<()>) {
+    while handlers.join_next().await.is_some() {}
+}
