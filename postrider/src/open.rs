@@ -11,6 +11,8 @@ use postrider_patterns::store::{InMemoryStore, Store};
 /// | `sqlite:shop.db` | `sqlite` | a file, which is created if it does not exist |
 /// | `postgres://user:password@host/database` | `postgres` | the schema `postrider` of a database, or that of `?schema=` |
 ///
+/// For transactions with your own tables, pass the result to `SqliteStore::of` or `PostgresStore::of`.
+///
 /// # Errors
 ///
 /// [`ErrorKind::Unsupported`] for a URL that this build does not support, and the errors of the store.
@@ -82,6 +84,23 @@ mod tests {
         for url in ["sqlite:", "sqlite:shop.db?mode=rwc"] {
             assert_eq!(store(url).await.unwrap_err().kind(), ErrorKind::Invalid);
         }
+    }
+
+    #[cfg(feature = "sqlite")]
+    #[tokio::test]
+    async fn an_opened_store_takes_part_in_own_transactions() {
+        use postrider_store_sqlite::SqliteStore;
+
+        let folder = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}", folder.path().join("test.db").display());
+        let opened = store(&url).await.unwrap();
+        let append = Changes::new().append("j", 1, "");
+        let sqlite = SqliteStore::of(&opened).unwrap();
+        sqlite.grouped_transaction(move |tx| tx.apply(&append)).await.unwrap();
+        assert_eq!(opened.journal("j", 1, 10).await.unwrap().len(), 1);
+
+        let error = SqliteStore::of(&store("memory:").await.unwrap()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
     }
 
     #[cfg(feature = "sqlite")]

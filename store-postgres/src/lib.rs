@@ -133,12 +133,12 @@ mod url;
 mod value;
 mod writer;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::Result;
+use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
     OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
@@ -167,6 +167,7 @@ pub mod reexports {
 #[derive(Debug)]
 pub struct PostgresStore {
     database: Arc<Database>,
+    commit_statement: String,
     writer: Writer,
     work: watch::Sender<()>,
 }
@@ -188,7 +189,22 @@ impl PostgresStore {
         migrations::apply(&mut connection.client, &database.schema, MIGRATIONS).await?;
         database.keep(connection);
         let work = watch::Sender::default();
-        Ok(Self { writer: Writer::start(Arc::clone(&database), work.clone()), database, work })
+        let writer = Writer::start(Arc::clone(&database), work.clone());
+        let commit_statement = database.schema.rewrite("select postrider.commit($1)");
+        Ok(Self { database, commit_statement, writer, work })
+    }
+
+    /// Returns the `PostgresStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if it is another store, or a wrapper that does not forward [`Store::backend`].
+    pub fn of(store: &Arc<dyn Store>) -> Result<&Self> {
+        store.backend().and_then(<dyn Any>::downcast_ref).ok_or_else(|| {
+            let reason = "the store is not in PostgreSQL. Check that its URL begins with postgres:// and that its \
+                          wrappers forward `Store::backend`";
+            Error::new(ErrorKind::Unsupported, "transaction", reason)
+        })
     }
 
     /// Returns the number of [`MIGRATIONS`] that a database lacks, without applying them.
@@ -200,6 +216,13 @@ impl PostgresStore {
         let database = Database::new(url)?;
         let connection = database.connect().await.map_err(|failure| failure.explain("connect"))?;
         migrations::missing(&connection.client, &database.schema, MIGRATIONS).await
+    }
+
+    /// Returns the SQL that applies changes in a transaction of your own: `select postrider.commit($1)`, with the schema of
+    /// this store. Bind the result of [`to_json`] to its parameter.
+    #[must_use]
+    pub fn commit_statement(&self) -> &str {
+        &self.commit_statement
     }
 
     /// Notifies [subscribers](Store::subscribe), after a transaction of your own has called `postrider.commit`.
@@ -308,6 +331,10 @@ impl Store for PostgresStore {
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {
         self.database.last_disk_full()
+    }
+
+    fn backend(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {

@@ -2,7 +2,7 @@
 
 mod support;
 
-use std::{env, ops::RangeInclusive, slice, time::Duration};
+use std::{env, ops::RangeInclusive, slice, sync::Arc, time::Duration};
 
 use chrono::DateTime;
 use diesel::{sql_query, sql_types::Jsonb};
@@ -14,7 +14,7 @@ use postrider_patterns::store::{
 };
 use postrider_store_postgres::{MIGRATIONS, PostgresStore, migration_scripts, to_json};
 use postrider_testkit::proxy::{Direction, FaultProxy};
-use sqlx::{Connection, PgConnection};
+use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use support::{TestDatabase, connect, execute, server_url};
 use tokio::time::{sleep, timeout};
 
@@ -410,6 +410,25 @@ async fn each_schema_has_its_own_tables_functions_and_locks() {
     client.batch_execute("commit").await.unwrap();
     assert_eq!(billing.messages(0, 10).await.unwrap().len(), 1);
     assert_eq!(billing.item("postrider.k", "a").await.unwrap().unwrap().version, 1);
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn a_shared_store_joins_a_transaction_in_its_own_schema() {
+    let database = TestDatabase::create().await;
+    let mut connection = PgConnection::connect(&database.url).await.unwrap();
+    for parameters in ["", "?schema=order", "?schema=eu-west"] {
+        let store = PostgresStore::connect(&format!("{}{parameters}", database.url)).await;
+        let store: Arc<dyn Store> = Arc::new(store.unwrap());
+        let statement = AssertSqlSafe(PostgresStore::of(&store).unwrap().commit_statement());
+        let mut tx = connection.begin().await.unwrap();
+        let changes = to_json(&publish("a", "")).unwrap();
+        sqlx::query(statement).bind(changes).execute(&mut *tx).await.unwrap();
+        assert!(store.messages(0, 10).await.unwrap().is_empty());
+        tx.commit().await.unwrap();
+        assert_eq!(store.messages(0, 10).await.unwrap().len(), 1);
+    }
+    connection.close().await.unwrap();
     database.delete().await;
 }
 

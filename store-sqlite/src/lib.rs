@@ -116,12 +116,12 @@ mod transaction;
 mod version;
 mod writer;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{any::Any, path::Path, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Error, Result};
+use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
     QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
@@ -187,6 +187,19 @@ impl SqliteStore {
             readers,
             lookups,
             work,
+        })
+    }
+
+    /// Returns the `SqliteStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if it is another store, or a wrapper that does not forward [`Store::backend`].
+    pub fn of(store: &Arc<dyn Store>) -> Result<&Self> {
+        store.backend().and_then(<dyn Any>::downcast_ref).ok_or_else(|| {
+            let reason = "the store is not in SQLite. Check that its URL begins with sqlite: and that its \
+                          wrappers forward `Store::backend`";
+            Error::new(ErrorKind::Unsupported, "transaction", reason)
         })
     }
 
@@ -368,6 +381,10 @@ impl Store for SqliteStore {
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {
         *self.last_disk_full.borrow()
+    }
+
+    fn backend(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {

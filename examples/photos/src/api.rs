@@ -15,7 +15,7 @@ use axum::{
     routing::get,
 };
 use postrider::{
-    ErrorClass, EventBus, HandlerError, Page, RpcClient, Store, SubmitOptions, TaskHandle,
+    EventBus, HandlerError, Page, RpcClient, Store, SubmitOptions, TaskHandle,
     Transport, WorkQueue,
     store::ItemChange,
     work_queue::{TaskState, TaskStatus},
@@ -120,11 +120,7 @@ impl<E: Into<HandlerError>> From<E> for Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let status = match self.0.class() {
-            ErrorClass::Invalid => StatusCode::BAD_REQUEST,
-            ErrorClass::NotFound => StatusCode::NOT_FOUND,
-            _ => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        (status, self.0.to_string()).into_response()
+        let status = StatusCode::from_u16(self.0.class().http_status());
+        (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), self.0.to_string()).into_response()
     }
 }

@@ -96,7 +96,10 @@ async fn create_order(
         Err(error) if error.class() == ErrorClass::Conflict => {
             (StatusCode::CONFLICT, format!("order {} exists\n", order.id))
         }
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+        Err(error) => {
+            let status = StatusCode::from_u16(error.class().http_status());
+            (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), format!("{error}\n"))
+        }
     }
 }
 

@@ -124,6 +124,10 @@ impl Store for CrashingStore {
         self.inner.subscribe()
     }
 
+    fn backend(&self) -> Option<&dyn std::any::Any> {
+        self.inner.backend()
+    }
+
     fn supports(&self, feature: StoreFeature) -> bool {
         self.inner.supports(feature)
     }

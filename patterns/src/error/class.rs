@@ -74,6 +74,36 @@ impl ErrorClass {
         }
     }
 
+    /// The status code of an HTTP response that reports this class.
+    ///
+    /// | class | status |
+    /// |---|---|
+    /// | `Invalid` | 400 |
+    /// | `Unauthorized` | 403, because 401 requires a challenge for credentials |
+    /// | `NotFound` | 404 |
+    /// | `Conflict` | 409 |
+    /// | `Rejected` | 422 |
+    /// | `Throttled` | 429 |
+    /// | `Internal`, `Unknown` | 500 |
+    /// | `Unsupported` | 501 |
+    /// | `Transient`, `Cancelled`, `Unavailable` | 503 |
+    /// | `DeadlineExceeded` | 504 |
+    #[must_use]
+    pub const fn http_status(self) -> u16 {
+        match self {
+            Self::Invalid => 400,
+            Self::Unauthorized => 403,
+            Self::NotFound => 404,
+            Self::Conflict => 409,
+            Self::Rejected => 422,
+            Self::Throttled => 429,
+            Self::Internal | Self::Unknown => 500,
+            Self::Unsupported => 501,
+            Self::Transient | Self::Cancelled | Self::Unavailable => 503,
+            Self::DeadlineExceeded => 504,
+        }
+    }
+
     /// Whether the same message may succeed when it is retried.
     #[must_use]
     pub const fn is_retryable(self) -> bool {
@@ -127,6 +157,14 @@ pub(crate) const fn class_of(kind: ErrorKind) -> ErrorClass {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn http_clients_retry_only_retryable_classes() {
+        for class in ErrorClass::ALL {
+            let invites_retry = matches!(class.http_status(), 409 | 429 | 500 | 503 | 504);
+            assert_eq!(invites_retry, class.is_retryable(), "{class}");
+        }
+    }
 
     #[test]
     fn text_forms_agree_and_are_parsed() {

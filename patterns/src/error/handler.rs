@@ -1,10 +1,10 @@
-use std::{any::Any, borrow::Cow, error::Error, fmt, iter::successors, time::Duration};
+use std::{borrow::Cow, error::Error, fmt, iter::successors, ops::Deref, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     DomainError, ErrorClass, PublishError, RpcError, SagaError, StreamError, class_of, codes,
-    domain::Detail, text::chain,
+    domain::Detail, source::Source, text::chain,
 };
 use crate::codec::CodecError;
 
@@ -13,6 +13,9 @@ use crate::codec::CodecError;
 /// Every error that converts into `Box<dyn Error + Send + Sync>` converts into it by `?`, for example that of `anyhow`.
 /// An error of Postrider keeps its class and code, also if it is the source of another error. All others are
 /// [`ErrorClass::Internal`]. The message includes all sources.
+///
+/// In the other direction, `?` converts it into `Box<dyn Error>`. For `Box<dyn Error + Send + Sync>` and `anyhow::Error`,
+/// call [`into_std`](Self::into_std) first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandlerError {
     class: ErrorClass,
@@ -22,6 +25,8 @@ pub struct HandlerError {
     retry_after: Option<Duration>,
     #[serde(skip)]
     detail: Option<Detail>,
+    #[serde(skip)]
+    source: Source,
     #[serde(skip)]
     is_released: bool,
     #[serde(skip)]
@@ -41,6 +46,7 @@ impl HandlerError {
             message: message.into(),
             retry_after: None,
             detail: None,
+            source: Source::default(),
             is_released: false,
             is_unhandled: false,
             is_postponed: false,
@@ -207,6 +213,33 @@ impl HandlerError {
         self.retry_after
     }
 
+    /// Wraps it in a type that implements [`Error`], for `anyhow`, `thiserror` and `Box<dyn Error + Send + Sync>`.
+    ///
+    /// `HandlerError` cannot implement that trait itself, because `?` converts every such type into it.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// use anyhow::Context;
+    /// use postrider_patterns::HandlerError;
+    ///
+    /// fn reserve() -> Result<(), HandlerError> {
+    ///     Err(HandlerError::rejected("OUT_OF_STOCK", "none left"))
+    /// }
+    ///
+    /// fn order() -> anyhow::Result<()> {
+    ///     reserve().map_err(HandlerError::into_std).context("order 7")
+    /// }
+    ///
+    /// let error = HandlerError::from(order().unwrap_err());
+    /// assert_eq!((error.code(), error.message()), ("OUT_OF_STOCK", "order 7: none left"));
+    /// ```
+    #[doc(alias = "into_anyhow")]
+    #[must_use]
+    pub const fn into_std(self) -> StdHandlerError {
+        StdHandlerError(self)
+    }
+
     /// Whether a middleware [returned](crate::Next::release) the message to its queue.
     #[must_use]
     pub const fn is_released(&self) -> bool {
@@ -245,26 +278,71 @@ impl fmt::Display for HandlerError {
     }
 }
 
+/// A [`HandlerError`] that implements [`Error`]. [`HandlerError::into_std`] creates it.
+///
+/// Its [source](Error::source) is the error from which the `HandlerError` was converted. An error that was stored or sent has
+/// only the text of its sources. Converting it back restores the class and the code, also from behind other errors.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StdHandlerError(HandlerError);
+
+impl Deref for StdHandlerError {
+    type Target = HandlerError;
+
+    fn deref(&self) -> &HandlerError {
+        &self.0
+    }
+}
+
+impl fmt::Display for StdHandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+/// Readable, because a program prints this form if `main` returns the error.
+impl fmt::Debug for StdHandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl Error for StdHandlerError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source.get()
+    }
+}
+
+/// The box contains a [`StdHandlerError`].
+// With `Send + Sync`, the conversion below would overlap with `From<HandlerError> for HandlerError`.
+impl From<HandlerError> for Box<dyn Error> {
+    fn from(error: HandlerError) -> Self {
+        Box::new(error.into_std())
+    }
+}
+
 impl<E: Into<Box<dyn Error + Send + Sync>> + 'static> From<E> for HandlerError {
     fn from(error: E) -> Self {
-        // A box would hide the type of the outermost error.
-        match (&error as &dyn Any).downcast_ref::<anyhow::Error>() {
-            Some(error) => Self::from_chain(&**error),
-            None => Self::from_chain(&*error.into()),
-        }
+        let source = Source::new(error);
+        let message = source.get().map(chain).unwrap_or_default();
+        let known = successors(source.get(), |&error| error.source())
+            .find_map(|error| Self::from_postrider(error, &message))
+            .or_else(|| source.anyhow_message::<Self>().map(|error| error.within(&message)));
+        Self { source, ..known.unwrap_or_else(|| Self::internal(message)) }
     }
 }
 
 impl HandlerError {
-    fn from_chain(error: &(dyn Error + 'static)) -> Self {
-        let message = chain(error);
-        successors(Some(error), |&error| error.source())
-            .find_map(|error| Self::from_postrider(error, &message))
-            .unwrap_or_else(|| Self::internal(message))
+    /// Returns a copy whose message is `text`, which contains this error behind the context of others.
+    fn within(&self, text: &str) -> Self {
+        let message = text.replacen(&self.to_string(), &self.message, 1).into();
+        Self { message, ..self.clone() }
     }
 
     fn from_postrider(error: &(dyn Error + 'static), message: &str) -> Option<Self> {
         let new = |class| Self::new(class, message.to_owned());
+        if let Some(StdHandlerError(error)) = error.downcast_ref() {
+            return Some(error.within(message));
+        }
         if let Some(error) = error.downcast_ref::<RpcError>() {
             let failed = new(error.class()).with_code(error.code().to_owned());
             return Some(Self { retry_after: error.retry_after(), ..failed });
@@ -343,6 +421,38 @@ mod tests {
         assert_eq!(error.class(), ErrorClass::Throttled);
         let message = "cannot charge order 7: too many calls: the queue is full";
         assert_eq!(error.message(), message);
+    }
+
+    #[test]
+    fn converts_into_other_errors_and_back() {
+        let error = HandlerError::throttled("too fast", Duration::from_secs(3)).with_code("QUOTA");
+        let fail = || Err::<(), _>(error.clone());
+        let boxed = || -> Result<(), Box<dyn Error>> { Ok(fail()?) };
+        let boxed = boxed().unwrap_err();
+        assert_eq!(format!("{boxed} {boxed:?}"), "QUOTA: too fast QUOTA: too fast");
+        assert_eq!(boxed.downcast_ref::<StdHandlerError>().unwrap().class(), ErrorClass::Throttled);
+
+        let sendable = || -> Result<(), Box<dyn Error + Send + Sync>> {
+            Ok(fail().map_err(HandlerError::into_std)?)
+        };
+        assert_eq!(HandlerError::from(sendable().unwrap_err()), error);
+        let anyhows = || [error.clone().into_std().into(), anyhow::anyhow!(error.clone())];
+        for (plain, other) in anyhows().into_iter().zip(anyhows()) {
+            assert_eq!(HandlerError::from(plain), error);
+            let in_context = HandlerError::from(other.context("order 7"));
+            assert_eq!(in_context, HandlerError { message: "order 7: too fast".into(), ..error.clone() });
+        }
+    }
+
+    #[test]
+    fn sources_survive_each_conversion() {
+        let busy = OrderError(RpcError::Throttled { reason: "full".to_owned() });
+        let error = HandlerError::from(busy).with_code("LATER");
+        let back = HandlerError::from(anyhow::Error::from(error.clone().into_std()));
+        assert_eq!(back, error);
+        let outer = anyhow::Error::from(back.into_std());
+        assert!(outer.chain().any(|source| source.is::<OrderError>()));
+        assert!(outer.root_cause().is::<RpcError>());
     }
 
     #[test]

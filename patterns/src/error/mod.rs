@@ -12,6 +12,9 @@
 //!
 //! To decide yourself, return a `HandlerError`, for example [`HandlerError::rejected`].
 //!
+//! `?` converts a `HandlerError` into `Box<dyn Error>`. [`HandlerError::into_std`] prepares it for `anyhow` and
+//! `Box<dyn Error + Send + Sync>`, and [`ErrorClass::http_status`] for an HTTP response.
+//!
 //! # Example
 //!
 //! ```
@@ -35,6 +38,7 @@ mod handler;
 mod publish;
 mod rpc;
 mod saga;
+mod source;
 mod stream;
 pub mod stream_codes;
 mod text;
@@ -46,7 +50,7 @@ pub(crate) use self::{
 pub use self::{
     class::{ErrorClass, UnknownClass},
     domain::{DomainError, RejectionDetail},
-    handler::HandlerError,
+    handler::{HandlerError, StdHandlerError},
     publish::PublishError,
     rpc::RpcError,
     saga::SagaError,

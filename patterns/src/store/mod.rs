@@ -45,7 +45,7 @@ mod saga_group;
 mod tenant;
 mod tenants;
 
-use std::{fmt, time::Duration};
+use std::{any::Any, fmt, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -201,6 +201,13 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Whether the store has a feature. Default: none.
     fn supports(&self, _feature: StoreFeature) -> bool {
         false
+    }
+
+    /// Returns the store that owns the database, for `SqliteStore::of` and `PostgresStore::of`. Default: none.
+    ///
+    /// A wrapper forwards this method if users' own transactions may bypass it.
+    fn backend(&self) -> Option<&dyn Any> {
+        None
     }
 
     /// Returns the selected messages of the outbox, in the order of their IDs. The default implementation reads
