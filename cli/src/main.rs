@@ -41,6 +41,8 @@ async fn main() -> ExitCode {
         Command::Operate(command) => command.run().await,
     };
     let Err(error) = output.and_then(|text| print(&text)) else { return ExitCode::SUCCESS };
+    #[cfg(feature = "operate")]
+    let error = error.downcast_ref().map(postrider::operations::explain).map_or(error, Into::into);
     // Errors can contain text of messages, which could manipulate the terminal.
     eprintln!("error: {}", error.to_string().replace(is_unprintable, " "));
     #[cfg(feature = "operate")]

@@ -9,6 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use postrider_core::{Error, ErrorKind};
+use postrider_patterns::operations::explain;
 
 /// The content of a page.
 #[derive(Debug, Clone)]
@@ -102,11 +103,12 @@ impl fmt::Display for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        let text = explain(&error);
         match error.kind() {
-            ErrorKind::NotFound => Self::not_found(error),
-            ErrorKind::Invalid | ErrorKind::Unsupported => Self::invalid(error),
-            ErrorKind::Conflict => Self::new(StatusCode::CONFLICT, "Conflict", error),
-            _ => Self::unavailable(error),
+            ErrorKind::NotFound => Self::not_found(text),
+            ErrorKind::Invalid | ErrorKind::Unsupported => Self::invalid(text),
+            ErrorKind::Conflict => Self::new(StatusCode::CONFLICT, "Conflict", text),
+            _ => Self::unavailable(text),
         }
     }
 }

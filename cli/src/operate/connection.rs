@@ -3,7 +3,9 @@
 use std::{error::Error, fmt, sync::Arc};
 
 use clap::Args;
-use postrider::{Store, Transport, postgres::PostgresStore, sqlite::SqliteStore};
+use postrider::{
+    Store, Transport, operations::explain, postgres::PostgresStore, sqlite::SqliteStore,
+};
 
 use crate::Result;
 
@@ -85,7 +87,7 @@ impl StoreOption {
 }
 
 fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
-    result.map_err(|error| format!("{error}. Check {option}").into())
+    result.map_err(|error| format!("{}. Check {option}", explain(&error)).into())
 }
 
 #[derive(Args, Clone)]

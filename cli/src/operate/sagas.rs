@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind, HandlerError,
-    operations::shell_word,
+    operations::{explain, shell_word},
     saga::{
         Cause, FailedAttempts, Outcome, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo,
         SagaQuery, SagaStatus, StepId,
@@ -110,8 +110,8 @@ struct Filter {
 
 /// Otherwise, clap would accept any text as a JSON string.
 fn parse_json(text: &str) -> std::result::Result<Value, String> {
-    let explain = |error| format!("{error}. The result must be JSON, for example '\"DHL-77\"'");
-    serde_json::from_str(text).map_err(explain)
+    let advise = |error| format!("{error}. The result must be JSON, for example '\"DHL-77\"'");
+    serde_json::from_str(text).map_err(advise)
 }
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
@@ -143,7 +143,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {
             let end_of_options = if saga.starts_with('-') { "-- " } else { "" };
             let show = format!("postrider sagas show {end_of_options}{}", shell_word(&saga));
-            Err(format!("{error}. See its steps with `{show}`").into())
+            Err(format!("{}. See its steps with `{show}`", explain(&error)).into())
         }
         Err(error) => Err(error.into()),
     }

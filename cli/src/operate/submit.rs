@@ -1,5 +1,5 @@
 use clap::Args;
-use postrider::{SubmitOptions, WorkQueue};
+use postrider::{SubmitOptions, WorkQueue, operations::explain};
 
 use super::{json_input, output::printable, services::Services};
 use crate::Result;
@@ -30,6 +30,10 @@ pub(crate) async fn run(
             if let Ok(None) = info {
                 let advice = "Check its name and --prefix, and start its worker once";
                 return Err(format!("there is no queue '{name}'. {advice}").into());
+            }
+            if let Err(error) = &info {
+                let warning = format!("cannot check that '{name}' exists: {}", explain(error));
+                eprintln!("warning: {}", printable(&warning));
             }
             let (tasks, task_type) =
                 (WorkQueue::new(transport).await?, task_type.as_ref().unwrap_or(&queue));

@@ -80,6 +80,11 @@ async fn skips_the_failing_event_and_rebuilds_while_the_projection_runs() {
     let error = fail(1, &["projections", "skip", "sales", "--store", &url]);
     assert!(error.contains("reports no failing event"), "{error}");
 
+    let error = fail(1, &["projections", "rebuild", "sales", "--view", "totls", "--store", &url]);
+    assert!(
+        error.starts_with("error: this view has no rows") && error.contains("totls"),
+        "{error}"
+    );
     let rebuilt = tool(&["rebuild", "sales"]);
     assert!(rebuilt.starts_with("deleted 1 row") && rebuilt.contains("own tables"), "{rebuilt}");
     timeout(minute, fails()).await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_patterns::codec::ReadableBody;
+use postrider_patterns::{codec::ReadableBody, operations::explain};
 use tokio::time::timeout;
 
 use crate::{format, page::Failure};
@@ -19,7 +19,7 @@ const MAX_BODY_CHARS: usize = 20_000;
 /// Reads from the store, and explains why that has failed.
 pub(super) async fn read<T>(reading: impl Future<Output = Result<T>>) -> Result<T, Failure> {
     let cause = match timeout(TIMEOUT, reading).await {
-        Ok(Err(error)) if error.is_retryable() => error.to_string(),
+        Ok(Err(error)) if error.is_retryable() => explain(&error),
         Ok(result) => return Ok(result?),
         Err(_elapsed) => format!("no answer within {}", format::duration(TIMEOUT)),
     };

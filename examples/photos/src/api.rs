@@ -15,8 +15,8 @@ use axum::{
     routing::get,
 };
 use postrider::{
-    EventBus, HandlerError, Page, RpcClient, Store, SubmitOptions, TaskHandle,
-    Transport, WorkQueue,
+    EventBus, HandlerError, Page, RpcClient, Store, SubmitOptions, TaskHandle, Transport,
+    WorkQueue,
     store::ItemChange,
     work_queue::{TaskState, TaskStatus},
 };

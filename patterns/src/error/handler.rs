@@ -440,7 +440,10 @@ mod tests {
         for (plain, other) in anyhows().into_iter().zip(anyhows()) {
             assert_eq!(HandlerError::from(plain), error);
             let in_context = HandlerError::from(other.context("order 7"));
-            assert_eq!(in_context, HandlerError { message: "order 7: too fast".into(), ..error.clone() });
+            assert_eq!(
+                in_context,
+                HandlerError { message: "order 7: too fast".into(), ..error.clone() }
+            );
         }
     }
 

@@ -38,6 +38,7 @@
 
 mod answers;
 mod edges;
+mod explain;
 mod fleet;
 mod lookups;
 mod merge;
@@ -48,6 +49,7 @@ mod repairs;
 mod store_problems;
 
 pub use self::{
+    explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
     repairs::shell_word,

@@ -28,6 +28,9 @@ pub(crate) const PROJECTION: &str = "projection";
 /// The event on which a projection fails, by the name of the projection.
 pub(crate) const PROJECTION_FAILURE: &str = "postrider.projection_failure";
 
+/// The owner of the lease of a projection that has paused it, by the name of the projection.
+pub(crate) const PROJECTION_PAUSE: &str = "postrider.projection_pause";
+
 /// The views that a rebuild is emptying, by the name of the projection.
 pub(crate) const REBUILD: &str = "postrider.rebuild";
 

@@ -38,6 +38,10 @@ impl Lease {
         self
     }
 
+    pub(crate) const fn owner(&self) -> Uuid {
+        self.owner
+    }
+
     /// Whether a process has the lease with this item.
     pub(crate) fn is_held(item: &Item, now: DateTime<Utc>) -> bool {
         item.owner.is_some() && item.due.is_some_and(|end| end > now)

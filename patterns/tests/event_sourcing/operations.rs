@@ -78,7 +78,7 @@ async fn a_rebuild_beside_a_running_handler_counts_each_event_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rebuild_refuses_the_view_of_another_projection() {
+async fn a_rebuild_refuses_a_mistyped_view_and_that_of_another_projection() {
     let (store, accounts) = in_memory();
     let (projection, deposits) = sum_deposits(&store, async |_| Ok(()));
     let _running = projection.start().await.unwrap();
@@ -89,6 +89,8 @@ async fn a_rebuild_refuses_the_view_of_another_projection() {
     store.commit(other).await.unwrap();
     let error = Projection::rebuild(&store, "other", &["deposits".to_owned()]).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
+    let error = Projection::rebuild(&store, "deposits", &["totls".to_owned()]).await.unwrap_err();
+    assert!(error.message().starts_with("this view has no rows"), "{error}");
     assert_eq!(deposits.get("7").await.unwrap(), Some(20));
 }
 

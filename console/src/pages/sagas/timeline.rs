@@ -154,14 +154,13 @@ impl Saga<'_> {
     fn undo(&self, id: StepId, at: Option<DateTime<Utc>>) -> Option<Entry> {
         let call = self.progress.steps.get(id)?.request.undo.as_ref()?;
         let attempts = self.attempts(id, true);
+        let has_begun = self.effects.contains(&Effect::Undo(id));
         let (badge, tone) = match at {
             Some(_) => ("undone", "ok"),
-            None if self.effects.contains(&Effect::Undo(id)) => {
-                self.in_progress(attempts.is_some())
-            }
+            None if has_begun => self.in_progress(attempts.is_some()),
             None => ("waiting", "none"),
         };
-        let repair = at.is_none().then(|| Repair::Skip(self.link("/sagas/skip", id)));
+        let repair = has_begun.then(|| Repair::Skip(self.link("/sagas/skip", id)));
         let (key, label) = (format!("undo-{id}"), format!("Undo {id}"));
         Some(
             Entry { key, label, badge, tone, at, attempts, repair, ..Entry::default() }

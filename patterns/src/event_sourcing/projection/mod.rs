@@ -180,6 +180,7 @@ impl Projection {
             lease,
             control: control.clone(),
             pause: crate::consumer::PauseSwitch::current(),
+            may_be_marked: false.into(),
             counters: Arc::clone(&counters),
         };
         Ok(Running::spawn(&name, counters, None, &control, task.run()))

@@ -33,7 +33,7 @@ impl Projection {
     /// # Errors
     ///
     /// [`ErrorKind::NotFound`] if no projection with this name has run, [`ErrorKind::Invalid`] if one of `other_views` has the name
-    /// of another projection, and the errors of the store.
+    /// of another projection, or has no rows, which suggests a wrong name. Also the errors of the store.
     pub async fn rebuild(
         store: &Arc<dyn Store>,
         name: &str,
@@ -44,15 +44,22 @@ impl Projection {
             let error = Error::new(ErrorKind::NotFound, "rebuild", "no projection has this name");
             return Err(error.with_context("projection", name));
         }
+        // Those of an interrupted rebuild have lost some of their rows.
+        let mut views = pending_views(store, name).await?;
         for view in other_views.iter().filter(|view| *view != name) {
             if Self::has_run(store, view).await? {
                 let why = "another projection fills this view, and would not fill it again";
                 let error = Error::new(ErrorKind::Invalid, "rebuild", why);
                 return Err(error.with_context("view", view.clone()));
             }
+            let first_row = ItemQuery::new(format!("{VIEW}{view}"), 1);
+            if !views.contains(view) && store.items(&first_row).await?.is_empty() {
+                let why = "this view has no rows. Check its name; if it is right, pause the projection and \
+                           rebuild without this view";
+                let error = Error::new(ErrorKind::Invalid, "rebuild", why);
+                return Err(error.with_context("view", view.clone()));
+            }
         }
-        // Those of an interrupted rebuild have lost some of their rows.
-        let mut views = pending_views(store, name).await?;
         views.extend(other_views.iter().cloned().chain([name.to_owned()]));
         views.sort();
         views.dedup();

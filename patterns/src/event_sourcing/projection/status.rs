@@ -6,7 +6,10 @@ use postrider_core::Result;
 use serde::Serialize;
 
 use super::{Checkpoint, Projection, ProjectionFailure, lease_kind};
-use crate::store::{EventQuery, ItemQuery, Lease, Store, kinds::PROJECTION};
+use crate::store::{
+    EventQuery, ItemQuery, Lease, Store,
+    kinds::{PROJECTION, PROJECTION_PAUSE},
+};
 
 /// How far a projection is, as its store shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -22,6 +25,8 @@ pub struct ProjectionStatus {
     pub waiting_since: Option<DateTime<Utc>>,
     /// Whether a process runs it. After a crash, this stays true for up to 9 seconds.
     pub is_running: bool,
+    /// Whether an operator has paused it in the process that runs it.
+    pub is_paused: bool,
     /// Whether a [rebuild](Projection::rebuild) is still deleting the rows of its views.
     pub is_rebuilding: bool,
     /// The failure of its next event.
@@ -29,11 +34,12 @@ pub struct ProjectionStatus {
 }
 
 impl ProjectionStatus {
-    /// Returns `rebuilding`, `failing`, `running` or `stopped`: the first that applies.
+    /// Returns `rebuilding`, `paused`, `failing`, `running` or `stopped`: the first that applies.
     #[must_use]
     pub const fn state(&self) -> &'static str {
         match self {
             Self { is_rebuilding: true, .. } => "rebuilding",
+            Self { is_paused: true, .. } => "paused",
             Self { failure: Some(_), .. } => "failing",
             Self { is_running: true, .. } => "running",
             _ => "stopped",
@@ -50,9 +56,10 @@ impl Projection {
     /// The errors of the store.
     pub async fn status(store: &Arc<dyn Store>, name: &str) -> Result<Option<ProjectionStatus>> {
         let (store, lease) = (&**store, lease_kind(name));
-        let (checkpoint, lease, failure) = tokio::try_join!(
+        let (checkpoint, lease, pause, failure) = tokio::try_join!(
             Checkpoint::read(store, name),
             store.item(&lease, ""),
+            store.item(PROJECTION_PAUSE, name),
             ProjectionFailure::read(store, name),
         )?;
         if lease.is_none() && !checkpoint.is_stored() {
@@ -67,12 +74,15 @@ impl Projection {
             }
             None => 0,
         };
+        let owner =
+            lease.filter(|it| Lease::is_held(it, store.timestamp())).and_then(|it| it.owner);
         Ok(Some(ProjectionStatus {
             name: name.to_owned(),
             position: checkpoint.position,
             lag,
             waiting_since: next.as_ref().map(|next| next.time),
-            is_running: lease.is_some_and(|lease| Lease::is_held(&lease, store.timestamp())),
+            is_running: owner.is_some(),
+            is_paused: owner.zip(pause).is_some_and(|(owner, mark)| mark.data == owner.to_string()),
             is_rebuilding: checkpoint.is_rebuilding,
             failure: failure.filter(|it| next.is_some_and(|next| it.is_about(&next))),
         }))

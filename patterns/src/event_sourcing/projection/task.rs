@@ -1,4 +1,10 @@
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use postrider_core::{Escaped, Result};
 use tokio::time::{sleep, timeout};
@@ -8,7 +14,7 @@ use crate::{
     consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
     error::{ErrorClass, HandlerError},
     io::Backoff,
-    store::{Changes, EventQuery, Lease, Store, StoredEvent},
+    store::{Changes, EventQuery, ItemChange, Lease, Store, StoredEvent, kinds::PROJECTION_PAUSE},
 };
 
 /// How long a start waits for the broker to tell whether the projection is paused.
@@ -47,6 +53,8 @@ pub(super) struct ProjectionTask {
     pub(super) lease: Lease,
     pub(super) control: LoopControl,
     pub(super) pause: PauseSwitch,
+    /// Whether the store may show this process as paused.
+    pub(super) may_be_marked: AtomicBool,
     pub(super) counters: Arc<Counters>,
 }
 
@@ -66,8 +74,11 @@ impl ProjectionTask {
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
         let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
         stop.run_until_cancelled(timeout(PAUSE_LOOKUP, self.pause.allows())).await;
-        while stop.run_until_cancelled(self.pause.unpaused()).await.is_some() {
-            let progress = self.catch_up(&mut failed).await;
+        while let Some(unpaused) = stop.run_until_cancelled(self.unpaused()).await {
+            let progress = match unpaused {
+                Ok(()) => self.catch_up(&mut failed).await,
+                Err(error) => Err(error),
+            };
             if progress.is_ok() {
                 store_backoff = STORE_BACKOFF;
             }
@@ -80,6 +91,7 @@ impl ProjectionTask {
                     tokio::select! {
                         Ok(()) = work.changed() => {}
                         () = sleep(self.store.poll_interval("events")) => {}
+                        () = self.pause.paused() => {}
                         () = stop.cancelled() => {}
                     }
                     continue;
@@ -97,6 +109,24 @@ impl ProjectionTask {
             };
             stop.run_until_cancelled(sleep(delay)).await;
         }
+    }
+
+    /// Waits during a pause, and marks it in the store, because the status is read without a broker. The mark names the owner
+    /// of the lease, so it ends with this process.
+    async fn unpaused(&self) -> Result<()> {
+        while self.pause.is_paused() {
+            self.may_be_marked.store(true, Ordering::Relaxed);
+            let mark =
+                ItemChange::put(PROJECTION_PAUSE, &*self.name, self.lease.owner().to_string());
+            self.store.commit(Changes::new().item(mark)).await?;
+            self.pause.unpaused().await;
+        }
+        if self.may_be_marked.load(Ordering::Relaxed) {
+            let unmark = ItemChange::delete(PROJECTION_PAUSE, &*self.name);
+            self.store.commit(Changes::new().item(unmark)).await?;
+            self.may_be_marked.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Handles the events that are stored now.

@@ -1,4 +1,7 @@
-use std::sync::{Arc, Weak};
+use std::{
+    borrow::Cow,
+    sync::{Arc, Weak},
+};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
@@ -213,12 +216,24 @@ impl SagaClient {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the saga is not undoing this step. Otherwise see [`SagaClient`].
+    /// [`ErrorKind::Invalid`] if the saga is not undoing this step: also if it has yet to undo a later one, which was not
+    /// skipped. Otherwise see [`SagaClient`].
     pub async fn skip(&self, saga_id: &str, step: StepId) -> Result<()> {
+        // Before the journal, so that a skip that the saga receives in between is not missed.
+        let info = self.status(saga_id).await?;
         let progress = self.progress(saga_id).await?;
-        let status = progress.steps.get(step).map(|step| step.status);
-        if status != Some(StepStatus::Compensating) {
+        let needs_undo = |step: &StepId| {
+            progress.steps.get(*step).is_some_and(|step| step.status == StepStatus::Compensating)
+        };
+        if !needs_undo(&step) {
             return Err(refused(saga_id, "the step does not have to be undone"));
+        }
+        let mut later = (step + 1..progress.steps.len()).filter(needs_undo);
+        if let Some(first) = later.rfind(|later| !info.iter().any(|it| it.will_skip(*later))) {
+            let reason = format!(
+                "the undo of step {step} has not begun; the saga first undoes step {first}"
+            );
+            return Err(refused(saga_id, reason));
         }
         self.command(saga_id, Some(Command::Skip(step)), &progress).await
     }
@@ -340,6 +355,6 @@ pub(super) fn to_value(value: &impl Serialize) -> Result<Value> {
     })
 }
 
-fn refused(saga_id: &str, reason: &'static str) -> Error {
+fn refused(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Invalid, "command", reason).with_context("saga", saga_id)
 }

@@ -157,6 +157,11 @@ impl SagaInfo {
         self.commands.iter().map(describe).collect()
     }
 
+    /// Whether a skip of this step waits for the saga.
+    pub(super) fn will_skip(&self, step: StepId) -> bool {
+        self.commands.contains(&Command::Skip(step))
+    }
+
     pub(super) fn new(id: &str, name: &str, run_id: Uuid, now: DateTime<Utc>) -> Self {
         Self {
             id: id.to_owned(),

@@ -178,6 +178,25 @@ async fn an_operator_skips_a_refused_undo() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_undo_that_has_not_begun_cannot_be_skipped() {
+    let world = World::new().await;
+    world.services.reject("charge");
+    world.services.reject("release");
+    let sagas = world.sagas_without_events().start().await.unwrap();
+    stuck(&world, &sagas).await;
+    let error = sagas.skip("7", 0).await.unwrap_err();
+    assert_eq!(error.message(), "the undo of step 0 has not begun; the saga first undoes step 1");
+
+    // Without an instance, a skip that waits in the store counts.
+    sagas.stop(SECOND).await;
+    let client = SagaClient::new(&world.store());
+    client.skip("7", 1).await.unwrap();
+    client.skip("7", 0).await.unwrap();
+    let sagas = world.sagas_without_events().start().await.unwrap();
+    wait_for(&sagas, "7", SagaStatus::Compensated).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_operator_answers_or_retries_a_call_that_was_refused_after_the_pivot() {
     for answers in [true, false] {
         let world = World::new().await;

@@ -209,11 +209,14 @@ async fn pauses_routers_and_projections(world: &World) {
     store_event(&store, transport.env()).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!((ready(&*transport, "elsewhere").await, log.len()), (0, 0));
+    let state = async || Projection::status(&store, "totals").await.unwrap().unwrap().state();
+    assert_eq!(state().await, "paused");
     for part in ["router", "totals"] {
         fleet.resume("mail", part).await.unwrap();
     }
     sleep(SECOND).await;
     assert_eq!((ready(&*transport, "elsewhere").await, log.len()), (1, 1));
+    assert_eq!(state().await, "running");
 }
 
 async fn refuses_parts_that_cannot_wait(world: &World) {
