@@ -130,8 +130,9 @@ pub use streaming::{
     StreamSenderBuilder, Transfer,
 };
 pub use work_queue::{
-    DEFAULT_PRIORITY, SubmitOptions, Task, TaskError, TaskHandle, TaskProgress, TaskState,
-    TaskStatus, TaskWithResult, WorkQueue, WorkQueueBuilder, Worker,
+    CancelOutcome, DEFAULT_PRIORITY, StoredStatus, SubmitOptions, Task, TaskError, TaskHandle,
+    TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks, WorkQueue,
+    WorkQueueBuilder, Worker,
 };
 
 /// The crates whose types appear in this API, in the versions that it uses.

@@ -12,7 +12,7 @@ use postrider_core::{Address, DeliveryInfo, Env, Envelope, HeaderValue, Message}
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Format, KeySource, store_wait::Pauses};
+use super::{Format, KeySource, TaskResult, store_wait::Pauses};
 use crate::{
     deprecated::TraceSlot,
     message::{derived_id, headers},
@@ -39,6 +39,7 @@ struct Inner {
     /// Set for requests.
     reply_format: Option<Format>,
     key_source: OnceLock<KeySource>,
+    task_result: Option<TaskResult>,
     /// Whether this run of the handler has a [`Completion`](crate::Completion).
     is_committing: AtomicBool,
     /// Whether the reply to a query comes from a cache.
@@ -102,6 +103,7 @@ impl Context {
             progress: None,
             reply_format: None,
             key_source: OnceLock::new(),
+            task_result: None,
             is_committing: AtomicBool::new(false),
             is_cached: AtomicBool::new(false),
             pauses: Pauses::default(),
@@ -149,6 +151,18 @@ impl Context {
             inner.reply_format = Some(format);
         }
         self
+    }
+
+    /// Has no effect on a clone.
+    pub(crate) fn with_task_result(mut self, result: TaskResult) -> Self {
+        if let Some(inner) = Arc::get_mut(&mut self.0) {
+            inner.task_result = Some(result);
+        }
+        self
+    }
+
+    pub(crate) fn task_result(&self) -> Option<&TaskResult> {
+        self.0.task_result.as_ref()
     }
 
     pub(crate) fn reply_format(&self) -> Option<Format> {
@@ -303,7 +317,7 @@ impl Context {
         self.0.cancellation.get_or_init(|| self.0.abort.child_token())
     }
 
-    /// Reports the progress of a tracked task to its submitter: a fraction from 0 to 1, and a text
+    /// Reports the progress of a tracked or stored task: a fraction from 0 to 1, and a text
     /// for people. Does not wait. More than four reports a second are dropped.
     pub fn progress(&self, fraction: f64, message: &str) {
         if let Some(progress) = &self.0.progress {

@@ -169,6 +169,9 @@ impl DeadLetterWriter {
     }
 
     async fn publish(&self, letter: Envelope) -> Result<()> {
+        if letter.message.headers.get(headers::STORED).is_some() && !self.target.is_unmanaged() {
+            return Box::pin(self.publish_stored_task(letter)).await;
+        }
         if self.transport.capabilities().provisioned {
             // The operator may have left out the exchange or its binding, or permitted only one of the two routes.
             let (mut direct, queue) = (letter.clone(), self.target.queue.clone());
@@ -187,6 +190,24 @@ impl DeadLetterWriter {
             self.check_target().await?;
         }
         self.publisher.publish(letter).await
+    }
+
+    /// The exchange also routes a stored task to its status queue, and so confirms it although the dead-letter queue is
+    /// missing. It is used only if that queue has just been checked.
+    async fn publish_stored_task(&self, letter: Envelope) -> Result<()> {
+        let mut direct = letter.clone();
+        direct.address = Address::queue(self.target.queue.clone());
+        let is_checked = self.target.check().await.is_ok();
+        if is_checked && !self.transport.capabilities().provisioned {
+            return self.publisher.publish(letter).await;
+        }
+        // The check of a provisioned topology leaves out the binding, but the exchange may be the only permitted route.
+        match self.publisher.publish(direct).await {
+            Err(error) if is_checked && error.kind() == ErrorKind::Rejected => {
+                self.publisher.publish(letter).await
+            }
+            published => published,
+        }
     }
 
     /// Boxed, because this future is part of that of each delivery.

@@ -20,6 +20,12 @@ pub(crate) enum KeySource {
     Durable(Arc<dyn DurableKey>),
 }
 
+/// Where the result of a stored task is committed.
+pub(crate) struct TaskResult {
+    pub(crate) codec: Codec,
+    pub(crate) key: Arc<dyn DurableKey>,
+}
+
 /// An idempotency key that its handler can commit together with its effects.
 #[async_trait]
 pub(crate) trait DurableKey: Send + Sync {

@@ -73,7 +73,7 @@ pub(crate) use self::{
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
-    key_source::{Bus, CompleteKey, DurableKey, Format, KeySource},
+    key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
     pause::PauseSwitch,

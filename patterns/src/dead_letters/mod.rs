@@ -58,6 +58,7 @@ mod negative_limit;
 mod redrive;
 mod scan;
 mod search;
+mod stored_task;
 
 use std::sync::Arc;
 
@@ -67,7 +68,6 @@ use postrider_core::{
 };
 use tokio::time::Instant;
 
-pub(crate) use self::redrive::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request};
 pub use self::{
     cause::Cause,
     death::{DeadReason, Death},
@@ -79,6 +79,10 @@ pub use self::{
     search::Coverage,
 };
 use self::{redrive::Redrive, scan::Scan, search::Progress};
+pub(crate) use self::{
+    redrive::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request},
+    stored_task::REDRIVE_NOTICE,
+};
 use crate::{
     consumer::Defaults,
     io::{Need, declare_quietly},

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{
     Coverage, DeadLetterFilter, DeadLetters, DeadMessage,
     scan::{Letter, Scan},
+    stored_task,
 };
 
 const MAX_UNCONFIRMED: usize = 64;
@@ -258,7 +259,9 @@ impl<'a> Redrive<'a> {
     }
 
     fn copy(&self, dead: &DeadMessage, to: Address) -> Envelope {
-        let (message, capabilities) = (dead.original(), self.dead_letters.transport.capabilities());
+        let (mut message, capabilities) =
+            (dead.original(), self.dead_letters.transport.capabilities());
+        stored_task::count_redrive(&mut message);
         match dead.origin_address() {
             Some(origin) if to.exchange_name().is_empty() => message.republished_to_queue(
                 to.routing_key(),
@@ -286,6 +289,9 @@ impl<'a> Redrive<'a> {
         if let Some((_, letter)) = self.unconfirmed.pop_front() {
             match verdict.into_result() {
                 Ok(()) => {
+                    let queue = self.dead_letters.source_queue();
+                    stored_task::announce_redrive(&*self.publisher, queue, letter.dead.message())
+                        .await;
                     letter.delivery.ack();
                     self.report.done += 1;
                 }

@@ -10,7 +10,8 @@ pub const INVALID_PARAMS: &str = "INVALID_PARAMS";
 pub const MALFORMED: &str = "MALFORMED";
 /// A body cannot be decoded.
 pub const UNDECODABLE: &str = "UNDECODABLE";
-/// A message has passed the [time of expiry](crate::decoder::Decoded::expires) that its decoder has read.
+/// A message has passed the [time of expiry](crate::decoder::Decoded::expires) that its decoder has read, or a stored task
+/// its time to live.
 pub const EXPIRED: &str = "EXPIRED";
 /// The worker has no handler for the type of a task.
 pub const UNKNOWN_TASK: &str = "UNKNOWN_TASK";
@@ -32,9 +33,13 @@ pub const TOO_MANY_PARTS: &str = "TOO_MANY_PARTS";
 pub const INCOMPLETE: &str = "INCOMPLETE";
 /// A task succeeded, but its result cannot be sent.
 pub const RESULT_UNSENDABLE: &str = "RESULT_UNSENDABLE";
+/// The result of a stored task exceeds [its limit](crate::Worker::max_result_bytes).
+pub const RESULT_TOO_LARGE: &str = "RESULT_TOO_LARGE";
+/// The broker has dead-lettered a stored task, because its queue was full or a consumer rejected it.
+pub const DEAD_LETTERED: &str = "DEAD_LETTERED";
 /// An earlier event of the same key was dead-lettered.
 pub const KEY_BLOCKED: &str = "KEY_BLOCKED";
-/// An event reached the delivery limit after crashes.
+/// An event or a stored task reached the delivery limit after crashes.
 pub const DELIVERY_LIMIT: &str = "DELIVERY_LIMIT";
 /// A handler or decoder panicked.
 pub const PANIC: &str = "PANIC";

@@ -33,6 +33,12 @@ pub(crate) fn dead_lettering_queue(naming: &Naming, name: &str) -> Queue {
     if naming.at_least_once_dead_letters { queue.with_at_least_once_dead_letters() } else { queue }
 }
 
+/// Returns the name of the queue, and of its exchange, that receives copies of the stored tasks among the dead letters of
+/// `queue`.
+pub(crate) fn status_queue(queue: &str) -> String {
+    format!("{queue}.status")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

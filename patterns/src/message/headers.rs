@@ -51,6 +51,12 @@ pub const INSTANCE: &str = "postrider-instance";
 
 /// The key of a unique task.
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
+/// Marks a [stored](crate::SubmitOptions::stored) task, with the text `true`.
+pub const STORED: &str = "postrider-stored";
+/// How long a stored task is kept after its end, unless that is a week.
+pub const RETENTION_SECONDS: &str = "postrider-retention-seconds";
+/// How often a stored task was redriven.
+pub const REDRIVES: &str = "postrider-redrives";
 /// How often a message was left to the other consumers of a [shared queue](crate::Worker::share_queue).
 pub const PASSES: &str = "postrider-passes";
 /// The slot of an event's key, from 0 to 63, as text.

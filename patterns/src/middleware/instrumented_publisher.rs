@@ -1,6 +1,8 @@
 use std::{collections::VecDeque, fmt, sync::Arc};
 
-use postrider_core::{Confirm, Env, Envelope, Error, Publisher, Result, Transport, Verdict};
+use postrider_core::{
+    Confirm, Env, Envelope, Error, ErrorKind, Publisher, Result, Transport, Verdict,
+};
 use tracing::Instrument;
 
 use super::{Defaults, PublisherMiddleware};
@@ -75,6 +77,28 @@ impl InstrumentedPublisher {
             }
         }
         failed.map_or(Ok(()), Err)
+    }
+
+    /// Publishes messages in order, and returns the result of each.
+    pub(crate) async fn publish_all(&self, envelopes: &[Envelope]) -> Vec<Result<()>> {
+        let mut unconfirmed = Vec::with_capacity(envelopes.len());
+        for envelope in envelopes {
+            match self.send(envelope.clone()).await {
+                // Each further message would wait for the broker as long.
+                Err(error) if error.is_retryable() => {
+                    let not_sent = |_| Err(Error::new(ErrorKind::Unavailable, "send", "not sent"));
+                    unconfirmed.push(Err(error));
+                    unconfirmed.extend((unconfirmed.len()..envelopes.len()).map(not_sent));
+                    break;
+                }
+                sent => unconfirmed.push(sent),
+            }
+        }
+        let mut results = Vec::with_capacity(envelopes.len());
+        for sent in unconfirmed {
+            results.push(async { self.confirmed(sent?).await }.await);
+        }
+        results
     }
 
     async fn send(&self, mut envelope: Envelope) -> Result<(Operation, Confirm)> {

@@ -146,12 +146,13 @@ impl Service {
         self.add(Background::new(name.into(), run))
     }
 
-    /// Adds a store that only handlers use. The service is not ready while it is unavailable or refuses changes, and
+    /// Adds a store that handlers use. The first one is also the default [store of workers](Worker::store). The service is not ready while it is unavailable or refuses changes, and
     /// reports messages that stay in its outbox. The stores of sagas, relays, projections and idempotent handlers are
     /// added with their parts.
     ///
     /// The check writes one item every 4 seconds, so do not add a store that is meant to be read-only.
     pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
+        self.parts.iter_mut().for_each(|part| part.set_default_store(store));
         self.stores.push(Arc::clone(store));
         self
     }
@@ -173,7 +174,10 @@ impl Service {
         self
     }
 
-    fn add(mut self, part: impl Part + 'static) -> Self {
+    fn add(mut self, mut part: impl Part + 'static) -> Self {
+        if let Some(store) = self.stores.first() {
+            part.set_default_store(store);
+        }
         let index = self.parts.partition_point(|earlier| earlier.phase() <= part.phase());
         self.parts.insert(index, Box::new(part));
         self

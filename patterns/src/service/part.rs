@@ -42,6 +42,9 @@ pub(super) trait Part: Send {
 
     fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan>;
 
+    /// Offers a store of the service to a part that has none.
+    fn set_default_store(&mut self, _store: &Arc<dyn Store>) {}
+
     /// Returns why an operator cannot pause the part.
     fn pause_refusal(&self) -> Option<&'static str> {
         Some("only workers, durable subscriptions, routers, splitters and projections can wait")

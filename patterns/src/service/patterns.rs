@@ -25,8 +25,10 @@ use crate::{
 
 /// Implements [`Part`] for patterns that have `plan` and `start` with a transport.
 macro_rules! consumers {
-    ($($pattern:ty: $name:expr, $pause_refusal:expr;)*) => {$(
+    ($($pattern:ty: $name:expr, $pause_refusal:expr $(, $method:item)*;)*) => {$(
         impl Part for $pattern {
+            $($method)*
+
             fn name(&self) -> String {
                 ($name)(self)
             }
@@ -49,7 +51,8 @@ macro_rules! consumers {
 const CALLERS_WAIT: &str = "its callers would time out, and its queue expires without a consumer";
 
 consumers! {
-    Worker: |it: &Worker| format!("worker {}", it.queue()), None;
+    Worker: |it: &Worker| format!("worker {}", it.queue()), None,
+        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
     RpcServer: RpcServer::name, Some(CALLERS_WAIT);
     StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service()), Some(CALLERS_WAIT);
     Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None;

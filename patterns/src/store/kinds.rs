@@ -19,6 +19,18 @@ pub(crate) const FAILING_SAGA: &str = "postrider.failing_saga";
 /// The state of each idempotency key. It is due when it must be deleted.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 
+/// The status and result of a stored task, by its ID. It is due when it must be deleted.
+pub(crate) const TASK: &str = "postrider.task";
+
+/// The messages of stored tasks that are being submitted. It is due if their submitter has crashed.
+pub(crate) const TASK_DISPATCH: &str = "postrider.task_dispatch";
+
+/// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
+pub(crate) const TASK_KEY: &str = "postrider.task_key";
+
+/// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.
+pub(crate) const TASK_WORKER: &str = "postrider.task_worker";
+
 /// Snapshots of entities, by the name of their stream.
 pub(crate) const SNAPSHOT: &str = "snapshot";
 

@@ -101,7 +101,7 @@ impl CancelledTasks {
     }
 
     /// The task may be running, or be delivered later.
-    fn add(&self, id: &str) {
+    pub(super) fn add(&self, id: &str) {
         let mut state = self.state();
         state.cancelled.insert(hash(id));
         let running = state.running.iter();

@@ -4,7 +4,8 @@
 //! no worker exists yet. Failed tasks are retried and then dead-lettered, expired ones and those without a handler at
 //! once.
 //!
-//! A [`TaskHandle`] reports the status, progress and result of a task, and can cancel it.
+//! A [`TaskHandle`] reports the status, progress and result of a task, and can cancel it. [`Tasks`] does so in any
+//! process, for tasks that are [stored](SubmitOptions::stored).
 //!
 //! # Example: a task and its worker
 //!
@@ -54,6 +55,8 @@ mod queue;
 mod report;
 mod reporter;
 mod status;
+mod stored;
+mod stored_submit;
 mod task;
 mod tracked_submit;
 mod tracker;
@@ -65,6 +68,7 @@ pub use handle::TaskHandle;
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
+pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
 pub use task::{Task, TaskWithResult};
 pub use worker::Worker;
 

@@ -3,6 +3,7 @@ use std::{borrow::Cow, time::Duration};
 use chrono::{DateTime, Utc};
 use postrider_core::{Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, Result};
 
+use super::stored::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION};
 use crate::consumer::Context;
 
 /// The highest priority that all brokers with priorities accept.
@@ -33,6 +34,9 @@ pub struct SubmitOptions {
     pub cause: Option<Context>,
     /// Additional headers. Default: none.
     pub headers: Headers,
+    /// How long the status and the result are [stored](Self::stored) after the task has ended, in whole seconds from 1 second
+    /// to 100 years. Default: they are not stored.
+    pub retention: Option<Duration>,
 }
 
 impl SubmitOptions {
@@ -73,10 +77,26 @@ impl SubmitOptions {
     ///   submitted before another one was completed. Failed tasks do not count.
     ///
     /// Workers share their keys only through a common [store](super::Worker::idempotency_store). Times are compared by
-    /// the clocks of both processes.
+    /// the clocks of both processes. [Stored](Self::stored) tasks have keys of their own, which all workers share.
     #[must_use]
     pub fn unique(mut self, key: impl Into<Cow<'static, str>>) -> Self {
         self.unique = Some(key.into());
+        self
+    }
+
+    /// Keeps the status and the result of the task in the store, until a week after its end. Any process can then read,
+    /// await and cancel it with [`Tasks`](super::Tasks).
+    ///
+    /// The [work queue](super::WorkQueueBuilder::store) and the [workers](super::Worker::store) need the same store.
+    #[must_use]
+    pub const fn stored(self) -> Self {
+        self.stored_for(DEFAULT_RETENTION)
+    }
+
+    /// As [`stored`](Self::stored), with another [`retention`](Self::retention).
+    #[must_use]
+    pub const fn stored_for(mut self, retention: Duration) -> Self {
+        self.retention = Some(retention);
         self
     }
 
@@ -121,6 +141,9 @@ impl SubmitOptions {
         }
         if self.unique.as_ref().is_some_and(|key| key.len() > MAX_KEY_BYTES) {
             return refuse(ErrorKind::Invalid, "the unique key is longer than 255 bytes");
+        }
+        if self.retention.is_some_and(|time| !(MIN_RETENTION..=MAX_RETENTION).contains(&time)) {
+            return refuse(ErrorKind::Invalid, "the retention must be from 1 second to 100 years");
         }
         match (self.priority, capabilities.priority_levels) {
             (None, _) => Ok(()),

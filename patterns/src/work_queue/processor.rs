@@ -4,6 +4,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
 use serde::{Serialize, de::DeserializeOwned};
@@ -14,6 +15,7 @@ use super::{
     cancellation::CancelledTasks,
     report::{self, TaskEvent},
     reporter::{ReportOutcome, Reporter, Reports},
+    stored::{Begun, Recorder, Run},
     unique::{self, Refusal},
     wire::{self, Head},
 };
@@ -83,6 +85,7 @@ pub(super) struct TaskProcessor {
     pub(super) counters: Arc<Counters>,
     pub(super) reports: Arc<Reports>,
     pub(super) cancelled_tasks: Arc<CancelledTasks>,
+    pub(super) recorder: Option<Recorder>,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     pub(super) _listening: DropGuard,
 }
@@ -109,6 +112,9 @@ impl TaskProcessor {
             Some(foreign) => (&foreign.envelope.message, foreign.report_queue.as_deref()),
             None => (message, message.reply_to.as_deref()),
         };
+        let is_recorded =
+            |queue: &&str| self.recorder.iter().any(|it| it.replaces_reports_to(queue));
+        let queue = queue.filter(|queue| !is_recorded(queue));
         self.reports.reporter(message.message_id.as_deref(), queue, info, codec)
     }
 
@@ -145,6 +151,34 @@ impl TaskProcessor {
         Ok(params)
     }
 
+    /// Records the start of a stored task, or returns how to settle one that must not run.
+    async fn begin_stored(
+        &self,
+        message: &Message,
+        info: &DeliveryInfo,
+        head: (Codec, Option<DateTime<Utc>>),
+        reporter: Option<&Reporter>,
+    ) -> Result<Option<Run>, Disposition> {
+        let Some(recorder) = self.recorder.as_ref().filter(|_| Recorder::is_stored(message)) else {
+            return Ok(None);
+        };
+        // Boxed, because this future is part of that of each delivery.
+        Err(
+            match Box::pin(recorder.begin(message, info, head, self.middleware.store_wait())).await
+            {
+                Begun::Run(run) => return Ok(Some(run)),
+                Begun::Done(report) => self.report_again(reporter, report).await,
+                Begun::Cancelled => {
+                    self.skip(reporter, TaskEvent::Cancelled, Count::Cancelled).await
+                }
+                Begun::Duplicate => {
+                    self.skip(reporter, TaskEvent::Duplicate, Count::Duplicates).await
+                }
+                Begun::Settle(disposition) => disposition,
+            },
+        )
+    }
+
     async fn skip(
         &self,
         reporter: Option<&Reporter>,
@@ -161,9 +195,13 @@ impl TaskProcessor {
     }
 
     /// Sends the final report of a task that was completed before.
-    async fn report_again(&self, reporter: Option<&Reporter>, report: Bytes) -> Disposition {
+    async fn report_again(
+        &self,
+        reporter: Option<&Reporter>,
+        report: Result<Bytes, CodecError>,
+    ) -> Disposition {
         if let Some(reporter) = reporter
-            && reporter.report_done(Ok(report)).await == ReportOutcome::Closed
+            && reporter.report_done(report).await == ReportOutcome::Closed
         {
             return Disposition::Release;
         }
@@ -202,11 +240,16 @@ impl Process for TaskProcessor {
         };
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let id = message.message_id.as_deref();
-        if id.is_some_and(|id| self.cancelled_tasks.contains(id)) {
+        let stored =
+            match self.begin_stored(message, info, (codec, submitted), reporter.as_ref()).await {
+                Ok(stored) => stored,
+                Err(disposition) => return disposition,
+            };
+        if stored.is_none() && id.is_some_and(|id| self.cancelled_tasks.contains(id)) {
             return self.skip(reporter.as_ref(), TaskEvent::Cancelled, Count::Cancelled).await;
         }
         let mut claim = match (unique_key(message), id) {
-            (Some(key), Some(id)) => {
+            (Some(key), Some(id)) if stored.is_none() => {
                 let age = submitted.and_then(|time| (self.env.timestamp() - time).to_std().ok());
                 let (store, queue) = (&*self.idempotency_store, &info.queue);
                 let wait = self.middleware.store_wait();
@@ -214,7 +257,7 @@ impl Process for TaskProcessor {
                     Ok(claim) => Some(claim),
                     Err(Refusal::Unavailable) => return Disposition::Release,
                     Err(Refusal::Completed(report)) => {
-                        return self.report_again(reporter.as_ref(), report).await;
+                        return self.report_again(reporter.as_ref(), Ok(report)).await;
                     }
                     Err(Refusal::Duplicate) => {
                         let event = TaskEvent::Duplicate;
@@ -234,20 +277,29 @@ impl Process for TaskProcessor {
         let running_task = self.cancelled_tasks.enter();
         let context = |cancelled: &CancellationToken| {
             let (envelope, info) = (Arc::clone(envelope), info.clone());
-            let context = Context::new(envelope, info, self.env.clone(), cancelled)
-                .with_progress(reporter.as_ref().map(Reporter::progress));
+            let context = Context::new(envelope, info, self.env.clone(), cancelled);
+            let progress = reporter.as_ref().map(Reporter::progress);
+            let context = match &stored {
+                Some(run) => run.attach(context, progress),
+                None => context.with_progress(progress),
+            };
             running_task.start(&context);
             context
         };
-        let handler_options =
-            HandlerOptions { codec, params, limits: self.limits, is_tracked: reporter.is_some() };
+        let is_tracked = reporter.is_some() || stored.is_some();
+        let handler_options = HandlerOptions { codec, params, limits: self.limits, is_tracked };
         let result = Mutex::new(None);
-        let attempt = |context| {
+        let attempt = |context: Context| {
             let (handler, result) = (Arc::clone(handler), &result);
+            let saving = stored.as_ref().map(|run| (run, context.clone()));
             let options = handler_options.clone();
             let handling = catch_panic(async move { handler(options, context).await });
             async move {
-                *result.lock().unwrap_or_else(PoisonError::into_inner) = handling.await?;
+                let report = handling.await?;
+                if let Some((run, context)) = saving {
+                    Box::pin(context.outside_timeout(run.save(report.as_ref()))).await?;
+                }
+                *result.lock().unwrap_or_else(PoisonError::into_inner) = report;
                 Ok(())
             }
         };
@@ -257,11 +309,16 @@ impl Process for TaskProcessor {
             Some(claim) => claim.run(running).await,
             None => running.await,
         };
+        let disposition = match &stored {
+            Some(run) => Box::pin(run.settle(disposition)).await,
+            None => disposition,
+        };
         match disposition {
             Disposition::Ack => {
                 let result = result.into_inner().unwrap_or_else(PoisonError::into_inner);
                 // Middleware may complete a task without calling its handler.
                 let report = |reporter: &Reporter| {
+                    let result = result.or_else(|| stored.as_ref().map(Run::report));
                     result.unwrap_or_else(|| reporter.encode_without_result())
                 };
                 let report = reporter.as_ref().map(report);
@@ -317,6 +374,9 @@ impl Process for TaskProcessor {
         error: &HandlerError,
     ) {
         let message = &envelope.message;
+        if let Some(recorder) = self.recorder.as_ref().filter(|_| Recorder::is_stored(message)) {
+            Box::pin(recorder.fail(message, error, self.middleware.store_wait())).await;
+        }
         // The sender of a message that the decoder cannot read may not understand a report.
         let Ok(foreign) = self.decoding.read(envelope, self.limits) else { return };
         let codec = match &foreign {

@@ -11,17 +11,17 @@ use postrider_core::{
 };
 use serde::Serialize;
 
-use super::{DEFAULT_PRIORITY, SubmitOptions, Task, tracker::Tracker, wire};
+use super::{DEFAULT_PRIORITY, SubmitOptions, Task, Tasks, stored, tracker::Tracker, wire};
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
     io::{SentRoutes, declare_quietly, to_outbox},
     message::{
         MessageId, Naming, RouteKind, dead_letter_topology, dead_lettering_queue, headers,
-        random_id,
+        random_id, status_queue,
     },
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
-    store::{Changes, Tenant},
+    store::{Changes, Store, Tenant},
     telemetry,
 };
 
@@ -44,7 +44,8 @@ pub(super) struct Inner {
     pub(super) max_handles: usize,
     pub(super) tracker: tokio::sync::Mutex<Option<Arc<Tracker>>>,
     codec: Codec,
-    tenant: Tenant,
+    pub(super) tenant: Tenant,
+    pub(super) stored: Option<Tasks>,
     sent: Arc<SentRoutes>,
     declared: Mutex<HashSet<String>>,
     /// Queues with a logged warning.
@@ -67,6 +68,7 @@ impl WorkQueue {
             transport: Arc::clone(transport),
             max_handles: MAX_HANDLES,
             middleware: Vec::new(),
+            store: None,
         }
     }
 
@@ -86,14 +88,15 @@ impl WorkQueue {
     /// # Errors
     ///
     /// As [`submit`](Self::submit), [`ErrorKind::Unsupported`] if the broker does not support the delay or
-    /// priority, and [`ErrorKind::Invalid`] for contradicting options.
+    /// priority, and [`ErrorKind::Invalid`] for contradicting options. For a [stored](SubmitOptions::stored) task also
+    /// the errors of the store, and [`ErrorKind::Invalid`] if the work queue has none.
     pub async fn submit_with<T: Task>(
         &self,
         task: &T,
         options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
         let (id, envelope) = self.inner.envelope(task, &options)?;
-        self.inner.submit(T::QUEUE, envelope).await?;
+        self.inner.submit(T::QUEUE, envelope, &options).await?;
         Ok(id)
     }
 
@@ -111,8 +114,8 @@ impl WorkQueue {
         options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
         let task_type = task_type.to_owned().into();
-        let (id, envelope) = self.inner.named_envelope(queue, task_type, params, &options)?;
-        self.inner.submit(queue, envelope).await?;
+        let (id, envelope) = self.inner.named_envelope(None, queue, task_type, params, &options)?;
+        self.inner.submit(queue, envelope, &options).await?;
         Ok(id)
     }
 
@@ -128,9 +131,41 @@ impl WorkQueue {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<Changes, PublishError> {
-        let (id, mut envelope) = self.inner.envelope(task, options)?;
+        self.outbox_with_id(task, options).map(|(_id, changes)| changes)
+    }
+
+    /// As [`outbox`](Self::outbox), and also returns the ID of the task. A [stored](SubmitOptions::stored) task is
+    /// recorded by the same commit.
+    ///
+    /// # Errors
+    ///
+    /// As [`outbox`](Self::outbox).
+    pub fn outbox_with_id<T: Task>(
+        &self,
+        task: &T,
+        options: &SubmitOptions,
+    ) -> Result<(MessageId, Changes), PublishError> {
+        let id = random_id(self.inner.transport.env()).to_string();
+        let changes = self.outbox_as(id.clone(), T::QUEUE, T::TYPE, task, options)?;
+        Ok((id.into(), changes))
+    }
+
+    /// The ID of a stored task must be unique among all tenants.
+    pub(crate) fn outbox_as(
+        &self,
+        id: String,
+        queue: &str,
+        task_type: &str,
+        params: &impl Serialize,
+        options: &SubmitOptions,
+    ) -> Result<Changes, PublishError> {
+        let (inner, task_type) = (&*self.inner, task_type.to_owned().into());
+        let (id, mut envelope) =
+            inner.named_envelope(Some(id), queue, task_type, params, options)?;
         telemetry::write_current(&mut envelope.message);
-        Ok(to_outbox(&*self.inner.transport, &self.inner.tenant, id.to_string(), envelope)?)
+        let record = options.retention.map(|_| inner.record(&envelope)).transpose()?;
+        let message = to_outbox(&*inner.transport, &inner.tenant, id.to_string(), envelope)?;
+        Ok(message.and(record.unwrap_or_default()))
     }
 
     /// Submits tasks in order, and waits for all confirms at the end.
@@ -144,23 +179,41 @@ impl WorkQueue {
         &self,
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
     ) -> Result<Vec<MessageId>, PublishError> {
+        self.submit_all_with(tasks, SubmitOptions::default()).await
+    }
+
+    /// Submits tasks with the same options. Otherwise like [`submit_all`](Self::submit_all). [Stored](SubmitOptions::stored)
+    /// tasks are recorded in groups, which is much faster than one by one.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit_all`](Self::submit_all) and [`submit_with`](Self::submit_with).
+    pub async fn submit_all_with<'a, T: Task>(
+        &self,
+        tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
+        options: SubmitOptions,
+    ) -> Result<Vec<MessageId>, PublishError> {
         // The queue may have been deleted.
         self.inner.forget(T::QUEUE);
         self.inner.declare(T::QUEUE).await?;
         let mut ids = Vec::new();
         let envelopes = tasks.into_iter().map(|task| {
-            let (id, envelope) = self.inner.envelope(task, &SubmitOptions::default())?;
+            let (id, envelope) = self.inner.envelope(task, &options)?;
             ids.push(id);
             Ok(envelope)
         });
-        self.inner.publisher.publish_each::<PublishError>(envelopes).await?;
+        if options.retention.is_some() {
+            self.inner.submit_stored::<PublishError>(T::QUEUE, envelopes).await?;
+        } else {
+            self.inner.publisher.publish_each::<PublishError>(envelopes).await?;
+        }
         Ok(ids)
     }
 }
 
 impl Inner {
     /// An existing queue may have other limits, which its worker has set.
-    async fn declare(&self, name: &str) -> Result<()> {
+    pub(super) async fn declare(&self, name: &str) -> Result<()> {
         let declared = || self.declared.lock().unwrap_or_else(PoisonError::into_inner);
         if declared().contains(name) {
             return Ok(());
@@ -208,7 +261,20 @@ impl Inner {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 
-    pub(super) async fn submit(&self, queue: &str, envelope: Envelope) -> Result<()> {
+    pub(super) async fn submit(
+        &self,
+        queue: &str,
+        envelope: Envelope,
+        options: &SubmitOptions,
+    ) -> Result<()> {
+        match options.retention {
+            // Boxed, because this future is part of that of each submitted task.
+            Some(_) => Box::pin(self.submit_stored(queue, [Ok(envelope)].into_iter())).await,
+            None => self.publish(queue, envelope).await,
+        }
+    }
+
+    pub(super) async fn publish(&self, queue: &str, envelope: Envelope) -> Result<()> {
         self.declare(queue).await?;
         let address = envelope.address.clone();
         let submitted = match self.publisher.publish(envelope.clone()).await {
@@ -228,11 +294,12 @@ impl Inner {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<(MessageId, Envelope), PublishError> {
-        self.named_envelope(T::QUEUE, T::TYPE.into(), task, options)
+        self.named_envelope(None, T::QUEUE, T::TYPE.into(), task, options)
     }
 
     fn named_envelope<P: Serialize>(
         &self,
+        id: Option<String>,
         queue: &str,
         task_type: Cow<'static, str>,
         params: &P,
@@ -240,7 +307,7 @@ impl Inner {
     ) -> Result<(MessageId, Envelope), PublishError> {
         options.check(self.transport.capabilities())?;
         let env = self.transport.env();
-        let (id, now) = (random_id(env).to_string(), env.timestamp());
+        let (id, now) = (id.unwrap_or_else(|| random_id(env).to_string()), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
         let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
         let address = Address::queue(self.naming.task_queue(queue));
@@ -255,6 +322,12 @@ impl Inner {
         message.ttl = options.ttl;
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());
+        }
+        if let Some(retention) = options.retention {
+            stored::mark(&mut message, retention);
+            // Workers without a store, also those of earlier releases, report there.
+            let has_status_queue = self.transport.capabilities().topology;
+            message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }
         match &options.cause {
             Some(context) => context.mark_caused(&mut message),
@@ -292,12 +365,19 @@ pub struct WorkQueueBuilder {
     pub(crate) transport: Arc<dyn Transport>,
     max_handles: usize,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
+    store: Option<Arc<dyn Store>>,
 }
 
 impl WorkQueueBuilder {
     /// Sets the maximum number of handles of tracked tasks. Further tasks are rejected. Default: 10,000.
     pub fn max_handles(mut self, handles: usize) -> Self {
         self.max_handles = handles;
+        self
+    }
+
+    /// Sets the store for [stored](SubmitOptions::stored) tasks. Other tasks do not use it. Default: none.
+    pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
+        self.store = Some(Arc::clone(store));
         self
     }
 
@@ -322,6 +402,7 @@ impl WorkQueueBuilder {
         Ok(WorkQueue {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
+                stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
                 sent: SentRoutes::of(&self.transport),
                 transport: self.transport,
                 publisher,

@@ -1,6 +1,9 @@
 use bytes::Bytes;
 use postrider_core::Message;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use super::{TaskProgress, TaskStatus};
 use crate::{
@@ -111,6 +114,40 @@ pub(super) fn encode_done<R: Serialize>(
         postponed: false,
     };
     codec.encode_within(&body, limits)
+}
+
+/// What precedes the result, which is the last field of a report, and what follows it.
+const fn around_result(codec: Codec) -> (&'static [u8], &'static [u8]) {
+    match codec {
+        Codec::Json => (b"\"result\":", b"}"),
+        Codec::MessagePack => (b"\xa6result", b""),
+    }
+}
+
+fn result_start(codec: Codec, report: &[u8]) -> Option<usize> {
+    let (name, _) = around_result(codec);
+    report.windows(name.len()).position(|bytes| bytes == name).map(|start| start + name.len())
+}
+
+/// Returns the result of a report of [`encode_done`], as it is encoded there.
+pub(super) fn result_of(codec: Codec, report: &[u8]) -> Result<Option<Bytes>, CodecError> {
+    let Some(start) = result_start(codec, report) else { return Ok(None) };
+    let result = &report[start..];
+    let result = result.strip_suffix(around_result(codec).1).unwrap_or(result);
+    // A worker in another language may order the fields differently.
+    codec.parse::<IgnoredAny>(result)?;
+    Ok(Some(Bytes::copy_from_slice(result)))
+}
+
+/// As [`encode_done`], for a result that is encoded already.
+pub(super) fn encode_with_result(
+    codec: Codec,
+    attempt: u32,
+    result: &[u8],
+) -> Result<Bytes, CodecError> {
+    let empty = encode_done(codec, Limits::default(), attempt, Some(&()))?;
+    let head = &empty[..result_start(codec, &empty).unwrap_or_default()];
+    Ok([head, result, around_result(codec).1].concat().into())
 }
 
 #[derive(Deserialize)]
@@ -226,6 +263,20 @@ mod tests {
             decode_result::<()>(&report, limits).unwrap();
             decode_result::<u32>(&report, limits).unwrap_err();
         }
+    }
+
+    #[test]
+    fn moves_encoded_results_out_of_reports_and_back() {
+        let (limits, result) = (Limits::default(), serde_json::json!({"result": ["result"]}));
+        for codec in [Codec::Json, Codec::MessagePack] {
+            let report = encode_done(codec, limits, 3, Some(&result)).unwrap();
+            let body = result_of(codec, &report).unwrap().unwrap();
+            assert_eq!(body, codec.encode(&result).unwrap());
+            assert_eq!(encode_with_result(codec, 3, &body).unwrap(), report);
+            let without = encode_done::<()>(codec, limits, 3, None).unwrap();
+            assert_eq!(result_of(codec, &without).unwrap(), None);
+        }
+        result_of(Codec::Json, br#"{"result":1,"state":"done"}"#).unwrap_err();
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub struct TaskState {
     pub progress: Option<TaskProgress>,
 }
 
-/// The reason why a tracked task has no result.
+/// The reason why a tracked or stored task has no result.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TaskError {
@@ -80,4 +80,10 @@ pub enum TaskError {
     /// The task was completed, but its result cannot be decoded.
     #[error("the task was completed, but its result cannot be decoded: {0}")]
     Codec(#[from] CodecError),
+    /// The stored task was completed, but its result is too large or cannot be encoded.
+    #[error("the task was completed, but its result was not stored: {0}")]
+    ResultNotStored(HandlerError),
+    /// The stored task cannot be read, for example because its retention has ended.
+    #[error(transparent)]
+    Store(postrider_core::Error),
 }

@@ -63,7 +63,7 @@ impl WorkQueue {
         };
         envelope.message.reply_to = Some(tracker.address().await?.to_string().into());
         let delay = envelope.delay;
-        inner.submit(T::QUEUE, envelope).await?;
+        inner.submit(T::QUEUE, envelope, &options).await?;
         if let Some(ttl) = options.ttl {
             tracked.entry.expire_after(
                 delay.saturating_add(ttl).saturating_add(EXPIRY_TIMEOUT),
@@ -77,30 +77,40 @@ impl WorkQueue {
     /// Cancels a task of type `T` by its ID, from any process. Returns whether the queue has a worker.
     ///
     /// Otherwise like [`TaskHandle::cancel`](super::TaskHandle::cancel), but best effort: workers that start later do
-    /// not know of it. Workers remember the last 10,000 cancelled IDs.
+    /// not know of it. Workers remember the last 10,000 cancelled IDs. If the work queue has a store, a
+    /// [stored](SubmitOptions::stored) task is also cancelled as by [`Tasks::cancel`](super::Tasks::cancel).
     ///
     /// Not cancellation safe: if the future is dropped, the request may have been sent.
     ///
     /// # Errors
     ///
-    /// Errors of declaring the exchange of the workers and publishing to it.
+    /// Errors of declaring the exchange of the workers and publishing to it, and those of the store.
     pub async fn cancel<T: Task>(&self, id: &MessageId) -> Result<bool> {
         self.send_cancellation(&self.inner.naming.task_exchange(T::QUEUE), id).await
     }
 
     pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<bool> {
-        let Inner { transport, publisher, .. } = &*self.inner;
+        let Inner { transport, publisher, stored, .. } = &*self.inner;
+        let recorded = match stored {
+            Some(tasks) => tasks.cancel(id).await.map(drop),
+            None => Ok(()),
+        };
+        let recorded = recorded.or_else(|error| match error.kind() {
+            ErrorKind::NotFound => Ok(()),
+            _ => Err(error),
+        });
         Need::TemporaryQueues.check(transport.capabilities(), "cancelling a task")?;
         // Publishing to a missing exchange would be an error.
         declare(&**transport, &self.inner.naming, &cancellation::exchange(exchange)).await?;
         let cancel = cancellation::cancel(exchange.to_owned(), id.as_str().to_owned());
-        match publisher.inner.send(cancel).await?.await {
+        let has_worker = match publisher.inner.send(cancel).await?.await {
             Verdict::Accepted => Ok(true),
             verdict => match verdict.into_result() {
                 Err(error) if error.kind() != ErrorKind::Unroutable => Err(error),
                 _ => Ok(false),
             },
-        }
+        };
+        recorded.and(has_worker)
     }
 }
 

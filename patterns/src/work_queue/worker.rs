@@ -13,6 +13,7 @@ use super::{
     processor::{self, Handler, TaskProcessor},
     queue::{QueueLimits, task_topology},
     reporter::Reports,
+    stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
 };
 use crate::{
     consumer::{
@@ -26,7 +27,7 @@ use crate::{
     io::{BackgroundPublisher, declare, declare_if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
-    store::Tenant,
+    store::{Store, Tenant},
 };
 
 /// Handles tasks. Each goes to one of the workers of its queue.
@@ -39,6 +40,8 @@ pub struct Worker {
     queue_limits: QueueLimits,
     idempotency_store: Arc<dyn IdempotencyStore>,
     handlers: HashMap<&'static str, Handler>,
+    pub(super) store: Option<Arc<dyn Store>>,
+    max_result_bytes: usize,
     decoding: Decoding,
     shares_queue: bool,
     problems: Vec<String>,
@@ -56,6 +59,8 @@ impl Worker {
             queue_limits: QueueLimits::default(),
             idempotency_store: Arc::new(InMemoryIdempotencyStore::default()),
             handlers: HashMap::new(),
+            store: None,
+            max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
             decoding: Decoding::default(),
             shares_queue: false,
             problems: Vec::new(),
@@ -196,6 +201,28 @@ impl Worker {
         self
     }
 
+    /// Sets the store in which the worker records [stored](crate::SubmitOptions::stored) tasks. Other tasks do not use it.
+    /// Default: the first [store of its service](crate::Service::store), if any.
+    ///
+    /// While the store is unavailable, stored tasks wait without using up their retries.
+    pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
+        self.store = Some(Arc::clone(store));
+        self
+    }
+
+    /// Sets the maximum size of the encoded result of a [stored](crate::SubmitOptions::stored) task. Default: 256 KiB.
+    ///
+    /// A task with a larger result is done, but has an error with the code
+    /// [`RESULT_TOO_LARGE`](crate::codes::RESULT_TOO_LARGE) instead.
+    pub fn max_result_bytes(mut self, bytes: usize) -> Self {
+        self.max_result_bytes = bytes;
+        self
+    }
+
+    pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.store.get_or_insert_with(|| Arc::clone(store));
+    }
+
     pub(crate) fn queue(&self) -> &str {
         &self.queue
     }
@@ -211,6 +238,7 @@ impl Worker {
             .with_retry(&self.retry)
             .handling(self.handlers.keys().map(|task| Route::new(RouteKind::Task, task, &address)))
             .using(self.idempotency_store.backing_store())
+            .using(self.store.clone())
             .using(self.middleware.stores(&defaults.middleware));
         Ok(match RetryMode::of_durable_queue(capabilities) {
             RetryMode::ByCaller => plan,
@@ -219,9 +247,13 @@ impl Worker {
     }
 
     fn topology(&self, naming: &Naming, id: &str, capabilities: &Capabilities) -> Topology {
-        let tasks = task_topology(naming, &naming.task_queue(&self.queue), self.queue_limits);
+        let queue = naming.task_queue(&self.queue);
+        let tasks = task_topology(naming, &queue, self.queue_limits);
         if capabilities.topology {
-            tasks.and(cancellation::topology(naming, &self.queue, id))
+            let notices = self.store.as_ref().map(|_| stored::topology(naming, &queue));
+            tasks
+                .and(cancellation::topology(naming, &self.queue, id))
+                .and(notices.unwrap_or_default())
         } else {
             tasks
         }
@@ -279,6 +311,13 @@ impl Worker {
             let tasks = Arc::downgrade(&cancelled_tasks);
             tokio::spawn(cancellation::listen(cancellations, tasks, ended.clone()));
         }
+        let recorder = match &self.store {
+            Some(store) => {
+                let max_bytes = self.max_result_bytes;
+                Some(Recorder::start(transport, store, &queue, &cancelled_tasks, max_bytes).await?)
+            }
+            None => None,
+        };
         let reports = Reports {
             publisher: Arc::clone(&publisher),
             background,
@@ -307,6 +346,7 @@ impl Worker {
             counters,
             reports: Arc::new(reports),
             cancelled_tasks,
+            recorder,
             idempotency_store: of_tenant(self.idempotency_store, &Tenant::of(transport)),
             _listening: ended.drop_guard(),
         };

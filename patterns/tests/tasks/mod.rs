@@ -4,6 +4,7 @@ mod cancellation;
 mod handles;
 mod queue;
 mod stopping;
+mod stored;
 mod unique;
 mod workers;
 
@@ -32,4 +33,9 @@ pub(crate) const MODULES: &[&[Test]] = &[
     handles::TESTS,
     cancellation::TESTS,
     unique::TESTS,
+    stored::basics::TESTS,
+    stored::cancellation::TESTS,
+    stored::completion::TESTS,
+    stored::crashes::TESTS,
+    stored::dead_letters::TESTS,
 ];

@@ -5,6 +5,7 @@ use tokio::time::sleep;
 
 use super::method::encode;
 use crate::{
+    codec::Codec,
     consumer::{CompleteKey, Context, Format, KeySource},
     error::{ErrorClass, HandlerError},
     io::Backoff,
@@ -22,6 +23,8 @@ pub struct Completion {
     context: Context,
     /// `None` if the message has no idempotency key.
     complete: Option<CompleteKey>,
+    /// Set for a stored task.
+    result: Option<(Codec, CompleteKey)>,
 }
 
 impl fmt::Debug for Completion {
@@ -32,13 +35,22 @@ impl fmt::Debug for Completion {
 
 impl Completion {
     /// Returns the changes that record the reply. They are empty if the message has no idempotency key, because it is
-    /// then handled each time it arrives. Events and tasks have the reply `()`.
+    /// then handled each time it arrives. Events have the reply `()`. That of a
+    /// [stored](crate::SubmitOptions::stored) task is its result.
     ///
     /// # Errors
     ///
     /// - [`Internal`](ErrorClass::Internal) if the reply cannot be encoded
     /// - [`Transient`](ErrorClass::Transient) if the request was withdrawn, or another server has taken it over
+    /// - [`Invalid`](ErrorClass::Invalid) if the result of a stored task cannot be encoded, or is
+    ///   [too large](crate::Worker::max_result_bytes)
     pub fn reply<R: Serialize>(&self, reply: &R) -> Result<Changes, HandlerError> {
+        let Some((codec, complete)) = &self.result else { return self.complete_key(reply) };
+        let result = complete(Some((*codec, codec.encode(reply)?)))?;
+        Ok(self.complete_key(reply)?.and(result.unwrap_or_default()))
+    }
+
+    fn complete_key<R: Serialize>(&self, reply: &R) -> Result<Changes, HandlerError> {
         let Some(complete) = &self.complete else { return Ok(Changes::new()) };
         let encode =
             |format: Format| encode(format, &self.context, reply).map(|body| (format.codec, body));
@@ -58,6 +70,9 @@ impl Context {
     /// [`RpcServer::idempotent_with`](crate::RpcServer::idempotent_with), or of the middleware
     /// [`Deduplicate::durable`](crate::Deduplicate::durable) in subscriptions and workers. To write your own tables in
     /// this transaction, use `SqliteStore::transaction`, or the SQL function `postrider.commit` in PostgreSQL.
+    ///
+    /// A [stored](crate::SubmitOptions::stored) task needs no middleware: the changes record it as done with this result, in
+    /// the store of its worker. Of all workers that hold the task, only one can commit them, and none after a cancellation.
     ///
     /// The commit fails with a conflict if another message has changed the same items first, or if another process has
     /// taken over the message. If the handler of a request returns this error, it runs again, until the deadline of the
@@ -98,7 +113,8 @@ impl Context {
     /// # Errors
     ///
     /// [`Unsupported`](ErrorClass::Unsupported) if the message has no durable idempotency key, if its reply is a stream, or
-    /// if several handlers of a subscription receive the event.
+    /// if several handlers of a subscription receive the event. [`Cancelled`](ErrorClass::Cancelled) if a stored task was
+    /// cancelled or has been completed.
     /// Otherwise the errors of the store, or a [released](HandlerError::is_released) one if the wait for it has ended. Return
     /// that unchanged.
     pub async fn completion(&self) -> Result<Completion, HandlerError> {
@@ -108,6 +124,7 @@ impl Context {
                 self.outside_timeout(key.read()).await?
             }
             Some(KeySource::Test) => None,
+            None if self.task_result().is_some() => None,
             Some(KeySource::Shared) => {
                 let why = "several handlers of the subscription receive this event, and a completion would skip the others; \
                            use a subscription for each";
@@ -115,11 +132,16 @@ impl Context {
             }
             None => {
                 let why = "only a message with a durable idempotency key can be committed with its effects; set \
-                           RpcServer::idempotent_with, or add the middleware Deduplicate::durable";
+                           RpcServer::idempotent_with, add the middleware Deduplicate::durable, or submit the task as stored to a \
+                           worker with a store";
                 return Err(HandlerError::unsupported(why));
             }
         };
-        Ok(Completion { context: self.clone(), complete })
+        let result = match self.task_result() {
+            Some(task) => self.outside_timeout(task.key.read()).await?.map(|it| (task.codec, it)),
+            None => None,
+        };
+        Ok(Completion { context: self.clone(), complete, result })
     }
 }
 

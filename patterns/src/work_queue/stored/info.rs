@@ -1,0 +1,174 @@
+//! What clients receive about stored tasks.
+
+use chrono::{DateTime, Utc};
+use serde::de::DeserializeOwned;
+
+use super::{
+    StoredStatus,
+    record::{Output, Record},
+};
+use crate::{
+    codec::{Codec, Limits, ReadableBody},
+    error::HandlerError,
+    message::MessageId,
+    store::Tenant,
+    work_queue::{TaskError, TaskProgress},
+};
+
+/// The state of a [stored](crate::SubmitOptions::stored) task when it was read.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct TaskInfo {
+    /// The ID of the task.
+    pub id: MessageId,
+    /// The tenant that has submitted the task, or has last run it.
+    pub tenant: Tenant,
+    /// The name of the queue in the broker.
+    pub queue: String,
+    /// The [type](crate::Task::TYPE) of the task.
+    pub task_type: String,
+    /// The status.
+    pub status: StoredStatus,
+    /// The latest delivery attempt, starting at 1. It is 0 before the first one.
+    pub attempt: u32,
+    /// Whether the task was [cancelled](CancelOutcome::Requested) while its handler ran, and has not ended yet.
+    pub is_cancelling: bool,
+    /// What the running handler has last [reported](crate::Context::progress), up to half a second ago.
+    pub progress: Option<TaskProgress>,
+    /// Why the task has failed, or why the result of a completed task was not stored.
+    pub error: Option<HandlerError>,
+    /// When the task was submitted.
+    pub submitted_at: DateTime<Utc>,
+    /// When the latest attempt began.
+    pub started_at: Option<DateTime<Utc>>,
+    /// When the status has last changed.
+    pub updated_at: DateTime<Utc>,
+    /// When the task has ended.
+    pub finished_at: Option<DateTime<Utc>>,
+    result: Option<Output>,
+}
+
+impl TaskInfo {
+    pub(super) fn new(id: MessageId, record: Record) -> Self {
+        let is_finished = record.status.is_finished();
+        Self {
+            id,
+            tenant: record.tenant,
+            queue: record.queue,
+            task_type: record.task_type,
+            status: record.status,
+            attempt: record.attempt,
+            is_cancelling: record.has_cancellation && !is_finished,
+            progress: None,
+            error: record.error,
+            submitted_at: record.submitted_at,
+            started_at: record.started_at,
+            updated_at: record.updated_at,
+            finished_at: is_finished.then_some(record.updated_at),
+            result: record.result,
+        }
+    }
+
+    /// Decodes the result. That of a handler without one is `()`.
+    ///
+    /// # Errors
+    ///
+    /// [`TaskError`] if the task has no result, or one of another type. It is [`Unknown`](TaskError::Unknown) if the task
+    /// has not ended.
+    pub fn result<R: DeserializeOwned>(&self) -> Result<R, TaskError> {
+        match (self.status, self.error.clone()) {
+            (StoredStatus::Done, None) => {}
+            (StoredStatus::Done, Some(error)) => return Err(TaskError::ResultNotStored(error)),
+            (_, Some(error)) => return Err(TaskError::Failed(error)),
+            (StoredStatus::Cancelled, _) => return Err(TaskError::Cancelled),
+            (StoredStatus::Duplicate, _) => return Err(TaskError::Duplicate),
+            (status, _) => return Err(TaskError::Unknown { cause: format!("it is {status}") }),
+        }
+        let Some(Output { content_type, body }) = &self.result else {
+            return Ok(Codec::Json.read(b"null", Limits::default())?);
+        };
+        // The worker has applied its own limit.
+        let limits = Limits::default().with_max_body_bytes(body.len());
+        Ok(Codec::of(Some(content_type), body)?.read(body, limits)?)
+    }
+
+    /// Returns the result as JSON, if the task has one.
+    #[must_use]
+    pub fn readable_result(&self) -> Option<ReadableBody> {
+        let Output { content_type, body } = self.result.as_ref()?;
+        Some(ReadableBody::new(Some(content_type), body))
+    }
+}
+
+/// What [`Tasks::cancel`](crate::Tasks::cancel) has achieved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CancelOutcome {
+    /// The task is cancelled, and no worker with a store will start it.
+    Cancelled,
+    /// The handler is running, and is notified within a second. The task ends as done if the handler still succeeds, and
+    /// otherwise as cancelled. Its [completion](crate::Context::completion) can no longer be committed.
+    Requested,
+    /// The task had already ended with this status.
+    TooLate(StoredStatus),
+}
+
+/// Selects tasks for [`Tasks::list`](crate::Tasks::list).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TaskQuery {
+    /// The name of the queue in the broker. Default: any.
+    pub queue: Option<String>,
+    /// The status. Default: any.
+    pub status: Option<StoredStatus>,
+    /// The page begins after this ID. Default: at the first task.
+    pub after: Option<MessageId>,
+    /// The maximum number of tasks, at least 1. Default: 100.
+    pub max: usize,
+}
+
+impl Default for TaskQuery {
+    fn default() -> Self {
+        Self { queue: None, status: None, after: None, max: 100 }
+    }
+}
+
+impl TaskQuery {
+    /// Sets [`queue`](Self::queue).
+    #[must_use]
+    pub fn with_queue(mut self, queue: impl Into<String>) -> Self {
+        self.queue = Some(queue.into());
+        self
+    }
+
+    /// Sets [`status`](Self::status).
+    #[must_use]
+    pub const fn with_status(mut self, status: StoredStatus) -> Self {
+        self.status = Some(status);
+        self
+    }
+
+    /// Sets [`after`](Self::after).
+    #[must_use]
+    pub fn with_after(mut self, id: MessageId) -> Self {
+        self.after = Some(id);
+        self
+    }
+
+    /// Sets [`max`](Self::max).
+    #[must_use]
+    pub const fn with_max(mut self, tasks: usize) -> Self {
+        self.max = tasks;
+        self
+    }
+}
+
+/// A page of [`Tasks::list`](crate::Tasks::list).
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct TaskPage {
+    /// The tasks, in the order of their IDs.
+    pub tasks: Vec<TaskInfo>,
+    /// The [`after`](TaskQuery::after) of the next page. `None` on the last page.
+    pub next: Option<MessageId>,
+}

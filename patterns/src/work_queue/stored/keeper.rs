@@ -1,0 +1,189 @@
+//! The background work for the stored tasks of one queue. Any number of processes can share it.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use postrider_core::{ConsumerOptions, ErrorKind, Escaped, Result, Transport};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{dispatch, notices, records::Records};
+use crate::{
+    consumer::Defaults,
+    io::declare_quietly,
+    message::status_queue,
+    store::{
+        Changes, Expected, ItemChange,
+        kinds::{TASK, TASK_DISPATCH, TASK_KEY, TASK_WORKER},
+    },
+};
+
+const PREFETCH: u16 = 64;
+
+/// The minimum time between two rounds of chores, and between attempts to consume.
+const INTERVAL: Duration = Duration::from_secs(15);
+
+const CLEANUP_BATCH: usize = 200;
+const CLEANUP_LEASE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Only records notices, if the status queue exists.
+    Reader,
+    /// Also restores the status queue, resumes submissions and deletes old items.
+    Owner,
+    /// An owner on a broker that does not allow the status queue.
+    OwnerWithoutNotices,
+}
+
+impl Role {
+    /// Declares the status queue of `queue`, if the broker allows it.
+    pub(super) async fn declare(transport: &Arc<dyn Transport>, queue: &str) -> Result<Self> {
+        if !transport.capabilities().topology {
+            return Ok(Self::OwnerWithoutNotices);
+        }
+        let naming = Defaults::of(transport).naming;
+        match declare_quietly(&**transport, &naming, &notices::topology(&naming, queue)).await {
+            Ok(()) => Ok(Self::Owner),
+            Err(error) if error.is_retryable() || error.kind() == ErrorKind::Closed => Err(error),
+            Err(error) => {
+                let feature = "status of stored tasks that the broker dead-letters";
+                tracing::warn!(feature, queue, error = %Escaped(&error), "feature disabled");
+                Ok(Self::OwnerWithoutNotices)
+            }
+        }
+    }
+}
+
+/// Works until it is dropped.
+#[derive(Debug)]
+pub(super) struct Keeper {
+    pub(super) role: Role,
+    /// Cancelled when the notices that waited at the start are recorded.
+    pub(super) caught_up: CancellationToken,
+    _working: DropGuard,
+}
+
+struct Work {
+    transport: Arc<dyn Transport>,
+    records: Records,
+    queue: String,
+    role: Role,
+    caught_up: CancellationToken,
+}
+
+impl Keeper {
+    pub(super) fn start(
+        transport: &Arc<dyn Transport>,
+        records: &Records,
+        queue: &str,
+        role: Role,
+    ) -> Self {
+        let (caught_up, ended) = (CancellationToken::new(), CancellationToken::new());
+        let work = Work {
+            transport: Arc::clone(transport),
+            records: records.clone(),
+            queue: queue.to_owned(),
+            role,
+            caught_up: caught_up.clone(),
+        };
+        let working = async move { tokio::join!(work.follow_notices(), work.do_chores()) };
+        tokio::spawn(ended.clone().run_until_cancelled_owned(working));
+        Self { role, caught_up, _working: ended.drop_guard() }
+    }
+}
+
+impl Work {
+    async fn follow_notices(&self) {
+        let _ended = self.caught_up.clone().drop_guard();
+        if self.role == Role::OwnerWithoutNotices || !self.transport.capabilities().topology {
+            return;
+        }
+        loop {
+            match self.consume().await {
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Closed | ErrorKind::Unauthorized) =>
+                {
+                    return;
+                }
+                Err(error) => {
+                    tracing::warn!(queue = self.queue, error = %Escaped(&error), "status queue not read; retrying");
+                }
+                Ok(()) => {}
+            }
+            self.caught_up.cancel();
+            sleep(INTERVAL).await;
+        }
+    }
+
+    async fn consume(&self) -> Result<()> {
+        let queue = status_queue(&self.queue);
+        let mut waiting = match self.transport.queue_info(&queue).await? {
+            Some(info) => info.ready,
+            None if self.role == Role::Reader => return Ok(()),
+            None => Role::declare(&self.transport, &self.queue).await.map(|_| 0)?,
+        };
+        let options = ConsumerOptions::default().with_prefetch(PREFETCH);
+        let consumer = self.transport.consumer(&queue, options).await?;
+        let limits = Defaults::of(&self.transport).limits;
+        let deliveries = stream::unfold(consumer, |mut consumer| async move {
+            Some((consumer.recv().await?, consumer))
+        });
+        let recorded = deliveries.map(|delivery| async move {
+            notices::record(&self.records, delivery?, limits).await;
+            Result::Ok(())
+        });
+        let mut recorded = Box::pin(recorded.buffer_unordered(PREFETCH.into()));
+        loop {
+            if waiting == 0 {
+                self.caught_up.cancel();
+            }
+            let Some(result) = recorded.next().await else { return Ok(()) };
+            result?;
+            waiting = waiting.saturating_sub(1);
+        }
+    }
+
+    async fn do_chores(&self) {
+        if self.role == Role::Reader {
+            return;
+        }
+        let store = &self.records.store;
+        let mut changes = store.subscribe();
+        loop {
+            changes.mark_unchanged();
+            let kinds = [TASK_DISPATCH, TASK, TASK_KEY, TASK_WORKER];
+            let resumed = dispatch::resume(&self.transport, &self.records, &self.queue).await;
+            let mut idle = kinds.map(|kind| store.poll_interval(kind)).into_iter().min();
+            if let Err(error) = resumed.and(self.clean_up().await) {
+                tracing::debug!(error = %Escaped(&error), "stored tasks not maintained; retrying");
+                idle = None;
+            }
+            sleep(INTERVAL).await;
+            let rest = idle.unwrap_or_default().saturating_sub(INTERVAL);
+            let _changed = timeout(rest, changes.changed()).await;
+        }
+    }
+
+    /// Deletes the due items of all queues. Unfinished tasks are never due.
+    async fn clean_up(&self) -> Result<()> {
+        let (store, owner) = (&self.records.store, self.transport.env().new_id());
+        for kind in [TASK, TASK_KEY, TASK_WORKER] {
+            loop {
+                let old = store.claim(kind, owner, CLEANUP_LEASE, CLEANUP_BATCH).await?;
+                let is_last = old.len() < CLEANUP_BATCH;
+                let deletions = old.into_iter().fold(Changes::new(), |changes, item| {
+                    let expected = Expected::Version(item.version);
+                    changes.item(ItemChange::delete(kind, item.key).expect(expected))
+                });
+                if !deletions.is_empty() {
+                    store.commit(deletions).await?;
+                }
+                if is_last {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}

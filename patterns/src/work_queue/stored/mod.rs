@@ -1,0 +1,31 @@
+//! Tasks whose status and result are kept in a store.
+//!
+//! Each task has one [record](record::Record). All changes of it expect its version, so each race has one winner.
+
+mod dispatch;
+mod info;
+mod keeper;
+mod marks;
+mod notices;
+mod presence;
+mod record;
+mod recorder;
+mod records;
+mod run;
+mod status;
+mod tasks;
+mod unique_key;
+mod waiters;
+
+pub(super) use self::{
+    dispatch::{Dispatch, Submission},
+    marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
+    notices::topology,
+    recorder::{Begun, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    run::Run,
+};
+pub use self::{
+    info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},
+    status::StoredStatus,
+    tasks::Tasks,
+};

@@ -1,0 +1,166 @@
+//! What happens to stored tasks outside of workers with a store.
+//!
+//! The status queue of a task queue receives a copy of each dead letter that is a stored task, a notice of each redrive,
+//! and the reports of workers without a store. So no process has to read the dead-letter queue.
+
+use std::{sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::{
+    Binding, Delivery, ErrorKind, Escaped, Exchange, Message, Overflow, Queue, Topology,
+};
+
+use super::{
+    StoredStatus, marks,
+    record::{Outcome, Record},
+    records::Records,
+    run::outcome,
+};
+use crate::{
+    codec::{Codec, Limits},
+    dead_letters::{DeadMessage, DeadReason, REDRIVE_NOTICE},
+    error::{ErrorClass, HandlerError, codes},
+    io::Backoff,
+    message::{Naming, headers, status_queue},
+    work_queue::{
+        TaskStatus,
+        report::{self, REPORT, ReceivedReport},
+    },
+};
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// The limit for results of workers without a store, which apply none.
+const MAX_REPORTED_BYTES: usize = 256 * 1024;
+
+/// Returns the status queue of `queue` with its bindings.
+pub(in crate::work_queue) fn topology(naming: &Naming, queue: &str) -> Topology {
+    let (name, dead_letters) = (status_queue(queue), naming.dead_letter_exchange());
+    // If it refused messages, dead letters would be refused too.
+    let notices = Queue::durable(name.clone())
+        .without_delivery_limit()
+        .with_max_length_bytes(naming.dead_letter_max_bytes())
+        .with_overflow(Overflow::DropHead);
+    let stored = Binding::queue(name.clone(), name.clone(), "");
+    Topology::new()
+        .exchange(Exchange::direct(dead_letters.clone()))
+        .exchange(Exchange::headers(name.clone()))
+        .queue(notices)
+        .bind(stored.with_argument(headers::STORED, marks::STORED))
+        .bind(Binding::exchange(dead_letters, name, naming.dead_letter_queue(queue)))
+}
+
+#[derive(Debug)]
+enum Notice {
+    Dead { error: HandlerError, redrives: u64 },
+    Redriven { redrives: u64 },
+    Completed(Outcome),
+    Reported { attempt: u32, status: TaskStatus },
+}
+
+/// Records a message of a status queue, and acknowledges it. Waits while the store fails.
+pub(super) async fn record(records: &Records, delivery: Delivery, limits: Limits) {
+    if let Some((id, notice)) = Notice::read(&delivery, limits) {
+        let mut backoff = BACKOFF;
+        while let Err(error) = records.update(id, |record, now| notice.apply(record, now)).await {
+            tracing::warn!(task = %Escaped(&id), error = %Escaped(&error), "status of a task not recorded");
+            if error.kind() == ErrorKind::Invalid {
+                break;
+            }
+            backoff.wait().await;
+        }
+    }
+    delivery.ack();
+}
+
+impl Notice {
+    fn read(delivery: &Delivery, limits: Limits) -> Option<(&str, Self)> {
+        let message = delivery.message();
+        let redrives = marks::redrives(message);
+        if let Some(id) = marks::stored_id(message) {
+            let error = cause(&DeadMessage::new(Arc::clone(delivery.envelope())));
+            return Some((id, Self::Dead { error, redrives }));
+        }
+        let notice = match message.message_type.as_deref()? {
+            REDRIVE_NOTICE => Self::Redriven { redrives },
+            REPORT => Self::of_report(message, limits)?,
+            _ => return None,
+        };
+        Some((message.correlation_id.as_deref()?, notice))
+    }
+
+    fn of_report(message: &Message, limits: Limits) -> Option<Self> {
+        let ReceivedReport::Status(attempt, status) = report::decode(message, limits).ok()? else {
+            return None;
+        };
+        Some(match status {
+            TaskStatus::Done => {
+                let codec = Codec::of(message.content_type.as_deref(), &message.body).ok()?;
+                Self::Completed(outcome(codec, &message.body, MAX_REPORTED_BYTES))
+            }
+            TaskStatus::Failed(error) if error.code() == codes::RESULT_UNSENDABLE => {
+                Self::Completed(Err(error))
+            }
+            status => Self::Reported { attempt, status },
+        })
+    }
+
+    /// Notices can be late, repeated and out of order.
+    fn apply(&self, record: &Record, now: DateTime<Utc>) -> Option<Record> {
+        let (attempt, status) = match self {
+            Self::Dead { error, redrives } => return record.fail(error, *redrives, now),
+            Self::Redriven { redrives } => return record.redrive(*redrives, now),
+            // Even if it was cancelled, because the worker did not know that.
+            Self::Completed(outcome) => {
+                return (record.status != StoredStatus::Done).then(|| record.done(outcome, now));
+            }
+            Self::Reported { attempt, status } => (*attempt, status),
+        };
+        let is_open = !record.status.is_finished();
+        match status {
+            TaskStatus::Running { .. } if is_open && attempt > record.attempt => {
+                Some(record.running(attempt, None, now))
+            }
+            // The next attempt starts in spite of a cancellation.
+            TaskStatus::Retrying { .. }
+                if is_open && record.holder.is_none() && attempt >= record.attempt =>
+            {
+                Some(Record { attempt, ..record.with_status(StoredStatus::Retrying, now) })
+            }
+            // Otherwise it may be older than the redrive.
+            TaskStatus::Failed(error) if record.redrives == 0 || record.attempt > 0 => {
+                record.fail(error, record.redrives, now)
+            }
+            TaskStatus::Cancelled => record.end(StoredStatus::Cancelled, now),
+            TaskStatus::Duplicate => record.end(StoredStatus::Duplicate, now),
+            _ => None,
+        }
+    }
+}
+
+fn cause(dead: &DeadMessage) -> HandlerError {
+    let (class, code, why) = match dead.reason() {
+        DeadReason::Failed => (
+            dead.class().unwrap_or(ErrorClass::Internal),
+            dead.code().unwrap_or_default(),
+            dead.error().unwrap_or_default(),
+        ),
+        DeadReason::Expired => (
+            ErrorClass::DeadlineExceeded,
+            codes::EXPIRED,
+            "the task has expired before a worker started it",
+        ),
+        DeadReason::DeliveryLimit => (
+            ErrorClass::Internal,
+            codes::DELIVERY_LIMIT,
+            "the task has reached the delivery limit of its queue; it may crash its worker",
+        ),
+        DeadReason::MaxLength => {
+            (ErrorClass::Throttled, codes::DEAD_LETTERED, "the queue of the task was full")
+        }
+        DeadReason::Rejected | DeadReason::Unknown => {
+            (ErrorClass::Rejected, codes::DEAD_LETTERED, "a consumer has rejected the task")
+        }
+    };
+    HandlerError::new(class, why.to_owned()).with_code(code.to_owned())
+}

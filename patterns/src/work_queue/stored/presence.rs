@@ -1,0 +1,140 @@
+//! The handlers that a worker runs: it records that they are alive, and learns of their cancellation.
+//!
+//! This is an item of the worker, because a change of a task's record would conflict with the commit of its handler.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::{Escaped, Result};
+use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, time::sleep};
+use uuid::Uuid;
+
+use super::{record::Holder, records::Records};
+use crate::{
+    error::shorten,
+    store::{
+        Changes, ItemChange, ItemQuery, decode, encode,
+        kinds::{TASK, TASK_WORKER},
+    },
+    work_queue::{TaskProgress, cancellation::CancelledTasks, report::within_bounds},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RENEW_AFTER: TimeDelta = TimeDelta::seconds(10);
+
+/// A handler counts as interrupted after this time without a sign of its worker.
+pub(super) const LEASE: TimeDelta = TimeDelta::seconds(30);
+
+/// The stored form.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Presence {
+    until: DateTime<Utc>,
+    /// The progress of each run.
+    runs: BTreeMap<u64, Option<(f64, String)>>,
+}
+
+impl Presence {
+    pub(super) async fn read(records: &Records, worker: Uuid) -> Result<Self> {
+        let item = records.store.item(TASK_WORKER, &worker.to_string()).await?;
+        item.map_or_else(|| Ok(Self::default()), |item| decode(&item.data))
+    }
+
+    pub(super) fn is_running(&self, holder: Holder, now: DateTime<Utc>) -> bool {
+        now < self.until && self.runs.contains_key(&holder.run)
+    }
+
+    pub(super) fn progress(&self, holder: Holder) -> Option<TaskProgress> {
+        let (fraction, message) = self.runs.get(&holder.run)?.clone()?;
+        Some(TaskProgress { fraction, message })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ActiveRuns {
+    worker: Uuid,
+    state: Mutex<State>,
+    started: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last_run: u64,
+    runs: HashMap<u64, Option<(f64, String)>>,
+    has_progress: bool,
+}
+
+impl ActiveRuns {
+    pub(super) fn new(worker: Uuid) -> Self {
+        Self { worker, state: Mutex::default(), started: Notify::new() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self) -> Holder {
+        let mut state = self.state();
+        state.last_run += 1;
+        let run = state.last_run;
+        state.runs.insert(run, None);
+        self.started.notify_one();
+        Holder { worker: self.worker, run }
+    }
+
+    pub(super) fn remove(&self, holder: Holder) {
+        self.state().runs.remove(&holder.run);
+    }
+
+    pub(super) fn set_progress(&self, holder: Holder, fraction: f64, message: &str) {
+        let mut state = self.state();
+        if let Some(progress) = state.runs.get_mut(&holder.run) {
+            *progress = Some((within_bounds(fraction), shorten(message).to_owned()));
+            state.has_progress = true;
+        }
+    }
+
+    /// Never returns. Uses the store only while handlers run.
+    pub(super) async fn watch(self: Arc<Self>, records: Records, cancelled: Arc<CancelledTasks>) {
+        loop {
+            self.started.notified().await;
+            let mut renewed = records.now();
+            loop {
+                sleep(POLL_INTERVAL).await;
+                if self.state().runs.is_empty() {
+                    break;
+                }
+                let polled = self.poll(&records, &cancelled).await;
+                if let Err(error) = polled.and(self.renew(&records, &mut renewed).await) {
+                    tracing::debug!(error = %Escaped(&error), "running tasks not checked; retrying");
+                }
+            }
+        }
+    }
+
+    async fn poll(&self, records: &Records, cancelled: &CancelledTasks) -> Result<()> {
+        let query = ItemQuery::new(TASK, usize::MAX).owned_by(self.worker);
+        records.store.items(&query).await?.iter().for_each(|item| cancelled.add(&item.key));
+        Ok(())
+    }
+
+    async fn renew(&self, records: &Records, renewed: &mut DateTime<Utc>) -> Result<()> {
+        let now = records.now();
+        let runs = {
+            let mut state = self.state();
+            if !std::mem::take(&mut state.has_progress) && (now - *renewed).abs() < RENEW_AFTER {
+                return Ok(());
+            }
+            state.runs.clone().into_iter().collect()
+        };
+        let presence = Presence { until: now + LEASE, runs };
+        let item = ItemChange::put(TASK_WORKER, self.worker.to_string(), encode(&presence)?);
+        records.store.commit(Changes::new().item(item.due_at(presence.until + LEASE))).await?;
+        *renewed = now;
+        Ok(())
+    }
+}

@@ -1,0 +1,251 @@
+//! What the store keeps of a task, and how that changes. No I/O.
+
+use bytes::Bytes;
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::{Message, Result};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{StoredStatus, marks};
+use crate::{
+    codec::Codec,
+    error::{HandlerError, codes, shorten},
+    store::{Expected, ItemChange, Tenant, encode, kinds::TASK},
+};
+
+/// A record is never finished in version 1, so a worker can start a task without reading it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) status: StoredStatus,
+    pub(super) tenant: Tenant,
+    pub(super) queue: String,
+    #[serde(rename = "type")]
+    pub(super) task_type: String,
+    pub(super) attempt: u32,
+    /// The header of the current message. It orders the notices of failures and redrives.
+    pub(super) redrives: u64,
+    pub(super) retention_seconds: u64,
+    pub(super) submitted_at: DateTime<Utc>,
+    pub(super) updated_at: DateTime<Utc>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) started_at: Option<DateTime<Utc>>,
+    /// Set while a worker with a store runs the task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) holder: Option<Holder>,
+    /// Whether a cancellation waits for its worker: to end the handler, or to drop the message.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_cancellation: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<HandlerError>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) result: Option<Output>,
+}
+
+/// One delivery of a task to a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) worker: Uuid,
+    pub(super) run: u64,
+}
+
+/// An encoded result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Output {
+    pub(super) content_type: String,
+    pub(super) body: Bytes,
+}
+
+/// The result of a completed task, or the reason why it cannot be stored.
+pub(super) type Outcome = Result<Option<Output>, HandlerError>;
+
+impl Output {
+    pub(super) fn within(
+        codec: Codec,
+        body: Bytes,
+        max_bytes: usize,
+    ) -> Result<Self, HandlerError> {
+        if body.len() > max_bytes {
+            let why = format!(
+                "the result has {} bytes, and at most {max_bytes} are stored; return a reference to the data, or \
+                 raise Worker::max_result_bytes",
+                body.len()
+            );
+            return Err(HandlerError::invalid(why).with_code(codes::RESULT_TOO_LARGE));
+        }
+        Ok(Self { content_type: codec.content_type().to_owned(), body })
+    }
+}
+
+impl Record {
+    pub(super) fn queued(
+        message: &Message,
+        tenant: &Tenant,
+        queue: &str,
+        submitted_at: DateTime<Utc>,
+    ) -> Self {
+        Self {
+            status: StoredStatus::Queued,
+            tenant: tenant.clone(),
+            queue: queue.to_owned(),
+            task_type: message.message_type.as_deref().unwrap_or_default().to_owned(),
+            attempt: 0,
+            redrives: marks::redrives(message),
+            retention_seconds: marks::retention(message).as_secs(),
+            submitted_at,
+            updated_at: submitted_at,
+            started_at: None,
+            holder: None,
+            has_cancellation: false,
+            error: None,
+            result: None,
+        }
+    }
+
+    /// Returns the change that writes the record. It is due when it can be deleted, and has an owner while that worker
+    /// should cancel its handler.
+    pub(super) fn put(&self, id: &str, version: Option<u64>) -> Result<ItemChange> {
+        let expected = version.map_or(Expected::Absent, Expected::Version);
+        let mut change = ItemChange::put(TASK, id, encode(self)?).expect(expected);
+        change.owner = self.holder.filter(|_| self.has_cancellation).map(|holder| holder.worker);
+        if self.is_over() {
+            let seconds = self.retention_seconds.min(marks::MAX_RETENTION.as_secs());
+            change.due =
+                self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
+        }
+        Ok(change)
+    }
+
+    /// Whether the task is finished, and its queue no longer has its message.
+    pub(super) const fn is_over(&self) -> bool {
+        self.status.is_finished() && !self.has_cancellation
+    }
+
+    /// Whether the message of the task may never have reached a worker.
+    pub(super) const fn is_untouched(&self) -> bool {
+        self.started_at.is_none() && self.redrives == 0 && !self.is_over()
+    }
+
+    pub(super) fn with_status(&self, status: StoredStatus, now: DateTime<Utc>) -> Self {
+        Self { status, updated_at: now, holder: None, error: None, ..self.clone() }
+    }
+
+    pub(super) fn running(&self, attempt: u32, holder: Option<Holder>, now: DateTime<Utc>) -> Self {
+        Self {
+            attempt,
+            holder,
+            started_at: Some(now),
+            ..self.with_status(StoredStatus::Running, now)
+        }
+    }
+
+    /// A running handler decides the outcome itself, because it may complete the task in any case.
+    pub(super) fn cancel(&self, now: DateTime<Utc>) -> Option<Self> {
+        if self.status.is_finished() || self.has_cancellation {
+            return None;
+        }
+        let next = match self.status {
+            StoredStatus::Running => self.clone(),
+            _ => self.with_status(StoredStatus::Cancelled, now),
+        };
+        Some(Self { has_cancellation: true, ..next })
+    }
+
+    /// The message has returned to its queue.
+    pub(super) fn waiting(&self, status: StoredStatus, now: DateTime<Utc>) -> Self {
+        self.with_status(if self.has_cancellation { StoredStatus::Cancelled } else { status }, now)
+    }
+
+    /// The message leaves its queue. An earlier final status stays.
+    pub(super) fn end(&self, status: StoredStatus, now: DateTime<Utc>) -> Option<Self> {
+        if self.status.is_final() && !self.has_cancellation {
+            return None;
+        }
+        let status = if self.status.is_final() { self.status } else { status };
+        Some(Self { has_cancellation: false, ..self.with_status(status, now) })
+    }
+
+    pub(super) fn complete(&self, outcome: &Outcome, now: DateTime<Utc>) -> Option<Self> {
+        if self.status.is_final() {
+            return self.end(self.status, now);
+        }
+        Some(self.done(outcome, now))
+    }
+
+    pub(super) fn done(&self, outcome: &Outcome, now: DateTime<Utc>) -> Self {
+        Self {
+            has_cancellation: false,
+            result: outcome.clone().ok().flatten(),
+            error: outcome.clone().err(),
+            ..self.with_status(StoredStatus::Done, now)
+        }
+    }
+
+    /// The message with this number of redrives was dead-lettered.
+    pub(super) fn fail(
+        &self,
+        error: &HandlerError,
+        redrives: u64,
+        now: DateTime<Utc>,
+    ) -> Option<Self> {
+        let is_known = self.status == StoredStatus::Failed && redrives == self.redrives;
+        if is_known || redrives < self.redrives {
+            return None;
+        }
+        if self.status.is_final() || self.has_cancellation {
+            return self.end(StoredStatus::Cancelled, now);
+        }
+        let error = HandlerError::new(error.class(), shorten(error.message()).to_owned())
+            .with_code(shorten(error.code()).to_owned());
+        Some(Self { error: Some(error), redrives, ..self.with_status(StoredStatus::Failed, now) })
+    }
+
+    /// A dead letter of the task has returned to its queue, with this number of redrives.
+    pub(super) fn redrive(&self, redrives: u64, now: DateTime<Utc>) -> Option<Self> {
+        (redrives > self.redrives && !self.status.is_final()).then(|| Self {
+            redrives,
+            attempt: 0,
+            ..self.waiting(StoredStatus::Queued, now)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::decode;
+
+    const NOW: DateTime<Utc> = DateTime::UNIX_EPOCH;
+
+    fn queued() -> Record {
+        Record::queued(&Message::new("").with_type("job"), &Tenant::named("/"), "jobs", NOW)
+    }
+
+    #[test]
+    fn notices_give_the_same_status_in_any_order() {
+        let error = HandlerError::invalid("no");
+        let apply = |record: Record, notice: char| {
+            let next = match notice {
+                'f' => record.fail(&error, 0, NOW),
+                'r' => record.redrive(1, NOW),
+                _ => record.fail(&error, 1, NOW),
+            };
+            next.unwrap_or(record)
+        };
+        let status = |notices: &str| notices.chars().fold(queued(), apply).status;
+        for notices in ["fr", "rf", "frf"] {
+            assert_eq!(status(notices), StoredStatus::Queued, "{notices}");
+        }
+        for notices in ["frF", "fFr", "rfF", "rFf", "Ffr", "Frf"] {
+            assert_eq!(status(notices), StoredStatus::Failed, "{notices}");
+        }
+    }
+
+    #[test]
+    fn reads_records_with_unknown_fields() {
+        let stored = serde_json::json!({
+            "status": "queued", "tenant": "/", "queue": "jobs", "type": "job", "attempt": 0, "redrives": 0,
+            "retention_seconds": 604_800, "submitted_at": NOW, "updated_at": NOW, "later": true,
+        });
+        assert_eq!(decode::<Record>(&encode(&stored).unwrap()).unwrap(), queued());
+    }
+}

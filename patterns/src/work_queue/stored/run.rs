@@ -1,0 +1,271 @@
+//! One delivery of a stored task in a worker, from its start until it is settled.
+
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, Ordering},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use postrider_core::{ErrorKind, Escaped, Result};
+use tokio::runtime::Handle;
+
+use super::{
+    StoredStatus,
+    presence::ActiveRuns,
+    record::{Holder, Outcome, Output, Record},
+    records::{Records, Versioned},
+};
+use crate::{
+    codec::{Codec, CodecError, Limits},
+    consumer::{
+        CompleteKey, Context, Disposition, DurableKey, ProgressCallback, StoreWait, TaskResult,
+    },
+    error::{ErrorClass, HandlerError, codes},
+    store::Changes,
+    work_queue::{cancellation::CancelledTasks, report},
+};
+
+/// What all runs of a worker share.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) records: Records,
+    pub(super) runs: Arc<ActiveRuns>,
+    pub(super) cancelled: Arc<CancelledTasks>,
+    pub(super) max_result_bytes: usize,
+}
+
+/// If it is dropped before it is settled, the task is recorded as queued.
+#[derive(Debug)]
+pub(in crate::work_queue) struct Run(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    shared: Arc<Shared>,
+    id: String,
+    holder: Holder,
+    codec: Codec,
+    wait: StoreWait,
+    /// The record as this run has last seen it, which saves a read.
+    known: Mutex<Option<Versioned>>,
+    is_settled: AtomicBool,
+}
+
+/// Repeats an operation while the store fails. Only damaged data is the fault of the task.
+pub(super) async fn patiently<T, F>(
+    wait: &mut StoreWait,
+    operation: impl Fn() -> F,
+) -> Result<T, HandlerError>
+where
+    F: Future<Output = Result<T>>,
+{
+    loop {
+        match operation().await {
+            Ok(output) => return Ok(output),
+            Err(error) if error.kind() == ErrorKind::Invalid => return Err(error.into()),
+            Err(error) => {
+                wait.after(HandlerError::new(ErrorClass::Unavailable, error.to_string())).await?;
+            }
+        }
+    }
+}
+
+/// Returns how to settle a task after an error of [`patiently`].
+pub(super) fn give_up(error: HandlerError) -> Disposition {
+    if error.is_released() { Disposition::Release } else { Disposition::DeadLetter(error) }
+}
+
+/// Extracts the result from the final report of a completed task.
+pub(super) fn outcome(codec: Codec, report: &[u8], max_bytes: usize) -> Outcome {
+    let body = report::result_of(codec, report).map_err(|error| unencodable(&error))?;
+    body.map(|body| Output::within(codec, body, max_bytes)).transpose()
+}
+
+fn unencodable(error: &CodecError) -> HandlerError {
+    let code = match error {
+        CodecError::TooLarge { .. } => codes::RESULT_TOO_LARGE,
+        _ => codes::RESULT_UNSENDABLE,
+    };
+    HandlerError::invalid(format!("the result cannot be encoded: {error}")).with_code(code)
+}
+
+impl Run {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        id: &str,
+        codec: Codec,
+        wait: StoreWait,
+        assumed: Option<Versioned>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            holder: shared.runs.add(),
+            shared: Arc::clone(shared),
+            id: id.to_owned(),
+            codec,
+            wait,
+            known: Mutex::new(assumed),
+            is_settled: AtomicBool::new(false),
+        }))
+    }
+
+    pub(super) fn holder(&self) -> Holder {
+        self.0.holder
+    }
+
+    /// Changes the record, and returns it as it is afterwards.
+    pub(super) async fn update(
+        &self,
+        wait: &mut StoreWait,
+        change: impl Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync,
+    ) -> Result<Option<Record>, HandlerError> {
+        let Inner { shared, id, .. } = &*self.0;
+        let update = || {
+            let known = self.0.known().take();
+            shared.records.update_from(id, known, &change)
+        };
+        let current = patiently(wait, update).await?;
+        self.0.known().clone_from(&current);
+        Ok(current.map(|current| current.record))
+    }
+
+    pub(super) fn set_settled(&self) {
+        self.0.is_settled.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets the handler commit the result, and report its progress to the store as well as to `tracked`.
+    pub(in crate::work_queue) fn attach(
+        &self,
+        context: Context,
+        tracked: Option<ProgressCallback>,
+    ) -> Context {
+        let (runs, holder) = (Arc::clone(&self.0.shared.runs), self.0.holder);
+        let progress: ProgressCallback = Arc::new(move |fraction, message| {
+            runs.set_progress(holder, fraction, message);
+            tracked.iter().for_each(|report| report(fraction, message));
+        });
+        let result = TaskResult { codec: self.0.codec, key: Arc::clone(&self.0) as _ };
+        context.with_progress(Some(progress)).with_task_result(result)
+    }
+
+    /// Stores the result of the handler. Call it before any middleware marks the message as handled, because the handler
+    /// would not run again after a crash.
+    pub(in crate::work_queue) async fn save(
+        &self,
+        report: Option<&Result<Bytes, CodecError>>,
+    ) -> Result<(), HandlerError> {
+        let outcome = match report {
+            Some(Ok(report)) => outcome(self.0.codec, report, self.0.shared.max_result_bytes),
+            Some(Err(error)) => Err(unencodable(error)),
+            None => Ok(None),
+        };
+        if let Err(error) = &outcome {
+            tracing::error!(error = %Escaped(error), "task completed, but its result is not stored");
+        }
+        self.update(&mut self.0.wait.clone(), |record, now| record?.complete(&outcome, now))
+            .await?;
+        self.set_settled();
+        Ok(())
+    }
+
+    /// Records how the message is going to be settled, and corrects that if the task has ended otherwise. Dead letters are
+    /// recorded after they are stored.
+    pub(in crate::work_queue) async fn settle(&self, disposition: Disposition) -> Disposition {
+        if self.0.is_settled.load(Ordering::Relaxed) {
+            return Disposition::Ack;
+        }
+        let Inner { shared, id, holder, .. } = &*self.0;
+        let has_failed = matches!(disposition, Disposition::Retry(_) | Disposition::DeadLetter(_));
+        let change = |record: Option<&Record>, now| {
+            let record = record?;
+            let is_cancelled = record.has_cancellation || shared.cancelled.contains(id);
+            match disposition {
+                Disposition::Ack => record.complete(&Ok(None), now),
+                _ if has_failed && is_cancelled => record.end(StoredStatus::Cancelled, now),
+                Disposition::DeadLetter(_) => None,
+                _ if record.holder != Some(*holder) => None,
+                Disposition::Retry(_) => Some(record.waiting(StoredStatus::Retrying, now)),
+                _ => Some(record.waiting(StoredStatus::Queued, now)),
+            }
+        };
+        let mut wait = self.0.wait.clone();
+        let status = match self.update(&mut wait, change).await {
+            Ok(record) => record.map(|record| record.status),
+            Err(error) => return give_up(error),
+        };
+        self.set_settled();
+        match (status, disposition) {
+            // The handler has failed after its commit, or another worker was faster.
+            (Some(StoredStatus::Done | StoredStatus::Duplicate), _) => Disposition::Ack,
+            (Some(StoredStatus::Cancelled), disposition) => {
+                shared.cancelled.add(id);
+                disposition
+            }
+            // The outage is the likely cause of the failure.
+            (_, Disposition::Retry(_)) if wait.has_waited() => Disposition::Release,
+            (_, Disposition::DeadLetter(error))
+                if wait.has_waited() && error.class().is_retryable() =>
+            {
+                Disposition::Release
+            }
+            (_, disposition) => disposition,
+        }
+    }
+
+    /// Returns the final report for the handle of a task that is also tracked.
+    pub(in crate::work_queue) fn report(&self) -> Result<Bytes, CodecError> {
+        let known = self.0.known();
+        let record = known.as_ref().map(|known| &known.record);
+        let attempt = record.map_or(1, |record| record.attempt);
+        match record.and_then(|record| record.result.as_ref()) {
+            Some(result) => report::encode_with_result(self.0.codec, attempt, &result.body),
+            None => report::encode_done::<()>(self.0.codec, Limits::default(), attempt, None),
+        }
+    }
+}
+
+impl Inner {
+    fn known(&self) -> MutexGuard<'_, Option<Versioned>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.0.shared.runs.remove(self.0.holder);
+        if self.0.is_settled.load(Ordering::Relaxed) {
+            return;
+        }
+        // A handler may be dropped outside of the runtime.
+        let Ok(runtime) = Handle::try_current() else { return };
+        let run = Arc::clone(&self.0);
+        runtime.spawn(async move {
+            let release = |record: &Record, now| {
+                (record.holder == Some(run.holder)).then(|| record.waiting(StoredStatus::Queued, now))
+            };
+            if let Err(error) = run.shared.records.update(&run.id, release).await {
+                tracing::debug!(error = %Escaped(&error), "interrupted task not recorded; its lease will expire");
+            }
+        });
+    }
+}
+
+#[async_trait]
+impl DurableKey for Inner {
+    async fn read(&self) -> Result<Option<CompleteKey>, HandlerError> {
+        // The handler is about to change the record.
+        self.known().take();
+        let (shared, id) = (Arc::clone(&self.shared), self.id.clone());
+        let current = patiently(&mut self.wait.clone(), || shared.records.read(&id)).await?;
+        let is_open = |it: &Versioned| !it.record.status.is_final() && !it.record.has_cancellation;
+        let Some(Versioned { record, version }) = current.filter(is_open) else {
+            let why = "the task was cancelled, or has been completed already";
+            return Err(HandlerError::new(ErrorClass::Cancelled, why));
+        };
+        Ok(Some(Box::new(move |reply| {
+            let within = |(codec, body)| Output::within(codec, body, shared.max_result_bytes);
+            let done = record.done(&Ok(reply.map(within).transpose()?), shared.records.now());
+            Ok(Some(Changes::new().item(done.put(&id, Some(version))?)))
+        })))
+    }
+}

@@ -1,0 +1,328 @@
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+use super::{
+    CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery,
+    keeper::{Keeper, Role},
+    marks::is_key,
+    presence::{LEASE, Presence},
+    record::Record,
+    records::{Records, Versioned},
+    waiters::{Seen, Waiters},
+};
+use crate::{
+    message::MessageId,
+    store::{ItemQuery, Store, Tenant, Tenants, kinds::TASK},
+    work_queue::TaskError,
+};
+
+/// How long the first read of a queue's task waits for the broker.
+const CATCH_UP_TIME: Duration = Duration::from_secs(2);
+
+/// The notice of a redrive that has just returned may still be on its way.
+const REDRIVE_TIME: Duration = Duration::from_millis(50);
+
+const LIST_PAGE: usize = 200;
+
+/// The number of records that one call of `list` reads at most.
+const MAX_SCANNED: usize = 10_000;
+
+/// Reads, awaits and cancels [stored](crate::SubmitOptions::stored) tasks by their IDs, in any process. Clones share
+/// their background work.
+///
+/// # Example: await a result in another process
+///
+/// ```
+/// use std::sync::Arc;
+/// use postrider_core::Transport;
+/// use postrider_patterns::{Store, SubmitOptions, Task, TaskWithResult, Tasks, WorkQueue, Worker};
+/// use postrider_patterns::store::InMemoryStore;
+/// use postrider_transport_inmemory::InMemory;
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Square(u32);
+/// impl Task for Square { const TYPE: &'static str = "square"; }
+/// impl TaskWithResult for Square { type Output = u32; }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+/// let _worker = Worker::new("square")
+///     .store(&store)
+///     .on_result(|Square(number), _| async move { Ok(number * number) })
+///     .start(&transport)
+///     .await?;
+/// let queue = WorkQueue::builder(&transport).store(&store).connect().await?;
+/// let id = queue.submit_with(&Square(7), SubmitOptions::default().stored()).await?;
+///
+/// assert_eq!(Tasks::new(&store).result::<u32>(&id).await?, 49);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Tasks {
+    records: Records,
+    tenant: Option<Tenant>,
+    waiters: Arc<Waiters>,
+    broker: Option<Arc<Broker>>,
+}
+
+#[derive(Debug)]
+struct Broker {
+    transport: Arc<dyn Transport>,
+    tenant: Tenant,
+    /// By the name of the task queue.
+    keepers: Mutex<HashMap<String, Keeper>>,
+}
+
+impl Broker {
+    fn keepers(&self) -> MutexGuard<'_, HashMap<String, Keeper>> {
+        self.keepers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Tasks {
+    /// Creates a client for the tasks of all tenants. It needs no broker.
+    #[must_use]
+    pub fn new(store: &Arc<dyn Store>) -> Self {
+        let records = Records { store: Arc::clone(store), env: None };
+        Self { records, tenant: None, waiters: Waiters::new(store), broker: None }
+    }
+
+    /// Uses the tenant and the clock of a transport. The client then also records what the broker has dead-lettered, in
+    /// the queues of the tasks that it reads. Otherwise that needs a running worker or [`WorkQueue`](crate::WorkQueue).
+    #[must_use]
+    pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
+        let (transport, tenant) = (Arc::clone(transport), Tenant::of(transport));
+        (self.records.env, self.tenant) = (Some(transport.env().clone()), Some(tenant.clone()));
+        self.broker = Some(Arc::new(Broker { transport, tenant, keepers: Mutex::default() }));
+        self
+    }
+
+    /// Hides the tasks of other tenants, except those that were [reassigned](Tenants::reassign) to this one.
+    #[must_use]
+    pub fn of_tenant(mut self, tenant: Tenant) -> Self {
+        self.tenant = Some(tenant);
+        self
+    }
+
+    /// Returns a task, or `None` if it is not stored or its retention has ended. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn get(&self, id: &MessageId) -> Result<Option<TaskInfo>> {
+        loop {
+            let Some(record) = self.read(id).await? else { return Ok(None) };
+            if !self.catch_up(&record).await {
+                return self.describe(id.clone(), record, &mut HashMap::new()).await.map(Some);
+            }
+        }
+    }
+
+    /// Waits until a task has [ended](StoredStatus::is_finished), also during an outage of the store. Cancellation safe.
+    ///
+    /// The end is noticed within a second. If this client and its clones wait for thousands of tasks, that takes longer
+    /// instead of causing more load.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if the task is not stored or its retention has ended, and lasting errors of the store.
+    pub async fn wait(&self, id: &MessageId) -> Result<TaskInfo> {
+        if !is_key(id.as_str()) {
+            return Err(not_found("wait", id));
+        }
+        let (mut changes, mut is_first) = (self.waiters.watch(id.as_str()), true);
+        loop {
+            // The sender stays while it has a receiver.
+            let _open = changes.changed().await;
+            let seen = changes.borrow_and_update().clone();
+            let record = match seen {
+                Seen::Item(item) => {
+                    self.visible(item.as_ref().map(Versioned::decode).transpose()?).await?
+                }
+                Seen::Error => self.read(id).await?,
+            };
+            let record = record.ok_or_else(|| not_found("wait", id))?;
+            let may_be_redriven =
+                std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;
+            if may_be_redriven {
+                sleep(REDRIVE_TIME).await;
+            }
+            if self.catch_up(&record).await || may_be_redriven {
+                changes = self.waiters.watch(id.as_str());
+            } else if record.status.is_finished() {
+                return Ok(TaskInfo::new(id.clone(), record));
+            }
+        }
+    }
+
+    /// [Waits](Self::wait) for a task and returns its result. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`TaskInfo::result`], and [`TaskError::Store`] for the errors of [`wait`](Self::wait).
+    pub async fn result<R: DeserializeOwned>(&self, id: &MessageId) -> Result<R, TaskError> {
+        self.wait(id).await.map_err(TaskError::Store)?.result()
+    }
+
+    /// Cancels a task. The cancellation is kept until a worker has dropped the task, however late that is.
+    ///
+    /// Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if the task is not stored or its retention has ended, and the errors of the store.
+    pub async fn cancel(&self, id: &MessageId) -> Result<CancelOutcome> {
+        self.get(id).await?.ok_or_else(|| not_found("cancel", id))?;
+        let current = self.records.update(id.as_str(), Record::cancel).await?;
+        Ok(match current.ok_or_else(|| not_found("cancel", id))?.record.status {
+            StoredStatus::Cancelled => CancelOutcome::Cancelled,
+            status if status.is_finished() => CancelOutcome::TooLate(status),
+            _ => CancelOutcome::Requested,
+        })
+    }
+
+    /// Returns tasks in the order of their IDs, which is that of their submission unless a schedule has chosen them.
+    /// Cancellation safe.
+    ///
+    /// A call reads at most 10,000 tasks, so a page can be short or empty although it has a [next](TaskPage::next) one.
+    /// Tasks that only a later release can read are left out.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the maximum of the query is 0, and the errors of the store.
+    pub async fn list(&self, query: &TaskQuery) -> Result<TaskPage> {
+        if query.max == 0 {
+            return Err(Error::new(ErrorKind::Invalid, "list", "the maximum is 0; set at least 1"));
+        }
+        let (mut page, mut presences, mut tenants) =
+            (TaskPage::default(), HashMap::new(), HashMap::new());
+        let mut items = ItemQuery::new(TASK, LIST_PAGE);
+        // No key contains NUL, and PostgreSQL refuses it.
+        let after = query.after.as_ref().and_then(|id| id.as_str().split('\0').next());
+        after.unwrap_or_default().clone_into(&mut items.after);
+        for _ in 0..MAX_SCANNED / LIST_PAGE {
+            let found = self.records.store.items(&items).await?;
+            let is_last = found.len() < LIST_PAGE;
+            for item in found {
+                if page.tasks.len() == query.max {
+                    return Ok(TaskPage { next: Some(items.after.into()), ..page });
+                }
+                items.after.clone_from(&item.key);
+                let Ok(Versioned { record, .. }) = Versioned::decode(&item) else { continue };
+                let is_visible = match tenants.entry(record.tenant.clone()) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => *new.insert(self.sees(&record.tenant).await?),
+                };
+                if is_visible && query.queue.as_ref().is_none_or(|queue| *queue == record.queue) {
+                    let task = self.describe(item.key.into(), record, &mut presences).await?;
+                    page.tasks
+                        .extend(query.status.is_none_or(|it| it == task.status).then_some(task));
+                }
+            }
+            if is_last {
+                return Ok(page);
+            }
+        }
+        Ok(TaskPage { next: Some(items.after.into()), ..page })
+    }
+
+    pub(in crate::work_queue) fn store(&self) -> &dyn Store {
+        &*self.records.store
+    }
+
+    /// Whether [`maintain`](Self::maintain) has nothing to do.
+    pub(in crate::work_queue) fn maintains(&self, queue: &str) -> bool {
+        let is_owner = |keeper: &Keeper| keeper.role != Role::Reader;
+        self.broker.as_ref().is_none_or(|broker| broker.keepers().get(queue).is_some_and(is_owner))
+    }
+
+    /// Declares the status queue of a queue to which tasks are submitted, and starts its background work.
+    pub(in crate::work_queue) async fn maintain(&self, queue: &str) -> Result<()> {
+        let Some(broker) = self.broker.as_ref().filter(|_| !self.maintains(queue)) else {
+            return Ok(());
+        };
+        let role = Role::declare(&broker.transport, queue).await?;
+        let mut keepers = broker.keepers();
+        if keepers.get(queue).is_none_or(|keeper| keeper.role == Role::Reader) {
+            keepers.insert(
+                queue.to_owned(),
+                Keeper::start(&broker.transport, &self.records, queue, role),
+            );
+        }
+        Ok(())
+    }
+
+    async fn read(&self, id: &MessageId) -> Result<Option<Record>> {
+        self.visible(self.records.read(id.as_str()).await?).await
+    }
+
+    async fn visible(&self, found: Option<Versioned>) -> Result<Option<Record>> {
+        let Some(Versioned { record, .. }) = found else { return Ok(None) };
+        Ok(self.sees(&record.tenant).await?.then_some(record))
+    }
+
+    async fn sees(&self, tenant: &Tenant) -> Result<bool> {
+        if self.tenant.as_ref().is_none_or(|own| own == tenant) {
+            return Ok(true);
+        }
+        Ok(Tenants::new(&self.records.store).successor(tenant).await? == self.tenant)
+    }
+
+    /// Starts to record the notices of a task's queue. Returns whether it did, so that `record` may be outdated.
+    async fn catch_up(&self, record: &Record) -> bool {
+        let is_affected =
+            |broker: &&Arc<Broker>| broker.tenant == record.tenant && !record.status.is_final();
+        let Some(broker) = self.broker.as_ref().filter(is_affected) else { return false };
+        let caught_up = {
+            let mut keepers = broker.keepers();
+            let start =
+                || Keeper::start(&broker.transport, &self.records, &record.queue, Role::Reader);
+            keepers.entry(record.queue.clone()).or_insert_with(start).caught_up.clone()
+        };
+        if caught_up.is_cancelled() {
+            return false;
+        }
+        let _in_time = timeout(CATCH_UP_TIME, caught_up.cancelled()).await;
+        caught_up.cancel();
+        true
+    }
+
+    /// Adds what the worker of a running task knows. If it has vanished, the broker has queued the task again.
+    async fn describe(
+        &self,
+        id: MessageId,
+        record: Record,
+        presences: &mut HashMap<Uuid, Presence>,
+    ) -> Result<TaskInfo> {
+        let (holder, mut task) = (record.holder, TaskInfo::new(id, record));
+        let Some(holder) = holder else { return Ok(task) };
+        let presence = match presences.entry(holder.worker) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Presence::read(&self.records, holder.worker).await?),
+        };
+        let now = self.records.now();
+        if now - task.updated_at < LEASE || presence.is_running(holder, now) {
+            task.progress = presence.progress(holder);
+        } else {
+            task.status = StoredStatus::Queued;
+        }
+        Ok(task)
+    }
+}
+
+fn not_found(operation: &'static str, id: &MessageId) -> Error {
+    let why = "no task with this ID is stored; it was not submitted as stored, or its retention has ended";
+    Error::new(ErrorKind::NotFound, operation, why).with_context("task", Escaped(id).to_string())
+}

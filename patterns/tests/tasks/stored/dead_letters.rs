@@ -1,0 +1,133 @@
+//! Stored tasks that are dead-lettered and redriven.
+
+use std::time::Duration;
+
+use postrider_patterns::{
+    DeadLetterFilter, HandlerError, RedriveOptions, StoredStatus, SubmitOptions, TaskError, Tasks,
+    WorkQueue, codes,
+};
+use tokio::time::sleep;
+
+use super::{Setup, stored};
+use crate::support::{
+    HOUR, Job, Patterns, SECOND, World, in_time, ready, receive, remove_queue, tests,
+    wait_for_dead_letters, wait_for_ready,
+};
+
+tests! {
+    any_broker:
+        expired_task_fails_without_a_worker_and_continues_after_a_redrive,
+        failed_task_can_be_edited_and_redriven,
+        dead_letter_is_kept_although_its_queue_was_missing;
+    in_memory:
+        task_fails_at_the_delivery_limit,
+        client_catches_up_with_the_broker,
+        other_dead_letters_are_not_copied,
+        task_can_be_redriven_after_its_retention;
+}
+
+const TTL: Duration = Duration::from_millis(20);
+
+async fn expired_task_fails_without_a_worker_and_continues_after_a_redrive(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit_with(4, stored().with_ttl(TTL)).await;
+    let failed = in_time(setup.tasks.result::<u32>(&id)).await;
+    assert!(
+        matches!(&failed, Err(TaskError::Failed(error)) if error.code() == codes::EXPIRED),
+        "{failed:?}"
+    );
+
+    let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
+    wait_for_dead_letters(&dead_letters, 1).await;
+    let report = dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+    assert_eq!(report.unwrap().done, 1);
+    assert_eq!(setup.wait_for(&id, StoredStatus::Queued).await.error, None);
+    let _running = setup.start_doubling().await;
+    assert_eq!(setup.result(&id).await, 8);
+}
+
+async fn failed_task_can_be_edited_and_redriven(world: &World) {
+    let setup = Setup::new(world).await;
+    let worker = setup.worker().on_result(|job: Job, _| async move {
+        job.number
+            .checked_sub(2)
+            .ok_or_else(|| HandlerError::invalid(format!("only {}", job.number)))
+    });
+    let running = setup.start(worker).await;
+    let id = setup.submit(0).await;
+    let dead_letters = world.dead_letters(&setup.transport, running.queue());
+    for number in 1..=2 {
+        let expected = format!("only {}", number - 1);
+        in_time(async {
+            while setup.get(&id).await.error.is_none_or(|error| error.message() != expected) {
+                sleep(TTL).await;
+            }
+        })
+        .await;
+        let dead = wait_for_dead_letters(&dead_letters, 1).await.remove(0);
+        let edited = format!(r#"{{"type": "job", "params": {{"number": {number}}}}}"#);
+        let report = dead_letters.redrive_edited(&dead, &edited, RedriveOptions::default()).await;
+        assert_eq!(report.unwrap().done, 1);
+    }
+    assert_eq!(setup.wait_for(&id, StoredStatus::Done).await.result::<u32>().unwrap(), 0);
+}
+
+/// The copy for the status queue must not pass for the dead letter.
+async fn dead_letter_is_kept_although_its_queue_was_missing(world: &World) {
+    let setup = Setup::new(world).await;
+    let worker = setup.worker().on(|_: Job, _| async { Err(HandlerError::invalid("no")) });
+    let running = setup.start(worker).await;
+    let dead_letters = world.dead_letters(&setup.transport, running.queue());
+    remove_queue(&*setup.transport, dead_letters.queue().to_owned()).await;
+    setup.wait_for(&setup.submit(1).await, StoredStatus::Failed).await;
+    wait_for_dead_letters(&dead_letters, 1).await;
+}
+
+async fn task_fails_at_the_delivery_limit(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit(1).await;
+    let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
+    while dead_letters.count().await.unwrap() == 0 {
+        let connection = world.connect().await;
+        let worker = setup.worker().on(|_: Job, _| std::future::pending());
+        let _crashing = worker.start(&connection.transport).await.unwrap();
+        sleep(SECOND).await;
+        connection.cut().await;
+    }
+    let error = setup.wait_for(&id, StoredStatus::Failed).await.error.unwrap();
+    assert_eq!(error.code(), codes::DELIVERY_LIMIT);
+}
+
+async fn client_catches_up_with_the_broker(world: &World) {
+    let setup = Setup::new(world).await;
+    let queue = WorkQueue::builder(&setup.transport).store(&setup.store).connect().await.unwrap();
+    let id = queue.submit_with(&Job { number: 1 }, stored().with_ttl(SECOND)).await.unwrap();
+    drop(queue);
+    sleep(HOUR).await;
+    assert_eq!(setup.get(&id).await.status, StoredStatus::Queued);
+    let task = Tasks::new(&setup.store).on(&setup.transport).get(&id).await.unwrap().unwrap();
+    assert_eq!(task.status, StoredStatus::Failed);
+}
+
+async fn other_dead_letters_are_not_copied(world: &World) {
+    let setup = Setup::new(world).await;
+    setup.start_doubling().await.stop(SECOND).await;
+    setup.submit_with(1, SubmitOptions::default().with_ttl(TTL)).await;
+    let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
+    wait_for_ready(&*setup.transport, dead_letters.queue(), 1).await;
+    assert_eq!(ready(&*setup.transport, &format!("{}.status", world.job_queue())).await, 0);
+    assert!(!receive(&*setup.transport, dead_letters.queue()).await.info().redelivered);
+}
+
+async fn task_can_be_redriven_after_its_retention(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit_with(3, SubmitOptions::default().stored_for(HOUR).with_ttl(TTL)).await;
+    sleep(2 * HOUR).await;
+    assert!(setup.tasks.get(&id).await.unwrap().is_none());
+    let _running = setup.start_doubling().await;
+    let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
+    let report = dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+    assert_eq!(report.unwrap().done, 1);
+    sleep(SECOND).await;
+    assert_eq!(setup.result(&id).await, 6);
+}
