@@ -5,6 +5,7 @@
 //! | [`rpc`] | request/response |
 //! | [`pubsub`] | publish/subscribe, optionally ordered by key |
 //! | [`work_queue`] | tasks for competing workers |
+//! | [`schedule`] | tasks, events and sagas at the times of a cron expression or an interval |
 //! | [`streaming`] | large payloads in chunks |
 //! | [`outbox`] | messages that are published if, and only if, a transaction succeeds |
 //! | [`saga`] | transactions across services, undone if they fail |
@@ -81,6 +82,7 @@ pub mod pubsub;
 pub mod routing;
 pub mod rpc;
 pub mod saga;
+pub mod schedule;
 pub mod service;
 pub mod store;
 pub mod streaming;
@@ -120,6 +122,7 @@ pub use rpc::{
     RpcClientBuilder, RpcClientStats, RpcServer, ServiceDescription, StreamOptions,
 };
 pub use saga::{RunningSagas, Saga, SagaClient, Sagas};
+pub use schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use service::{
     PartHealth, PartPlan, PartReport, PartState, RunningService, Service, ServiceHealth,
     ServiceMonitor, ServicePhase, ServicePlan, ServiceReport,

@@ -3,13 +3,14 @@
 use std::{fs, path::Path};
 
 /// The modules of the crate, from the lowest layer to the highest.
-const LAYERS: [&[&str]; 8] = [
+const LAYERS: [&[&str]; 9] = [
     &["codec", "message", "store"],
     &["error", "io", "telemetry"],
     &["consumer", "idempotency"],
     &["dead_letters", "decoder", "middleware"],
     &["config", "discovery", "outbox", "pubsub", "rpc", "streaming", "work_queue"],
     &["cqrs", "event_sourcing", "routing", "saga"],
+    &["schedule"],
     &["service"],
     &["operations"],
 ];

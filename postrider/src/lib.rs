@@ -73,6 +73,7 @@ pub use postrider_core as core;
 pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
 pub use postrider_patterns::saga::{Saga, Sagas};
+pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{
     CallOptions, Changes, Codec, CommandBus, Context, DeadLetters, Defaults, ErrorClass, Event,
     EventBus, HandlerError, Incoming, Middleware, Naming, Next, OutboxRelay, Outgoing, Page,
@@ -85,7 +86,7 @@ pub use postrider_patterns::{
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, decoder, discovery, error, event_sourcing,
     idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga,
-    service, store, streaming, work_queue,
+    schedule, service, store, streaming, work_queue,
 };
 
 #[doc(hidden)]

@@ -1,18 +1,22 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Escaped, PublisherOptions, Result, Transport};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{Hold, batch::Outlet, leader::Leader, session::Link};
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
-    store::{Lane, OutboxQuery, Store, Tenant, Tenants, kinds::OUTBOX},
+    store::{Lane, OutboxQuery, Store, Tenant, Tenants, kinds::OUTBOX, needs_polling},
 };
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
 
 /// A store that takes longer to answer is assumed to have a backlog, so that it does not delay a start.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a relay that may rest checks whether its outbox is empty.
+const REST_AFTER: Duration = Duration::from_millis(400);
 
 /// Publishes the messages in the outbox of a [`Store`], and deletes them after the broker has confirmed them.
 ///
@@ -57,18 +61,26 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct OutboxRelay {
     store: Arc<dyn Store>,
     lease: Duration,
+    may_rest: bool,
 }
 
 impl OutboxRelay {
     /// Creates a relay for the outbox of `store`.
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        Self { store: Arc::clone(store), lease: Duration::from_secs(10) }
+        Self { store: Arc::clone(store), lease: Duration::from_secs(10), may_rest: false }
     }
 
     /// Sets the time after which another relay takes over from a process that has crashed, at least 1 second. Default: 10
     /// seconds.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease;
+        self
+    }
+
+    /// Lets the relay rest while the outbox of a store in memory is empty. Renewing its leases would take minutes for
+    /// each year of virtual time.
+    pub(crate) const fn resting(mut self) -> Self {
+        self.may_rest = true;
         self
     }
 
@@ -105,7 +117,8 @@ impl OutboxRelay {
     ) -> Result<Running> {
         self.check()?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
-        let (Self { store, lease }, tenant) = (self, Tenant::of(transport));
+        let (Self { store, lease, may_rest }, tenant) = (self, Tenant::of(transport));
+        let rests = may_rest && !needs_polling(&*store);
         if !hold.is_released() && !may_have_backlog(&*store, &tenant).await {
             hold.release();
         }
@@ -114,12 +127,13 @@ impl OutboxRelay {
         let lanes = [Lane::new(tenant.clone(), "")];
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());
         let outlet = Arc::new(Outlet::new(transport, publisher).await);
-        let link = Link { store, outlet, env, counters: Arc::clone(&counters) };
-        let leader = Leader::new(link, tenant, lease);
+        let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
+        let leader = Leader::new(link, tenant.clone(), lease);
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {
                 match stop.run_until_cancelled(hold.released()).await {
+                    Some(()) if rests => run_on_demand(&leader, &*store, &tenant, &stop).await,
                     Some(()) => leader.run(&stop).await,
                     None if hold.is_for_service() => Ok(()),
                     // Otherwise a program that always ends within the grace would never publish.
@@ -129,7 +143,7 @@ impl OutboxRelay {
             let error = tokio::select! {
                 biased;
                 () = abort.cancelled() => None,
-                never = tenants.stay_present(OUTBOX, &lanes) => match never {},
+                never = tenants.stay_present(OUTBOX, &lanes), if !rests => match never {},
                 ended = relay => ended.err(),
             };
             if let Some(error) = &error {
@@ -140,6 +154,40 @@ impl OutboxRelay {
         };
         Ok(Running::spawn("outbox", counters, None, &control, task))
     }
+}
+
+/// Runs a relay only while its outbox has messages.
+async fn run_on_demand(
+    leader: &Leader,
+    store: &dyn Store,
+    tenant: &Tenant,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let mut work = store.subscribe();
+    while !stop.is_cancelled() {
+        if !may_have_backlog(store, tenant).await {
+            tokio::select! {
+                Ok(()) = work.changed() => {}
+                () = stop.cancelled() => {}
+            }
+            continue;
+        }
+        let rest = stop.child_token();
+        let rest_when_empty = async {
+            loop {
+                sleep(REST_AFTER).await;
+                if !may_have_backlog(store, tenant).await {
+                    rest.cancel();
+                }
+            }
+        };
+        tokio::select! {
+            ended = leader.run(&rest) => ended?,
+            () = rest_when_empty => {}
+        }
+        leader.release().await;
+    }
+    Ok(())
 }
 
 async fn may_have_backlog(store: &dyn Store, tenant: &Tenant) -> bool {

@@ -60,8 +60,8 @@ fn part(
     let working = if pause.is_paused() { "paused" } else { PartState::Consuming.as_str() };
     let mut states = health.parts.iter().filter(|it| it.part == entry.name).map(|it| &it.state);
     let state = states.find(|it| !matches!(it, PartState::Consuming));
-    // The relay of sagas would count their events as sagas.
-    let is_counted = |it: &&Gauge| entry.phase == Phase::Relays || !is_relay(entry.phase, it);
+    // The relay of sagas or a scheduler would count messages as sagas or ticks.
+    let is_counted = |it: &&Gauge| entry.gauges.len() == 1 || !is_relay(entry.phase, it);
     let stats = entry.gauges.iter().filter(is_counted).map(|it| it.counters.stats());
     let stats = stats.fold(RunStats::default(), RunStats::plus);
     let last_error = entry.gauges.iter().filter_map(|it| it.counters.last_failure.get()).max();

@@ -98,6 +98,7 @@ fn health_of(service: &ServiceHealth) -> InstanceHealth {
             match it.kind {
                 ProblemKind::Projection => Some("a projection makes no progress"),
                 ProblemKind::Saga => Some("a saga makes no progress"),
+                ProblemKind::Schedule => Some("a schedule fails"),
                 ProblemKind::Outbox => Some("messages stay in the outbox"),
                 _ => None,
             }

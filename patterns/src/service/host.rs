@@ -27,6 +27,7 @@ use crate::{
     routing::{Aggregator, Router, Splitter},
     rpc::RpcServer,
     saga::{RunningSagas, Sagas},
+    schedule::Scheduler,
     store::Store,
     streaming::StreamReceiver,
     work_queue::Worker,
@@ -110,6 +111,12 @@ impl Service {
     /// Adds a relay of an outbox, named `outbox`.
     pub fn outbox(self, relay: OutboxRelay) -> Self {
         self.add(relay)
+    }
+
+    /// Adds schedules, named `scheduler`. They start after the workers, subscriptions and sagas. A schedule that fails is
+    /// a problem of the service, which stays ready.
+    pub fn scheduler(self, scheduler: Scheduler) -> Self {
+        self.add(scheduler)
     }
 
     /// Adds a projection of events, named `projection {name}`.

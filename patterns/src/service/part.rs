@@ -47,7 +47,9 @@ pub(super) trait Part: Send {
 
     /// Returns why an operator cannot pause the part.
     fn pause_refusal(&self) -> Option<&'static str> {
-        Some("only workers, durable subscriptions, routers, splitters and projections can wait")
+        Some(
+            "only workers, durable subscriptions, routers, splitters, projections and schedulers can wait",
+        )
     }
 
     /// Declares what must exist before any part publishes, because messages would be lost without it.

@@ -18,6 +18,7 @@ use crate::{
     routing::{Aggregator, Flow, Router, Splitter},
     rpc::RpcServer,
     saga::{RunningSagas, SagaClient, SagaWatch, Sagas},
+    schedule::{RunningScheduler, Scheduler},
     store::Store,
     streaming::StreamReceiver,
     work_queue::Worker,
@@ -115,6 +116,47 @@ impl Part for OutboxRelay {
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {
         starting(async move { (*self).start(&transport).await })
+    }
+}
+
+impl Part for Scheduler {
+    fn name(&self) -> String {
+        "scheduler".to_owned()
+    }
+
+    /// It contains a relay, which may be the one that publishes the last messages of handlers.
+    fn phase(&self) -> Phase {
+        Phase::Relays
+    }
+
+    fn pause_refusal(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
+        self.plan(transport)
+    }
+
+    fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {
+        starting(async move { (*self).start(&transport).await })
+    }
+}
+
+impl Started for RunningScheduler {
+    fn gauges(&self) -> Vec<Gauge> {
+        self.gauges()
+    }
+
+    fn work(&self) -> Option<Work> {
+        Some(Work::Schedules(self.troubles()))
+    }
+
+    fn stop(
+        self: Box<Self>,
+        deadline: Duration,
+        abort: &CancellationToken,
+    ) -> BoxFuture<'_, StopReport> {
+        Box::pin(self.stop_or(deadline, abort))
     }
 }
 

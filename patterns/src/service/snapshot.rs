@@ -135,7 +135,7 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// The name of the affected part, if it concerns only one.
     pub part: Option<String>,
-    /// What to repair: the name of a queue or projection, or the ID of a saga.
+    /// What to repair: the name of a queue, projection or schedule, or the ID of a saga.
     pub subject: Option<String>,
     /// A sentence with the cause. It can contain text of messages.
     pub message: String,
@@ -199,6 +199,8 @@ pub enum ProblemKind {
     DeadLetters,
     /// An operator has paused a part.
     Paused,
+    /// A schedule fails, or instances define it differently.
+    Schedule,
     /// A kind of a later version.
     #[default]
     #[serde(other)]

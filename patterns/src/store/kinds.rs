@@ -31,6 +31,12 @@ pub(crate) const TASK_KEY: &str = "postrider.task_key";
 /// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.
 pub(crate) const TASK_WORKER: &str = "postrider.task_worker";
 
+/// The state of a schedule, by its tenant and name.
+pub(crate) const SCHEDULE: &str = "postrider.schedule";
+
+/// The schedules that an instance defines, by its tenant and ID.
+pub(crate) const SCHEDULER: &str = "postrider.scheduler";
+
 /// Snapshots of entities, by the name of their stream.
 pub(crate) const SNAPSHOT: &str = "snapshot";
 

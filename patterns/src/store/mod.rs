@@ -83,6 +83,11 @@ pub enum StoreFeature {
     ErasedStreams,
 }
 
+/// Whether other processes can change the store without a notification. Otherwise it is in the memory of this one.
+pub(crate) fn needs_polling(store: &dyn Store) -> bool {
+    store.poll_interval(kinds::OUTBOX) != Duration::MAX
+}
+
 /// Durable state of patterns.
 ///
 /// Errors have the kind [`Conflict`](postrider_core::ErrorKind::Conflict) if other changes came first,

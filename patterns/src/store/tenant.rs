@@ -39,6 +39,17 @@ impl Tenant {
         self.0.is_empty()
     }
 
+    /// Returns the key of an item that other tenants may have under the same name.
+    pub(crate) fn item_key(&self, name: &str) -> String {
+        format!("{}/{name}", self.0.replace('%', "%25").replace('/', "%2F"))
+    }
+
+    /// Returns the tenant and the name in an [`item_key`](Self::item_key).
+    pub(crate) fn split_item_key(key: &str) -> (Self, &str) {
+        let (tenant, name) = key.split_once('/').unwrap_or(("", key));
+        (tenant.replace("%2F", "/").replace("%25", "%").into(), name)
+    }
+
     /// Whether the addresses of both tenants mean the same queues and exchanges.
     pub(crate) fn shares_virtual_host(&self, other: &Self) -> bool {
         self.0.split(':').next() == other.0.split(':').next()
@@ -103,6 +114,14 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_of_items_keep_tenant_and_name_apart() {
+        for (tenant, name) in [("/", "a"), ("a/b", "c"), ("a", "b/c"), ("%2F", "%2F"), ("", "/")] {
+            let tenant = Tenant::named(tenant);
+            assert_eq!(Tenant::split_item_key(&tenant.item_key(name)), (tenant, name));
+        }
+    }
 
     #[test]
     fn a_virtual_host_cannot_pass_for_a_prefix() {

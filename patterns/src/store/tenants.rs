@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{
-    Backlog, Changes, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode, encode,
-    kinds::{OUTBOX, PRESENCE, SAGA, SUCCESSOR},
+    Backlog, Changes, Expected, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
+    encode,
+    kinds::{OUTBOX, PRESENCE, SAGA, SCHEDULE, SUCCESSOR},
 };
 
 /// How often an instance records its presence.
@@ -121,6 +122,8 @@ impl Tenants {
     /// Gives the sagas, messages and idempotency keys of `from` to `to`, and forgets that `from` has run. Returns the
     /// number of moved sagas and messages, including finished sagas and unpublished messages.
     ///
+    /// Schedules move too, unless `to` has one with the same name. They are not counted.
+    ///
     /// Stop the programs of `from` first. Messages keep their addresses, including a prefix. Not cancellation safe, but
     /// idempotent.
     ///
@@ -148,8 +151,23 @@ impl Tenants {
                 changes = changes.item(ItemChange::delete(PRESENCE, presence.key()));
             }
         }
-        self.store.commit(changes).await?;
+        self.store.commit(changes.and(self.move_schedules(from, to).await?)).await?;
         self.store.reassign(from, to).await
+    }
+
+    /// The tenant of a schedule is a part of its key, which [`Store::reassign`] does not change.
+    async fn move_schedules(&self, from: &Tenant, to: &Tenant) -> Result<Changes> {
+        let query = ItemQuery::new(SCHEDULE, usize::MAX).with_prefix(from.item_key(""));
+        let mut changes = Changes::new();
+        for item in self.store.items(&query).await? {
+            let key = to.item_key(Tenant::split_item_key(&item.key).1);
+            if self.store.item(SCHEDULE, &key).await?.is_none() {
+                changes = changes
+                    .item(ItemChange::put(SCHEDULE, key, item.data).expect(Expected::Absent));
+            }
+            changes = changes.item(ItemChange::delete(SCHEDULE, item.key));
+        }
+        Ok(changes)
     }
 
     /// Returns the tenant to which the work of `tenant` was last reassigned.

@@ -126,7 +126,7 @@ impl SubmitOptions {
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn check(&self, capabilities: &Capabilities) -> Result<()> {
+    pub(crate) fn check(&self, capabilities: &Capabilities) -> Result<()> {
         let refuse = |kind, message| Err(Error::new(kind, "submit", message));
         if self.delay.is_some() && self.at.is_some() {
             return refuse(ErrorKind::Invalid, "set either a delay or a time, not both");

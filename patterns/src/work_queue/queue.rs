@@ -72,6 +72,11 @@ impl WorkQueue {
         }
     }
 
+    /// Declares a queue as its first task would.
+    pub(crate) async fn declare(&self, queue: &str) -> Result<()> {
+        self.inner.declare(queue).await
+    }
+
     /// Submits a task and waits until the broker has stored it. Declares the queue if it does not exist.
     ///
     /// Not cancellation safe: if the future is dropped, the task may have been submitted.

@@ -72,6 +72,10 @@ impl RunningSagas {
         [sagas].into_iter().chain(self.tasks().iter().map(Running::gauge)).collect()
     }
 
+    pub(crate) fn check_function(&self, name: &str) -> Result<()> {
+        self.instance.function_named(name).map(drop)
+    }
+
     pub(crate) fn store(&self) -> Arc<dyn Store> {
         Arc::clone(&self.instance.store)
     }

@@ -233,6 +233,12 @@ impl Sagas {
     }
 }
 
+impl From<&Sagas> for SagasHandle {
+    fn from(sagas: &Sagas) -> Self {
+        sagas.handle()
+    }
+}
+
 impl fmt::Debug for Sagas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sagas")

@@ -51,3 +51,15 @@ impl SagasHandle {
         })
     }
 }
+
+impl From<&RunningSagas> for SagasHandle {
+    fn from(sagas: &RunningSagas) -> Self {
+        Self(watch::Sender::new(Some(sagas.clone())).subscribe())
+    }
+}
+
+impl From<&Self> for SagasHandle {
+    fn from(handle: &Self) -> Self {
+        handle.clone()
+    }
+}

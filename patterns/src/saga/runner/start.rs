@@ -129,9 +129,13 @@ impl Instance {
     }
 
     fn function(&self, start: &Start<'_>) -> Result<&SagaFunction> {
-        let name = start.name;
+        self.function_named(start.name).map_err(|error| error.with_context("saga", start.saga_id))
+    }
+
+    pub(super) fn function_named(&self, name: &str) -> Result<&SagaFunction> {
         self.functions.get(name).ok_or_else(|| {
-            start.invalid(format!("there is no saga function '{name}'; add it with `Sagas::on`"))
+            let reason = format!("there is no saga function '{name}'; add it with `Sagas::on`");
+            Error::new(ErrorKind::Invalid, "start", reason)
         })
     }
 

@@ -38,7 +38,7 @@ const OF_OUTBOX: [Gauge<OutboxSnapshot>; 3] = [
 ];
 
 /// The kinds that have a series even without a problem.
-const KINDS: [ProblemKind; 10] = [
+const KINDS: [ProblemKind; 11] = [
     ProblemKind::Broker,
     ProblemKind::Store,
     ProblemKind::Missing,
@@ -49,6 +49,7 @@ const KINDS: [ProblemKind; 10] = [
     ProblemKind::Backlog,
     ProblemKind::DeadLetters,
     ProblemKind::Paused,
+    ProblemKind::Schedule,
 ];
 
 pub(super) fn write(text: &mut String, snapshot: &ServiceSnapshot) -> fmt::Result {

@@ -1,15 +1,19 @@
-//! Reads how far the projections and sagas of a service are.
+//! Reads how far the projections, sagas and schedules of a service are.
 
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::Env;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::{INTERVAL, Output, Reading, Sample, Sampler, pause, read};
 use crate::{
     consumer::{Gauge, PauseSwitch, brief},
     event_sourcing::{Projection, ProjectionFailure, ProjectionStatus},
     saga::{SagaInfo, SagaStatus, SagaTrouble, SagaWatch},
+    schedule::Trouble,
     service::{
         problems::counted,
         snapshot::{Problem, ProblemKind, Severity},
@@ -30,6 +34,7 @@ const MAX_SAGAS: usize = 10;
 pub(in crate::service) enum Work {
     Projection(ProjectionWork),
     Sagas(SagaWatch),
+    Schedules(watch::Receiver<Vec<(String, Trouble)>>),
 }
 
 pub(in crate::service) struct ProjectionWork {
@@ -58,6 +63,7 @@ impl Sampler {
                     follow_projection(&part, &projection, &gauge, &env, &output).await;
                 }
                 Work::Sagas(sagas) => follow_sagas(&part, &sagas, &env, &output).await,
+                Work::Schedules(troubles) => follow_schedules(&part, troubles, &output).await,
             }
         })
     }
@@ -146,4 +152,29 @@ fn describe_saga(saga: &SagaInfo) -> String {
     let state = if saga.status == SagaStatus::Stuck { "is stuck" } else { "keeps failing" };
     let cause = brief(saga.trouble().unwrap_or_default());
     format!("saga '{}' ({}) {state}: {cause}", saga.id, saga.name)
+}
+
+async fn follow_schedules(
+    part: &str,
+    mut troubles: watch::Receiver<Vec<(String, Trouble)>>,
+    output: &Output<Progress>,
+) {
+    let problem = |(name, trouble): &(String, Trouble)| {
+        let (severity, what) = match trouble {
+            Trouble::Failing(error) => (Severity::Degraded, format!("fails: {error}")),
+            Trouble::Waiting(other) => (
+                Severity::Notice,
+                format!("runs as '{other}' until the instances with that definition stop"),
+            ),
+        };
+        let message = format!("schedule '{name}' {what}");
+        Problem::new(severity, ProblemKind::Schedule, message).of_part(part).about(name)
+    };
+    loop {
+        let problems = troubles.borrow_and_update().iter().map(problem).collect();
+        output.send_replace(Reading { value: None, problems });
+        if troubles.changed().await.is_err() {
+            return;
+        }
+    }
 }

@@ -1,0 +1,220 @@
+//! What a tick commits: a task, an event or a saga.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use postrider_core::{Capabilities, ConnectionState, Error, ErrorKind, Escaped, Result, Transport};
+use serde::Serialize;
+use tokio::{sync::OnceCell, time::timeout};
+use uuid::Uuid;
+
+use super::tick::Tick;
+use crate::{
+    error::PublishError,
+    pubsub::{Event, EventBus, EventVariant, Identity},
+    saga::{RunningSagas, SagaClient, SagasHandle},
+    store::{Changes, Store},
+    work_queue::{SubmitOptions, Task, Tasks, WorkQueue},
+};
+
+/// Ticks are committed also while the broker is down, so they wait no longer for their queue.
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The clients that the actions of a scheduler share. Each is connected by the first action that needs it.
+pub(super) struct Clients {
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) store: Arc<dyn Store>,
+    queue: OnceCell<WorkQueue>,
+    bus: OnceCell<EventBus>,
+}
+
+impl Clients {
+    pub(super) fn new(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Self {
+        let (transport, store) = (Arc::clone(transport), Arc::clone(store));
+        Self { transport, store, queue: OnceCell::new(), bus: OnceCell::new() }
+    }
+
+    async fn queue(&self) -> Result<&WorkQueue> {
+        self.queue.get_or_try_init(|| WorkQueue::new(&self.transport)).await
+    }
+
+    async fn bus(&self) -> Result<&EventBus> {
+        self.bus.get_or_try_init(|| EventBus::new(&self.transport)).await
+    }
+}
+
+#[async_trait]
+pub(super) trait Action: Send + Sync {
+    /// Returns the text of [`Definition::action`](super::Definition::action).
+    fn describe(&self) -> String;
+
+    /// Checks the options, without I/O.
+    fn check(&self, _capabilities: &Capabilities) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns why the end of a run cannot be known.
+    fn overlap_refusal(&self) -> Option<&'static str>;
+
+    /// Whether it declares the exchange of events.
+    fn publishes_events(&self) -> bool {
+        false
+    }
+
+    /// Connects what it needs, when the scheduler starts.
+    async fn start(&self, clients: &Clients) -> Result<()>;
+
+    /// Called before the ticks that are due together.
+    async fn prepare(&self, _clients: &Clients) {}
+
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes>;
+
+    /// Whether the run with this ID is known to be unfinished.
+    async fn is_unfinished(&self, _clients: &Clients, _id: Uuid) -> Result<bool> {
+        Ok(false)
+    }
+}
+
+type Create<T> = Box<dyn Fn(&Tick) -> T + Send + Sync>;
+
+pub(super) struct Submit<T> {
+    pub(super) options: SubmitOptions,
+    pub(super) task: Create<T>,
+}
+
+#[async_trait]
+impl<T: Task> Action for Submit<T> {
+    fn describe(&self) -> String {
+        format!("task {}", T::TYPE)
+    }
+
+    fn check(&self, capabilities: &Capabilities) -> Result<()> {
+        if self.options.at.is_some() {
+            return Err(invalid(
+                "`SubmitOptions::at` would be the same for all ticks; use a delay",
+            ));
+        }
+        self.options.check(capabilities)
+    }
+
+    fn overlap_refusal(&self) -> Option<&'static str> {
+        let advice = "submit the task with `SubmitOptions::stored`, so that its end is known";
+        self.options.retention.is_none().then_some(advice)
+    }
+
+    async fn start(&self, clients: &Clients) -> Result<()> {
+        clients.queue().await.map(drop)
+    }
+
+    /// The queue is not declared at the start, because its worker may start later and have other limits.
+    async fn prepare(&self, clients: &Clients) {
+        if clients.transport.health().state != ConnectionState::Connected {
+            return;
+        }
+        let declare = async { clients.queue().await?.declare(T::QUEUE).await };
+        if let Ok(Err(error)) = timeout(DECLARE_TIMEOUT, declare).await {
+            tracing::warn!(queue = T::QUEUE, error = %Escaped(&error), "queue of a schedule not declared");
+        }
+    }
+
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
+        let (queue, task) = (clients.queue().await?, (self.task)(tick));
+        queue
+            .outbox_as(tick.id.to_string(), T::QUEUE, T::TYPE, &task, &self.options)
+            .map_err(flatten)
+    }
+
+    async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
+        let task = Tasks::new(&clients.store).get(&id.to_string().into()).await?;
+        Ok(task.is_some_and(|task| !task.status.is_finished()))
+    }
+}
+
+pub(super) struct Publish<E>(pub(super) Create<E>);
+
+#[async_trait]
+impl<E: Event> Action for Publish<E> {
+    fn describe(&self) -> String {
+        format!("event {}", E::TYPE)
+    }
+
+    fn overlap_refusal(&self) -> Option<&'static str> {
+        Some("an event has no end; submit a stored task or start a saga instead")
+    }
+
+    fn publishes_events(&self) -> bool {
+        true
+    }
+
+    async fn start(&self, clients: &Clients) -> Result<()> {
+        clients.bus().await.map(drop)
+    }
+
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
+        let (bus, event) = (clients.bus().await?, (self.0)(tick));
+        let time = clients.transport.env().timestamp();
+        let identity = Identity { id: tick.id, time, aggregate_id: None };
+        let envelope = bus.identified_envelope(EventVariant::of(&event), identity, None);
+        let key = event.aggregate_id().unwrap_or_else(|| tick.id.to_string().into());
+        bus.to_outbox(&key, envelope.map_err(flatten)?)
+    }
+}
+
+pub(super) struct StartSaga<I> {
+    pub(super) sagas: SagasHandle,
+    pub(super) name: String,
+    pub(super) input: Create<I>,
+}
+
+impl<I> StartSaga<I> {
+    /// Does not wait for them, because a service that lacks the sagas would never start.
+    fn running(&self) -> Result<RunningSagas> {
+        let started = tokio::task::unconstrained(self.sagas.get()).now_or_never();
+        started.unwrap_or_else(|| {
+            Err(invalid(
+                "start the sagas before the scheduler, or add them with `Service::with_sagas`",
+            ))
+        })
+    }
+}
+
+#[async_trait]
+impl<I: Serialize + Send + Sync> Action for StartSaga<I> {
+    fn describe(&self) -> String {
+        format!("saga {}", self.name)
+    }
+
+    fn overlap_refusal(&self) -> Option<&'static str> {
+        None
+    }
+
+    async fn start(&self, clients: &Clients) -> Result<()> {
+        let sagas = self.running()?;
+        if !Arc::ptr_eq(&sagas.store(), &clients.store) {
+            return Err(invalid("the sagas and the scheduler must have the same store"));
+        }
+        sagas.check_function(&self.name)
+    }
+
+    async fn changes(&self, _: &Clients, tick: &Tick) -> Result<Changes> {
+        let input = (self.input)(tick);
+        self.running()?.prepare_start(&self.name, &tick.id.to_string(), &input).await
+    }
+
+    async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
+        let saga = SagaClient::new(&clients.store).status(&id.to_string()).await?;
+        Ok(saga.is_some_and(|saga| !saga.status.is_final()))
+    }
+}
+
+fn invalid(reason: &'static str) -> Error {
+    Error::new(ErrorKind::Invalid, "start", reason)
+}
+
+fn flatten(error: PublishError) -> Error {
+    match error {
+        PublishError::Transport(error) => error,
+        PublishError::Codec(error) => Error::new(ErrorKind::Invalid, "encode", error.to_string()),
+    }
+}

@@ -1,0 +1,266 @@
+//! Commits the ticks of one schedule.
+
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use futures_util::FutureExt;
+use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{
+    action::Clients,
+    builder::Checked,
+    info::{Definition, Run, Skip, SkipReason},
+    policy::{MAX_LATENESS, Missed, Overlap},
+    presence::Instances,
+    record::{Record, Request},
+    tick::{Tick, tick_id},
+};
+use crate::{
+    consumer::{Count, Counters, brief, panic_message},
+    io::Backoff,
+    store::{Changes, Item, Tenant, kinds::SCHEDULE},
+};
+
+const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+
+/// How often a tick that waits for the previous run looks at it.
+const OVERLAP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The ticks of one turn, so that a long catch-up does not delay other schedules.
+const MAX_TICKS: usize = 100;
+
+/// What the schedules of an instance share.
+pub(super) struct Shared {
+    pub(super) clients: Clients,
+    pub(super) tenant: Tenant,
+    pub(super) env: Env,
+    pub(super) counters: Arc<Counters>,
+}
+
+/// Why a schedule does not run as this instance defines it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Trouble {
+    Failing(String),
+    /// Other instances run this definition.
+    Waiting(Definition),
+}
+
+/// A schedule in a running instance.
+pub(super) struct Entry {
+    pub(super) schedule: Checked,
+    pub(super) key: String,
+    pub(super) trouble: Option<Trouble>,
+    backoff: Backoff,
+    /// When this instance tries a failed tick again.
+    retry_at: Option<Instant>,
+}
+
+impl Entry {
+    pub(super) fn new(schedule: Checked, tenant: &Tenant) -> Self {
+        let key = tenant.item_key(&schedule.name);
+        Self { schedule, key, trouble: None, backoff: FAILURE_BACKOFF, retry_at: None }
+    }
+
+    /// Brings the record up to date and, if `may_run`, commits what is due. Returns the time until there is more to do.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store, with `Conflict` if another process has changed the item.
+    pub(super) async fn turn(
+        &mut self,
+        shared: &Shared,
+        item: Option<&Item>,
+        may_run: bool,
+    ) -> Result<Duration> {
+        let mut record = match Record::decode(item) {
+            Ok(record) => record,
+            Err(error) => {
+                self.report(Some(Trouble::Failing(error.to_string())));
+                return Ok(Duration::MAX);
+            }
+        };
+        if let Some(other) = self.register(shared, &mut record).await? {
+            self.report(Some(Trouble::Waiting(other)));
+            return Ok(Duration::MAX);
+        }
+        let mut wait = Duration::MAX;
+        if may_run {
+            if let Some(request) = record.requested {
+                self.run_manually(shared, &mut record, request).await?;
+            }
+            if !record.is_paused {
+                wait = self.run_due(shared, &mut record).await?;
+            }
+        }
+        self.report(record.failure.filter(|_| !record.is_paused).map(Trouble::Failing));
+        Ok(wait)
+    }
+
+    /// Puts the own definition in force, unless a running instance has the stored one. Returns that one then.
+    ///
+    /// So the releases of a rolling deploy never both run, and neither needs to know which is newer.
+    async fn register(&self, shared: &Shared, record: &mut Record) -> Result<Option<Definition>> {
+        let Checked { name, definition, timing, .. } = &self.schedule;
+        let (now, before) = (shared.env.timestamp(), record.clone());
+        if before.definition.as_ref() != Some(definition) {
+            if let Some(other) = &before.definition {
+                let instances =
+                    Instances::read(&*shared.clients.store, &shared.tenant, now).await?;
+                if instances.definitions(name).any(|it| it == other) {
+                    return Ok(before.definition);
+                }
+            }
+            record.redefine(definition);
+        }
+        record.plan(timing, now);
+        if *record != before {
+            self.commit(shared, record, Changes::new()).await?;
+            tracing::info!(schedule = name, %definition, next = ?record.next, "schedule planned");
+        }
+        Ok(None)
+    }
+
+    /// A manual run is tried once, so that it does not surprise after the cause of its failure was removed.
+    async fn run_manually(
+        &self,
+        shared: &Shared,
+        record: &mut Record,
+        Request { id, time }: Request,
+    ) -> Result<()> {
+        self.schedule.action.prepare(&shared.clients).await;
+        record.requested = None;
+        let tick = self.tick(id, time, true);
+        self.run(shared, record, record.clone(), &tick).await.map(drop)
+    }
+
+    async fn run_due(&mut self, shared: &Shared, record: &mut Record) -> Result<Duration> {
+        let Shared { env, clients, tenant, .. } = shared;
+        if record.failure.is_none() {
+            (self.backoff, self.retry_at) = (FAILURE_BACKOFF, None);
+        }
+        let Checked { name, timing, action, missed, overlap, .. } = &self.schedule;
+        let now = env.timestamp();
+        let Some(first) = record.next.filter(|next| *next <= now) else {
+            return Ok(time_until(record.next, env));
+        };
+        if let Some(retry_at) = self.retry_at.filter(|at| *at > env.now()) {
+            return Ok(retry_at - env.now());
+        }
+        action.prepare(clients).await;
+        for time in timing.latest(first, now, missed.max_ticks()).into_iter().take(MAX_TICKS) {
+            let mut passed = record.clone();
+            passed.pass(time, timing);
+            let is_too_late = *missed == Missed::Skip && now - time > MAX_LATENESS;
+            let first_missed = record.next.filter(|next| is_too_late || *next < time);
+            let mut skip = first_missed.map(|time| Skip { time, reason: SkipReason::Missed });
+            let overlaps = !is_too_late && self.overlaps(shared, record).await?;
+            if overlaps && *overlap == Overlap::Wait {
+                return Ok(OVERLAP_INTERVAL);
+            } else if overlaps {
+                skip = Some(Skip { time, reason: SkipReason::Overlap });
+            }
+            passed.last_skip = skip.clone().or(passed.last_skip);
+            let tick = self.tick(tick_id(tenant, name, time), time, false);
+            if is_too_late || overlaps {
+                self.commit(shared, &mut passed, Changes::new()).await?;
+                *record = passed;
+            } else if !self.run(shared, record, passed, &tick).await? {
+                let delay = self.backoff.next_delay();
+                self.retry_at = Some(env.deadline(delay));
+                return Ok(delay);
+            }
+            if let Some(Skip { time, reason }) = skip {
+                shared.counters.add(Count::Ignored);
+                tracing::warn!(schedule = name, %time, reason = reason.as_str(), "ticks skipped");
+            }
+        }
+        Ok(time_until(record.next, env))
+    }
+
+    async fn overlaps(&self, shared: &Shared, record: &Record) -> Result<bool> {
+        match &record.last_run {
+            Some(run) if self.schedule.overlap != Overlap::Allow => {
+                self.schedule.action.is_unfinished(&shared.clients, run.id).await
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn tick(&self, id: Uuid, time: DateTime<Utc>, is_manual: bool) -> Tick {
+        let Checked { name, timing, .. } = &self.schedule;
+        Tick { schedule: name.clone(), time, local_time: timing.local(time), id, is_manual }
+    }
+
+    /// Commits a tick together with the record `passed`, which then replaces `record`. If the tick itself is at fault,
+    /// stores that in `record` and returns false.
+    async fn run(
+        &self,
+        shared: &Shared,
+        record: &mut Record,
+        mut passed: Record,
+        tick: &Tick,
+    ) -> Result<bool> {
+        let Shared { clients, env, counters, .. } = shared;
+        let &Tick { id, time, is_manual, .. } = tick;
+        passed.last_run = Some(Run { id, time, committed_at: env.timestamp(), is_manual });
+        passed.failure = None;
+        let committed =
+            async { self.commit(shared, &mut passed, self.changes(clients, tick).await?).await };
+        let Err(error) = committed.await else {
+            *record = passed;
+            counters.add(Count::Received);
+            counters.add(Count::Acked);
+            tracing::debug!(schedule = tick.schedule, %time, %id, "tick committed");
+            return Ok(true);
+        };
+        if error.is_retryable() {
+            return Err(error);
+        }
+        let stored = clients.store.item(SCHEDULE, &self.key).await?;
+        if stored.is_none_or(|item| item.version != record.version) {
+            return Err(Error::new(ErrorKind::Conflict, "commit", "another instance was faster"));
+        }
+        counters.add(Count::Received);
+        counters.add(Count::Retried);
+        counters.last_failure.set(env.timestamp(), &error);
+        record.failure = Some(brief(&error));
+        self.commit(shared, record, Changes::new()).await.map(|()| false)
+    }
+
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
+        let changes = AssertUnwindSafe(self.schedule.action.changes(clients, tick));
+        changes.catch_unwind().await.unwrap_or_else(|payload| {
+            let reason = format!("its function panicked: {}", panic_message(&*payload));
+            Err(Error::new(ErrorKind::Internal, "run schedule", reason))
+        })
+    }
+
+    async fn commit(&self, shared: &Shared, record: &mut Record, run: Changes) -> Result<()> {
+        shared.clients.store.commit(Changes::new().item(record.put(&self.key)).and(run)).await?;
+        record.version += 1;
+        Ok(())
+    }
+
+    /// Logs a trouble when it is new.
+    pub(super) fn report(&mut self, trouble: Option<Trouble>) {
+        let schedule = &self.schedule.name;
+        match &trouble {
+            _ if trouble == self.trouble => return,
+            Some(Trouble::Failing(error)) => {
+                tracing::error!(schedule, error = %Escaped(error), "schedule is failing");
+            }
+            Some(Trouble::Waiting(other)) => tracing::warn!(
+                schedule, other = %Escaped(other),
+                "another definition of the schedule is in force until its instances stop"
+            ),
+            None => {}
+        }
+        self.trouble = trouble;
+    }
+}
+
+fn time_until(time: Option<DateTime<Utc>>, env: &Env) -> Duration {
+    time.map_or(Duration::MAX, |time| (time - env.timestamp()).to_std().unwrap_or_default())
+}

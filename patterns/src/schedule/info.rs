@@ -1,0 +1,136 @@
+//! What operators see of a schedule.
+
+use std::fmt;
+
+use chrono::{DateTime, Utc};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::store::Tenant;
+
+/// The state of a schedule, as [`Schedules`](super::Schedules) returns it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ScheduleInfo {
+    /// Whose schedule it is.
+    pub tenant: Tenant,
+    /// The name.
+    pub name: String,
+    /// The definition that is in force.
+    pub definition: Definition,
+    /// Whether it runs.
+    pub state: ScheduleState,
+    /// Whether an operator has paused it, also if no instance defines it.
+    pub is_paused: bool,
+    /// The number of running instances with this definition. One that has crashed counts for up to a minute.
+    pub instances: usize,
+    /// Other definitions of running instances. One of them takes over when [`instances`](Self::instances) is 0.
+    pub waiting_definitions: Vec<Definition>,
+    /// The next tick. It is in the past while that tick is late. `None` if the schedule is paused or undefined, and for
+    /// a second after it was resumed.
+    pub next_run: Option<DateTime<Utc>>,
+    /// The latest run.
+    pub last_run: Option<Run>,
+    /// The latest ticks that did not run.
+    pub last_skip: Option<Skip>,
+    /// The ID of a [manual run](super::Schedules::run_now) that no instance has committed yet.
+    pub requested_run: Option<Uuid>,
+    /// Why a run could not be committed, until the next one is.
+    pub problem: Option<String>,
+}
+
+/// When a schedule runs, and what. Instances whose definitions are equal share the ticks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Definition {
+    /// The cron expression, or an interval such as `every 90s`.
+    pub timing: String,
+    /// The time zone of a cron expression.
+    pub time_zone: Option<String>,
+    /// `task`, `event` or `saga`, followed by its type or name.
+    pub action: String,
+}
+
+impl fmt::Display for Definition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { timing, time_zone, action } = self;
+        match time_zone {
+            Some(zone) => write!(f, "{timing} ({zone}), {action}"),
+            None => write!(f, "{timing}, {action}"),
+        }
+    }
+}
+
+/// Whether a schedule runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ScheduleState {
+    /// Its ticks are committed.
+    Active,
+    /// An operator has paused it.
+    Paused,
+    /// Its latest run could not be committed; see [`ScheduleInfo::problem`].
+    Failing,
+    /// No running instance defines it: it was removed from the program, or the program is down.
+    Undefined,
+}
+
+impl ScheduleState {
+    /// The name in lower case.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Paused => "paused",
+            Self::Failing => "failing",
+            Self::Undefined => "undefined",
+        }
+    }
+}
+
+/// A tick that was committed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Run {
+    /// The ID of its task, event or saga.
+    pub id: Uuid,
+    /// The scheduled time, or that of the request for a manual run.
+    pub time: DateTime<Utc>,
+    /// When an instance committed it.
+    pub committed_at: DateTime<Utc>,
+    /// Whether an operator has requested it.
+    pub is_manual: bool,
+}
+
+/// Ticks that did not run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Skip {
+    /// The tick, or the first of several that were missed together.
+    pub time: DateTime<Utc>,
+    /// Why it did not run.
+    pub reason: SkipReason,
+}
+
+/// Why a tick did not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SkipReason {
+    /// It was [missed](super::Missed).
+    Missed,
+    /// The previous run was [unfinished](super::Overlap::Skip).
+    Overlap,
+}
+
+impl SkipReason {
+    /// The name in lower case.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Missed => "missed",
+            Self::Overlap => "overlap",
+        }
+    }
+}

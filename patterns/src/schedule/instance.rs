@@ -1,0 +1,173 @@
+//! The loop of a scheduler: it records its presence, reads the schedules, and gives each a turn.
+
+use std::{sync::Arc, time::Duration};
+
+use chrono::DateTime;
+use futures_util::future::join_all;
+use postrider_core::{ErrorKind, Escaped, Result};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    entry::{Entry, Shared, Trouble},
+    presence::{Presence, delete_stopped},
+};
+use crate::{
+    consumer::PauseSwitch,
+    io::Backoff,
+    store::{Changes, ItemQuery, PRESENCE_INTERVAL, kinds::SCHEDULE, needs_polling},
+};
+
+/// How often to look for the changes of operators and of other instances.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A store in memory ends with a process that crashes. Frequent writes would only slow down tests on virtual time.
+const PRESENCE_INTERVAL_IN_MEMORY: Duration = Duration::from_secs(60 * 60);
+
+/// A presence lasts for this number of intervals.
+const PRESENCE_FACTOR: u32 = 3;
+
+const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
+/// The pause after another process has changed a schedule first.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(1);
+
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Instance {
+    shared: Shared,
+    entries: Vec<Entry>,
+    pause: PauseSwitch,
+    troubles: watch::Sender<Vec<(String, Trouble)>>,
+    presence_key: String,
+    /// `None` before the first one.
+    next_presence: Option<Instant>,
+}
+
+impl Instance {
+    pub(super) fn new(shared: Shared, entries: Vec<Entry>) -> Self {
+        let presence_key = shared.tenant.item_key(&shared.env.new_id().to_string());
+        let (pause, troubles) = (PauseSwitch::current(), watch::Sender::default());
+        Self { shared, entries, pause, troubles, presence_key, next_presence: None }
+    }
+
+    /// The troubles of schedules, with their names.
+    pub(super) fn troubles(&self) -> watch::Receiver<Vec<(String, Trouble)>> {
+        self.troubles.subscribe()
+    }
+
+    /// Stores the schedules, without running them.
+    pub(super) async fn register(&mut self) -> Result<()> {
+        self.pass(false).await.map(drop)
+    }
+
+    pub(super) async fn run(&mut self, stop: &CancellationToken) {
+        let (store, pause) = (Arc::clone(&self.shared.clients.store), self.pause.clone());
+        // A busy database notifies of each message, so only a store that is not polled is followed.
+        let (mut changes, is_polled) = (store.subscribe(), needs_polling(&*store));
+        let mut backoff = None;
+        while !stop.is_cancelled() {
+            changes.mark_unchanged();
+            let is_paused = pause.is_paused();
+            let wait = match self.pass(!is_paused).await {
+                Ok(wait) => {
+                    backoff = None;
+                    wait
+                }
+                Err(error) => {
+                    if backoff.is_none() {
+                        tracing::warn!(error = %Escaped(&error), "schedules not available; retrying");
+                    }
+                    self.shared.counters.last_failure.set(self.shared.env.timestamp(), &error);
+                    backoff.get_or_insert(STORE_BACKOFF).next_delay()
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = sleep(if is_polled { wait.min(POLL_INTERVAL) } else { wait }) => {}
+                Ok(()) = changes.changed(), if !is_polled => {}
+                () = pause.unpaused(), if is_paused => {}
+            }
+        }
+    }
+
+    /// Lets another definition take over at once.
+    pub(super) async fn leave(&self) {
+        // Nothing claims it, but a due item notifies the subscribers of the store.
+        let left = Presence::default().put(&self.presence_key).due_at(DateTime::UNIX_EPOCH);
+        let commit = self.shared.clients.store.commit(Changes::new().item(left));
+        if !matches!(timeout(LEAVE_TIMEOUT, commit).await, Ok(Ok(()))) {
+            tracing::debug!("end of the scheduler not recorded; its presence expires");
+        }
+    }
+
+    /// Returns the time until the next pass.
+    async fn pass(&mut self, may_run: bool) -> Result<Duration> {
+        // First, so that no other instance takes a definition of this one for abandoned.
+        let next_presence = self.record_presence().await?;
+        let shared = &self.shared;
+        let query = ItemQuery::new(SCHEDULE, usize::MAX).with_prefix(shared.tenant.item_key(""));
+        let items = shared.clients.store.items(&query).await?;
+        let turns = self.entries.iter_mut().map(|entry| {
+            let found = items.binary_search_by(|item| item.key.cmp(&entry.key));
+            entry.turn(shared, found.ok().map(|index| &items[index]), may_run)
+        });
+        let (start, turns) = (shared.env.now(), join_all(turns).await);
+        let (mut wake, mut outage) = (next_presence, None);
+        for (entry, turn) in self.entries.iter_mut().zip(turns) {
+            let wait = match turn {
+                Ok(wait) => wait,
+                Err(error) if error.kind() == ErrorKind::Conflict => CONFLICT_PAUSE,
+                Err(error) => {
+                    if error.is_retryable() {
+                        outage = Some(error);
+                    } else {
+                        entry.report(Some(Trouble::Failing(error.to_string())));
+                    }
+                    POLL_INTERVAL
+                }
+            };
+            // From the start, because one turn may have ended long before another.
+            wake = start.checked_add(wait).map_or(wake, |at| at.min(wake));
+        }
+        self.publish_troubles();
+        outage.map_or_else(|| Ok(wake.saturating_duration_since(self.shared.env.now())), Err)
+    }
+
+    /// Returns when to do so again.
+    async fn record_presence(&mut self) -> Result<Instant> {
+        let Shared { clients, tenant, env, .. } = &self.shared;
+        if let Some(next) = self.next_presence.filter(|next| *next > env.now()) {
+            return Ok(next);
+        }
+        let store = &*clients.store;
+        let interval =
+            if needs_polling(store) { PRESENCE_INTERVAL } else { PRESENCE_INTERVAL_IN_MEMORY };
+        let schedules = self.entries.iter().map(|entry| &entry.schedule);
+        let presence = Presence {
+            until: env.timestamp_after(interval * PRESENCE_FACTOR),
+            schedules: schedules.map(|it| (it.name.clone(), it.definition.clone())).collect(),
+        };
+        let next = env.deadline(interval);
+        store.commit(Changes::new().item(presence.put(&self.presence_key))).await?;
+        if self.next_presence.replace(next).is_none()
+            && let Err(error) = delete_stopped(store, tenant, env.timestamp()).await
+        {
+            tracing::debug!(error = %Escaped(&error), "stopped schedulers not deleted");
+        }
+        Ok(next)
+    }
+
+    fn publish_troubles(&self) {
+        let troubles = self.entries.iter();
+        let troubles =
+            troubles.filter_map(|it| Some((it.schedule.name.clone(), it.trouble.clone()?)));
+        let troubles: Vec<_> = troubles.collect();
+        if *self.troubles.borrow() != troubles {
+            self.troubles.send_replace(troubles);
+        }
+    }
+}

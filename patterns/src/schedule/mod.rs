@@ -1,0 +1,57 @@
+//! Schedules: tasks, events and sagas at the times of a cron expression or an interval.
+//!
+//! Each instance of a program runs a [`Scheduler`] with the same [schedules](Schedule). A [`Tick`] is committed to the
+//! store together with its task, event or saga, so exactly one instance succeeds. [`Schedules`] lists, pauses and runs
+//! them from any process. Cron expressions need the feature `cron`. The guide is `docs/schedules.md`.
+//!
+//! # Example
+//!
+//! ```
+//! use std::{sync::Arc, time::Duration};
+//! use postrider_core::{Env, Transport};
+//! use postrider_patterns::{Schedule, Scheduler, Store, Task, store::InMemoryStore};
+//! use postrider_transport_inmemory::InMemory;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize)]
+//! struct Cleanup { before: i64 }
+//! impl Task for Cleanup { const TYPE: &'static str = "cleanup"; }
+//!
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let env = Env::simulated(1);
+//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect_with("memory://", env.clone())?);
+//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env));
+//! let hourly = Schedule::every("cleanup", Duration::from_secs(3_600))
+//!     .submit(|tick| Cleanup { before: tick.time.timestamp() });
+//! let running = Scheduler::new(&store).schedule(hourly).start(&transport).await?;
+//! tokio::time::sleep(Duration::from_secs(3 * 3_600 + 1)).await;
+//! assert_eq!(running.stats().acked, 3);
+//! # Ok(())
+//! # }
+//! ```
+
+mod action;
+mod builder;
+mod client;
+#[cfg(feature = "cron")]
+mod cron;
+mod entry;
+mod info;
+mod instance;
+mod policy;
+mod presence;
+mod record;
+mod scheduler;
+mod tick;
+mod timing;
+
+pub(crate) use self::entry::Trouble;
+pub use self::{
+    builder::Schedule,
+    client::Schedules,
+    info::{Definition, Run, ScheduleInfo, ScheduleState, Skip, SkipReason},
+    policy::{Missed, Overlap},
+    scheduler::{RunningScheduler, Scheduler},
+    tick::Tick,
+};

@@ -1,0 +1,49 @@
+//! What happens to ticks that are late, or that meet an unfinished run.
+
+use chrono::TimeDelta;
+
+/// A tick that is later than this counts as missed.
+pub(super) const MAX_LATENESS: TimeDelta = TimeDelta::minutes(1);
+
+/// The highest limit of [`Missed::RunUpTo`].
+pub(super) const MAX_CATCH_UP: usize = 10_000;
+
+/// What happens to missed ticks, for example after all instances or the store were down.
+///
+/// A tick is missed if it is more than a minute late, or if the next one is due already.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Missed {
+    /// Only the latest tick that is due runs, however late it is.
+    #[default]
+    RunLatest,
+    /// No missed tick runs.
+    Skip,
+    /// The latest ticks that are due run, up to this number, from 1 to 10,000. The oldest is committed first.
+    RunUpTo(usize),
+}
+
+impl Missed {
+    pub(super) const fn max_ticks(self) -> usize {
+        match self {
+            Self::RunLatest | Self::Skip => 1,
+            Self::RunUpTo(ticks) => ticks,
+        }
+    }
+}
+
+/// What happens to a tick while the previous run is unfinished.
+///
+/// Only sagas and tasks with a stored status are known to finish. A task that waits in its queue or for a retry is
+/// unfinished, and so is a stuck saga.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Overlap {
+    /// The tick runs.
+    #[default]
+    Allow,
+    /// The tick does not run.
+    Skip,
+    /// The tick runs within a second after the previous run has finished, unless it is [missed](Missed) by then.
+    Wait,
+}

@@ -1,0 +1,95 @@
+//! The item of a schedule. Each change expects its version, so only one instance commits a tick.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::{Error, ErrorKind, Result};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{
+    info::{Definition, Run, Skip},
+    timing::Timing,
+};
+use crate::store::{Expected, Item, ItemChange, kinds::SCHEDULE};
+
+/// A release raises it if older ones must not change its records.
+const FORMAT: u32 = 1;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    format: u32,
+    /// The version of the item, or 0 if there is none.
+    #[serde(skip)]
+    pub(super) version: u64,
+    /// The definition in force. `None` after an operator has removed the schedule.
+    pub(super) definition: Option<Definition>,
+    /// The latest tick that was run or skipped. Under any definition, only later ones run.
+    pub(super) handled: Option<DateTime<Utc>>,
+    /// `None` until an instance has computed it, because operators know no cron expressions.
+    pub(super) next: Option<DateTime<Utc>>,
+    /// While there is no `next`, the time after which ticks count. Default: when an instance reads it.
+    pub(super) since: Option<DateTime<Utc>>,
+    pub(super) is_paused: bool,
+    pub(super) requested: Option<Request>,
+    pub(super) last_run: Option<Run>,
+    pub(super) last_skip: Option<Skip>,
+    pub(super) failure: Option<String>,
+}
+
+/// A manual run that is not committed yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Request {
+    pub(super) id: Uuid,
+    pub(super) time: DateTime<Utc>,
+}
+
+impl Record {
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unsupported`]
+    pub(super) fn decode(item: Option<&Item>) -> Result<Self> {
+        let Some(item) = item else { return Ok(Self::default()) };
+        match serde_json::from_slice::<Self>(&item.data) {
+            Ok(record) if record.format == FORMAT => Ok(Self { version: item.version, ..record }),
+            _ => Err(Error::new(
+                ErrorKind::Unsupported,
+                "read",
+                "cannot decode the schedule. Was it stored by a newer release?",
+            )),
+        }
+    }
+
+    /// Returns the change that stores the record, unless another process has changed the item.
+    pub(super) fn put(&self, key: &str) -> ItemChange {
+        let json = serde_json::to_vec(&Self { format: FORMAT, ..self.clone() });
+        let expected = match self.version {
+            0 => Expected::Absent,
+            version => Expected::Version(version),
+        };
+        ItemChange::put(SCHEDULE, key, json.expect("JSON can represent a record")).expect(expected)
+    }
+
+    /// Puts another definition in force.
+    ///
+    /// Its ticks count from the first one that the old definition has left undone, or from now. Otherwise moving a daily
+    /// job from 02:00 to 03:00 at noon would make up for 03:00.
+    pub(super) fn redefine(&mut self, definition: &Definition) {
+        if let Some(next) = self.next.take() {
+            self.since = Some(next - TimeDelta::milliseconds(1));
+        }
+        (self.definition, self.failure) = (Some(definition.clone()), None);
+    }
+
+    /// Computes the next tick if it is unknown.
+    pub(super) fn plan(&mut self, timing: &Timing, now: DateTime<Utc>) {
+        if self.next.is_none() {
+            let since = self.since.take().map_or(now, |since| since.min(now));
+            self.next = timing.next_after(self.handled.map_or(since, |handled| handled.max(since)));
+        }
+    }
+
+    /// Moves on after a tick that is run or skipped.
+    pub(super) fn pass(&mut self, tick: DateTime<Utc>, timing: &Timing) {
+        (self.handled, self.next) = (Some(tick), timing.next_after(tick));
+    }
+}
