@@ -91,7 +91,11 @@ mod tests {
         let timing = Timing::every(Duration::from_millis(2)).unwrap();
         let latest = |first, now, max| {
             let [first, now] = [first, now].map(|it| DateTime::from_timestamp_millis(it).unwrap());
-            Vec::from_iter(timing.latest(first, now, max).iter().map(DateTime::timestamp_millis))
+            timing
+                .latest(first, now, max)
+                .iter()
+                .map(DateTime::timestamp_millis)
+                .collect::<Vec<_>>()
         };
         assert_eq!(latest(0, 90_000_000_001, 2), [89_999_999_998, 90_000_000_000]);
         assert_eq!(latest(4, 8, 10), [4, 6, 8]);

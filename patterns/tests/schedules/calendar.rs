@@ -16,7 +16,7 @@ async fn a_daily_job_runs_once_on_each_day_of_a_year() {
         });
     let _instances = [site.start(nightly.clone()).await, site.start(nightly).await];
     sleep(365 * 24 * HOUR).await;
-    let times = Vec::from_iter(site.reports().iter().map(|it| it.time));
+    let times = site.reports().iter().map(|it| it.time).collect::<Vec<_>>();
     assert_eq!(times.len(), 365);
     assert!(times.windows(2).all(|it| it[0].date_naive().succ_opt() == Some(it[1].date_naive())));
     for night in ["2026-03-29T01:00:00Z", "2026-10-25T00:30:00Z"] {

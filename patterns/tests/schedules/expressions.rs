@@ -228,8 +228,8 @@ fn agrees_with_a_clock_that_is_read_each_minute() {
         // Also from within a repeated hour, as after a restart.
         for from in [start, change - 1, change, change + 601] {
             let ticks = after(from).unwrap().map(|tick| tick.timestamp());
-            let ticks = Vec::from_iter(ticks.take_while(|tick| *tick <= end));
-            let expected = Vec::from_iter(expected.iter().copied().filter(|tick| *tick > from));
+            let ticks = ticks.take_while(|tick| *tick <= end).collect::<Vec<_>>();
+            let expected = expected.iter().copied().filter(|tick| *tick > from).collect::<Vec<_>>();
             assert_eq!(ticks, expected, "'{expression}' in {name} from {from}");
         }
         compared += expected.len();

@@ -86,7 +86,7 @@ async fn ticks_during_an_outage_of_the_broker_arrive_after_it() {
     site.until(17).await;
     let mut minutes = site.minutes();
     minutes.dedup();
-    assert_eq!(minutes, Vec::from_iter(1..=17));
+    assert_eq!(minutes, (1..=17).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]

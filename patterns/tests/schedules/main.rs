@@ -154,8 +154,11 @@ impl Site {
 
     /// The ticks of the handled reports, in minutes since the start.
     fn minutes(&self) -> Vec<i64> {
-        let mut minutes =
-            Vec::from_iter(self.reports().iter().map(|it| (it.time - self.start).num_minutes()));
+        let mut minutes = self
+            .reports()
+            .iter()
+            .map(|it| (it.time - self.start).num_minutes())
+            .collect::<Vec<_>>();
         minutes.sort_unstable();
         minutes
     }

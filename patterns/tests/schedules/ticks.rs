@@ -26,7 +26,7 @@ async fn three_instances_commit_each_tick_once() {
         instances.push(site.start_on(&site.database(|_| None), every(MINUTE)).await);
     }
     site.until(10).await;
-    assert_eq!(site.minutes(), Vec::from_iter(1..=10));
+    assert_eq!(site.minutes(), (1..=10).collect::<Vec<_>>());
     assert_eq!(instances.iter().map(|it| it.stats().acked).sum::<u64>(), 10);
     assert!(instances.iter().all(|it| it.stats().retried == 0), "a lost race is no failure");
     assert_eq!(site.info().await.instances, 3);
@@ -105,7 +105,7 @@ async fn catches_up_with_hundreds_of_ticks() {
     site.until(250).await;
     let _running = site.start(schedule).await;
     site.until(251).await;
-    assert_eq!(site.minutes(), Vec::from_iter(1..=251));
+    assert_eq!(site.minutes(), (1..=251).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
