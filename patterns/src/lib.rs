@@ -133,8 +133,8 @@ pub use streaming::{
     StreamSenderBuilder, Transfer,
 };
 pub use work_queue::{
-    CancelOutcome, DEFAULT_PRIORITY, StoredStatus, SubmitOptions, Task, TaskError, TaskHandle,
-    TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks, WorkQueue,
+    CancelOutcome, DEFAULT_PRIORITY, Limit, StoredStatus, SubmitOptions, Task, TaskError,
+    TaskHandle, TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks, WorkQueue,
     WorkQueueBuilder, Worker,
 };
 

@@ -76,7 +76,7 @@ pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{
     CallOptions, Changes, Codec, CommandBus, Context, DeadLetters, Defaults, ErrorClass, Event,
-    EventBus, HandlerError, Incoming, Middleware, Naming, Next, OutboxRelay, Outgoing, Page,
+    EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next, OutboxRelay, Outgoing, Page,
     Projection, PublishError, QueryBus, QueryCache, Recorded, Request, RetryPolicy, RpcClient,
     RpcError, RpcServer, Running, RunningService, Service, Store, StreamError, StreamReceiver,
     StreamSender, SubmitOptions, Subscription, Task, TaskHandle, TaskWithResult, View, WorkQueue,

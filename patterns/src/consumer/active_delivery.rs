@@ -36,6 +36,14 @@ impl<P: Process> ActiveDelivery<P> {
         Self { runner: Arc::clone(runner), delivery: Some(delivery), requeue }
     }
 
+    /// For a delivery that no queue holds, so that none can count its failures.
+    pub(super) fn uncounted(mut self) -> Self {
+        if self.requeue == Requeue::Counted {
+            self.requeue = Requeue::Copied;
+        }
+        self
+    }
+
     pub(super) async fn handle(self, scope: &Scope) {
         let Some(delivery) = &self.delivery else { return };
         let (mut envelope, mut info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
@@ -90,7 +98,9 @@ impl<P: Process> ActiveDelivery<P> {
                 self.settle(Outcome::Retried, |delivery| delivery.retry(delay));
             }
             Disposition::Release => drop(self),
-            Disposition::Postpone { .. } => self.settle(Outcome::Postponed, Delivery::ack),
+            Disposition::Postpone { .. } | Disposition::Parked => {
+                self.settle(Outcome::Postponed, Delivery::ack)
+            }
             Disposition::DeadLetter(error) => self.dead_letter(&envelope, &info, &error).await,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{TryStreamExt, stream};
+use futures_util::{TryStreamExt, future::BoxFuture, stream};
 use postrider_core::{
     Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Escaped, Result, Transport,
 };
@@ -14,7 +14,7 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
+    Intake, PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
     active_delivery::ActiveDelivery,
 };
 
@@ -75,11 +75,13 @@ impl<P: Process> Runner<P> {
         self.spawn(consumer, None, queue)
     }
 
-    fn spawn(self, consumer: Consumer, source: Option<Source>, queue: &str) -> Running {
+    fn spawn(mut self, consumer: Consumer, source: Option<Source>, queue: &str) -> Running {
         let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
         counters.consumes([self.dead_letters.consumed(queue)]);
+        let feeder = self.feeder.take();
         let consume_loop = ConsumeLoop {
+            is_fed: feeder.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: JoinSet::new(),
             consumer,
@@ -89,7 +91,12 @@ impl<P: Process> Runner<P> {
             scopes: Scopes::default(),
             runner: Arc::new(self),
         };
-        Running::spawn(queue, counters, capacity, &control, consume_loop.run())
+        let feeding = feeder.map(|feeder| {
+            let (runner, slots) =
+                (Arc::clone(&consume_loop.runner), Arc::clone(&consume_loop.slots));
+            feeder(Intake { runner, slots, queue: queue.into() })
+        });
+        Running::spawn(queue, counters, capacity, &control, consume_loop.run(feeding))
     }
 }
 
@@ -135,10 +142,13 @@ struct ConsumeLoop<P: Process> {
     scopes: Scopes,
     handlers: JoinSet<()>,
     slots: Arc<Semaphore>,
+    /// Whether an [`Intake`] shares the slots.
+    is_fed: bool,
 }
 
 impl<P: Process> ConsumeLoop<P> {
-    async fn run(mut self) {
+    async fn run(mut self, feeding: Option<BoxFuture<'static, ()>>) {
+        let feeding: JoinSet<()> = feeding.into_iter().collect();
         let error = self.receive().await;
         let Self { runner, consumer, mut handlers, .. } = self;
         runner.stop_process();
@@ -147,6 +157,8 @@ impl<P: Process> ConsumeLoop<P> {
         runner.control.state.send_replace(State::Ended(error));
         let _finished = runner.control.abort.run_until_cancelled(join_all(&mut handlers)).await;
         handlers.shutdown().await;
+        // An abort ends its handlers, too. It then still returns their messages.
+        feeding.join_all().await;
     }
 
     /// Returns the error that ended the consumer.
@@ -215,7 +227,11 @@ impl<P: Process> ConsumeLoop<P> {
 
     /// Waits for a free handler and a message, which it leaves in `received`. Cancellation safe.
     async fn next(&mut self, received: &mut Option<Delivery>) -> Next {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        // A slot that waits for a message would be lost to an intake.
+        let mut slot = None;
+        if !self.is_fed {
+            slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        }
         match self.consumer.recv().await {
             Some(Ok(delivery)) => *received = Some(delivery),
             Some(Err(error)) => {
@@ -223,6 +239,9 @@ impl<P: Process> ConsumeLoop<P> {
                 return Next::Ended(Some(Arc::new(error)));
             }
             None => return Next::Ended(None),
+        }
+        if self.is_fed {
+            slot = Arc::clone(&self.slots).acquire_owned().await.ok();
         }
         // Prefetched messages wait here until the dead letter before them is stored.
         self.runner.counters.paused.all_resumed().await;

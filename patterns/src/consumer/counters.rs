@@ -149,6 +149,8 @@ pub(crate) struct Counters {
     counts: [AtomicU64; 13],
     unfinished: Mutex<Vec<String>>,
     is_sequential: AtomicBool,
+    /// The tasks of all instances that wait for a limit. Unset until they are counted.
+    parked: OnceLock<AtomicU64>,
     /// Whether a standby queue replaces the queue.
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,
@@ -244,6 +246,15 @@ impl Counters {
 
     pub(crate) fn unsettled(&self, stats: &RunStats) -> u64 {
         self.received().saturating_sub(stats.settled())
+    }
+
+    pub(crate) fn set_parked(&self, tasks: u64) {
+        metrics::parked(&self.queue, tasks);
+        self.parked.get_or_init(AtomicU64::default).store(tasks, Ordering::Relaxed);
+    }
+
+    pub(crate) fn parked(&self) -> Option<u64> {
+        self.parked.get().map(|tasks| tasks.load(Ordering::Relaxed))
     }
 
     pub(crate) fn set_sequential(&self, is_sequential: bool) {

@@ -46,6 +46,7 @@ mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod handler_runner;
+mod intake;
 mod key_source;
 mod last_failure;
 pub(crate) mod middleware;
@@ -73,6 +74,7 @@ pub(crate) use self::{
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
+    intake::Intake,
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},

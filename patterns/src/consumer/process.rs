@@ -18,6 +18,8 @@ pub(crate) enum Disposition {
         delay: Duration,
         retries: u32,
     },
+    /// It waits in a store, and is acknowledged.
+    Parked,
     DeadLetter(HandlerError),
 }
 

@@ -12,6 +12,7 @@ use tracing::Span;
 use super::{
     Count, Counters, DeadLetterWriter, LoopControl, MiddlewareStack, Outcome, PauseSwitch, Process,
     PutBack, Scope, Settings,
+    intake::Feeder,
     overruns::{Overruns, last_wait},
     requeue::{Copies, HeldFailures, add_failures, failures_of_copy},
 };
@@ -29,6 +30,7 @@ pub(crate) struct Runner<P> {
     pub(crate) counters: Arc<Counters>,
     pub(crate) control: LoopControl,
     pub(crate) pause: PauseSwitch,
+    pub(crate) feeder: Option<Feeder<P>>,
     overruns: Overruns,
     pub(super) copies: Copies,
     pub(super) put_back: PutBack,
@@ -57,6 +59,7 @@ impl<P: Process> Runner<P> {
         }
         Self {
             pause,
+            feeder: None,
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),

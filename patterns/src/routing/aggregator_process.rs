@@ -231,7 +231,7 @@ impl AggregatorProcess {
         {
             Disposition::Ack => Outcome::Done,
             Disposition::DeadLetter(error) => Outcome::DeadLettered(error),
-            Disposition::Release | Disposition::Retry(_) => Outcome::Released,
+            Disposition::Release | Disposition::Retry(_) | Disposition::Parked => Outcome::Released,
             Disposition::Postpone { delay, .. } => {
                 tokio::time::sleep(delay).await;
                 Outcome::Released

@@ -77,6 +77,7 @@ fn part(
         last_error: last_error.map(|(at, message)| LastError { at, message }),
         last_dead_letter: dead.map(|(at, message)| LastError { at, message }),
         counters: stats.by_name().into_iter().map(|(name, n)| (name.to_owned(), n)).collect(),
+        parked_tasks: entry.gauges.iter().find_map(|it| it.counters.parked()),
         ..PartSnapshot::default()
     };
     match entry.progress.as_ref().map(Sample::value) {

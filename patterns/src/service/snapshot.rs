@@ -75,6 +75,9 @@ pub struct PartSnapshot {
     pub projection_lag: Option<u64>,
     /// For sagas, the number of stuck ones in the store.
     pub stuck_sagas: Option<u64>,
+    /// The tasks of all instances that wait for a [limit](crate::Limit) of this worker, up to 15 seconds ago.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parked_tasks: Option<u64>,
     /// The fields of [`RunStats`](crate::RunStats) since the start of the instance, by their names.
     pub counters: BTreeMap<String, u64>,
     /// Whether an operator has [paused](crate::operations::Fleet::pause) the part.

@@ -76,5 +76,20 @@ pub(crate) const SUCCESSOR: &str = "postrider.successor";
 /// Written regularly to check that the store accepts changes, by the name of the service.
 pub(crate) const PROBE: &str = "postrider.probe";
 
+/// The usage of one key of a limit. It is due when it must be deleted.
+pub(crate) const LIMIT_GATE: &str = "postrider.limit_gate";
+
+/// Changes together with a gate, under a key that is never used again.
+pub(crate) const LIMIT_GUARD: &str = "postrider.limit_guard";
+
+/// Exists while tasks of a queue wait at a gate. It is due when a worker should look at them.
+pub(crate) const LIMIT_LINE: &str = "postrider.limit_line";
+
+/// Tasks that wait for a limit. Their keys sort by line, priority and time.
+pub(crate) const PARKED_TASK: &str = "postrider.parked_task";
+
+/// Parked tasks that a worker is handling. They are due when its lease ends.
+pub(crate) const RESUMED_TASK: &str = "postrider.resumed_task";
+
 /// No kind of items: it stands for messages where a store expects a kind.
 pub(crate) const OUTBOX: &str = "outbox";

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::{
     Backlog, Changes, Expected, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
     encode,
-    kinds::{OUTBOX, PRESENCE, SAGA, SCHEDULE, SUCCESSOR},
+    kinds::{OUTBOX, PARKED_TASK, PRESENCE, SAGA, SCHEDULE, SUCCESSOR},
 };
 
 /// How often an instance records its presence.
@@ -56,6 +56,8 @@ pub struct TenantInfo {
     pub messages: u64,
     /// The number of unfinished sagas.
     pub sagas: u64,
+    /// The number of tasks that wait for a [limit](crate::Limit).
+    pub parked_tasks: u64,
     /// When a relay or the sagas of this tenant last ran, to 20 seconds. `None` if they never have.
     pub last_seen: Option<DateTime<Utc>>,
     /// Whether that was within the last minute.
@@ -110,6 +112,9 @@ impl Tenants {
         }
         for Backlog { lane, count } in self.store.backlog(SAGA).await? {
             tenants.entry(lane.tenant).or_default().sagas += count;
+        }
+        for Backlog { lane, count } in self.store.backlog(PARKED_TASK).await? {
+            tenants.entry(lane.tenant).or_default().parked_tasks += count;
         }
         for presence in self.presences().await? {
             let info = tenants.entry(presence.lane.tenant.clone()).or_default();

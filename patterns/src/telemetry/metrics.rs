@@ -1,6 +1,6 @@
 use std::{borrow::Cow, sync::Arc};
 
-use metrics::{Label, SharedString, counter, histogram};
+use metrics::{Label, SharedString, counter, gauge, histogram};
 use postrider_core::{Env, Message};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ const SKIPPED: &str = "postrider.skipped.messages";
 const OPERATION_DURATION: &str = "messaging.client.operation.duration";
 const PROCESS_DURATION: &str = "messaging.process.duration";
 const LAG: &str = "postrider.lag";
+const PARKED: &str = "postrider.parked.tasks";
 const SAGAS: &str = "postrider.sagas";
 
 const OPERATION: &str = "messaging.operation.name";
@@ -109,6 +110,10 @@ pub(crate) fn skipped(queue: &Queue, reason: &'static str) {
     counter!(SKIPPED, queue.labels(Some(reason))).increment(1);
 }
 
+pub(crate) fn parked(queue: &Queue, tasks: u64) {
+    gauge!(PARKED, queue.labels(None)).set(tasks as f64);
+}
+
 /// Counts a new status of a saga.
 pub(crate) fn saga(name: &str, status: &'static str) {
     counter!(SAGAS, "postrider.saga" => name.to_owned(), "postrider.status" => status).increment(1);
@@ -117,7 +122,7 @@ pub(crate) fn saga(name: &str, status: &'static str) {
 /// Describes the metrics to the installed recorder.
 #[cfg(feature = "admin")]
 pub(crate) fn describe() {
-    use metrics::{Unit::Seconds, describe_counter, describe_histogram};
+    use metrics::{Unit::Seconds, describe_counter, describe_gauge, describe_histogram};
 
     describe_counter!(SENT, "Published messages, and calls.");
     describe_counter!(CONSUMED, "Settled messages.");
@@ -126,6 +131,7 @@ pub(crate) fn describe() {
         "Expired, cancelled, repeated and ignored messages, and dropped replies."
     );
     describe_counter!(SAGAS, "Started, completed, compensated and stuck sagas.");
+    describe_gauge!(PARKED, "Tasks of all instances that wait for a limit.");
     describe_histogram!(OPERATION_DURATION, Seconds, "Time until a confirm or reply.");
     describe_histogram!(PROCESS_DURATION, Seconds, "Duration of an attempt to handle a message.");
     describe_histogram!(LAG, Seconds, "Time from publishing a message to its first delivery.");

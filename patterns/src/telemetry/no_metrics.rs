@@ -37,4 +37,6 @@ pub(crate) const fn consumed(_queue: &Queue, _outcome: &'static str) {}
 
 pub(crate) const fn skipped(_queue: &Queue, _reason: &'static str) {}
 
+pub(crate) const fn parked(_queue: &Queue, _tasks: u64) {}
+
 pub(crate) const fn saga(_name: &str, _status: &'static str) {}

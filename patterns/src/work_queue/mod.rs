@@ -49,6 +49,7 @@
 
 mod cancellation;
 mod handle;
+mod limit;
 mod options;
 mod processor;
 mod queue;
@@ -65,6 +66,7 @@ mod wire;
 mod worker;
 
 pub use handle::TaskHandle;
+pub use limit::Limit;
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};

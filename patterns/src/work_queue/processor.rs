@@ -91,7 +91,11 @@ pub(super) struct TaskProcessor {
 }
 
 impl TaskProcessor {
-    fn head(&self, message: &Message, foreign: Option<&Foreign>) -> Result<Head, HandlerError> {
+    pub(super) fn head(
+        &self,
+        message: &Message,
+        foreign: Option<&Foreign>,
+    ) -> Result<Head, HandlerError> {
         let Some(foreign) = foreign else {
             let has_handler = |name: &str| self.handlers.contains_key(name);
             let head = wire::decode_head(message, self.limits, has_handler);

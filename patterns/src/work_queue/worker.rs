@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Task, TaskWithResult,
     cancellation::{self, CancelledTasks},
+    limit::{self, Limit, Limited, Limiter, Rules},
     processor::{self, Handler, TaskProcessor},
     queue::{QueueLimits, task_topology},
     reporter::Reports,
@@ -44,6 +45,7 @@ pub struct Worker {
     max_result_bytes: usize,
     decoding: Decoding,
     shares_queue: bool,
+    rules: Rules,
     problems: Vec<String>,
     pub(crate) overrides: Overrides,
 }
@@ -63,6 +65,7 @@ impl Worker {
             max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
             decoding: Decoding::default(),
             shares_queue: false,
+            rules: Rules::default(),
             problems: Vec::new(),
             overrides: Overrides::default(),
         }
@@ -140,6 +143,14 @@ impl Worker {
     /// Sets the maximum number of tasks that are handled concurrently. Default: 16.
     pub fn concurrency(mut self, tasks: usize) -> Self {
         self.settings.concurrency = tasks;
+        self
+    }
+
+    /// Adds a limit over all instances. It needs a [store](Self::store). A task type can have one limit. Default: none.
+    ///
+    /// Tasks that were parked by a limit still run after it is changed or removed, as long as the worker keeps its store.
+    pub fn limit(mut self, limit: Limit) -> Self {
+        self.rules.push(limit);
         self
     }
 
@@ -261,6 +272,8 @@ impl Worker {
 
     fn check(&self, defaults: &Defaults, capabilities: &Capabilities) -> Result<()> {
         let mut problems = self.problems.clone();
+        let task_types: Vec<_> = self.handlers.keys().copied().collect();
+        problems.extend(self.rules.problems(&task_types, self.store.as_ref()));
         if self.handlers.is_empty() {
             problems.push("it has no handlers".to_owned());
         }
@@ -329,6 +342,11 @@ impl Worker {
         self.settings.max_failures = self.retry.max_failures(capabilities);
         let put_back = PutBack::new(transport, &publisher);
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
+        if !self.rules.is_empty() {
+            self.handlers.values_mut().for_each(|it| *it = limit::guard(Arc::clone(it)));
+        }
+        let own_queue = (&*self.queue, self.queue_limits);
+        let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {
             handlers: self.handlers,
             decoding: self.decoding,
@@ -350,7 +368,12 @@ impl Worker {
             idempotency_store: of_tenant(self.idempotency_store, &Tenant::of(transport)),
             _listening: ended.drop_guard(),
         };
-        let runner = Runner::new(process, dead_letters, self.settings);
+        let limiter = limiting.as_ref().map(|(limiter, _)| Arc::clone(limiter));
+        let process = Limited { inner: process, limiter };
+        let mut runner = Runner::new(process, dead_letters, self.settings);
+        if let Some(limiting) = limiting {
+            runner.feeder = Some(Box::new(|intake| Box::pin(limit::feed(limiting, intake))));
+        }
         runner.start(transport, &queue).await
     }
 }

@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod handles;
+mod limits;
 mod queue;
 mod stopping;
 mod stored;
@@ -33,6 +34,9 @@ pub(crate) const MODULES: &[&[Test]] = &[
     handles::TESTS,
     cancellation::TESTS,
     unique::TESTS,
+    limits::rates::TESTS,
+    limits::parking::TESTS,
+    limits::failures::TESTS,
     stored::basics::TESTS,
     stored::cancellation::TESTS,
     stored::completion::TESTS,

@@ -126,7 +126,7 @@ impl<P: Process> OrderedHandler<P> {
                     return Some(Ok(()));
                 }
                 // Released to the queue, it would come back behind later messages of its key.
-                Disposition::Release => {
+                Disposition::Release | Disposition::Parked => {
                     handling = None;
                     self.unless_stopped(sleep(RELEASE_PAUSE)).await?;
                     continue;

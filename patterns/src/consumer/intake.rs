@@ -1,0 +1,85 @@
+//! Lets messages that wait outside the broker share the handlers of a consume loop.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use postrider_core::Delivery;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::sleep,
+};
+use tracing::Instrument;
+
+use super::{Count, Counters, Process, Runner, Scopes, active_delivery::ActiveDelivery};
+
+/// How long busy handlers are waited for, so that a source can fetch several messages at once.
+const GATHER_TIME: Duration = Duration::from_millis(2);
+
+/// Runs beside the loop. It must end soon after [`Process::stopping`].
+pub(crate) type Feeder<P> = Box<dyn FnOnce(Intake<P>) -> BoxFuture<'static, ()> + Send + Sync>;
+
+pub(crate) struct Intake<P> {
+    pub(super) runner: Arc<Runner<P>>,
+    pub(super) slots: Arc<Semaphore>,
+    pub(super) queue: Arc<str>,
+}
+
+impl<P> Clone for Intake<P> {
+    fn clone(&self) -> Self {
+        Self {
+            runner: Arc::clone(&self.runner),
+            slots: Arc::clone(&self.slots),
+            queue: self.queue(),
+        }
+    }
+}
+
+impl<P> Intake<P> {
+    pub(crate) fn queue(&self) -> Arc<str> {
+        Arc::clone(&self.queue)
+    }
+
+    pub(crate) fn process(&self) -> &P {
+        &self.runner.process
+    }
+
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.runner.counters
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.runner.pause.is_paused()
+    }
+
+    pub(crate) async fn opened(&self) {
+        self.runner.pause.opened().await;
+    }
+
+    /// Waits for a free handler. Returns `None` if the part is paused. Cancellation safe.
+    pub(crate) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+        self.runner.counters.paused.all_resumed().await;
+        if self.runner.pause.allows().await { slot } else { None }
+    }
+
+    /// Returns up to `max` handlers that are free now or in a moment.
+    pub(crate) async fn more_slots(&self, max: usize) -> Vec<OwnedSemaphorePermit> {
+        let wanted = 0..max.min(self.runner.settings.concurrency - 1);
+        let slots: FuturesUnordered<_> =
+            wanted.map(|_| Arc::clone(&self.slots).acquire_owned()).collect();
+        let slots: Vec<_> = slots.take_until(sleep(GATHER_TIME)).collect().await;
+        slots.into_iter().flatten().collect()
+    }
+}
+
+impl<P: Process> Intake<P> {
+    /// Acknowledges the delivery or releases it. Retries go to the queue as copies.
+    pub(crate) async fn handle(&self, delivery: Delivery) {
+        let (runner, abort) = (&self.runner, &self.runner.control.abort);
+        runner.counters.add(Count::Received);
+        let (span, (scope, _revoked)) =
+            (runner.span(&delivery), Scopes::default().enter(&delivery, abort));
+        let handling = ActiveDelivery::new(runner, delivery).uncounted().handle(&scope);
+        abort.run_until_cancelled(handling.instrument(span)).await;
+    }
+}

@@ -1,0 +1,145 @@
+use std::{fmt, sync::Arc, time::Duration};
+
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+
+use super::usage::{Bounds, Rate};
+use crate::{
+    codec::{Codec, CodecError, Limits},
+    work_queue::{Task, wire},
+};
+
+pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(15);
+const MIN_LEASE: Duration = Duration::from_secs(1);
+const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 3_600);
+
+/// The encoded parameters of a task.
+pub(super) enum Encoded<'a> {
+    InBody(Codec, &'a [u8]),
+    /// A decoder has read them.
+    Alone(Codec, &'a [u8]),
+}
+
+impl Encoded<'_> {
+    fn decode<T: DeserializeOwned>(&self, limits: Limits) -> Result<T, CodecError> {
+        match *self {
+            Self::InBody(codec, body) => wire::decode_params(codec, limits, body),
+            Self::Alone(codec, params) => codec.read(params, limits),
+        }
+    }
+}
+
+pub(super) type KeyOf =
+    Arc<dyn Fn(&Encoded<'_>, Limits) -> Result<String, CodecError> + Send + Sync>;
+
+/// Limits how often, and how many at once, tasks run in all instances together.
+///
+/// Add it with [`Worker::limit`](crate::Worker::limit). A task over the limit is parked in the worker's store. It does not
+/// fail, and delays no task with another key. Each retry counts as a start.
+///
+/// # Example: five invoices a second and two at once, for each customer
+///
+/// ```
+/// use postrider_patterns::{Limit, Task, Worker};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Invoice { customer: String }
+/// impl Task for Invoice { const TYPE: &'static str = "invoice"; }
+///
+/// let limit = Limit::per_second(5).and_at_once(2).by(|task: &Invoice| task.customer.clone());
+/// let worker = Worker::new("invoice").limit(limit);
+/// # drop(worker);
+/// ```
+#[derive(Clone)]
+#[must_use = "add it to a worker"]
+pub struct Limit {
+    pub(super) bounds: Bounds,
+    pub(super) name: Option<String>,
+    /// By task type. Empty if all tasks have one key.
+    pub(super) keys: Vec<(&'static str, KeyOf)>,
+    /// Notifies the other workers of this process that have a clone.
+    pub(super) freed: Arc<Notify>,
+}
+
+impl Limit {
+    fn new(rate: Option<Rate>, at_once: Option<u32>) -> Self {
+        let bounds = Bounds { rate, at_once, lease: DEFAULT_LEASE };
+        Self { bounds, name: None, keys: Vec::new(), freed: Arc::default() }
+    }
+
+    /// Allows `tasks` starts in any second.
+    pub fn per_second(tasks: u32) -> Self {
+        Self::per(tasks, Duration::from_secs(1))
+    }
+
+    /// Allows `tasks` starts in any `period`, from 1 millisecond to 366 days. They may all start at the same moment.
+    pub fn per(tasks: u32, period: Duration) -> Self {
+        Self::new(Some(Rate { tasks, period }), None)
+    }
+
+    /// Allows `tasks` running handlers.
+    pub fn at_once(tasks: u32) -> Self {
+        Self::new(None, Some(tasks))
+    }
+
+    /// Also limits the running handlers, as [`at_once`](Self::at_once) does.
+    pub const fn and_at_once(mut self, tasks: u32) -> Self {
+        self.bounds.at_once = Some(tasks);
+        self
+    }
+
+    /// Applies the limit to tasks of type `T`, for each result of `key`. Call it for each type that shares the limit; tasks
+    /// of other types are not limited. Default: all tasks of the worker count together.
+    ///
+    /// `key` must depend only on the task. If it panics, the task is dead-lettered.
+    pub fn by<T: Task, K: ToString>(
+        mut self,
+        key: impl Fn(&T) -> K + Send + Sync + 'static,
+    ) -> Self {
+        let key_of: KeyOf =
+            Arc::new(move |task, limits| Ok(key(&task.decode(limits)?).to_string()));
+        self.keys.push((T::TYPE, key_of));
+        self
+    }
+
+    /// Shares the limit with all workers of the same store and [`Tenant`](crate::store::Tenant) that use this name. Give
+    /// them the same numbers. Default: only the workers of one queue share it.
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets the time after which the slots of a crashed worker return, from 1 second to 366 days. Default: 15 seconds.
+    ///
+    /// If a worker cannot reach the store for 60 to 80 % of this time, it cancels the handlers that count towards
+    /// [`at_once`](Self::at_once). Their tasks run again later, without a counted failure.
+    pub const fn lease(mut self, time: Duration) -> Self {
+        self.bounds.lease = time;
+        self
+    }
+
+    pub(super) fn problem(&self) -> Option<&'static str> {
+        let Bounds { rate, at_once, lease } = self.bounds;
+        if at_once == Some(0) || rate.is_some_and(|rate| rate.tasks == 0) {
+            Some("a limit allows 0 tasks; allow at least 1, or pause the worker")
+        } else if rate.is_some_and(|rate| rate.period.as_millis() == 0 || rate.period > MAX_TIME) {
+            Some("the period of a limit must be from 1 millisecond to 366 days")
+        } else if !(MIN_LEASE..=MAX_TIME).contains(&lease) {
+            Some("the lease of a limit must be from 1 second to 366 days")
+        } else {
+            None
+        }
+    }
+}
+
+impl fmt::Debug for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let tasks: Vec<_> = self.keys.iter().map(|(task_type, _)| task_type).collect();
+        f.debug_struct("Limit")
+            .field("bounds", &self.bounds)
+            .field("name", &self.name)
+            .field("tasks", &tasks)
+            .finish_non_exhaustive()
+    }
+}

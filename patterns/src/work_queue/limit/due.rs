@@ -1,0 +1,152 @@
+//! Finds the work that is due in the store: lines, tasks of crashed workers, and idle gates.
+
+use std::{convert::Infallible, slice, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use postrider_core::{ErrorKind, Escaped, Result};
+use tokio::{sync::Notify, time::sleep};
+
+use super::{Limited, Limiter, drain::Drain, gates, lines::NewLines, resumed};
+use crate::{
+    consumer::Intake,
+    store::{
+        Item,
+        kinds::{LIMIT_GATE, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
+    },
+};
+
+const MAX_CLAIMED: usize = 64;
+
+/// A line is not reserved by its claim. After this time, another worker joins in draining it.
+const LINE_LEASE: Duration = Duration::from_secs(1);
+const LEASE: Duration = Duration::from_secs(10);
+
+/// The least time between claims that find nothing: of lines, of other items, and in a worker without limits.
+const LINE_PAUSE: Duration = Duration::from_millis(25);
+const PAUSE: Duration = Duration::from_secs(1);
+const UNLIMITED_PAUSE: Duration = Duration::from_secs(5);
+
+/// How many claims follow at [`LINE_PAUSE`] after the worker was crowded.
+const EAGER_CLAIMS: u32 = 50;
+
+const COUNT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Gives parked tasks to the handlers of a worker. After it has begun to stop, waits until they are settled.
+pub(in crate::work_queue) async fn feed(
+    (limiter, mut new_lines): (Arc<Limiter>, NewLines),
+    intake: Intake<Limited>,
+) {
+    let (tasks, has_lines) = (&limiter.gates.tasks, Notify::new());
+    let draining = async {
+        while let Some((line, woken)) = new_lines.recv().await {
+            has_lines.notify_one();
+            tasks.spawn(
+                Drain { limiter: Arc::clone(&limiter), intake: intake.clone(), line }.run(woken),
+            );
+        }
+    };
+    tokio::select! {
+        biased;
+        () = limiter.stopping.cancelled() => {}
+        () = draining => {}
+        never = claim_lines(&limiter, &intake) => match never {},
+        never = recover_tasks(&limiter) => match never {},
+        never = delete_gates(&limiter) => match never {},
+        never = count(&limiter, &intake, &has_lines) => match never {},
+    }
+    drop(new_lines);
+    tasks.close();
+    tasks.wait().await;
+}
+
+/// Claims items. If there are none, it waits for at least `pause`, and with `may_idle` until there may be some.
+async fn claim(
+    limiter: &Limiter,
+    (kind, lease, max): (&str, Duration, usize),
+    pause: Duration,
+    may_idle: bool,
+) -> Vec<Item> {
+    let (store, worker) = (&limiter.gates.store, limiter.gates.worker);
+    let mut work = store.subscribe();
+    // Gates are shared between queues, and any worker can delete them.
+    let claimed = if kind == LIMIT_GATE {
+        store.claim(kind, worker, lease, max).await
+    } else {
+        store.claim_in(kind, slice::from_ref(&limiter.parking.lane), worker, lease, max).await
+    };
+    match claimed {
+        Ok(items) if !items.is_empty() => return items,
+        Ok(_) if may_idle => {
+            sleep(if limiter.rules.is_empty() { UNLIMITED_PAUSE } else { pause }).await;
+            tokio::select! {
+                biased;
+                Ok(()) = work.changed() => {}
+                () = sleep(store.poll_interval(kind)) => {}
+            }
+        }
+        Ok(_) => sleep(pause).await,
+        Err(error) => {
+            tracing::debug!(kind, error = %Escaped(&error), "due items not claimed; retrying");
+            sleep(PAUSE).await;
+        }
+    }
+    Vec::new()
+}
+
+async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible {
+    let (lines, mut eager) = (&limiter.gates.lines, 0_u32);
+    loop {
+        intake.opened().await;
+        let max = lines.room().min(MAX_CLAIMED);
+        // The alarms of a crowded worker must not wait for the next poll.
+        eager = if lines.is_crowded() { EAGER_CLAIMS } else { eager.saturating_sub(1) };
+        if max == 0 {
+            sleep(LINE_PAUSE).await;
+            continue;
+        }
+        for line in claim(limiter, (LIMIT_LINE, LINE_LEASE, max), LINE_PAUSE, eager == 0).await {
+            lines.add(&line.key);
+        }
+    }
+}
+
+async fn recover_tasks(limiter: &Limiter) -> Infallible {
+    loop {
+        let lost = claim(limiter, (RESUMED_TASK, LEASE, MAX_CLAIMED), PAUSE, true).await;
+        log(join_all(lost.into_iter().map(|task| resumed::recover(limiter, task))).await);
+    }
+}
+
+async fn delete_gates(limiter: &Limiter) -> Infallible {
+    let delete =
+        |gate: Item| async move { limiter.gates.store.commit(gates::delete(&gate)?).await };
+    loop {
+        let idle = claim(limiter, (LIMIT_GATE, LEASE, MAX_CLAIMED), PAUSE, true).await;
+        log(join_all(idle.into_iter().map(delete)).await);
+    }
+}
+
+/// An item that was not changed is due again after its lease.
+fn log(results: Vec<Result<()>>) {
+    let mut errors = results.into_iter().filter_map(Result::err);
+    if let Some(error) = errors.find(|error| error.kind() != ErrorKind::Conflict) {
+        tracing::warn!(error = %Escaped(&error), "expired items of limits not changed; retrying");
+    }
+}
+
+/// Reports the number of parked tasks, while there are any.
+async fn count(limiter: &Limiter, intake: &Intake<Limited>, has_lines: &Notify) -> Infallible {
+    let mut is_idle = limiter.rules.is_empty();
+    loop {
+        if is_idle {
+            has_lines.notified().await;
+        }
+        is_idle = false;
+        if let Ok(lanes) = limiter.gates.store.backlog(PARKED_TASK).await {
+            let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
+            intake.counters().set_parked(own.map_or(0, |backlog| backlog.count));
+            is_idle = own.is_none();
+        }
+        sleep(COUNT_INTERVAL).await;
+    }
+}

@@ -1,0 +1,119 @@
+//! The lines that this worker is draining. The others wait in the store until they are due.
+
+use std::{
+    collections::HashMap,
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::sync::{Notify, mpsc};
+use uuid::Uuid;
+
+use crate::message::derived_id;
+
+/// Bounds the memory and the polling, however many keys wait.
+const MAX_LINES: usize = 128;
+
+/// Receives each line that needs a task, with the signal that it may have a permit.
+pub(super) type NewLines = mpsc::UnboundedReceiver<(String, Arc<Notify>)>;
+
+#[derive(Debug)]
+pub(super) struct Lines {
+    /// The end of the keys of this queue's lines.
+    suffix: String,
+    active: Mutex<HashMap<String, Active>>,
+    new: mpsc::UnboundedSender<(String, Arc<Notify>)>,
+}
+
+#[derive(Debug)]
+struct Active {
+    woken: Arc<Notify>,
+    /// Whether something has happened since its task last looked.
+    is_touched: bool,
+}
+
+/// Returns the gate for which a line was created.
+pub(super) fn gate_of(line: &str) -> Uuid {
+    line.split('.').next().and_then(|gate| gate.parse().ok()).unwrap_or_default()
+}
+
+impl Lines {
+    pub(super) fn new(queue: &str) -> (Self, NewLines) {
+        let (new, received) = mpsc::unbounded_channel();
+        let suffix = format!(".{}", derived_id([queue.as_bytes()]).simple());
+        (Self { suffix, active: Mutex::default(), new }, received)
+    }
+
+    fn active(&self) -> MutexGuard<'_, HashMap<String, Active>> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn of(&self, gate: Uuid) -> String {
+        format!("{}{}", gate.simple(), self.suffix)
+    }
+
+    pub(super) fn is_own(&self, line: &str) -> bool {
+        line.ends_with(&self.suffix)
+    }
+
+    pub(super) fn is_active(&self, line: &str) -> bool {
+        self.active().contains_key(line)
+    }
+
+    pub(super) fn room(&self) -> usize {
+        MAX_LINES.saturating_sub(self.active().len())
+    }
+
+    /// Whether lines that cannot go on should make room.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.room() < MAX_LINES / 2
+    }
+
+    /// Starts to drain a claimed line, even without room.
+    pub(super) fn add(&self, line: &str) {
+        let mut active = self.active();
+        if !active.contains_key(line) {
+            self.insert(&mut active, line);
+        }
+    }
+
+    fn insert(&self, active: &mut HashMap<String, Active>, line: &str) {
+        let woken = Arc::<Notify>::default();
+        if self.new.send((line.to_owned(), Arc::clone(&woken))).is_ok() {
+            active.insert(line.to_owned(), Active { woken, is_touched: false });
+        }
+    }
+
+    /// Makes sure that a line is drained, if there is room.
+    pub(super) fn touch(&self, line: &str) {
+        let mut active = self.active();
+        if let Some(known) = active.get_mut(line) {
+            known.is_touched = true;
+        } else if active.len() < MAX_LINES {
+            self.insert(&mut active, line);
+        }
+    }
+
+    /// As [`touch`](Self::touch), and ends its wait for a permit.
+    pub(super) fn wake(&self, line: &str) {
+        if let Some(known) = self.active().get_mut(line) {
+            known.is_touched = true;
+            return known.woken.notify_one();
+        }
+        self.touch(line);
+    }
+
+    pub(super) fn take_touched(&self, line: &str) -> bool {
+        self.active().get_mut(line).is_some_and(|known| mem::take(&mut known.is_touched))
+    }
+
+    /// Forgets a line, unless it was touched. Returns whether it did.
+    pub(super) fn retire(&self, line: &str) -> bool {
+        let mut active = self.active();
+        !active.get(line).is_some_and(|known| known.is_touched) && active.remove(line).is_some()
+    }
+
+    pub(super) fn remove(&self, line: &str) {
+        self.active().remove(line);
+    }
+}

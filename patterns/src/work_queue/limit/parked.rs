@@ -1,0 +1,142 @@
+//! Parked tasks in the store.
+//!
+//! The key of a task begins with that of its line, so that a line is read in order. The item of the line is only an alarm:
+//! whoever parks a task overwrites it without reading it, and it is deleted when the line is empty.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use postrider_core::{DeliveryInfo, Envelope, Result};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::gates::Gates;
+use crate::{
+    store::{
+        Changes, Item, ItemChange, ItemQuery, Lane, encode, encode_envelope,
+        kinds::{LIMIT_LINE, PARKED_TASK},
+    },
+    work_queue::DEFAULT_PRIORITY,
+};
+
+/// After this time, other workers also look at a line with new tasks.
+const HEAD_START: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Parked {
+    /// Its key while it is parked.
+    pub(super) key: String,
+    pub(super) envelope: Bytes,
+    pub(super) failures: u32,
+    pub(super) first_failed: Option<DateTime<Utc>>,
+    /// How often a worker has resumed it, and then stopped renewing its lease.
+    pub(super) crashes: u32,
+    pub(super) expires: Option<DateTime<Utc>>,
+}
+
+impl Parked {
+    pub(super) fn line(&self) -> &str {
+        self.key.split('/').next().unwrap_or_default()
+    }
+}
+
+type Pending = (String, ItemChange, oneshot::Sender<()>);
+
+#[derive(Debug)]
+pub(super) struct Parking {
+    gates: Arc<Gates>,
+    pub(super) lane: Lane,
+    /// That of the queue.
+    ttl: Option<Duration>,
+    sequence: AtomicU32,
+    pending: Mutex<Vec<Pending>>,
+    committing: tokio::sync::Mutex<()>,
+}
+
+impl Parking {
+    pub(super) fn new(gates: &Arc<Gates>, lane: Lane, ttl: Option<Duration>) -> Self {
+        let (sequence, pending, committing) = Default::default();
+        Self { gates: Arc::clone(gates), lane, ttl, sequence, pending, committing }
+    }
+
+    pub(super) fn record(
+        &self,
+        line: &str,
+        envelope: &Envelope,
+        info: &DeliveryInfo,
+    ) -> Result<Parked> {
+        let Gates { env, worker, .. } = &*self.gates;
+        let rank = u8::MAX - envelope.message.priority.unwrap_or(DEFAULT_PRIORITY);
+        let time = env.timestamp().timestamp_micros();
+        let number = self.sequence.fetch_add(1, Ordering::Relaxed);
+        let ttl = envelope.message.ttl.into_iter().chain(self.ttl).min();
+        Ok(Parked {
+            key: format!("{line}/{rank:02x}{time:016x}{number:08x}{}", worker.simple()),
+            envelope: encode_envelope(envelope)?.into(),
+            failures: info.failures,
+            first_failed: info.first_failed,
+            crashes: 0,
+            expires: ttl.map(|ttl| env.timestamp_after(ttl)),
+        })
+    }
+
+    pub(super) fn item(&self, task: &Parked) -> Result<ItemChange> {
+        Ok(ItemChange::put(PARKED_TASK, &*task.key, encode(task)?).in_lane(self.lane.clone()))
+    }
+
+    /// Makes some worker look at a line after `time`.
+    pub(super) fn alarm(&self, line: &str, time: Duration) -> ItemChange {
+        let due = self.gates.env.timestamp_after(time);
+        ItemChange::put(LIMIT_LINE, line, "").due_at(due).in_lane(self.lane.clone())
+    }
+
+    /// Stores a task, in one commit with those that wait at the same time. It can be repeated after an error.
+    pub(super) async fn park(&self, task: &Parked) -> Result<()> {
+        let (line, item) = (task.line(), self.item(task)?);
+        let pending = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sender, mut stored) = oneshot::channel();
+        pending().push((line.to_owned(), item.clone(), sender));
+        let is_stored = tokio::select! {
+            biased;
+            stored = &mut stored => stored.is_ok(),
+            _committing = self.committing.lock() => {
+                let mut group = mem::take(&mut *pending());
+                group.retain(|(.., sender)| !sender.is_closed());
+                let tasks = group.iter().map(|(line, item, _)| (line.as_str(), item.clone()));
+                if !group.is_empty() && self.gates.store.commit(self.changes(tasks)).await.is_ok() {
+                    group.drain(..).for_each(|(.., sender)| sender.send(()).unwrap_or_default());
+                }
+                drop(group);
+                stored.try_recv().is_ok()
+            }
+        };
+        // Alone, because another task may have caused the failure.
+        if !is_stored {
+            self.gates.store.commit(self.changes([(line, item)])).await?;
+        }
+        self.gates.lines.touch(line);
+        Ok(())
+    }
+
+    fn changes<'a>(&self, tasks: impl IntoIterator<Item = (&'a str, ItemChange)>) -> Changes {
+        let (lines, items): (BTreeSet<_>, Vec<_>) = tasks.into_iter().unzip();
+        let alarms = lines.into_iter().map(|line| self.alarm(line, HEAD_START));
+        alarms.chain(items).fold(Changes::new(), Changes::item)
+    }
+
+    pub(super) async fn first(&self, line: &str, max: usize) -> Result<Vec<Item>> {
+        self.gates
+            .store
+            .items(&ItemQuery::new(PARKED_TASK, max).with_prefix(format!("{line}/")))
+            .await
+    }
+}

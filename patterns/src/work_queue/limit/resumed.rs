@@ -1,0 +1,166 @@
+//! A task that has left its line. It stays in the store, with a lease, until it is settled.
+
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use postrider_core::{
+    Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Settlement, SettlementSink,
+};
+use tokio::{sync::OwnedSemaphorePermit, time::sleep};
+use uuid::Uuid;
+
+use super::{
+    Limited, Limiter,
+    admission::{TICKET, Ticket},
+    gates::BACKOFF,
+    parked::Parked,
+};
+use crate::{
+    consumer::Intake,
+    error::{ErrorClass, HandlerError, codes},
+    message::format_time,
+    store::{
+        Changes, Expected, Item, ItemChange, decode,
+        kinds::{PARKED_TASK, RESUMED_TASK},
+    },
+};
+
+/// The lease of a task grows by a random part of itself for each crash, up to this number of crashes.
+const MAX_SPREAD: u32 = 4;
+
+pub(super) struct Resumed {
+    /// Its key and its owner. Each task has its own, so that no renewal keeps a task that was taken by a commit with an
+    /// unknown result.
+    id: Uuid,
+    task: Parked,
+    lease: Duration,
+}
+
+impl Resumed {
+    /// Returns the changes that take the task out of its line.
+    pub(super) fn take(
+        limiter: &Limiter,
+        item: Item,
+        task: Parked,
+        lease: Duration,
+    ) -> (Self, Changes) {
+        let env = &limiter.gates.env;
+        // Tasks that were lost together return apart, so that only one of them keeps crashing.
+        let lease =
+            lease.mul_f64(env.random_unit().mul_add(task.crashes.min(MAX_SPREAD).into(), 1.0));
+        let id = env.new_id();
+        let resumed = ItemChange::put(RESUMED_TASK, id, item.data).owned_by(id);
+        let changes = Changes::new()
+            .item(ItemChange::delete(PARKED_TASK, item.key).expect(Expected::Version(item.version)))
+            .item(resumed.due_at(env.timestamp_after(lease)).in_lane(limiter.parking.lane.clone()));
+        (Self { id, task, lease }, changes)
+    }
+
+    fn refusal(&self, limiter: &Limiter) -> Option<HandlerError> {
+        let limit = limiter.delivery_limit;
+        if self.task.crashes > limit {
+            let why = format!("the task has exceeded the delivery limit of {limit}");
+            return Some(HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT));
+        }
+        let expired = self.task.expires.filter(|time| *time <= limiter.gates.env.timestamp())?;
+        let why =
+            format!("the task expired at {} while it waited for its limit", format_time(expired));
+        Some(HandlerError::new(ErrorClass::DeadlineExceeded, why).with_code(codes::EXPIRED))
+    }
+
+    /// Handles the task as a delivery of its queue.
+    pub(super) async fn run(
+        self,
+        (limiter, intake): (Arc<Limiter>, Intake<Limited>),
+        envelope: Arc<Envelope>,
+        ticket: Ticket,
+        slot: OwnedSemaphorePermit,
+    ) {
+        let ticket = self.refusal(&limiter).map_or(ticket, Err);
+        let Parked { failures, first_failed, .. } = self.task;
+        let mut info = DeliveryInfo::first(intake.queue());
+        (info.attempt, info.redelivered) = (failures.saturating_add(1), failures > 0);
+        (info.failures, info.header_failures, info.first_failed) =
+            (failures, failures, first_failed);
+        let acked = Arc::new(Acked::default());
+        let delivery = Delivery::new(envelope, info, 0, Arc::clone(&acked) as _);
+        let running = async {
+            TICKET.scope(Cell::new(Some(ticket)), Box::pin(intake.handle(delivery))).await;
+            drop(slot);
+            self.settle(&limiter, acked.0.load(Ordering::Relaxed)).await;
+        };
+        tokio::select! {
+            biased;
+            () = running => {}
+            never = self.renew(&limiter) => match never {},
+        }
+    }
+
+    async fn renew(&self, limiter: &Limiter) -> Infallible {
+        loop {
+            sleep(self.lease / 5).await;
+            if let Err(error) = limiter.gates.store.renew(RESUMED_TASK, self.id, self.lease).await {
+                tracing::debug!(error = %Escaped(&error), "lease of a resumed task not renewed");
+            }
+        }
+    }
+
+    /// Deletes the task if it `is_done`, or else returns it to its place.
+    pub(super) async fn settle(&self, limiter: &Limiter, is_done: bool) {
+        let (gates, mut backoff) = (&limiter.gates, BACKOFF);
+        let end_of_lease = gates.env.deadline(self.lease);
+        loop {
+            let settled = if is_done {
+                gates
+                    .store
+                    .commit(Changes::new().item(ItemChange::delete(RESUMED_TASK, self.id)))
+                    .await
+            } else {
+                park_again(limiter, (&self.id.to_string(), 1), &self.task).await
+            };
+            match settled {
+                Err(error) if error.kind() != ErrorKind::Conflict => {
+                    if limiter.stopping.is_cancelled() && gates.env.now() >= end_of_lease {
+                        return tracing::warn!(error = %Escaped(&error), "resumed task not settled; it will run again");
+                    }
+                    backoff.wait().await;
+                }
+                _ => return,
+            }
+        }
+    }
+}
+
+/// Returns a task to its line whose lease has ended.
+pub(super) async fn recover(limiter: &Limiter, claimed: Item) -> Result<()> {
+    let mut task: Parked = decode(&claimed.data)?;
+    task.crashes = task.crashes.saturating_add(1);
+    park_again(limiter, (&claimed.key, claimed.version), &task).await
+}
+
+async fn park_again(limiter: &Limiter, (key, version): (&str, u64), task: &Parked) -> Result<()> {
+    let changes = Changes::new()
+        .item(limiter.parking.alarm(task.line(), Duration::ZERO))
+        .item(limiter.parking.item(task)?)
+        .item(ItemChange::delete(RESUMED_TASK, key).expect(Expected::Version(version)));
+    limiter.gates.store.commit(changes).await?;
+    limiter.gates.lines.touch(task.line());
+    Ok(())
+}
+
+/// Retries, postponements and dead letters are copies, so that all but a release end in an acknowledgement.
+#[derive(Debug, Default)]
+struct Acked(AtomicBool);
+
+impl SettlementSink for Acked {
+    fn settle(&self, _tag: u64, settlement: Settlement) {
+        self.0.store(settlement == Settlement::Ack, Ordering::Relaxed);
+    }
+}

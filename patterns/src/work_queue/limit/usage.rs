@@ -1,0 +1,192 @@
+//! How much of its limit a key has used. Pure; times are milliseconds since 1970.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The numbers of a limit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Bounds {
+    pub(super) rate: Option<Rate>,
+    pub(super) at_once: Option<u32>,
+    pub(super) lease: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rate {
+    pub(super) tasks: u32,
+    pub(super) period: Duration,
+}
+
+pub(super) fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(i64::MAX)
+}
+
+impl Rate {
+    /// How long a start counts. The excess allows for different clocks, and for timestamps in whole milliseconds.
+    pub(super) fn window(self) -> i64 {
+        millis(self.period + (self.period / 25).min(Duration::from_secs(1))) + 1
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Usage {
+    /// The key and the version of the gate's guard.
+    pub(super) guard: (Uuid, u64),
+    holders: Vec<Holder>,
+    /// Until when how many starts count, in order.
+    starts: Vec<(i64, u32)>,
+    /// The lines that take turns, the next one first, each with the time at which it loses its place.
+    waiting: Vec<(String, i64)>,
+}
+
+/// The permits of one worker. It always writes their total, so that it can repeat a commit with an unknown result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) worker: Uuid,
+    /// The end of the lease.
+    pub(super) until: i64,
+    pub(super) running: u32,
+    /// Handlers that may start until the end of the lease. The rate thus holds however slow the store or the worker is.
+    pub(super) starting: u32,
+    pub(super) window: i64,
+}
+
+impl Usage {
+    pub(super) fn expire(&mut self, now: i64) {
+        for holder in self.holders.extract_if(.., |it| it.until <= now).collect::<Vec<_>>() {
+            self.add_starts(holder.until, holder.window, holder.starting);
+        }
+        self.starts.retain(|(until, _)| *until > now);
+        self.waiting.retain(|(_, until)| *until > now);
+    }
+
+    /// Starts are rounded up to a hundredth of the window, which bounds the size of the item.
+    pub(super) fn add_starts(&mut self, at: i64, window: i64, count: u32) {
+        if count == 0 {
+            return;
+        }
+        let (end, step) = (at.saturating_add(window), (window / 100).max(1));
+        let until = end.saturating_add((step - end.rem_euclid(step)) % step);
+        match self.starts.binary_search_by_key(&until, |(until, _)| *until) {
+            Ok(index) => self.starts[index].1 = self.starts[index].1.saturating_add(count),
+            Err(index) => self.starts.insert(index, (until, count)),
+        }
+    }
+
+    pub(super) fn hold(&mut self, holder: Holder) {
+        self.holders.retain(|other| other.worker != holder.worker);
+        self.holders.extend((holder.running > 0 || holder.starting > 0).then_some(holder));
+    }
+
+    fn held(&self, count: impl Fn(&Holder) -> u32) -> u32 {
+        self.holders.iter().map(count).fold(0, u32::saturating_add)
+    }
+
+    fn started(&self) -> u32 {
+        self.starts
+            .iter()
+            .map(|(_, count)| *count)
+            .fold(self.held(|it| it.starting), u32::saturating_add)
+    }
+
+    pub(super) fn free(&self, bounds: Bounds) -> u32 {
+        let slots = bounds.at_once.map(|max| max.saturating_sub(self.held(|it| it.running)));
+        let starts = bounds.rate.map(|rate| rate.tasks.saturating_sub(self.started()));
+        slots.unwrap_or(u32::MAX).min(starts.unwrap_or(u32::MAX))
+    }
+
+    /// Returns how many tasks of a line may start. Each line before it keeps a permit.
+    pub(super) fn share(&self, line: &str, bounds: Bounds) -> u32 {
+        let ahead = self.waiting.iter().take_while(|(it, _)| it != line).count();
+        let lines = self.waiting.len().max(ahead + 1);
+        let [ahead, lines] = [ahead, lines].map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+        self.free(bounds).saturating_sub(ahead).div_ceil(lines)
+    }
+
+    /// Returns when the rate allows another start; `None` if it does now, or if that depends on handlers.
+    pub(super) fn next_start(&self, rate: Rate) -> Option<i64> {
+        let mut excess = self.started().checked_sub(rate.tasks)?;
+        self.starts.iter().find_map(|(until, count)| match excess.checked_sub(*count) {
+            Some(rest) => {
+                excess = rest;
+                None
+            }
+            None => Some(*until),
+        })
+    }
+
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &str> {
+        self.waiting.iter().map(|(line, _)| line.as_str())
+    }
+
+    pub(super) fn waits_until(&self, line: &str) -> Option<i64> {
+        self.waiting.iter().find(|(it, _)| it == line).map(|(_, until)| *until)
+    }
+
+    /// Keeps the place of a line, or gives it the last one.
+    pub(super) fn wait(&mut self, line: &str, until: i64) {
+        match self.waiting.iter_mut().find(|(it, _)| it == line) {
+            Some(place) => place.1 = until,
+            None => self.waiting.push((line.to_owned(), until)),
+        }
+    }
+
+    pub(super) fn leave(&mut self, line: &str) {
+        self.waiting.retain(|(it, _)| it != line);
+    }
+
+    /// Returns when nothing of it counts any more.
+    pub(super) fn end(&self) -> Option<i64> {
+        let holders = self.holders.iter().map(|it| it.until.saturating_add(it.window));
+        let starts = self.starts.last().map(|(until, _)| *until);
+        holders.chain(starts).chain(self.waiting.iter().map(|(_, until)| *until)).max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    const fn per_second(tasks: u32) -> (Rate, Bounds) {
+        let rate = Rate { tasks, period: SECOND };
+        (rate, Bounds { rate: Some(rate), at_once: None, lease: SECOND })
+    }
+
+    #[test]
+    fn permits_of_a_crashed_worker_count_as_starts_at_the_end_of_its_lease() {
+        let ((rate, bounds), mut usage) = (per_second(2), Usage::default());
+        usage.hold(Holder {
+            worker: Uuid::nil(),
+            until: 5_000,
+            running: 0,
+            starting: 2,
+            window: 1_000,
+        });
+        assert_eq!((usage.free(bounds), usage.next_start(rate)), (0, None));
+        usage.expire(5_999);
+        assert_eq!((usage.free(bounds), usage.next_start(rate)), (0, Some(6_000)));
+        usage.expire(6_000);
+        assert_eq!((usage.free(bounds), usage.end()), (2, None));
+    }
+
+    #[test]
+    fn size_does_not_depend_on_the_rate() {
+        let mut usage = Usage::default();
+        (0..60_000).for_each(|at| usage.add_starts(at, 60_000, 1));
+        assert_eq!((usage.starts.len(), usage.started()), (101, 60_000));
+    }
+
+    #[test]
+    fn earlier_lines_keep_a_permit() {
+        let mut usage = Usage::default();
+        usage.wait("a", 1);
+        usage.wait("b", 1);
+        let shares = |tasks| ["a", "b", "new"].map(|line| usage.share(line, per_second(tasks).1));
+        assert_eq!([shares(1), shares(2), shares(10)], [[1, 0, 0], [1, 1, 0], [5, 5, 3]]);
+    }
+}
