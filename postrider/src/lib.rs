@@ -75,12 +75,12 @@ pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
 pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{
-    CallOptions, Changes, Codec, CommandBus, Context, DeadLetters, Defaults, ErrorClass, Event,
-    EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next, OutboxRelay, Outgoing, Page,
-    Projection, PublishError, QueryBus, QueryCache, Recorded, Request, RetryPolicy, RpcClient,
-    RpcError, RpcServer, Running, RunningService, Service, Store, StreamError, StreamReceiver,
-    StreamSender, SubmitOptions, Subscription, Task, TaskHandle, TaskWithResult, View, WorkQueue,
-    Worker, with_state,
+    CallOptions, CancelOutcome, Changes, Codec, CommandBus, Context, DeadLetters, Defaults,
+    ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,
+    OutboxRelay, Outgoing, Page, Projection, PublishError, QueryBus, QueryCache, Recorded, Request,
+    RetryPolicy, RpcClient, RpcError, RpcServer, Running, RunningService, Service, Store,
+    StoredStatus, StreamError, StreamReceiver, StreamSender, SubmitOptions, Subscription, Task,
+    TaskHandle, TaskInfo, TaskWithResult, Tasks, View, WorkQueue, Worker, with_state,
 };
 #[doc(inline)]
 pub use postrider_patterns::{

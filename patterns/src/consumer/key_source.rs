@@ -1,6 +1,6 @@
 //! What [`Context::completion`](super::Context::completion) needs from the patterns and middleware of higher layers.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,6 +24,8 @@ pub(crate) enum KeySource {
 pub(crate) struct TaskResult {
     pub(crate) codec: Codec,
     pub(crate) key: Arc<dyn DurableKey>,
+    /// Set by middleware that skips the task.
+    pub(crate) is_duplicate: Arc<AtomicBool>,
 }
 
 /// An idempotency key that its handler can commit together with its effects.

@@ -236,6 +236,9 @@ impl Middleware for Deduplicate {
         drop(wait);
         if is_duplicate {
             self.duplicates.fetch_add(1, Ordering::Relaxed);
+            if let Some(task) = context.task_result() {
+                task.is_duplicate.store(true, Ordering::Relaxed);
+            }
             stack.count_duplicate(context.queue());
             tracing::debug!(queue, key, "duplicate acknowledged");
             return Ok(());

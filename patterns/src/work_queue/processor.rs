@@ -299,6 +299,7 @@ impl Process for TaskProcessor {
             let options = handler_options.clone();
             let handling = catch_panic(async move { handler(options, context).await });
             async move {
+                saving.iter().try_for_each(|(run, _)| run.check())?;
                 let report = handling.await?;
                 if let Some((run, context)) = saving {
                     Box::pin(context.outside_timeout(run.save(report.as_ref()))).await?;

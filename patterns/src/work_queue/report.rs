@@ -228,6 +228,8 @@ pub(super) fn decode_result<R: DeserializeOwned>(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     fn received(codec: Codec, body: Bytes) -> (Message, ReceivedReport) {
@@ -267,7 +269,7 @@ mod tests {
 
     #[test]
     fn moves_encoded_results_out_of_reports_and_back() {
-        let (limits, result) = (Limits::default(), serde_json::json!({"result": ["result"]}));
+        let (limits, result) = (Limits::default(), BTreeMap::from([("result", vec!["result"])]));
         for codec in [Codec::Json, Codec::MessagePack] {
             let report = encode_done(codec, limits, 3, Some(&result)).unwrap();
             let body = result_of(codec, &report).unwrap().unwrap();

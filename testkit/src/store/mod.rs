@@ -33,6 +33,7 @@ mod outbox;
 mod projections;
 mod queries;
 mod support;
+mod tasks;
 mod tenants;
 
 use std::{any, process::ExitCode, sync::Arc, time::Duration};
@@ -82,6 +83,7 @@ fn tests() -> impl Iterator<Item = Test> {
         queries::tests(),
         claims::tests(),
         outbox::tests(),
+        tasks::tests(),
         tenants::tests(),
     ];
     modules.into_iter().flatten()

@@ -2,6 +2,8 @@
 
 use std::{collections::HashSet, env, process::Stdio};
 
+use postrider::{HandlerError, StoredStatus, SubmitOptions, WorkQueue};
+use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -72,4 +74,26 @@ async fn shares_the_queues_of_the_last_release() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_release_shares_these_queues() {
     on_both(async |host| share_queues(NEW, &old(), host).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_the_stored_tasks_of_a_worker_of_the_last_release() {
+    on_both(async |host| {
+        let _worker = start_worker(&old(), host).await;
+        let (transport, store) = (host.connect().await, postrider::store("memory:").await.unwrap());
+        let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+        for (number, status, reason) in
+            [(2, StoredStatus::Done, None), (99, StoredStatus::Failed, Some("not yet"))]
+        {
+            let (job, options) =
+                (json!({"number": number, "text": ""}), SubmitOptions::default().stored());
+            let id = queue.submit_named("job", "job", &job, options).await.unwrap();
+            let task = soon(queue.tasks().unwrap().wait(&id)).await.unwrap();
+            assert_eq!(
+                (task.status, task.error.as_ref().map(HandlerError::message)),
+                (status, reason)
+            );
+        }
+    })
+    .await;
 }

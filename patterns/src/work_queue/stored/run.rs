@@ -50,6 +50,7 @@ struct Inner {
     /// The record as this run has last seen it, which saves a read.
     known: Mutex<Option<Versioned>>,
     is_settled: AtomicBool,
+    is_duplicate: Arc<AtomicBool>,
 }
 
 /// Repeats an operation while the store fails. Only damaged data is the fault of the task.
@@ -106,6 +107,7 @@ impl Run {
             wait,
             known: Mutex::new(assumed),
             is_settled: AtomicBool::new(false),
+            is_duplicate: Arc::default(),
         }))
     }
 
@@ -144,8 +146,20 @@ impl Run {
             runs.set_progress(holder, fraction, message);
             tracked.iter().for_each(|report| report(fraction, message));
         });
-        let result = TaskResult { codec: self.0.codec, key: Arc::clone(&self.0) as _ };
+        let result = TaskResult {
+            codec: self.0.codec,
+            key: Arc::clone(&self.0) as _,
+            is_duplicate: Arc::clone(&self.0.is_duplicate),
+        };
         context.with_progress(Some(progress)).with_task_result(result)
+    }
+
+    /// Fails if the task was cancelled while it waited in a middleware, or for an attempt in this process.
+    pub(in crate::work_queue) fn check(&self) -> Result<(), HandlerError> {
+        if self.0.shared.cancelled.contains(&self.0.id) {
+            return Err(HandlerError::new(ErrorClass::Cancelled, "the task was cancelled"));
+        }
+        Ok(())
     }
 
     /// Stores the result of the handler. Call it before any middleware marks the message as handled, because the handler
@@ -180,6 +194,9 @@ impl Run {
             let record = record?;
             let is_cancelled = record.has_cancellation || shared.cancelled.contains(id);
             match disposition {
+                Disposition::Ack if self.0.is_duplicate.load(Ordering::Relaxed) => {
+                    record.end(StoredStatus::Duplicate, now)
+                }
                 Disposition::Ack => record.complete(&Ok(None), now),
                 _ if has_failed && is_cancelled => record.end(StoredStatus::Cancelled, now),
                 Disposition::DeadLetter(_) => None,

@@ -20,7 +20,8 @@ pub enum StoredStatus {
     Failed,
     /// The task was cancelled before it was completed.
     Cancelled,
-    /// The task was skipped because of its [unique key](crate::SubmitOptions::unique()).
+    /// The task was skipped because of its [unique key](crate::SubmitOptions::unique()), or by
+    /// [`Deduplicate`](crate::Deduplicate).
     Duplicate,
 }
 

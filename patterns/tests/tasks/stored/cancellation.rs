@@ -1,6 +1,6 @@
 use postrider_patterns::{
-    CancelOutcome, Context, ErrorClass, HandlerError, RetryPolicy, StoredStatus, SubmitOptions,
-    TaskError,
+    CancelOutcome, ConcurrencyLimit, Context, ErrorClass, HandlerError, RetryPolicy, StoredStatus,
+    SubmitOptions, TaskError,
 };
 use tokio::time::sleep;
 
@@ -15,6 +15,7 @@ tests! {
         cancellation_outlives_its_waiting_message,
         handler_that_ignores_the_cancellation_completes_its_task,
         cancelled_retries_and_postponed_tasks_do_not_run,
+        task_that_is_cancelled_in_a_middleware_does_not_run,
         work_queue_also_cancels_in_the_store;
 }
 
@@ -92,6 +93,20 @@ async fn cancelled_retries_and_postponed_tasks_do_not_run(world: &World) {
     sleep(8 * DAY).await;
     assert_eq!((log.len(), running.stats().cancelled), (2, 2));
     assert_eq!(setup.store.count_items("postrider.task").await.unwrap(), 0);
+}
+
+async fn task_that_is_cancelled_in_a_middleware_does_not_run(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let _running = setup.start(gate.handle(setup.worker().with(ConcurrencyLimit::new(1)))).await;
+    setup.submit(1).await;
+    gate.wait_for(1).await;
+    let id = setup.submit(2).await;
+    setup.wait_for(&id, StoredStatus::Running).await;
+    setup.tasks.cancel(&id).await.unwrap();
+    sleep(SECOND).await;
+    gate.open(2);
+    setup.wait_for(&id, StoredStatus::Cancelled).await;
+    assert_eq!(gate.started(), [1]);
 }
 
 async fn work_queue_also_cancels_in_the_store(world: &World) {

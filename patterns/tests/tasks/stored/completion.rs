@@ -104,7 +104,7 @@ async fn commit_includes_the_key_of_deduplicate(world: &World) {
 
     let _running = setup.start(booking(worker(), &setup.store, &gate)).await;
     let second = setup.submit(8).await;
-    assert!(setup.wait_for(&second, StoredStatus::Done).await.readable_result().is_none());
+    setup.wait_for(&second, StoredStatus::Duplicate).await;
     assert_eq!((gate.started(), rows(&setup).await, setup.result(&id).await), (vec![7], 1, 7));
 }
 

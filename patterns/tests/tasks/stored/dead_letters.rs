@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use postrider_core::Address;
 use postrider_patterns::{
     DeadLetterFilter, HandlerError, RedriveOptions, StoredStatus, SubmitOptions, TaskError, Tasks,
     WorkQueue, codes,
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{Setup, stored};
 use crate::support::{
-    HOUR, Job, Patterns, SECOND, World, in_time, ready, receive, remove_queue, tests,
+    HOUR, Job, Patterns, SECOND, World, in_time, publish, ready, receive, remove_queue, tests,
     wait_for_dead_letters, wait_for_ready,
 };
 
@@ -22,6 +23,7 @@ tests! {
     in_memory:
         task_fails_at_the_delivery_limit,
         client_catches_up_with_the_broker,
+        failed_task_runs_again_only_after_a_redrive,
         other_dead_letters_are_not_copied,
         task_can_be_redriven_after_its_retention;
 }
@@ -96,6 +98,31 @@ async fn task_fails_at_the_delivery_limit(world: &World) {
     }
     let error = setup.wait_for(&id, StoredStatus::Failed).await.error.unwrap();
     assert_eq!(error.code(), codes::DELIVERY_LIMIT);
+}
+
+async fn failed_task_runs_again_only_after_a_redrive(world: &World) {
+    let setup = Setup::new(world).await;
+    // It freezes after it has recorded the failure.
+    let frozen = world.worker().store(&setup.freezing_after(2));
+    let frozen =
+        setup.start(frozen.on(|_: Job, _| async { Err(HandlerError::invalid("no")) })).await;
+    let (id, changes) = setup.queue.outbox_with_id(&Job { number: 4 }, &stored()).unwrap();
+    let (envelope, address) =
+        (changes.messages[0].envelope.clone(), Address::queue(world.job_queue()));
+    setup.store.commit(changes).await.unwrap();
+    publish(&*setup.transport, address.clone(), envelope.message.clone()).await;
+    setup.wait_for(&id, StoredStatus::Failed).await;
+    frozen.stop(SECOND).await;
+
+    let running = setup.start_doubling().await;
+    sleep(SECOND).await;
+    assert_eq!(
+        (setup.get(&id).await.status, running.stats().dead_lettered),
+        (StoredStatus::Failed, 1)
+    );
+    // Earlier releases redrive the message as it was.
+    publish(&*setup.transport, address, envelope.message).await;
+    assert_eq!(setup.wait_for(&id, StoredStatus::Done).await.result::<u32>().unwrap(), 8);
 }
 
 async fn client_catches_up_with_the_broker(world: &World) {
