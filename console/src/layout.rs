@@ -19,10 +19,12 @@ struct Section {
     key: char,
 }
 
-const SECTIONS: [Section; 8] = [
+const SECTIONS: [Section; 10] = [
     Section { path: "/", name: "Overview", key: 'o' },
     Section { path: "/map", name: "Map", key: 'm' },
     Section { path: "/dead-letters", name: "Dead letters", key: 'd' },
+    Section { path: "/tasks", name: "Tasks", key: 't' },
+    Section { path: "/schedules", name: "Schedules", key: 'h' },
     Section { path: "/sagas", name: "Sagas", key: 's' },
     Section { path: "/events", name: "Events", key: 'e' },
     Section { path: "/projections", name: "Projections", key: 'p' },

@@ -108,6 +108,7 @@ impl From<Error> for Failure {
             ErrorKind::NotFound => Self::not_found(text),
             ErrorKind::Invalid | ErrorKind::Unsupported => Self::invalid(text),
             ErrorKind::Conflict => Self::new(StatusCode::CONFLICT, "Conflict", text),
+            ErrorKind::Rejected => Self::new(StatusCode::CONFLICT, "Refused", text),
             _ => Self::unavailable(text),
         }
     }

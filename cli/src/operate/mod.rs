@@ -17,10 +17,12 @@ mod pause;
 mod projections;
 mod publish;
 mod sagas;
+mod schedules;
 mod services;
 mod status;
 mod submit;
 mod tail;
+mod tasks;
 mod tenants;
 mod topology;
 
@@ -43,6 +45,10 @@ pub(crate) enum Command {
     Console(console::Arguments),
     /// List sagas, and help those that are stuck
     Sagas(sagas::Arguments),
+    /// List schedules with their next and last run; run, pause or remove one
+    Schedules(schedules::Arguments),
+    /// List stored tasks; show, await or cancel one
+    Tasks(tasks::Arguments),
     /// List dead letters, redrive or discard them
     DeadLetters(dead_letters::Arguments),
     /// List projections with their lag, skip a failing event, or rebuild one
@@ -79,6 +85,8 @@ impl Command {
             Self::Forget(arguments) => forget::run(arguments).await,
             Self::Console(arguments) => console::run(arguments).await,
             Self::Sagas(arguments) => sagas::run(arguments).await,
+            Self::Schedules(arguments) => schedules::run(arguments).await,
+            Self::Tasks(arguments) => tasks::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,

@@ -1,7 +1,7 @@
 use clap::Args;
 use postrider::{SubmitOptions, WorkQueue, operations::explain};
 
-use super::{json_input, output::printable, services::Services};
+use super::{connection::StoreOption, json_input, output::printable, services::Services};
 use crate::Result;
 
 #[derive(Args)]
@@ -16,12 +16,18 @@ pub(crate) struct Arguments {
     /// Type of the task, if it is not the name of its queue
     #[arg(long = "type", value_name = "TYPE")]
     task_type: Option<String>,
+    /// Keep its status and result in the store, for `postrider tasks`
+    #[arg(long)]
+    stored: bool,
+    #[command(flatten)]
+    store: StoreOption,
 }
 
 pub(crate) async fn run(
-    Arguments { services, queue, json, task_type }: Arguments,
+    Arguments { services, queue, json, task_type, stored, store }: Arguments,
 ) -> Result<String> {
     let params = json_input::read(&json)?;
+    let store = if stored { Some(store.open().await?) } else { None };
     services
         .with(async |transport, naming| {
             // Submitting would create the queue, and hide a wrong name.
@@ -35,10 +41,14 @@ pub(crate) async fn run(
                 let warning = format!("cannot check that '{name}' exists: {}", explain(error));
                 eprintln!("warning: {}", printable(&warning));
             }
-            let (tasks, task_type) =
-                (WorkQueue::new(transport).await?, task_type.as_ref().unwrap_or(&queue));
+            let (mut tasks, mut options) =
+                (WorkQueue::builder(transport), SubmitOptions::default());
+            if let Some(store) = &store {
+                (tasks, options) = (tasks.store(store), options.stored());
+            }
+            let task_type = task_type.as_ref().unwrap_or(&queue);
             let id =
-                tasks.submit_named(&queue, task_type, &params, SubmitOptions::default()).await?;
+                tasks.connect().await?.submit_named(&queue, task_type, &params, options).await?;
             if matches!(info, Ok(Some(info)) if info.consumers == 0) {
                 eprintln!("warning: '{}' has no worker; the task waits for one", printable(&name));
             }

@@ -11,6 +11,19 @@ use crate::Result;
 const NONE: &str = "(none)";
 
 #[derive(Args)]
+pub(crate) struct TenantOption {
+    /// Only this tenant: a virtual host, such as /, followed by : and the prefix if there is one
+    #[arg(long, global = true)]
+    tenant: Option<String>,
+}
+
+impl TenantOption {
+    pub(crate) fn get(&self) -> Option<Tenant> {
+        self.tenant.as_deref().map(parse)
+    }
+}
+
+#[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     store: StoreOption,

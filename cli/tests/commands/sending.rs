@@ -144,6 +144,20 @@ async fn typed_handlers_and_tail_receive_events_and_tasks() {
     world.remove(&["ship", "shop.orders"], &["event_bus", "ship.control"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn a_submitted_task_can_be_stored() {
+    let (world, folder) = (World::start().await, tempfile::tempdir().unwrap());
+    let url = format!("sqlite:{}", folder.path().join("shop.db").display());
+    let worker = Worker::new("ship").store(&postrider::store(&url).await.unwrap());
+    let worker = worker.on(|_: Order, _| async { Ok(()) }).start(&world.transport).await.unwrap();
+    let id = run(&world.with(&["submit", "ship", ORDER, "--stored", "--store", &url]));
+    let result = ["tasks", "result", id.trim(), "--wait", "--timeout", "60", "--store", &url];
+    assert_eq!(run(&result), "null\n");
+    worker.stop(Duration::from_secs(30)).await;
+    world.remove(&["ship", "ship.status"], &["ship.control"]).await;
+}
+
 #[test]
 fn invalid_input_is_refused_before_connecting() {
     assert!(fail(1, &["submit", "ship", "{total: 1}"]).contains("not valid JSON"));

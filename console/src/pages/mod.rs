@@ -7,7 +7,9 @@ mod outbox;
 mod overview;
 mod projections;
 mod sagas;
+mod schedules;
 mod stored;
+mod tasks;
 
 use axum::Router;
 
@@ -22,4 +24,6 @@ pub(crate) fn routes() -> Router<App> {
         .merge(overview::routes())
         .merge(projections::routes())
         .merge(sagas::routes())
+        .merge(schedules::routes())
+        .merge(tasks::routes())
 }

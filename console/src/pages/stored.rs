@@ -14,7 +14,7 @@ pub(super) const ROWS: usize = 50;
 /// The stores wait much longer for a database that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-const MAX_BODY_CHARS: usize = 20_000;
+pub(super) const MAX_BODY_CHARS: usize = 20_000;
 
 /// Reads from the store, and explains why that has failed.
 pub(super) async fn read<T>(reading: impl Future<Output = Result<T>>) -> Result<T, Failure> {

@@ -2,6 +2,7 @@
 
 mod access;
 mod dead_letters;
+mod jobs;
 mod overview;
 mod stored;
 mod support;

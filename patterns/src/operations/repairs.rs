@@ -25,6 +25,7 @@ impl FleetProblem {
             ProblemKind::Projection => {
                 &[("projections list", &[]), ("projections skip", &[subject])]
             }
+            ProblemKind::Schedule => &[("schedules list", &[])],
             ProblemKind::Outbox => &[("messages list", &[])],
             ProblemKind::Paused => &[("resume", &[service, part])],
             _ => &[],

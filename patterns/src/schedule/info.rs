@@ -39,6 +39,23 @@ pub struct ScheduleInfo {
     pub problem: Option<String>,
 }
 
+impl ScheduleInfo {
+    /// Describes what an operator should know besides the state and the runs. The [`problem`](Self::problem) is first.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::from_iter(self.problem.clone());
+        if self.state == ScheduleState::Undefined {
+            notes.push("no running instance defines it".to_owned());
+        }
+        notes.extend(self.requested_run.map(|_| "a manual run is requested".to_owned()));
+        notes.extend(self.waiting_definitions.iter().map(|it| format!("will change to {it}")));
+        notes.extend(self.last_skip.iter().map(|Skip { time, reason }| {
+            format!("last skipped at {} ({})", time.format("%F %T UTC"), reason.as_str())
+        }));
+        notes
+    }
+}
+
 /// When a schedule runs, and what. Instances whose definitions are equal share the ticks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]

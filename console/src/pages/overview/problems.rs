@@ -75,6 +75,7 @@ impl Row {
             ProblemKind::Projection => {
                 ("Projection", Some(("Open projections", "/projections".into())))
             }
+            ProblemKind::Schedule => ("Schedule", Some(("Open schedules", "/schedules".into()))),
             ProblemKind::Outbox => ("Outbox", Some(("Open outbox", "/outbox".into()))),
             ProblemKind::NoInstance => ("No instance", service),
             ProblemKind::Broker => ("Broker", service),

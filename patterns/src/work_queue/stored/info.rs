@@ -69,6 +69,12 @@ impl TaskInfo {
         }
     }
 
+    /// Returns the name of the status, or `cancelling` while that [applies](Self::is_cancelling).
+    #[must_use]
+    pub const fn state(&self) -> &'static str {
+        if self.is_cancelling { "cancelling" } else { self.status.as_str() }
+    }
+
     /// Decodes the result. That of a handler without one is `()`.
     ///
     /// # Errors

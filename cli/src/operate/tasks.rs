@@ -1,0 +1,228 @@
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use postrider::{
+    CancelOutcome, StoredStatus, TaskInfo, Tasks,
+    codec::ReadableBody,
+    message::MessageId,
+    operations::{explain, shell_word},
+    work_queue::TaskQuery,
+};
+use serde::{Serialize, de::IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{
+    connection::StoreOption,
+    output::{self, printable, short, table},
+    tenants::TenantOption,
+};
+use crate::Result;
+
+const TIME: &str = "%F %T";
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    store: StoreOption,
+    #[command(flatten)]
+    tenant: TenantOption,
+    /// Print JSON
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// List stored tasks in the order of their IDs
+    List(Filter),
+    /// Show the status, progress and error of a task
+    Status {
+        /// ID of the task
+        id: String,
+    },
+    /// Print the result of a task as JSON. Fails unless the task is done
+    Result {
+        /// ID of the task
+        id: String,
+        /// Wait until the task has ended
+        #[arg(long)]
+        wait: bool,
+        /// How long to wait. Default: without a limit
+        #[arg(long, value_name = "SECONDS", requires = "wait")]
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        timeout: Option<u64>,
+    },
+    /// Cancel a task. Fails if it has ended otherwise
+    Cancel {
+        /// ID of the task
+        id: String,
+    },
+}
+
+#[derive(Args)]
+struct Filter {
+    /// queued, running, retrying, done, failed, cancelled or duplicate
+    #[arg(long, value_parser = parse_status)]
+    status: Option<StoredStatus>,
+    /// Name of the queue, with its prefix
+    #[arg(long)]
+    queue: Option<String>,
+    /// List only tasks after this ID
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    after: Option<String>,
+    /// Maximum number of tasks
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    max: u32,
+}
+
+fn parse_status(text: &str) -> std::result::Result<StoredStatus, String> {
+    text.parse().map_err(|error| explain(&error))
+}
+
+pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
+    let tasks = Tasks::new(&store.open().await?);
+    let tasks = tenant.get().into_iter().fold(tasks, Tasks::of_tenant);
+    match command {
+        Command::List(filter) => list(&tasks, filter, json).await,
+        Command::Status { id } => {
+            let task = find(&tasks, id).await?;
+            if json { output::json(&Detailed::of(&task)) } else { Ok(status(&task)) }
+        }
+        Command::Result { id, wait, timeout: seconds } => {
+            let mut task = find(&tasks, id).await?;
+            if wait {
+                let limit = seconds.map_or(Duration::MAX, Duration::from_secs);
+                task = match timeout(limit, tasks.wait(&task.id)).await {
+                    Ok(ended) => ended?,
+                    Err(_elapsed) => find(&tasks, task.id.to_string()).await?,
+                };
+            }
+            result(&task, wait)
+        }
+        Command::Cancel { id } => {
+            let id = find(&tasks, id).await?.id;
+            let done = match tasks.cancel(&id).await? {
+                CancelOutcome::TooLate(status) => {
+                    return Err(format!("too late: the task has ended as {status}").into());
+                }
+                CancelOutcome::Requested => "the handler is asked to stop; it may still finish\n",
+                _ => "cancelled\n",
+            };
+            if json {
+                return output::json(&Detailed::of(&find(&tasks, id.to_string()).await?));
+            }
+            Ok(done.to_owned())
+        }
+    }
+}
+
+async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
+    let id = MessageId::from(id);
+    tasks.get(&id).await?.ok_or_else(|| {
+        let causes =
+            "Use the whole ID. Only stored tasks have a status, until their retention ends";
+        format!("there is no task '{id}'. {causes}").into()
+    })
+}
+
+async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
+    let Filter { status, queue, after, max } = filter;
+    let (mut query, mut found) = (TaskQuery::default().with_max(max as usize), Vec::new());
+    (query.status, query.queue, query.after) = (status, queue, after.map(MessageId::from));
+    // A page ends early when the store has searched many tasks.
+    loop {
+        let page = tasks.list(&query).await?;
+        (query.after, query.max) = (page.next, query.max - page.tasks.len());
+        found.extend(page.tasks);
+        if query.after.is_none() || query.max == 0 {
+            break;
+        }
+    }
+    if json {
+        return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
+    }
+    let row = |task: &TaskInfo| {
+        let error = task.error.as_ref().map(ToString::to_string).unwrap_or_default();
+        [
+            task.id.to_string(),
+            task.queue.clone(),
+            short(&task.task_type),
+            task.state().to_owned(),
+            task.submitted_at.format(TIME).to_string(),
+            short(&error),
+        ]
+    };
+    let header = ["TASK", "QUEUE", "TYPE", "STATUS", "SUBMITTED (UTC)", "ERROR"];
+    let mut text = table(header, found.iter().map(row));
+    if let Some(next) = query.after {
+        text += &format!("For more, add: --after {}\n", shell_word(&printable(next.as_str())));
+    }
+    Ok(text)
+}
+
+fn status(task: &TaskInfo) -> String {
+    let progress = task.progress.as_ref();
+    let facts = [
+        ("status", Some(task.state().to_owned())),
+        ("queue", Some(task.queue.clone())),
+        ("type", Some(task.task_type.clone())),
+        ("tenant", Some(task.tenant.to_string())),
+        ("attempt", (task.attempt > 0).then(|| task.attempt.to_string())),
+        ("progress", progress.map(|it| format!("{:.0} % {}", it.fraction * 100.0, it.message))),
+        ("submitted", Some(format!("{} UTC", task.submitted_at.format(TIME)))),
+        ("started", task.started_at.map(|at| format!("{} UTC", at.format(TIME)))),
+        ("finished", task.finished_at.map(|at| format!("{} UTC", at.format(TIME)))),
+        ("error", task.error.as_ref().map(ToString::to_string)),
+    ];
+    let rows = facts.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?]));
+    table(["task", &task.id.to_string()], rows)
+}
+
+fn result(task: &TaskInfo, has_waited: bool) -> Result<String> {
+    if !task.status.is_finished() {
+        let advice = if has_waited { " after the timeout" } else { "; add --wait" };
+        return Err(format!("the task is still {}{advice}", task.state()).into());
+    }
+    let result = task.readable_result();
+    if result.is_none() {
+        // Succeeds only for a task that is done, and whose handler has no result.
+        task.result::<IgnoredAny>()?;
+    }
+    output::json(&result)
+}
+
+/// A task with its result, whose numbers a [`Value`] could change.
+#[derive(Serialize)]
+struct Detailed {
+    #[serde(flatten)]
+    fields: Value,
+    result: Option<ReadableBody>,
+}
+
+impl Detailed {
+    fn of(task: &TaskInfo) -> Self {
+        Self { fields: to_json(task), result: task.readable_result() }
+    }
+}
+
+fn to_json(task: &TaskInfo) -> Value {
+    let progress = task.progress.as_ref();
+    json!({
+        "id": task.id.to_string(),
+        "tenant": task.tenant,
+        "queue": task.queue,
+        "type": task.task_type,
+        "status": task.status,
+        "is_cancelling": task.is_cancelling,
+        "attempt": task.attempt,
+        "progress": progress.map(|it| json!({ "fraction": it.fraction, "message": it.message })),
+        "error": task.error,
+        "submitted_at": task.submitted_at,
+        "started_at": task.started_at,
+        "updated_at": task.updated_at,
+        "finished_at": task.finished_at,
+    })
+}

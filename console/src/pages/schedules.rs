@@ -1,0 +1,120 @@
+//! Schedules with their next and last run.
+
+use askama::Template;
+use axum::{
+    Router,
+    extract::{Query, State},
+    routing::{get, post},
+};
+use chrono::{DateTime, Utc};
+use postrider_patterns::{
+    Schedules,
+    schedule::{ScheduleInfo, ScheduleState},
+    store::Tenant,
+};
+use serde::Deserialize;
+
+use super::stored::read;
+use crate::{
+    app::App,
+    change::{Change, Done},
+    format::link,
+    page::{Failure, Page},
+};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/schedules", get(list))
+        .route("/schedules/run", post(run))
+        .route("/schedules/pause", post(pause))
+        .route("/schedules/resume", post(resume))
+        .route("/schedules/remove", post(remove))
+}
+
+#[derive(Template)]
+#[template(path = "schedules.html")]
+struct List {
+    schedules: Vec<ScheduleInfo>,
+    has_tenants: bool,
+    now: DateTime<Utc>,
+}
+
+async fn list(State(app): State<App>) -> Result<Page, Failure> {
+    let mut schedules = read(Schedules::list_all(&app.store()?)).await?;
+    schedules.sort_by_key(|info| info.state != ScheduleState::Failing);
+    let has_tenants = schedules.windows(2).any(|pair| pair[0].tenant != pair[1].tenant);
+    Ok(Page::new("Schedules", &List { schedules, has_tenants, now: app.now() })?.live())
+}
+
+fn tone(info: &ScheduleInfo) -> &'static str {
+    match info.state {
+        ScheduleState::Active => "ok",
+        ScheduleState::Paused => "warn",
+        ScheduleState::Failing => "bad",
+        _ => "none",
+    }
+}
+
+fn change_link(change: &str, info: &ScheduleInfo) -> String {
+    link(&format!("/schedules/{change}"), &[("tenant", info.tenant.as_str()), ("name", &info.name)])
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Selection {
+    tenant: Tenant,
+    name: String,
+}
+
+impl Selection {
+    fn schedules(&self, app: &App) -> Result<Schedules, Failure> {
+        Ok(Schedules::new(&app.store()?, self.tenant.clone()))
+    }
+
+    /// With the tenant, because others may have the same name.
+    fn describe(&self) -> String {
+        match self.tenant.as_str() {
+            "/" => format!("schedule {}", self.name),
+            tenant => format!("schedule {} of tenant {tenant}", self.name),
+        }
+    }
+}
+
+async fn run(
+    State(app): State<App>,
+    change: Change,
+    Query(it): Query<Selection>,
+) -> Result<Done, Failure> {
+    let consequence = "It runs once in addition to its ticks, also if it is paused.";
+    change.confirm(format!("Run {} now?", it.describe()), consequence, "Run now")?;
+    let id = it.schedules(&app)?.run_now(&it.name).await?;
+    Ok(Done::new(format!("Requested a run of {}, with the ID {id}.", it.describe()), "/schedules"))
+}
+
+async fn pause(
+    State(app): State<App>,
+    change: Change,
+    Query(it): Query<Selection>,
+) -> Result<Done, Failure> {
+    let consequence = "It stops on all instances until you resume it. Its ticks during the pause are not made up.";
+    change.confirm(format!("Pause {}?", it.describe()), consequence, "Pause")?;
+    it.schedules(&app)?.pause(&it.name).await?;
+    Ok(Done::new(format!("Paused {}.", it.describe()), "/schedules"))
+}
+
+async fn resume(State(app): State<App>, Query(it): Query<Selection>) -> Result<Done, Failure> {
+    it.schedules(&app)?.resume(&it.name).await?;
+    Ok(Done::new(format!("Resumed {}.", it.describe()), "/schedules"))
+}
+
+async fn remove(
+    State(app): State<App>,
+    change: Change,
+    Query(it): Query<Selection>,
+) -> Result<Done, Failure> {
+    let consequence = "Its last run and its pause are forgotten. If a service defines it again, it starts as a new \
+                       schedule, without making up missed ticks.";
+    change.confirm(format!("Remove {}?", it.describe()), consequence, "Remove")?;
+    it.schedules(&app)?.remove(&it.name).await?;
+    Ok(Done::new(format!("Removed {}.", it.describe()), "/schedules"))
+}

@@ -1,0 +1,157 @@
+//! Stored tasks by status and queue, and the page of one task.
+
+use std::time::Duration;
+
+use askama::Template;
+use axum::{
+    Router,
+    extract::{Query, State},
+    http::StatusCode,
+    routing::{get, post},
+};
+use chrono::{DateTime, Utc};
+use postrider_patterns::{
+    CancelOutcome, StoredStatus, TaskInfo, Tasks, message::MessageId, work_queue::TaskQuery,
+};
+use serde::Deserialize;
+
+use super::stored::{MAX_BODY_CHARS, ROWS, read};
+use crate::{
+    app::App,
+    change::{Change, Done},
+    format::{link, short},
+    page::{Failure, Page},
+};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/tasks", get(list))
+        .route("/tasks/show", get(show))
+        .route("/tasks/cancel", post(cancel))
+}
+
+fn task_link(path: &str, task: &TaskInfo) -> String {
+    link(path, &[("id", task.id.as_str())])
+}
+
+fn queue_link(path: &str, task: &TaskInfo) -> String {
+    link(path, &[("queue", &task.queue)])
+}
+
+/// Returns the text and the class of a task's badge.
+fn badge(task: &TaskInfo) -> (&'static str, &'static str) {
+    let tone = match task.status {
+        _ if task.is_cancelling => "warn",
+        StoredStatus::Running => "info",
+        StoredStatus::Retrying => "warn",
+        StoredStatus::Done => "ok",
+        StoredStatus::Failed => "bad",
+        _ => "none",
+    };
+    (task.state(), tone)
+}
+
+fn error(task: &TaskInfo) -> String {
+    task.error.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Search {
+    status: String,
+    queue: String,
+    after: String,
+}
+
+impl Search {
+    fn link(&self, status: &str, after: &str) -> String {
+        link("/tasks", &[("status", status), ("queue", &self.queue), ("after", after)])
+    }
+
+    fn query(&self) -> Result<TaskQuery, Failure> {
+        let mut query = TaskQuery::default().with_max(ROWS);
+        if !self.status.is_empty() {
+            query = query.with_status(self.status.parse()?);
+        }
+        if !self.queue.is_empty() {
+            query = query.with_queue(&*self.queue);
+        }
+        if !self.after.is_empty() {
+            query = query.with_after(MessageId::from(self.after.clone()));
+        }
+        Ok(query)
+    }
+}
+
+#[derive(Template)]
+#[template(path = "tasks/list.html")]
+struct List {
+    search: Search,
+    tasks: Vec<TaskInfo>,
+    next: Option<String>,
+    now: DateTime<Utc>,
+}
+
+async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
+    let page = read(Tasks::new(&app.store()?).list(&search.query()?)).await?;
+    let next = page.next.map(|id| search.link(&search.status, id.as_str()));
+    let list = List { search, tasks: page.tasks, next, now: app.now() };
+    // A filter makes each refresh read many tasks.
+    Ok(Page::new("Tasks", &list)?.live_every(Duration::from_secs(5)))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Selection {
+    id: String,
+}
+
+#[derive(Template)]
+#[template(path = "tasks/show.html")]
+struct Show {
+    task: TaskInfo,
+    result: Option<String>,
+    is_result_cut: bool,
+    now: DateTime<Utc>,
+}
+
+async fn show(
+    State(app): State<App>,
+    Query(Selection { id }): Query<Selection>,
+) -> Result<Page, Failure> {
+    let id = MessageId::from(id.trim().to_owned());
+    let task = read(Tasks::new(&app.store()?).get(&id)).await?.ok_or_else(|| {
+        let causes =
+            "Use the whole ID. Only stored tasks have a status, until their retention ends.";
+        Failure::not_found(format!("There is no task “{id}”. {causes}"))
+    })?;
+    let result = task.readable_result();
+    let show = Show {
+        is_result_cut: result.iter().any(|it| it.as_str().chars().count() > MAX_BODY_CHARS),
+        result: result.map(|it| short(it.as_str(), MAX_BODY_CHARS)),
+        task,
+        now: app.now(),
+    };
+    // Also after its end, because a failed task continues when it is redriven.
+    Ok(Page::new(format!("Task {id}"), &show)?.live())
+}
+
+async fn cancel(
+    State(app): State<App>,
+    change: Change,
+    Query(Selection { id }): Query<Selection>,
+) -> Result<Done, Failure> {
+    let consequence = "A waiting task does not run. A running handler is asked to stop, and what it has done remains.";
+    change.confirm(format!("Cancel task {id}?"), consequence, "Cancel task")?;
+    let message = match Tasks::new(&app.store()?).cancel(&MessageId::from(id.clone())).await? {
+        CancelOutcome::TooLate(status) => {
+            let text = format!("Task {id} has ended as {status}.");
+            return Err(Failure::new(StatusCode::CONFLICT, "Too late", text));
+        }
+        CancelOutcome::Requested => {
+            format!("Asked the handler of task {id} to stop. It may still finish.")
+        }
+        _ => format!("Cancelled task {id}."),
+    };
+    Ok(Done::new(message, link("/tasks/show", &[("id", &id)])))
+}

@@ -1,0 +1,93 @@
+//! The pages of schedules and tasks.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider::{
+    HandlerError, Schedule, Scheduler, Store, SubmitOptions, Task, TaskWithResult, Tasks, Tick,
+    WorkQueue, Worker, store::InMemoryStore,
+};
+use postrider_console::Console;
+use serde::{Deserialize, Serialize};
+
+use crate::support::{Site, transport};
+
+#[derive(Serialize, Deserialize)]
+struct Echo(String);
+
+impl Task for Echo {
+    const TYPE: &'static str = "echo";
+}
+
+impl TaskWithResult for Echo {
+    type Output = String;
+}
+
+async fn start() -> (Arc<dyn Store>, Site) {
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+    let site = Site::start(Console::new().store(&store)).await;
+    (store, site)
+}
+
+#[tokio::test]
+async fn runs_pauses_and_removes_a_schedule() {
+    let (store, site) = start().await;
+    site.get("/schedules").await.assert_has("No schedules");
+    let leap = Schedule::cron("<b>&/", "0 2 29 2 *").submit(|_: &Tick| Echo(String::new()));
+    let scheduler = Scheduler::new(&store).schedule(leap).start(&transport()).await.unwrap();
+    let page = site.wait_for("/schedules", "-02-29 02:00:00 UTC").await;
+    page.assert_has("<b>&/ active task echo");
+    let to = |change: &str| format!("/schedules/{change}?tenant=%2F&name=%3Cb%3E%26%2F");
+    assert!(page.body.contains(&to("run").replace('&', "&#38;")) && !page.body.contains("<b>"));
+
+    let pause = format!("POST {}", to("pause"));
+    assert_eq!(site.send(&pause, &[&site.origin()], "confirmed=yes").await.status, 401);
+    site.get("/schedules").await.assert_has(" active ");
+    site.confirm(&to("pause"), &[]).await.assert_has("<b>&/ paused");
+    site.confirm(&to("run"), &[]).await.assert_has("Requested a run of schedule <b>&/");
+    site.wait_for("/schedules", "by hand").await;
+    site.post(&to("resume"), &[]).await.assert_has("<b>&/ active");
+    assert_eq!(site.confirm(&to("remove"), &[]).await.status, 409);
+    assert_eq!(site.confirm(&to("pause").replace("=%2F&", "=other&"), &[]).await.status, 404);
+
+    scheduler.stop(Duration::from_secs(60)).await;
+    site.get("/schedules").await.assert_has("no running instance defines it");
+    site.confirm(&to("remove"), &[]).await.assert_has("No schedules");
+    site.get("/changes").await.assert_has("Paused schedule <b>&/");
+}
+
+#[tokio::test]
+async fn shows_and_cancels_tasks() {
+    let ((store, site), transport) = (start().await, transport());
+    site.get("/tasks").await.assert_has("No tasks here");
+    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    let submit = async |text: &str| {
+        let (task, options) = (Echo(text.to_owned()), SubmitOptions::default().stored());
+        queue.submit_with(&task, options).await.unwrap()
+    };
+    let (done, failed, cancelled) = (submit("<b>").await, submit("").await, submit("c").await);
+    let page = site.confirm(&format!("/tasks/cancel?id={cancelled}"), &[]).await;
+    page.assert_has(&format!("{cancelled} cancelled"));
+    assert!(!page.text().contains("Cancel task"));
+
+    let echo = |Echo(text), _| async move {
+        if text.is_empty() { Err(HandlerError::invalid("<i>")) } else { Ok(text) }
+    };
+    let _worker =
+        Worker::new("echo").store(&store).on_result(echo).start(&transport).await.unwrap();
+    for id in [&done, &failed] {
+        Tasks::new(&store).wait(id).await.unwrap();
+    }
+    let page = site.get(&format!("/tasks/show?id={done}")).await;
+    assert!(page.text().contains("Result \"<b>\"") && !page.body.contains("<b>"), "{}", page.body);
+    let page = site.get(&format!("/tasks/show?id={failed}")).await;
+    assert!(page.text().contains("INVALID: <i>") && !page.body.contains("<i>"), "{}", page.body);
+    assert!(page.body.contains("/dead-letters?queue=echo"));
+    let page = site.get("/tasks?status=failed&queue=echo").await;
+    page.assert_has(&format!("{failed} failed echo INVALID: <i>"));
+    assert!(!page.text().contains(done.as_str()));
+    site.get("/tasks?queue=other").await.assert_has("No tasks here");
+
+    assert_eq!(site.confirm(&format!("/tasks/cancel?id={done}"), &[]).await.status, 409);
+    assert_eq!(site.get("/tasks/show?id=%00").await.status, 404);
+    assert_eq!(site.get("/tasks?status=lost").await.status, 400);
+}
