@@ -4,9 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Capabilities, Delay, Transport};
 use postrider_patterns::{
-    CircuitBreaker, CircuitState, Context, Deduplicate, HandlerError, SubmitOptions, Subscription,
-    TaskStatus, message::headers,
+    CircuitBreaker, CircuitState, Context, Deduplicate, ErrorClass, HandlerError, Request,
+    RpcClient, RpcServer, Store, StoredStatus, SubmitOptions, Subscription, TaskStatus, WorkQueue,
+    codes, message::headers, store::InMemoryStore,
 };
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -24,7 +26,9 @@ tests! {
         keeps_failures_that_only_the_process_has_counted,
         an_ordered_key_keeps_its_order,
         an_ephemeral_subscription_waits_and_stops_at_once,
-        is_no_failure_for_middleware_keys_and_handles;
+        is_no_failure_for_middleware_keys_and_handles,
+        a_stored_task_is_queued_and_can_be_cancelled,
+        a_caller_is_told_when_to_retry;
 }
 
 const MOMENT: Duration = Duration::from_millis(5);
@@ -176,4 +180,45 @@ async fn is_no_failure_for_middleware_keys_and_handles(world: &World) {
     assert_eq!((handle.status(), circuit.state()), (TaskStatus::Queued, CircuitState::Closed));
     assert_eq!((calls.len(), ready(&*transport, "job").await), (1, 0));
     assert_eq!(in_time(handle.result()).await.unwrap(), 7);
+}
+
+async fn a_stored_task_is_queued_and_can_be_cancelled(world: &World) {
+    let (transport, calls) = (world.transport().await, Log::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let log = calls.clone();
+    let worker = world.worker().store(&store).on(move |_: Job, _| {
+        log.push(());
+        async { Err(HandlerError::postpone(60 * SECOND)) }
+    });
+    let running = worker.start(&transport).await.unwrap();
+    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    let id =
+        queue.submit_with(&Job { number: 1 }, SubmitOptions::default().stored()).await.unwrap();
+    sleep(90 * SECOND).await;
+    let tasks = queue.tasks().unwrap();
+    assert_eq!(tasks.get(&id).await.unwrap().unwrap().status, StoredStatus::Queued);
+    tasks.cancel(&id).await.unwrap();
+    eventually(|| running.stats(), |stats| stats.cancelled == 1).await;
+    assert_eq!((tasks.wait(&id).await.unwrap().status, calls.len()), (StoredStatus::Cancelled, 2));
+}
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    year: u32,
+}
+
+impl Request for Report {
+    const METHOD: &'static str = "report";
+    type Reply = ();
+}
+
+async fn a_caller_is_told_when_to_retry(world: &World) {
+    let transport = world.transport().await;
+    let server = RpcServer::new("reports")
+        .method(|_: Report, _| async { Err(HandlerError::postpone(HOUR)) });
+    let _running = server.start(&transport).await.unwrap();
+    let client = RpcClient::new(&transport).await.unwrap();
+    let error = HandlerError::from(client.call("reports", &Report { year: 1 }).await.unwrap_err());
+    assert_eq!((error.class(), error.code()), (ErrorClass::Throttled, codes::POSTPONED));
+    assert_eq!((error.retry_after(), error.postponed()), (Some(HOUR), None));
 }
