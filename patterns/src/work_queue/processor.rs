@@ -350,6 +350,11 @@ impl Process for TaskProcessor {
             Disposition::Retry(_) | Disposition::DeadLetter(_) | Disposition::Postpone { .. }
                 if running_task.is_cancelled() =>
             {
+                if let Some(run) = &stored
+                    && let Err(disposition) = Box::pin(run.drop_cancelled()).await
+                {
+                    return disposition;
+                }
                 self.skip(reporter.as_ref(), TaskEvent::Cancelled, Count::Cancelled).await
             }
             Disposition::Retry(after) => {

@@ -229,6 +229,12 @@ impl Run {
         }
     }
 
+    /// Records that the message of a cancelled task is acknowledged, although it was [settled](Self::settle) as waiting.
+    pub(in crate::work_queue) async fn drop_cancelled(&self) -> Result<(), Disposition> {
+        let cancel = |record: Option<&Record>, now| record?.end(StoredStatus::Cancelled, now);
+        self.update(&mut self.0.wait.clone(), cancel).await.map(drop).map_err(give_up)
+    }
+
     /// Returns the final report for the handle of a task that is also tracked.
     pub(in crate::work_queue) fn report(&self) -> Result<Bytes, CodecError> {
         let known = self.0.known();

@@ -5,7 +5,7 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use super::{DAY, Setup};
-use crate::support::{Gate, HOUR, Job, Log, SECOND, World, in_time, tests, wait_until};
+use crate::support::{Gate, HOUR, Job, Log, Patterns, SECOND, World, in_time, tests, wait_until};
 
 tests! {
     any_broker:
@@ -16,6 +16,7 @@ tests! {
         handler_that_ignores_the_cancellation_completes_its_task,
         cancelled_retries_and_postponed_tasks_do_not_run,
         task_that_is_cancelled_in_a_middleware_does_not_run,
+        handler_that_postpones_its_cancelled_task_ends_it,
         work_queue_also_cancels_in_the_store;
 }
 
@@ -107,6 +108,25 @@ async fn task_that_is_cancelled_in_a_middleware_does_not_run(world: &World) {
     gate.open(2);
     setup.wait_for(&id, StoredStatus::Cancelled).await;
     assert_eq!(gate.started(), [1]);
+}
+
+async fn handler_that_postpones_its_cancelled_task_ends_it(world: &World) {
+    let setup = Setup::new(world).await;
+    let worker = setup.worker().on(|_: Job, context: Context| async move {
+        context.cancellation().cancelled().await;
+        Err(HandlerError::postpone(HOUR))
+    });
+    let _running = setup.start(worker).await;
+    let ids = [setup.submit(1).await, setup.submit(2).await];
+    sleep(SECOND).await;
+    setup.tasks.cancel(&ids[0]).await.unwrap();
+    // Without a store, this reaches only the worker.
+    world.work_queue(&setup.transport).await.cancel::<Job>(&ids[1]).await.unwrap();
+    for id in &ids {
+        setup.wait_for(id, StoredStatus::Cancelled).await;
+    }
+    sleep(8 * DAY).await;
+    assert_eq!(setup.store.count_items("postrider.task").await.unwrap(), 0);
 }
 
 async fn work_queue_also_cancels_in_the_store(world: &World) {
