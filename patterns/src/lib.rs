@@ -92,7 +92,7 @@ pub mod work_queue;
 pub use codec::{Codec, CodecError, Limits};
 pub use config::{Config, ConfigPublisher};
 pub use consumer::{
-    Context, Decision, Jitter, Outcome, Retries, RetryPolicy, RunStats, Running, StopReport,
+    Batch, BatchLimits, Context, Decision, Jitter, Outcome, Retries, RetryPolicy, RunStats, Running, StopReport,
     with_state,
 };
 pub use cqrs::{CommandBus, QueryBus, QueryCache};

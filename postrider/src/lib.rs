@@ -74,6 +74,7 @@ pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
 pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
+pub use postrider_patterns::{Batch, BatchLimits};
 pub use postrider_patterns::{
     CallOptions, CancelOutcome, Changes, Codec, CommandBus, Context, DeadLetters, Defaults,
     ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,

@@ -214,6 +214,15 @@ impl Context {
         &self.0.envelope
     }
 
+    pub(super) fn info(&self) -> &DeliveryInfo {
+        &self.0.info
+    }
+
+    /// Creates no token, unlike [`cancellation`](Self::cancellation).
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.0.cancellation.get().unwrap_or(&self.0.abort).is_cancelled()
+    }
+
     pub(crate) fn cancel(&self) {
         self.cancellation().cancel();
     }

@@ -277,6 +277,11 @@ impl MiddlewareStack {
         Next { rest: &self.list, stack: self, request: Some(context), handler }.run(context).await
     }
 
+    /// Cancelled when no more messages are received.
+    pub(super) const fn stopping(&self) -> &CancellationToken {
+        &self.stopping
+    }
+
     pub(crate) fn stop(&self) {
         self.stopping.cancel();
     }

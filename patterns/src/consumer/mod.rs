@@ -40,6 +40,7 @@
 mod active_delivery;
 mod attempt;
 mod consume_loop;
+mod batch;
 mod context;
 mod counters;
 mod dead_letter_target;
@@ -70,6 +71,7 @@ mod vanished;
 pub(crate) use self::{
     attempt::Attempt,
     consume_loop::QUIET_TIME,
+    batch::{Batching, Collector, Hurry, HurryGuard},
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
@@ -90,6 +92,7 @@ pub(crate) use self::{
     store_wait::StoreWait,
 };
 pub use self::{
+    batch::{Batch, BatchLimits, Outcomes},
     context::Context,
     counters::{Outcome, RunStats},
     defaults::Defaults,

@@ -50,7 +50,11 @@ impl Drop for Waiting {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Overruns(Mutex<VecDeque<Record>>);
+pub(super) struct Overruns {
+    records: Mutex<VecDeque<Record>>,
+    /// Whether a message may have waited for another one of its batch. It is handled alone after its first revocation.
+    has_batches: bool,
+}
 
 #[derive(Debug, Default)]
 struct Record {
@@ -63,8 +67,12 @@ struct Record {
 }
 
 impl Overruns {
+    pub(super) fn new(has_batches: bool) -> Self {
+        Self { records: Mutex::default(), has_batches }
+    }
+
     fn records(&self) -> MutexGuard<'_, VecDeque<Record>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a cancelled handler, and returns whether it has used up the timeout.
@@ -80,10 +88,12 @@ impl Overruns {
         let known = records.iter().position(|record| record.message == message);
         let mut record = known.and_then(|index| records.remove(index)).unwrap_or_default();
         let is_overrun = ran >= timeout.mul_f64(FULL_SHARE);
-        if is_overrun {
-            record.first_attempt.get_or_insert(info.attempt);
+        if known.is_some() || !self.has_batches {
+            if is_overrun {
+                record.first_attempt.get_or_insert(info.attempt);
+            }
+            record.overruns += if is_overrun { 1.0 } else { ran.div_duration_f64(timeout) };
         }
-        record.overruns += if is_overrun { 1.0 } else { ran.div_duration_f64(timeout) };
         if records.len() == MAX_MESSAGES {
             records.pop_front();
         }

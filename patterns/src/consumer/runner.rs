@@ -68,7 +68,7 @@ impl<P: Process> Runner<P> {
             dead_letters,
             settings,
             control: LoopControl::default(),
-            overruns: Overruns::default(),
+            overruns: Overruns::new(settings.has_batches),
             held_failures: HeldFailures::default(),
         }
     }

@@ -9,6 +9,9 @@ use crate::{io::Declared, message::Route, store::Store};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
     pub(crate) concurrency: usize,
+    /// Batch handlers raise only the default.
+    pub(crate) is_concurrency_set: bool,
+    pub(crate) has_batches: bool,
     pub(crate) prefetch: Option<u16>,
     pub(crate) handler_timeout: Option<Duration>,
     pub(crate) consumer_timeout: Option<Duration>,
@@ -29,6 +32,8 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             concurrency: 16,
+            is_concurrency_set: false,
+            has_batches: false,
             prefetch: None,
             handler_timeout: None,
             consumer_timeout: None,

@@ -103,9 +103,17 @@ impl Pauses {
     }
 
     pub(super) async fn during<F: Future>(&self, future: F) -> F::Output {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.get_or_insert(Env::system().now());
-        let _pause = Pause(self);
+        let _pause = self.begin();
         future.await
+    }
+
+    /// Returns `None` within another pause, which must not end with this one.
+    fn begin(&self) -> Option<Pause<'_>> {
+        let since = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
+        since.is_none().then(|| {
+            *since = Some(Env::system().now());
+            Pause(self)
+        })
     }
 }
 

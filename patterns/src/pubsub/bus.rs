@@ -403,7 +403,7 @@ impl Inner {
         Ok((queues, topology))
     }
 
-    async fn subscribe(&self, subscription: Subscription) -> Result<Running> {
+    async fn subscribe(&self, mut subscription: Subscription) -> Result<Running> {
         let (env, capabilities) = (self.transport.env(), self.transport.capabilities());
         let (queues, topology) = self.queues(&subscription)?;
         let is_ephemeral = matches!(subscription.kind, Kind::Ephemeral { .. });
@@ -419,7 +419,7 @@ impl Inner {
         keep_bound(&self.transport, Arc::clone(&self.watch), topology, interval, &ended).await;
         let SubscriptionQueues { queue, source_queue, retry_mode, partitions } = queues;
         if let Some(events) = events {
-            let handler = subscription.on_gap.unwrap_or_else(|| log_gaps(source_queue.clone()));
+            let handler = subscription.on_gap.take().unwrap_or_else(|| log_gaps(source_queue.clone()));
             tokio::spawn(gap::report(events, queue.clone(), env.clone(), handler, ended));
         }
         let (key_failure, delivery_limit) = (subscription.key_failure, subscription.delivery_limit);
@@ -427,7 +427,7 @@ impl Inner {
             subscription.settings.on_queue((&declared, &queue), &subscription.retry, capabilities);
         if retry_mode == RetryMode::ByCaller {
             settings.adapts_prefetch = settings.prefetch.is_none();
-            settings.max_failures = subscription.retry.max_failures(capabilities);
+            settings.max_failures = subscription.batching.max_failures(&subscription.retry, delivery_limit, capabilities);
         }
         let mut ordered = None;
         if let Some(partitions) = partitions {
@@ -436,6 +436,7 @@ impl Inner {
                 PartitionSource::open(&self.transport, partitions.queues(), &mut settings);
             ordered = Some((opening.await?, losses, partitions));
         }
+        subscription.start_batches(settings);
         let counters = Arc::new(Counters::on(&*self.transport, &queue));
         let limits = subscription.overrides.limits.unwrap_or(self.limits);
         let process = Subscriber {
@@ -484,6 +485,7 @@ impl Inner {
         let decoding = subscription.decoding;
         let order = Order {
             source,
+            batches: subscription.batching.hurry(),
             key: Box::new(move |envelope| partitions::key_of(envelope, &decoding, limits)),
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };

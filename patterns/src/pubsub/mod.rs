@@ -46,6 +46,7 @@
 //! # }
 //! ```
 
+mod batch;
 mod bus;
 mod event;
 mod gap;

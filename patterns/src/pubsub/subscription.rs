@@ -5,7 +5,7 @@ use postrider_core::Queue;
 
 use super::{Event, EventSet, Gap, RawEvent, gap::GapHandler, ordering::KeyFailure, pattern};
 use crate::{
-    consumer::{Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
+    consumer::{Batching, Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
     decoder::{Decoder, Decoding},
     deprecated::Overrides,
     error::{HandlerError, codes},
@@ -23,6 +23,7 @@ type Handler =
 pub struct Subscription {
     pub(super) kind: Kind,
     pub(super) handlers: Vec<RegisteredHandler>,
+    pub(super) batching: Batching,
     pub(super) settings: Settings,
     pub(super) retry: RetryPolicy,
     pub(super) delivery_limit: u32,
@@ -46,6 +47,7 @@ pub(super) struct RegisteredHandler {
     /// An event type, or a pattern if `is_exact` is false.
     pub(super) key: String,
     is_exact: bool,
+    pub(super) is_batched: bool,
     pub(super) handler: Handler,
 }
 
@@ -82,6 +84,7 @@ impl Subscription {
         Self {
             kind,
             handlers: Vec::new(),
+            batching: Batching::default(),
             settings: Settings::default(),
             retry: RetryPolicy::default(),
             delivery_limit: Queue::DEFAULT_DELIVERY_LIMIT,
@@ -151,19 +154,21 @@ impl Subscription {
         self.handlers.extend(types.into_iter().map(|event_type| RegisteredHandler {
             key: (*event_type).to_owned(),
             is_exact: true,
+            is_batched: false,
             handler: Arc::clone(&handler),
         }));
         self
     }
 
-    fn register<H>(mut self, key: String, is_exact: bool, handler: H) -> Self
+    pub(super) fn register<H>(mut self, key: String, is_exact: bool, handler: H) -> Self
     where
         H: Fn(RawEvent, Context) -> BoxFuture<'static, Result<(), HandlerError>>
             + Send
             + Sync
             + 'static,
     {
-        self.handlers.push(RegisteredHandler { key, is_exact, handler: Arc::new(handler) });
+        let handler = Arc::new(handler);
+        self.handlers.push(RegisteredHandler { key, is_exact, is_batched: false, handler });
         self
     }
 
@@ -232,9 +237,9 @@ impl Subscription {
         self
     }
 
-    /// Sets the maximum number of events that are handled concurrently. Default: 16.
+    /// Sets the maximum number of events that are handled concurrently. Default: 16, or two [batches](Self::on_batch).
     pub fn concurrency(mut self, events: usize) -> Self {
-        self.settings.concurrency = events;
+        (self.settings.concurrency, self.settings.is_concurrency_set) = (events, true);
         self
     }
 

@@ -214,6 +214,10 @@ fn check_options(subscription: &Subscription) -> Result<()> {
                    ignore_unknown_events";
         return invalid(why.to_owned());
     }
+    let queues = subscription.partitions.map_or(1, |partitions| partitions as usize);
+    if let Some(problem) = subscription.batching.problem(subscription.settings, queues) {
+        return invalid(problem);
+    }
     match subscription.handlers.iter().find(|handler| !handler.is_valid()) {
         Some(handler) => {
             invalid(format!("the event type '{}' is a pattern; use on_pattern", handler.key))

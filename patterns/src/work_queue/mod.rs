@@ -47,6 +47,7 @@
 //! # }
 //! ```
 
+mod batch;
 mod cancellation;
 mod handle;
 mod limit;

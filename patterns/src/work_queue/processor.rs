@@ -41,6 +41,24 @@ pub(super) struct HandlerOptions {
     is_tracked: bool,
 }
 
+/// The encoded parameters of a task.
+pub(super) struct Params {
+    codec: Codec,
+    /// Set if a decoder has read them. Otherwise they are in the message.
+    decoded: Option<Bytes>,
+    limits: Limits,
+}
+
+impl Params {
+    pub(super) fn decode<T: DeserializeOwned>(&self, context: &Context) -> Result<T, HandlerError> {
+        let task = match &self.decoded {
+            Some(params) => self.codec.read(params, self.limits),
+            None => wire::decode_params(self.codec, self.limits, &context.message().body),
+        };
+        task.map_err(|error| HandlerError::undecodable(&error))
+    }
+}
+
 /// The final report, if the task is tracked.
 type EncodedResult = Option<Result<Bytes, CodecError>>;
 
@@ -57,17 +75,24 @@ where
     F: Fn(T, Context) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
 {
+    undecoded_handler(move |params, context| {
+        let handling = params.decode(&context).map(|task| handler(task, context));
+        async { handling?.await }
+    })
+}
+
+pub(super) fn undecoded_handler<R, F, Fut>(handler: F) -> Handler
+where
+    R: Serialize + Send + Sync + 'static,
+    F: Fn(Params, Context) -> Fut + Send + Sync + 'static,
+    Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
+{
     let handler = Arc::new(handler);
     Arc::new(move |HandlerOptions { codec, params, limits, is_tracked }, context: Context| {
         let handler = Arc::clone(&handler);
         Box::pin(async move {
-            let task = match params {
-                Some(params) => codec.read(&params, limits),
-                None => wire::decode_params(codec, limits, &context.message().body),
-            };
-            let task = task.map_err(|error| HandlerError::undecodable(&error))?;
             let attempt = context.attempt();
-            let result = handler(task, context).await?;
+            let result = handler(Params { codec, decoded: params, limits }, context).await?;
             Ok(is_tracked.then(|| report::encode_done(codec, limits, attempt, Some(&result))))
         })
     })

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     consumer::{
-        ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, Middleware,
+        Batching, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, Middleware,
         MiddlewareStack, PutBack, RetryMode, RetryPolicy, Runner, Running, Settings,
     },
     decoder::{Decoder, Decoding},
@@ -35,14 +35,15 @@ use crate::{
 #[must_use = "call start"]
 pub struct Worker {
     queue: String,
-    middleware: MiddlewareStack,
-    settings: Settings,
-    retry: RetryPolicy,
+    pub(super) middleware: MiddlewareStack,
+    pub(super) settings: Settings,
+    pub(super) retry: RetryPolicy,
     queue_limits: QueueLimits,
     idempotency_store: Arc<dyn IdempotencyStore>,
-    handlers: HashMap<&'static str, Handler>,
     pub(super) store: Option<Arc<dyn Store>>,
     max_result_bytes: usize,
+    pub(super) handlers: HashMap<&'static str, Handler>,
+    pub(super) batching: Batching,
     decoding: Decoding,
     shares_queue: bool,
     rules: Rules,
@@ -63,6 +64,7 @@ impl Worker {
             handlers: HashMap::new(),
             store: None,
             max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
+            batching: Batching::default(),
             decoding: Decoding::default(),
             shares_queue: false,
             rules: Rules::default(),
@@ -95,13 +97,17 @@ impl Worker {
         self.add::<T, T::Output, F, Fut>(handler)
     }
 
-    fn add<T, R, F, Fut>(mut self, handler: F) -> Self
+    fn add<T, R, F, Fut>(self, handler: F) -> Self
     where
         T: Task,
         R: Serialize + Send + Sync + 'static,
         F: Fn(T, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
     {
+        self.register::<T>(processor::handler(handler))
+    }
+
+    pub(super) fn register<T: Task>(mut self, handler: Handler) -> Self {
         if T::QUEUE != self.queue {
             let problem = format!(
                 "tasks of type '{}' go to queue '{}'; use that queue, or set the task's QUEUE",
@@ -110,7 +116,7 @@ impl Worker {
             );
             self.problems.push(problem);
         }
-        if self.handlers.insert(T::TYPE, processor::handler(handler)).is_some() {
+        if self.handlers.insert(T::TYPE, handler).is_some() {
             let problem = format!("tasks of type '{}' have two handlers", T::TYPE);
             self.problems.push(problem);
         }
@@ -140,9 +146,9 @@ impl Worker {
         self
     }
 
-    /// Sets the maximum number of tasks that are handled concurrently. Default: 16.
+    /// Sets the maximum number of tasks that are handled concurrently. Default: 16, or two [batches](Self::on_batch).
     pub fn concurrency(mut self, tasks: usize) -> Self {
-        self.settings.concurrency = tasks;
+        (self.settings.concurrency, self.settings.is_concurrency_set) = (tasks, true);
         self
     }
 
@@ -274,6 +280,7 @@ impl Worker {
         let mut problems = self.problems.clone();
         let task_types: Vec<_> = self.handlers.keys().copied().collect();
         problems.extend(self.rules.problems(&task_types, self.store.as_ref()));
+        problems.extend(self.batching.problem(self.settings, 1));
         if self.handlers.is_empty() {
             problems.push("it has no handlers".to_owned());
         }
@@ -339,7 +346,9 @@ impl Worker {
             counters: Arc::clone(&counters),
         };
         self.settings.adapts_prefetch = self.settings.prefetch.is_none();
-        self.settings.max_failures = self.retry.max_failures(capabilities);
+        self.settings.max_failures =
+            self.batching.max_failures(&self.retry, self.queue_limits.delivery_limit, capabilities);
+        self.start_batches();
         let put_back = PutBack::new(transport, &publisher);
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
         if !self.rules.is_empty() {

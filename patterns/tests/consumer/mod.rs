@@ -1,5 +1,6 @@
 //! What the consumers of all patterns share: retries, dead letters, middleware.
 
+mod batches;
 mod consumer_timeout;
 mod copies;
 mod dead_letter_queue;
@@ -20,6 +21,9 @@ use crate::support::Test;
 pub(crate) const MODULES: &[&[Test]] = &[
     retries::TESTS,
     postponing::TESTS,
+    batches::collecting::TESTS,
+    batches::failures::TESTS,
+    batches::stopping::TESTS,
     consumer_timeout::TESTS,
     state::TESTS,
     old_messages::TESTS,

@@ -34,4 +34,6 @@ pub(crate) const MODULES: &[&[Test]] = &[
     ordering::failures::TESTS,
     ordering::draining::TESTS,
     ordering::instances::TESTS,
+    ordering::readers::TESTS,
+    ordering::batches::TESTS,
 ];

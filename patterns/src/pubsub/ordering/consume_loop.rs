@@ -18,12 +18,14 @@ use super::{
     blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues,
     source::PartitionSource,
 };
-use crate::consumer::{Count, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State};
+use crate::consumer::{Count, Hurry, HurryGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State};
 
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
 pub(crate) struct Order {
     pub(crate) source: PartitionSource,
+    /// Set if the subscription has batch handlers.
+    pub(crate) batches: Option<Hurry>,
     pub(crate) key: KeyFunction,
     /// By the queue of each partition.
     pub(crate) partitions: HashMap<String, Arc<BlockedKeys>>,
@@ -46,6 +48,7 @@ pub(crate) fn run_in_order<P: Process>(
         events,
         order,
         deliveries: KeyQueues::default(),
+        hurrying: None,
         scopes: Scopes::default(),
         handlers: JoinSet::new(),
     };
@@ -60,6 +63,7 @@ struct OrderedLoop<P> {
     events: BoxStream<'static, TransportEvent>,
     order: Order,
     deliveries: KeyQueues<(Delivery, Arc<Scope>)>,
+    hurrying: Option<HurryGuard>,
     scopes: Scopes,
     handlers: JoinSet<(u64, Outcome)>,
     slots: Arc<Semaphore>,
@@ -117,6 +121,7 @@ impl<P: Process> OrderedLoop<P> {
         let runner = Arc::clone(&self.runner);
         let mut paused = Box::pin(runner.pause.paused());
         loop {
+            self.hurry_batches();
             tokio::select! {
                 biased;
                 () = runner.control.stop.cancelled() => return None,
@@ -140,6 +145,15 @@ impl<P: Process> OrderedLoop<P> {
                     }
                 },
             }
+        }
+    }
+
+    /// A batch has one message of each key. If it waited to fill, a busy key would advance only once in that time.
+    fn hurry_batches(&mut self) {
+        if !self.deliveries.has_waiting() {
+            self.hurrying = None;
+        } else if self.hurrying.is_none() {
+            self.hurrying = self.order.batches.as_ref().map(Hurry::begin);
         }
     }
 
@@ -240,6 +254,7 @@ impl<P: Process> OrderedLoop<P> {
         let handler = OrderedHandler {
             runner: Arc::clone(&self.runner),
             halt: self.halt.clone(),
+            batches: self.order.batches.clone(),
             key: item.key.clone(),
             partition: Arc::clone(partition),
             slots: Arc::clone(&self.slots),

@@ -7,7 +7,7 @@ use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
 use crate::{
-    consumer::{Count, Disposition, MIN_HOLD, Outcome, Process, Runner, Scope},
+    consumer::{Count, Disposition, Hurry, MIN_HOLD, Outcome, Process, Runner, Scope},
     dead_letters::{DeadMessage, is_drain_request},
     error::{HandlerError, codes},
     telemetry,
@@ -34,6 +34,7 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct OrderedHandler<P> {
     pub(super) runner: Arc<Runner<P>>,
     pub(super) halt: CancellationToken,
+    pub(super) batches: Option<Hurry>,
     pub(super) key: Option<Arc<str>>,
     pub(super) partition: Arc<BlockedKeys>,
     pub(super) slots: Arc<Semaphore>,
@@ -202,6 +203,7 @@ impl<P: Process> OrderedHandler<P> {
     /// Handles the dead letters of a key in order, until one fails again, and unblocks the key.
     async fn drain(&self, key: &str, info: &DeliveryInfo) -> Option<()> {
         let _draining = self.unless_stopped(self.partition.lock_drain()).await?;
+        let _hurrying = self.batches.as_ref().map(Hurry::begin);
         for _round in 0..MAX_DRAIN_ROUNDS {
             if !self.drain_once(key, info).await? {
                 return Some(());

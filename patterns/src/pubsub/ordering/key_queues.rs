@@ -9,6 +9,8 @@ pub(super) struct KeyQueues<T> {
     next_number: u64,
     items: BTreeMap<u64, Item<T>>,
     queues: HashMap<Arc<str>, VecDeque<u64>>,
+    /// The number of items behind others.
+    waiting: usize,
 }
 
 #[derive(Debug)]
@@ -19,7 +21,7 @@ pub(super) struct Item<T> {
 
 impl<T> Default for KeyQueues<T> {
     fn default() -> Self {
-        Self { next_number: 0, items: BTreeMap::new(), queues: HashMap::new() }
+        Self { next_number: 0, items: BTreeMap::new(), queues: HashMap::new(), waiting: 0 }
     }
 }
 
@@ -34,7 +36,12 @@ impl<T> KeyQueues<T> {
             queue.len() == 1
         });
         self.items.insert(number, Item { value, key });
+        self.waiting += usize::from(!is_first);
         is_first.then_some(number)
+    }
+
+    pub(super) const fn has_waiting(&self) -> bool {
+        self.waiting > 0
     }
 
     pub(super) fn get(&self, number: u64) -> Option<&Item<T>> {
@@ -54,12 +61,15 @@ impl<T> KeyQueues<T> {
         let next = queue.front().copied();
         if next.is_none() {
             self.queues.remove(&key);
+        } else {
+            self.waiting -= 1;
         }
         Some((value, next))
     }
 
     pub(super) fn drain(&mut self) -> impl Iterator<Item = T> + use<T> {
         self.queues.clear();
+        self.waiting = 0;
         std::mem::take(&mut self.items).into_values().map(|item| item.value)
     }
 }
@@ -78,7 +88,9 @@ mod tests {
         assert_eq!(queues.push(None, "x"), Some(3));
         assert_eq!(queues.push(None, "y"), Some(4));
         assert_eq!(queues.get(1).map(|item| item.value), Some("a2"));
+        assert!(queues.has_waiting());
         assert_eq!(queues.remove(0), Some(("a1", Some(1))));
+        assert!(!queues.has_waiting());
         assert_eq!(queues.remove(0), None);
         assert_eq!(queues.remove(3), Some(("x", None)));
         assert_eq!(queues.drain().collect::<Vec<_>>(), ["a2", "b1", "y"]);

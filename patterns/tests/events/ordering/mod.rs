@@ -1,9 +1,11 @@
 //! Subscriptions that are ordered by key.
 
+pub(crate) mod batches;
 pub(crate) mod draining;
 pub(crate) mod failures;
 pub(crate) mod instances;
 pub(crate) mod order;
+pub(crate) mod readers;
 
 use std::{
     borrow::Cow,

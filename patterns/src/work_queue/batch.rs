@@ -1,0 +1,96 @@
+//! Batch handlers of workers.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use super::{
+    Task, TaskWithResult, Worker,
+    processor::{self, Handler},
+};
+use crate::{
+    consumer::{Batch, BatchLimits, Collector, Outcomes},
+    error::HandlerError,
+};
+
+impl Worker {
+    /// Adds a handler that receives several tasks of one type at once.
+    ///
+    /// The handler returns `Ok(())` if all tasks have succeeded, or [an outcome for each](Outcomes). After an `Err`, a panic
+    /// or the [timeout](Self::handler_timeout), it is called again with parts of the batch to find the cause. A failed call
+    /// should therefore have no effect. The error of a call dead-letters a task only if that was alone in it.
+    ///
+    /// Middleware and retries apply to each task. A stop handles the open batch at once.
+    ///
+    /// The [concurrency](Self::concurrency) and [prefetch](Self::prefetch) count tasks. By default they allow two batches
+    /// at a time. Starting fails if one of them is below the size of a batch. The guide `docs/batches.md` has the details.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use postrider_patterns::{Batch, BatchLimits, Task, Worker};
+    /// use serde::{Deserialize, Serialize};
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Index { page: u64 }
+    /// impl Task for Index { const TYPE: &'static str = "index"; }
+    ///
+    /// let limits = BatchLimits::new(100, Duration::from_millis(50));
+    /// let worker = Worker::new("index").on_batch(limits, |pages: Batch<Index>| async move {
+    ///     println!("indexing {} pages", pages.len());
+    ///     Ok(())
+    /// });
+    /// # drop(worker);
+    /// ```
+    pub fn on_batch<T, F, Fut, O>(self, limits: BatchLimits, handler: F) -> Self
+    where
+        T: Task,
+        F: Fn(Batch<T>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<O, HandlerError>> + Send + 'static,
+        O: Outcomes,
+    {
+        self.add_batch::<T, (), F, Fut, O>(limits, handler)
+    }
+
+    /// As [`on_batch`](Self::on_batch), for tasks with a [result](Self::on_result). The handler returns the result or error
+    /// of each task, in the order of the batch.
+    pub fn on_batch_result<T, F, Fut>(self, limits: BatchLimits, handler: F) -> Self
+    where
+        T: TaskWithResult,
+        F: Fn(Batch<T>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Vec<Result<T::Output, HandlerError>>, HandlerError>>
+            + Send
+            + 'static,
+    {
+        self.add_batch::<T, T::Output, F, Fut, _>(limits, handler)
+    }
+
+    fn add_batch<T, R, F, Fut, O>(mut self, limits: BatchLimits, handler: F) -> Self
+    where
+        T: Task,
+        R: Serialize + Send + Sync + 'static,
+        F: Fn(Batch<T>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<O, HandlerError>> + Send + 'static,
+        O: Outcomes<R>,
+    {
+        let collector =
+            Collector::new((&mut self.batching, &mut self.settings), T::TYPE, limits, handler);
+        self.register::<T>(processor::undecoded_handler(move |params, context| {
+            Arc::clone(&collector).handle(context, move |context| params.decode(context))
+        }))
+    }
+
+    /// Call it when the settings are final.
+    pub(super) fn start_batches(&mut self) {
+        let slots = self.batching.start(self.settings, &self.retry, &self.middleware, false);
+        let Some(slots) = slots else { return };
+        for (_, handler) in self.handlers.iter_mut().filter(|it| !self.batching.contains(it.0)) {
+            let (slots, inner): (_, Handler) = (Arc::clone(&slots), Arc::clone(handler));
+            *handler = Arc::new(move |options, context| {
+                let handling = inner(options, context.clone());
+                Box::pin(Arc::clone(&slots).run(context, handling))
+            });
+        }
+    }
+}
