@@ -152,7 +152,9 @@ impl SingleSlots {
                 let slot = timeout(MAX_WAIT, self.slots.acquire());
                 match context.outside_timeout(self.stopping.run_until_cancelled(slot)).await {
                     Some(Ok(Ok(slot))) => slot,
-                    _ => return Err(HandlerError::released()),
+                    // The broker may count a release as a failure.
+                    Some(_too_long) => return Err(HandlerError::released_as_copy()),
+                    None => return Err(HandlerError::released()),
                 }
             }
         };
@@ -171,7 +173,7 @@ impl Hurry {
     }
 
     async fn begun(&self) {
-        let _sender_is_here = self.0.subscribe().wait_for(|reasons| *reasons > 0).await;
+        let _sender_is_here = self.0.subscribe().wait_for(|reasons| *reasons > 0).await.is_ok();
     }
 }
 

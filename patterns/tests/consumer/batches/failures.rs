@@ -1,7 +1,6 @@
 //! A bad message does not affect the others of its batch.
 
 use std::{
-    future::pending,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,7 +16,7 @@ use tokio::time::sleep;
 
 use super::{Calls, LONG, SHORT, batched, dead_jobs, ended, hang_on_seven, sizes, succeed};
 use crate::support::{
-    Job, Log, Patterns, SECOND, TestTransport, World, eventually, sorted, tests,
+    Job, Patterns, SECOND, TestTransport, World, eventually, sorted, tests,
     wait_for_dead_letters,
 };
 
@@ -195,25 +194,20 @@ async fn crashes_fail_only_their_cause(world: &World) {
     };
     let brokers: [fn(Arc<dyn Transport>) -> Arc<dyn Transport>; 2] = [|it| it, counting_releases];
     for (round, broker) in (1..).zip(brokers) {
-        let (process, crashes) = (world.connect().await, Log::default());
-        let log = crashes.clone();
-        let insert = move |numbers: Vec<u32>| {
-            let crashes = numbers.contains(&7);
-            if crashes {
-                log.push(());
-            }
-            async move { if crashes { pending().await } else { Ok(()) } }
-        };
-        let calls = Calls::default();
-        let worker = batched(world.worker(), BatchLimits::new(20, LONG), &calls, insert);
-        let _running = worker.start(&broker(Arc::clone(&process.transport))).await.unwrap();
         world.submit(&transport, 0..20).await;
-        for crash in 1..=21 {
-            eventually(|| crashes.len(), |count| *count >= crash).await;
+        // The queue allows 20 failures.
+        for _crash in 0..=20 {
+            let (process, calls) = (world.connect().await, Calls::default());
+            let worker = batched(world.worker(), BatchLimits::new(20, LONG), &calls, hang_on_seven);
+            let running = worker.start(&broker(Arc::clone(&process.transport))).await.unwrap();
+            eventually(|| calls.items().concat(), |numbers| numbers.contains(&7)).await;
             process.cut().await;
-            // Unlike a process that has crashed, this one still has its earlier calls.
-            sleep(SECOND).await;
+            drop(running);
         }
+        let worker = batched(world.worker(), BatchLimits::new(20, SHORT), &Calls::default(), succeed);
+        let running = worker.start(&transport).await.unwrap();
+        sleep(SECOND).await;
+        running.stop(SECOND).await;
         let dead = dead_jobs(world, &transport, round).await;
         assert!(dead.iter().all(|(number, _)| *number == 7), "{dead:?}");
     }

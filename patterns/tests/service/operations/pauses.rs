@@ -2,7 +2,7 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Address, ErrorKind, Message, Queue, Transport};
 use postrider_patterns::{
-    Projection, Recorded, RunningService, Store, Subscription, routing::Router,
+    Batch, BatchLimits, Projection, Recorded, RunningService, Store, Subscription, routing::Router,
     service::ProblemKind, store::InMemoryStore,
 };
 use tokio::time::sleep;
@@ -26,6 +26,7 @@ tests! {
         a_pause_keeps_the_order_of_keys;
     in_memory:
         a_paused_service_stays_live_and_ready,
+        a_pause_handles_the_open_batch_at_once,
         an_instance_that_was_disconnected_handles_nothing,
         prefetched_tasks_are_handled_where_returning_them_would_count,
         pauses_routers_and_projections,
@@ -251,4 +252,23 @@ async fn finds_a_part_by_an_abbreviation(world: &World) {
         error.message(),
         format!("the service 'mail' has no part 'x'; its parts are {names}")
     );
+}
+
+async fn a_pause_handles_the_open_batch_at_once(world: &World) {
+    let (transport, fleet, sizes) = (world.transport().await, fleet(world).await, Log::default());
+    let log = sizes.clone();
+    let worker = worker().on_batch(BatchLimits::new(10, 240 * SECOND), move |jobs: Batch<Job>| {
+        log.push(jobs.len());
+        async { Ok(()) }
+    });
+    let _running = service(&transport).worker(worker).start().await.unwrap();
+    instances(&fleet, 1).await;
+    world.submit(&transport, 0..3).await;
+    sleep(SECOND).await;
+    fleet.pause("mail", "job").await.unwrap();
+    world.submit(&transport, 3..13).await;
+    sleep(SECOND).await;
+    assert_eq!(sizes.items(), [3]);
+    fleet.resume("mail", "job").await.unwrap();
+    wait_until(|| sizes.items() == [3, 10]).await;
 }
