@@ -53,26 +53,39 @@ pub(crate) struct LoopControl {
 pub struct StopReport {
     /// Messages whose handlers finished.
     pub finished: u64,
-    /// Messages whose handlers were aborted. They returned to the queue without counting a failure.
+    /// Messages that returned to the queue without counting a failure: their handlers were aborted, or they were still
+    /// waiting, for example in a middleware or behind another event of their key.
     pub released: u64,
     /// The IDs of the [`released`](Self::released) messages that have one.
     pub unfinished: Vec<String>,
     /// Messages whose handlers block their threads and could not be aborted. Each is settled when
     /// its handler ends or reaches an await.
     pub still_running: u64,
+    /// Whether messages were left at the deadline.
+    is_interrupted: bool,
 }
 
 impl StopReport {
-    /// `before` are the results when the stop began.
-    pub(crate) fn new(counters: &Counters, before: RunStats) -> Self {
+    /// Returns whether all handlers ended before the deadline. Messages that were only waiting do not count, although they
+    /// are [`released`](Self::released).
+    #[must_use]
+    pub const fn is_clean(&self) -> bool {
+        !self.is_interrupted
+    }
+
+    /// `before` are the results when the stop began. `at_deadline` are those when it aborted the rest, if it had to.
+    pub(crate) fn new(counters: &Counters, before: RunStats, at_deadline: Option<RunStats>) -> Self {
         let after = counters.stats();
         let finished =
             |stats: RunStats| stats.acked + stats.retried + stats.dead_lettered + stats.postponed;
+        let still_running = counters.unsettled(&after);
         Self {
             finished: finished(after) - finished(before),
             released: after.released - before.released,
             unfinished: counters.take_unfinished(),
-            still_running: counters.unsettled(&after),
+            still_running,
+            is_interrupted: at_deadline
+                .is_some_and(|then| after.released > then.released || still_running > 0),
         }
     }
 
@@ -81,6 +94,7 @@ impl StopReport {
         self.released += other.released;
         self.unfinished.extend(other.unfinished);
         self.still_running += other.still_running;
+        self.is_interrupted |= other.is_interrupted;
         self
     }
 }
@@ -157,7 +171,7 @@ impl Running {
         deadline: Duration,
         hurry: &CancellationToken,
     ) -> StopReport {
-        let before = self.stats();
+        let (before, mut at_deadline) = (self.stats(), None);
         self.stop.cancel();
         if let Some(mut task) = self.task.take()
             && !matches!(
@@ -165,10 +179,11 @@ impl Running {
                 Some(Ok(_ended))
             )
         {
+            at_deadline = Some(self.stats());
             self.abort.cancel();
             let _ended = timeout(ABORT_TIMEOUT, task).await;
         }
-        StopReport::new(&self.gauge.counters, before)
+        StopReport::new(&self.gauge.counters, before, at_deadline)
     }
 }
 

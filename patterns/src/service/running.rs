@@ -62,16 +62,15 @@ pub struct PartReport {
 }
 
 impl ServiceReport {
-    /// Returns whether all messages were finished.
+    /// Returns whether the handlers of all parts [ended before the deadline](StopReport::is_clean).
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.unfinished().next().is_none()
     }
 
-    /// Returns the parts that requeued messages or still handle some.
+    /// Returns the parts that had unfinished messages at the deadline.
     pub fn unfinished(&self) -> impl Iterator<Item = &PartReport> {
-        let is_unfinished = |report: &StopReport| report.released + report.still_running > 0;
-        self.parts.iter().filter(move |part| is_unfinished(&part.report))
+        self.parts.iter().filter(|part| !part.report.is_clean())
     }
 }
 

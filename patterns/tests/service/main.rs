@@ -6,6 +6,7 @@ mod support;
 #[cfg(feature = "admin")]
 mod admin;
 mod announcement;
+mod clean_stops;
 mod config;
 mod discovery;
 mod durable;
@@ -94,6 +95,7 @@ fn main() -> ExitCode {
         start::TESTS,
         start_order::TESTS,
         stop::TESTS,
+        clean_stops::TESTS,
         stalls::TESTS,
         durable::TESTS,
         snapshot::TESTS,

@@ -330,6 +330,9 @@ impl SagaClient {
             put = put.in_lane(lane.clone());
         }
         let mut slot = None;
+        // A stop must wait for the commit, or it could not hand the saga over.
+        let running = instance.as_ref().filter(|instance| !instance.stop.is_cancelled());
+        let _taking = running.map(|instance| instance.tasks.token());
         if item.owner.is_none() && info.status != SagaStatus::Stuck {
             item.due = Some(DateTime::UNIX_EPOCH);
             slot = instance.as_ref().and_then(|instance| instance.take(&mut item, &lane));

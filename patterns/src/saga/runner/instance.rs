@@ -75,6 +75,9 @@ pub(super) struct Instance {
 impl Instance {
     /// Executes a saga that belongs to this instance. Without `saga`, loads it first.
     pub(super) fn spawn(self: &Arc<Self>, mut slot: Slot, saga: Option<ActiveSaga>) {
+        if self.abort.is_cancelled() {
+            return;
+        }
         slot.activate(usize::MAX);
         let trace = saga.as_ref().and_then(|saga| Trace::current(saga.info()));
         let task = task::run(Arc::clone(self), slot, saga, trace);

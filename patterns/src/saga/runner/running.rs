@@ -223,7 +223,8 @@ impl RunningSagas {
         stop.cancel();
         self.state.send_replace(State::Ended(None));
         tasks.close();
-        let _is_finished = hurry.run_until_cancelled(timeout(deadline, tasks.wait())).await;
+        let finished = hurry.run_until_cancelled(timeout(deadline, tasks.wait())).await;
+        let at_deadline = (finished != Some(Ok(()))).then(|| counters.stats());
         abort.cancel();
         let _is_aborted = timeout(ABORT_TIMEOUT, tasks.wait()).await;
         if let Err(error) = store.renew(UNFINISHED, *owner, Duration::ZERO).await {
@@ -237,7 +238,7 @@ impl RunningSagas {
         for task in running.into_iter().rev() {
             task.stop_or(end.saturating_duration_since(env.now()), hurry).await;
         }
-        StopReport::new(counters, before)
+        StopReport::new(counters, before, at_deadline)
     }
 }
 

@@ -112,7 +112,10 @@ impl Instance {
         if let Some(until) = saga.sleeps_until() {
             self.release_waiting(&mut saga, until, now);
         }
+        // A stop must wait for the commit, or it could not hand the saga over.
+        let mut starting = Some(self.tasks.token());
         if !saga.is_at_rest() && !self.activate(&mut slot) {
+            starting = None;
             // The next instance that has room continues it.
             saga.release(now, now);
         }
@@ -122,6 +125,7 @@ impl Instance {
         } else {
             self.free(slot);
         }
+        drop(starting);
         match stored {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(false),
             stored => stored.map(|()| true),
