@@ -8,7 +8,7 @@ use std::{
 
 use postrider_core::{Delivery, Env, Transport};
 
-use super::{LastFailure, PausedQueues, vanished::Vanished};
+use super::{LastFailure, Obstacles, PausedQueues, vanished::Vanished};
 use crate::telemetry::{System, metrics};
 
 /// The results of a server, subscription or worker since its start.
@@ -154,6 +154,7 @@ pub(crate) struct Counters {
     /// Whether a standby queue replaces the queue.
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,
+    pub(crate) obstacles: Obstacles,
     pub(crate) vanished: Vanished,
     pub(crate) last_failure: LastFailure,
     pub(crate) last_dead_letter: LastFailure,

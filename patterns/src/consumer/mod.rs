@@ -51,6 +51,7 @@ mod intake;
 mod key_source;
 mod last_failure;
 pub(crate) mod middleware;
+mod obstacles;
 mod overruns;
 mod pause;
 mod paused;
@@ -80,6 +81,7 @@ pub(crate) use self::{
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
+    obstacles::{Obstacle, Obstacles},
     pause::PauseSwitch,
     paused::PausedQueues,
     process::{Disposition, Process},

@@ -25,6 +25,11 @@ impl DeadLetters {
         Ok((!is_doubtful || self.is_empty().await?).then_some(info.ready))
     }
 
+    /// Whether the broker reports the dead letters that readers hold, and not only their consumers.
+    pub(crate) async fn counts_held(&self) -> bool {
+        self.info().await.is_ok_and(|info| info.unsettled.is_some())
+    }
+
     /// Only a true count includes the consumer that this starts.
     async fn is_empty(&self) -> Result<bool> {
         self.refuse_negative_limit().await?;

@@ -479,7 +479,9 @@ impl Inner {
             let writer = self.dead_letter_writer(queue, &counters);
             let found = declared.foreign_queue(queue).and_then(Existing::found);
             let delivery_limit = found.and_then(|it| it.delivery_limit).unwrap_or(delivery_limit);
-            let blocked_keys = BlockedKeys::new(dead_letters, writer, key_failure, delivery_limit);
+            let obstacles = counters.obstacles.clone();
+            let blocked_keys =
+                BlockedKeys::new(dead_letters, writer, obstacles, key_failure, delivery_limit);
             (queue.clone(), Arc::new(blocked_keys))
         };
         let decoding = subscription.decoding;

@@ -281,7 +281,8 @@ impl ServiceMonitor {
     }
 
     fn add_problems(&self, health: &mut ServiceHealth) {
-        let sampled = self.inventory.problems();
+        let mut sampled = self.inventory.problems();
+        sampled.extend(self.loops.iter().flat_map(LoopMonitor::obstacles));
         for part in &mut health.parts {
             let is_cause = |it: &&Problem| {
                 it.part.as_ref() == Some(&part.part)
@@ -384,6 +385,14 @@ impl LoopMonitor {
                 "part is stalled: messages are waiting, but none is delivered"
             );
         }
+    }
+
+    fn obstacles(&self) -> impl Iterator<Item = Problem> {
+        self.gauge.counters.obstacles.all().into_iter().map(|obstacle| {
+            let message = format!("messages of {} wait: {}", self.part, obstacle.reason);
+            let problem = Problem::new(Severity::Degraded, ProblemKind::Part, message);
+            problem.of_part(&self.part).about(&obstacle.queue)
+        })
     }
 
     fn health(&self) -> PartHealth {

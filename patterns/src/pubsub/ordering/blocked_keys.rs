@@ -19,8 +19,9 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use super::letters::{self, FULL_PAUSE, RETRY_PAUSE, WINDOW};
 use crate::{
-    consumer::DeadLetterWriter,
+    consumer::{DeadLetterWriter, Obstacles},
     dead_letters::{
         DeadLetterFilter, DeadLetters, DeadMessage, MAX_BLOCKING_LETTERS, is_drain_request,
     },
@@ -29,14 +30,8 @@ use crate::{
     message::headers,
 };
 
-/// The maximum number of dead letters that can be read at once.
-const WINDOW: u16 = 20_000;
-
-/// Dead letters that are missing longer were deleted, and not just held by another reader.
+/// Dead letters that are missing longer were deleted, unless another reader holds them.
 const MAX_MISSING_TIME: Duration = Duration::from_secs(30);
-
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-const FULL_PAUSE: Duration = Duration::from_secs(30);
 
 /// How long held dead letters take to return to their queue after a lost connection.
 const MAX_RETURN_TIME: Duration = Duration::from_secs(2);
@@ -56,6 +51,7 @@ pub enum KeyFailure {
 pub(crate) struct BlockedKeys {
     dead_letters: DeadLetters,
     writer: DeadLetterWriter,
+    obstacles: Obstacles,
     policy: KeyFailure,
     delivery_limit: u32,
     /// `None` until the dead letters were read.
@@ -103,12 +99,14 @@ impl BlockedKeys {
     pub(crate) fn new(
         dead_letters: DeadLetters,
         writer: DeadLetterWriter,
+        obstacles: Obstacles,
         policy: KeyFailure,
         delivery_limit: u32,
     ) -> Self {
         Self {
             dead_letters: dead_letters.with_window(WINDOW),
             writer,
+            obstacles,
             policy,
             delivery_limit,
             state: Mutex::default(),
@@ -259,8 +257,12 @@ impl BlockedKeys {
         let mut waited = Duration::ZERO;
         loop {
             let mut letters = self.list(&filter).await;
+            let is_late = waited >= MAX_MISSING_TIME;
+            if is_late && letters.len() < expected {
+                letters = self.list_all_of(key).await;
+            }
             let is_complete = letters.len() >= expected;
-            if is_complete || waited >= MAX_MISSING_TIME {
+            if is_complete || is_late {
                 letters.sort_by_key(number_of);
                 return (letters, is_complete);
             }
@@ -277,7 +279,8 @@ impl BlockedKeys {
         with_requests: bool,
     ) -> Result<bool> {
         let id = |letter: &DeadMessage| (number_of(letter), letter.message().message_id.clone());
-        let ids: HashSet<_> = handled.iter().map(id).collect();
+        let ids: Arc<HashSet<_>> = Arc::new(handled.iter().map(id).collect());
+        let handled_ids = Arc::clone(&ids);
         let (own_key, queue) = (key.to_owned(), self.dead_letters.source_queue().to_owned());
         let requests = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&requests);
@@ -298,7 +301,11 @@ impl BlockedKeys {
                     if removed >= handled.len() as u64 {
                         break true;
                     }
-                    if waited >= MAX_MISSING_TIME {
+                    // Those that stayed would be handled again after later events.
+                    let is_handled = |letter: &DeadMessage| handled_ids.contains(&id(letter));
+                    if waited >= MAX_MISSING_TIME
+                        && !self.list_all_of(key).await.iter().any(is_handled)
+                    {
                         break false;
                     }
                 }
@@ -337,7 +344,7 @@ impl BlockedKeys {
 
     pub(super) async fn recount(&self, key: &str) {
         let expected = self.state().await.keys.get(key).map_or(0, |blocked| blocked.stored);
-        let found = self.list(&self.filter(key)).await.len();
+        let found = self.list_all_of(key).await.len();
         if let Some(blocked) = self.state().await.keys.get_mut(key) {
             // Others may have been stored since.
             blocked.stored = blocked.stored.saturating_sub(expected.saturating_sub(found));
@@ -373,7 +380,7 @@ impl BlockedKeys {
             // If this future is dropped, they have to return, too.
             self.expected.fetch_max(count, Ordering::Relaxed);
         }
-        let letters = self.list_all().await;
+        let letters = letters::list_all(&self.dead_letters, &self.obstacles, |_| true).await;
         self.expected.store(0, Ordering::Relaxed);
         let mut state = State { dead_letters: letters.len() as u64, keys: HashMap::new() };
         for letter in &letters {
@@ -386,51 +393,13 @@ impl BlockedKeys {
         state
     }
 
-    /// Waits for other readers, such as an operator's search: a key would seem free while they hold its dead letters.
-    async fn list_all(&self) -> Vec<DeadMessage> {
-        let deadline = self.dead_letters.now() + MAX_MISSING_TIME;
-        loop {
-            let is_late = self.dead_letters.now() >= deadline;
-            let count = match self.dead_letters.full_count().await {
-                Err(error) if !error.is_retryable() => Some(0),
-                count => count.ok().flatten(),
-            };
-            if count.is_some() || is_late {
-                let letters = self.list(&DeadLetterFilter::all()).await;
-                if count.is_some_and(|count| letters.len() as u64 >= count) {
-                    return letters;
-                }
-                if is_late {
-                    let queue = self.dead_letters.queue();
-                    tracing::warn!(queue, "another reader may hide blocked keys; continuing");
-                    return letters;
-                }
-            }
-            sleep(MAX_RETURN_TIME / 20).await;
-        }
+    async fn list_all_of(&self, key: &str) -> Vec<DeadMessage> {
+        let queue = self.dead_letters.source_queue();
+        let blocks = |letter: &DeadMessage| letter.blocked_key(queue) == Some(key);
+        letters::list_all(&self.dead_letters, &self.obstacles, blocks).await
     }
 
-    /// Retries until it succeeds, because otherwise the order would be lost.
     async fn list(&self, filter: &DeadLetterFilter) -> Vec<DeadMessage> {
-        let queue = self.dead_letters.queue();
-        loop {
-            let letters = match self.dead_letters.count().await {
-                Ok(count) if count > u64::from(WINDOW) => {
-                    tracing::error!(queue, count, "too many dead letters to find the blocked keys");
-                    sleep(FULL_PAUSE).await;
-                    continue;
-                }
-                Ok(_count) => self.dead_letters.list(filter).await,
-                Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
-                Err(error) => Err(error),
-            };
-            match letters {
-                Ok(letters) => return letters,
-                Err(error) => {
-                    tracing::warn!(queue, error = %Escaped(&error), "dead letters not read yet");
-                }
-            }
-            sleep(RETRY_PAUSE).await;
-        }
+        letters::list(&self.dead_letters, filter).await
     }
 }

@@ -8,6 +8,7 @@ mod blocked_keys;
 mod consume_loop;
 mod handler;
 mod key_queues;
+mod letters;
 mod source;
 
 pub use self::blocked_keys::KeyFailure;

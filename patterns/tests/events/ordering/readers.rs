@@ -28,7 +28,7 @@ async fn block(world: &World, transport: &Arc<dyn Transport>, bus: &EventBus, co
     let failing = failing_if(&Handled::default(), |_| true).retry(RetryPolicy::never());
     let running = bus.subscribe(failing.ordered_by_key(1)).await.unwrap();
     bus.publish_all(&Vec::from_iter((0..count).map(|number| booked("a", number)))).await.unwrap();
-    eventually(|| running.stats(), |stats| stats.dead_lettered == count.into()).await;
+    eventually(|| running.stats(), |stats| stats.dead_lettered == u64::from(count)).await;
     stop(running).await;
     wait_for_dead_letters(&dead_letters(world, transport)[0], count.into()).await;
 }
@@ -65,7 +65,7 @@ async fn a_long_wait_for_a_reader_shows_in_the_health(world: &World) {
     block(world, &connection.transport, &bus, 1).await;
     let reader = read(world).await;
     let service = Service::new("ledger", &connection.transport);
-    let service = service.subscribe(&bus, healthy(&handled)).start().await.unwrap();
+    let service = service.subscription(&bus, healthy(&handled)).start().await.unwrap();
     bus.publish(&booked("a", 1)).await.unwrap();
     sleep(HOUR / 4).await;
     assert_eq!(handled.of("a"), [0; 0]);
