@@ -92,8 +92,8 @@ pub mod work_queue;
 pub use codec::{Codec, CodecError, Limits};
 pub use config::{Config, ConfigPublisher};
 pub use consumer::{
-    Batch, BatchLimits, Context, Decision, Jitter, Outcome, Retries, RetryPolicy, RunStats, Running, StopReport,
-    with_state,
+    Batch, BatchLimits, Context, Decision, Jitter, Outcome, Retries, RetryPolicy, RunStats,
+    Running, StopReport, with_state,
 };
 pub use cqrs::{CommandBus, QueryBus, QueryCache};
 pub use dead_letters::{

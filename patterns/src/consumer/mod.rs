@@ -39,8 +39,8 @@
 
 mod active_delivery;
 mod attempt;
-mod consume_loop;
 mod batch;
+mod consume_loop;
 mod context;
 mod counters;
 mod dead_letter_target;
@@ -71,8 +71,8 @@ mod vanished;
 
 pub(crate) use self::{
     attempt::Attempt,
-    consume_loop::QUIET_TIME,
     batch::{Batching, Collector, Hurry, HurryGuard},
+    consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,

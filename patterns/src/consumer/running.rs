@@ -74,7 +74,11 @@ impl StopReport {
     }
 
     /// `before` are the results when the stop began. `at_deadline` are those when it aborted the rest, if it had to.
-    pub(crate) fn new(counters: &Counters, before: RunStats, at_deadline: Option<RunStats>) -> Self {
+    pub(crate) fn new(
+        counters: &Counters,
+        before: RunStats,
+        at_deadline: Option<RunStats>,
+    ) -> Self {
         let after = counters.stats();
         let finished =
             |stats: RunStats| stats.acked + stats.retried + stats.dead_lettered + stats.postponed;

@@ -419,7 +419,8 @@ impl Inner {
         keep_bound(&self.transport, Arc::clone(&self.watch), topology, interval, &ended).await;
         let SubscriptionQueues { queue, source_queue, retry_mode, partitions } = queues;
         if let Some(events) = events {
-            let handler = subscription.on_gap.take().unwrap_or_else(|| log_gaps(source_queue.clone()));
+            let handler =
+                subscription.on_gap.take().unwrap_or_else(|| log_gaps(source_queue.clone()));
             tokio::spawn(gap::report(events, queue.clone(), env.clone(), handler, ended));
         }
         let (key_failure, delivery_limit) = (subscription.key_failure, subscription.delivery_limit);
@@ -427,7 +428,11 @@ impl Inner {
             subscription.settings.on_queue((&declared, &queue), &subscription.retry, capabilities);
         if retry_mode == RetryMode::ByCaller {
             settings.adapts_prefetch = settings.prefetch.is_none();
-            settings.max_failures = subscription.batching.max_failures(&subscription.retry, delivery_limit, capabilities);
+            settings.max_failures = subscription.batching.max_failures(
+                &subscription.retry,
+                delivery_limit,
+                capabilities,
+            );
         }
         let mut ordered = None;
         if let Some(partitions) = partitions {

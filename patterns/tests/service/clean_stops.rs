@@ -100,7 +100,8 @@ async fn tasks_that_wait_in_middleware_are_not_unfinished(world: &World) {
         let running = limited.start(&transport).await.unwrap();
         world.submit(&transport, 0..3).await;
         gate.wait_for(1).await;
-        let (report, ()) = tokio::join!(running.stop(deadline), sleep(SECOND).map(|()| gate.open(1)));
+        let (report, ()) =
+            tokio::join!(running.stop(deadline), sleep(SECOND).map(|()| gate.open(1)));
         assert!(report.released >= 2 && report.is_clean() == is_clean, "{report:?}");
     }
 }

@@ -38,6 +38,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     limits::parking::TESTS,
     limits::failures::TESTS,
     stored::basics::TESTS,
+    stored::batches::TESTS,
     stored::cancellation::TESTS,
     stored::completion::TESTS,
     stored::crashes::TESTS,

@@ -18,7 +18,9 @@ use super::{
     blocked_keys::BlockedKeys, handler::OrderedHandler, key_queues::KeyQueues,
     source::PartitionSource,
 };
-use crate::consumer::{Count, Hurry, HurryGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State};
+use crate::consumer::{
+    Count, Hurry, HurryGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State,
+};
 
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 

@@ -26,7 +26,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the dead letters that no other reader holds. Retries until it succeeds, because otherwise the order would be
 /// lost.
-pub(super) async fn list(dead_letters: &DeadLetters, filter: &DeadLetterFilter) -> Vec<DeadMessage> {
+pub(super) async fn list(
+    dead_letters: &DeadLetters,
+    filter: &DeadLetterFilter,
+) -> Vec<DeadMessage> {
     let queue = dead_letters.queue();
     loop {
         let letters = match dead_letters.count().await {

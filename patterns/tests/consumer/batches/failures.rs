@@ -1,10 +1,8 @@
 //! A bad message does not affect the others of its batch.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
 use postrider_core::Transport;
@@ -16,8 +14,7 @@ use tokio::time::sleep;
 
 use super::{Calls, LONG, SHORT, batched, dead_jobs, ended, hang_on_seven, sizes, succeed};
 use crate::support::{
-    Job, Patterns, SECOND, TestTransport, World, eventually, sorted, tests,
-    wait_for_dead_letters,
+    Job, Patterns, SECOND, TestTransport, World, eventually, sorted, tests, wait_for_dead_letters,
 };
 
 tests! {
@@ -111,12 +108,17 @@ async fn only_bad_tasks_are_dead_lettered_however_many_and_whatever_their_error(
     });
     let classes = [ErrorClass::Internal, ErrorClass::Invalid, ErrorClass::Unavailable];
     let patterns: [fn(&u32) -> bool; 4] = [|n| *n == 7, |n| *n < 2, |n| n % 2 == 0, |n| *n != 7];
-    for (transport, class) in [&transport, &uncounting].iter().flat_map(|it| classes.map(|c| (it, c)))
+    for (transport, class) in
+        [&transport, &uncounting].iter().flat_map(|it| classes.map(|c| (it, c)))
     {
         for (index, is_bad) in patterns.into_iter().enumerate() {
             let calls = Calls::default();
             let insert = move |numbers: Vec<u32>| async move {
-                if numbers.iter().any(is_bad) { Err(HandlerError::new(class, "no")) } else { Ok(()) }
+                if numbers.iter().any(is_bad) {
+                    Err(HandlerError::new(class, "no"))
+                } else {
+                    Ok(())
+                }
             };
             let worker = batched(world.worker(), BatchLimits::new(20, SHORT), &calls, insert);
             let running = worker.start(transport).await.unwrap();
@@ -204,7 +206,8 @@ async fn crashes_fail_only_their_cause(world: &World) {
             process.cut().await;
             drop(running);
         }
-        let worker = batched(world.worker(), BatchLimits::new(20, SHORT), &Calls::default(), succeed);
+        let worker =
+            batched(world.worker(), BatchLimits::new(20, SHORT), &Calls::default(), succeed);
         let running = worker.start(&transport).await.unwrap();
         sleep(SECOND).await;
         running.stop(SECOND).await;

@@ -6,7 +6,7 @@ use postrider_core::{Consumer, ConsumerOptions, Delivery, Transport};
 use postrider_patterns::{EventBus, RetryPolicy, Running, Service, Subscription};
 use tokio::time::sleep;
 
-use super::{Handled, booked, connect, dead_lettered, dead_letters, drain, failing_if, stop};
+use super::{Handled, booked, connect, dead_letters, drain, failing_if, stop};
 use crate::support::{HOUR, SECOND, World, eventually, in_time, tests, wait_for_dead_letters};
 
 tests! {
@@ -77,7 +77,7 @@ async fn a_long_wait_for_a_reader_shows_in_the_health(world: &World) {
     drop(reader);
     let health = eventually(|| monitor.health(), |it| it.parts[0].stats.dead_lettered == 1).await;
     assert!(health.problems.iter().all(|it| !it.message.contains("another reader")));
-    assert_eq!(dead_lettered(world, &connection.transport, "a").await, [0, 1]);
+    assert_eq!((queue.count().await.unwrap(), handled.of("a")), (2, vec![]));
 }
 
 async fn the_consumer_timeout_ends_the_wait_for_a_reader_that_hangs(world: &World) {

@@ -1,6 +1,7 @@
 //! Tasks whose status and result are stored.
 
 pub(super) mod basics;
+pub(super) mod batches;
 pub(super) mod cancellation;
 pub(super) mod completion;
 pub(super) mod crashes;
