@@ -36,6 +36,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     unique::TESTS,
     limits::rates::TESTS,
     limits::parking::TESTS,
+    limits::batches::TESTS,
     limits::failures::TESTS,
     stored::basics::TESTS,
     stored::batches::TESTS,

@@ -1,5 +1,6 @@
 //! Limits by key over all instances.
 
+pub(super) mod batches;
 pub(super) mod failures;
 mod link;
 pub(super) mod parking;
