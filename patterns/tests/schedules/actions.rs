@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use postrider_patterns::{
-    Event, EventBus, HandlerError, RunningSagas, Saga, Sagas, Schedule, Store, StoredStatus,
+    Event, EventBus, HandlerError, Limit, RunningSagas, Saga, Sagas, Schedule, Store, StoredStatus,
     SubmitOptions, Subscription, Tasks, Worker,
     schedule::{Overlap, SkipReason},
     store::InMemoryStore,
@@ -117,6 +117,18 @@ async fn a_postponed_task_is_unfinished_until_it_is_cancelled() {
     Tasks::new(&site.store).cancel(&first.id.to_string().into()).await.unwrap();
     tokio::time::sleep(MINUTE / 2).await;
     assert_eq!((site.info().await.last_run.unwrap().time, running.stats().acked), (site.at(5), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_waits_for_a_limit_is_unfinished() {
+    let site = Site::without_worker();
+    let worker = site.worker().store(&site.store).limit(Limit::per(1, 7 * MINUTE / 2));
+    let _worker = worker.start(&site.transport).await.unwrap();
+    let running = site.start(stored_task().overlap(Overlap::Skip)).await;
+    site.until(4).await;
+    assert_eq!((site.minutes(), running.stats().acked), (vec![1], 2));
+    site.until(5).await;
+    assert_eq!((site.minutes(), running.stats().acked), (vec![1, 2], 3));
 }
 
 #[tokio::test(start_paused = true)]
