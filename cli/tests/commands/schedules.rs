@@ -5,7 +5,10 @@ use postrider::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
 
 use crate::{fail, run};
 
@@ -21,7 +24,17 @@ impl Task for Report {
 /// Starts a schedule that is due once in four years.
 async fn start(store: &Arc<dyn Store>, transport: &Arc<dyn Transport>) -> RunningScheduler {
     let leap = Schedule::cron("leap", "0 2 29 2 *").time_zone("Europe/Berlin");
-    Scheduler::new(store).schedule(leap.submit(|_: &Tick| Report)).start(transport).await.unwrap()
+    let scheduler = Scheduler::new(store).schedule(leap.submit(|_: &Tick| Report));
+    let running = scheduler.start(transport).await.unwrap();
+    // A start does not wait long for a slow store.
+    let is_stored = async {
+        while running.schedules().get("leap").await.unwrap().is_none_or(|it| it.next_run.is_none())
+        {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(MINUTE, is_stored).await.unwrap();
+    running
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
