@@ -50,6 +50,27 @@ fn batch_calls() {
 }
 
 #[test]
+fn jobs() {
+    let output = run(env!("CARGO_BIN_EXE_jobs"), &[]);
+    let (batches, lines): (Vec<_>, Vec<_>) =
+        output.lines().partition(|line| line.starts_with("recorded"));
+    let size = |line: &&str| line.split(' ').nth(1).unwrap().parse::<usize>().unwrap();
+    assert_eq!(batches.iter().map(size).sum::<usize>(), 200, "{output}");
+    assert!(batches.len() < 100, "{output}");
+    let expected = [
+        "charged Ada 100 cents at attempt 1",
+        "charged Ada 200 cents at attempt 1",
+        "charged Ada 300 cents at attempt 1",
+        "charged Ada 400 cents at attempt 1",
+        "charged Ada 500 cents at attempt 1",
+        "charged Bob 900 cents at attempt 1",
+        "Cleo's charge is cancelled",
+    ];
+    assert_eq!(lines[..7], expected, "{output}");
+    assert!(lines[7].starts_with("wrote the report of 2"), "{output}");
+}
+
+#[test]
 fn events() {
     let output = run(env!("CARGO_BIN_EXE_events"), &[]);
     let mut lines: Vec<_> = output.lines().filter(|line| !line.starts_with("published")).collect();
