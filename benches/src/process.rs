@@ -1,9 +1,18 @@
-//! What a process uses, from the folder `/proc` of Linux.
+//! The machine, and what a process uses, from the folder `/proc` of Linux.
 
-use std::{fs, time::Duration};
+use std::{fs, thread, time::Duration};
 
 /// The unit of CPU times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
+
+/// Returns the number and the model of the cores.
+#[must_use]
+pub fn machine() -> String {
+    let cores = thread::available_parallelism().map_or(0, usize::from);
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    format!("{cores} cores, {}", model.map_or("unknown CPU", |(_, model)| model))
+}
 
 /// Returns the CPU time of a process by its ID, or of `self`.
 pub(crate) fn cpu_time(process: &str) -> Option<Duration> {

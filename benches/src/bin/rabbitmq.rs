@@ -13,11 +13,14 @@
 //! - names of workloads: `publish-classic`, `publish-quorum`, `consume-classic`, `consume-quorum`, `rpc-1`, `rpc-64`,
 //!   `idle`, and with AMQP 0.9.1 `pubsub` and `rpc-costs`
 
-use std::{env, fs, process::ExitCode, thread};
+use std::{env, process::ExitCode};
 
-use postrider_benches::rabbitmq::{
-    Bench, Broker, Meter, Protocol, Sizes, call_costs, concurrent_calls, consume, idle, publish,
-    publish_to_subscriber, sequential_calls,
+use postrider_benches::{
+    process::machine,
+    rabbitmq::{
+        Bench, Broker, Meter, Protocol, Sizes, call_costs, concurrent_calls, consume, idle,
+        publish, publish_to_subscriber, sequential_calls,
+    },
 };
 use postrider_core::QueueKind;
 
@@ -57,12 +60,6 @@ impl Args {
     }
 }
 
-fn cpu_model() -> String {
-    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    model.map_or("unknown CPU", |(_, model)| model).to_owned()
-}
-
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = match Args::parse(env::args().skip(1)) {
@@ -79,8 +76,7 @@ async fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let broker = Broker::at(&url);
-    let cores = thread::available_parallelism().map_or(0, usize::from);
-    println!("{cores} cores, {}", cpu_model());
+    println!("{}", machine());
     match &broker {
         Some(broker) => println!("{broker}"),
         None => println!("unknown broker, not started by scripts/brokers"),

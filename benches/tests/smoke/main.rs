@@ -4,4 +4,5 @@ mod tag_benchmark {
     mod rabbitmq;
     mod stores;
     mod streams;
+    mod tasks;
 }

@@ -1,0 +1,94 @@
+//! Measures stored results against Celery, batches against single tasks, and limits beside a backlog.
+//!
+//! docs/performance.md has the command and the method.
+
+mod backlog;
+mod batches;
+mod place;
+mod results;
+mod worker;
+
+use std::{error::Error, num::NonZero};
+
+use clap::{Parser, ValueEnum};
+use postrider_benches::{process::machine, rabbitmq::Broker};
+
+use crate::{
+    place::{Place, variable},
+    worker::Role,
+};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+/// Measures background jobs on the servers of scripts/brokers, in virtual hosts and databases of its own
+#[derive(Debug, Parser)]
+#[command(name = "tasks")]
+struct Args {
+    /// Default: all
+    workloads: Vec<Workload>,
+
+    /// Interleaved rounds of results and batches
+    #[arg(long, default_value = "5")]
+    rounds: NonZero<u32>,
+
+    /// Tasks with stored results in each round
+    #[arg(long, default_value = "10000")]
+    results: NonZero<u64>,
+
+    /// Celery's workers, such as 2:prefork:4. Default: the fastest of several
+    #[arg(long, value_name = "WORKERS:POOL:CONCURRENCY")]
+    celery: Option<String>,
+
+    /// Rows in each round
+    #[arg(long, default_value = "50000")]
+    rows: NonZero<u64>,
+
+    /// Limited tasks of one customer
+    #[arg(long, default_value = "100000")]
+    backlog: NonZero<u64>,
+
+    /// Tasks of the other customer, four a second
+    #[arg(long, default_value = "80")]
+    probes: NonZero<usize>,
+
+    #[arg(long, hide = true)]
+    serve: Option<Role>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Workload {
+    /// Tasks with stored results, compared with Celery
+    Results,
+    /// Rows that are inserted in batches, and singly
+    Batches,
+    /// The delay of a task beside the backlog of another customer
+    Backlog,
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    let args = Args::parse();
+    if let Some(role) = args.serve {
+        return role.serve(&Place::of_parent()?).await;
+    }
+    println!("{}", machine());
+    if let Some(broker) = Broker::at(&variable("POSTRIDER_AMQP_URL")?) {
+        println!("{broker}");
+    }
+    println!("{}\n", place::describe_database().await?);
+    let includes = |workload| args.workloads.is_empty() || args.workloads.contains(&workload);
+    let rounds = args.rounds.get();
+    if includes(Workload::Results) {
+        println!("{}", results::compare(args.results.get(), rounds, args.celery.as_deref()).await?);
+    }
+    if includes(Workload::Batches) {
+        println!("{}", batches::compare(args.rows.get(), rounds).await?);
+    }
+    if includes(Workload::Backlog) {
+        let measure = async |place: &Place| {
+            backlog::measure(place, args.backlog.get(), args.probes.get()).await
+        };
+        println!("{}", Place::with(measure).await?);
+    }
+    Ok(())
+}
