@@ -38,6 +38,7 @@ async fn insert(place: &Place, role: Role, count: u64) -> Result<f64> {
     WorkQueue::new(&transport).await?.submit_all(&jobs).await?;
     transport.close(Duration::from_secs(10)).await?;
     let mut worker = Process::spawn(place, role).await?;
+    worker.acknowledged(0).await?;
 
     let began = Env::system().now();
     worker.acknowledged(count).await?;
