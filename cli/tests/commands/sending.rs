@@ -155,7 +155,7 @@ async fn a_submitted_task_can_be_stored() {
     let result = ["tasks", "result", id.trim(), "--wait", "--timeout", "60", "--store", &url];
     assert_eq!(run(&result), "null\n");
     worker.stop(Duration::from_secs(30)).await;
-    world.remove(&["ship", "ship.status"], &["ship.control"]).await;
+    world.remove(&["ship", "ship.postrider.status"], &["ship.control"]).await;
 }
 
 #[test]

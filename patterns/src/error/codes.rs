@@ -37,6 +37,8 @@ pub const RESULT_UNSENDABLE: &str = "RESULT_UNSENDABLE";
 pub const RESULT_TOO_LARGE: &str = "RESULT_TOO_LARGE";
 /// The broker has dead-lettered a stored task, because its queue was full or a consumer rejected it.
 pub const DEAD_LETTERED: &str = "DEAD_LETTERED";
+/// The store of the worker has no record of a stored task. The task runs if it is redriven.
+pub const TASK_NOT_STORED: &str = "TASK_NOT_STORED";
 /// An earlier event of the same key was dead-lettered.
 pub const KEY_BLOCKED: &str = "KEY_BLOCKED";
 /// An event or a stored task reached the delivery limit after crashes.

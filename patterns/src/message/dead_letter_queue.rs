@@ -1,8 +1,8 @@
 //! The size is limited, because a full disk of the broker blocks all publishers.
 
-use postrider_core::{Binding, DeadLetter, Exchange, Overflow, Queue, Topology};
+use postrider_core::{Binding, DeadLetter, Exchange, MAX_NAME_BYTES, Overflow, Queue, Topology};
 
-use super::Naming;
+use super::{Naming, derived_id};
 
 /// Returns the exchange, the queue and the binding for the dead letters of `queue`.
 ///
@@ -34,14 +34,26 @@ pub(crate) fn dead_lettering_queue(naming: &Naming, name: &str) -> Queue {
 }
 
 /// Returns the name of the queue, and of its exchange, that receives copies of the stored tasks among the dead letters of
-/// `queue`.
+/// `queue`. It is drained, so no queue of a user must have this name. Permissions for a prefix of `queue` cover it.
 pub(crate) fn status_queue(queue: &str) -> String {
-    format!("{queue}.status")
+    const SUFFIX: &str = ".postrider.status";
+    if queue.len() + SUFFIX.len() <= MAX_NAME_BYTES {
+        return format!("{queue}{SUFFIX}");
+    }
+    let end = format!(".{}{SUFFIX}", derived_id([queue.as_bytes()]).simple());
+    format!("{}{end}", &queue[..queue.floor_char_boundary(MAX_NAME_BYTES - end.len())])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shortened_status_queues_differ() {
+        let [a, b] = ['a', 'b'].map(|last| status_queue(&format!("{}{last}", "x".repeat(238))));
+        assert_ne!(a, b);
+        assert_eq!(a.len(), MAX_NAME_BYTES);
+    }
 
     #[test]
     fn broker_and_postrider_use_the_same_dead_letter_queue() {

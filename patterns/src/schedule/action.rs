@@ -15,7 +15,7 @@ use crate::{
     pubsub::{Event, EventBus, EventVariant, Identity},
     saga::{RunningSagas, SagaClient, SagasHandle},
     store::{Changes, Store},
-    work_queue::{SubmitOptions, Task, Tasks, WorkQueue},
+    work_queue::{SubmitOptions, Task, WorkQueue},
 };
 
 /// Ticks are committed also while the broker is down, so they wait no longer for their queue.
@@ -36,7 +36,9 @@ impl Clients {
     }
 
     async fn queue(&self) -> Result<&WorkQueue> {
-        self.queue.get_or_try_init(|| WorkQueue::new(&self.transport)).await
+        self.queue
+            .get_or_try_init(|| WorkQueue::builder(&self.transport).store(&self.store).connect())
+            .await
     }
 
     async fn bus(&self) -> Result<&EventBus> {
@@ -112,7 +114,12 @@ impl<T: Task> Action for Submit<T> {
         if clients.transport.health().state != ConnectionState::Connected {
             return;
         }
-        let declare = async { clients.queue().await?.declare(T::QUEUE).await };
+        let declare = async {
+            let queue = clients.queue().await?;
+            queue.declare(T::QUEUE).await?;
+            // The task, or that of an earlier tick, may expire while no worker runs.
+            if self.options.retention.is_some() { queue.maintain(T::QUEUE).await } else { Ok(()) }
+        };
         if let Ok(Err(error)) = timeout(DECLARE_TIMEOUT, declare).await {
             tracing::warn!(queue = T::QUEUE, error = %Escaped(&error), "queue of a schedule not declared");
         }
@@ -126,7 +133,7 @@ impl<T: Task> Action for Submit<T> {
     }
 
     async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
-        let task = Tasks::new(&clients.store).get(&id.to_string().into()).await?;
+        let task = clients.queue().await?.tasks()?.get(&id.to_string().into()).await?;
         Ok(task.is_some_and(|task| !task.status.is_finished()))
     }
 }

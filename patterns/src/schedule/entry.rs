@@ -31,6 +31,9 @@ const OVERLAP_INTERVAL: Duration = Duration::from_secs(1);
 /// The ticks of one turn, so that a long catch-up does not delay other schedules.
 const MAX_TICKS: usize = 100;
 
+/// The operation of errors whose message says it all.
+const RUN: &str = "run schedule";
+
 /// What the schedules of an instance share.
 pub(super) struct Shared {
     pub(super) clients: Clients,
@@ -132,7 +135,9 @@ impl Entry {
         self.schedule.action.prepare(&shared.clients).await;
         record.requested = None;
         let tick = self.tick(id, time, true);
-        self.run(shared, record, record.clone(), &tick).await.map(drop)
+        let mut passed = record.clone();
+        passed.overtaken_runs = self.unfinished_runs(shared, record).await?;
+        self.run(shared, record, passed, &tick).await.map(drop)
     }
 
     async fn run_due(&mut self, shared: &Shared, record: &mut Record) -> Result<Duration> {
@@ -155,7 +160,7 @@ impl Entry {
             let is_too_late = *missed == Missed::Skip && now - time > MAX_LATENESS;
             let first_missed = record.next.filter(|next| is_too_late || *next < time);
             let mut skip = first_missed.map(|time| Skip { time, reason: SkipReason::Missed });
-            let overlaps = !is_too_late && self.overlaps(shared, record).await?;
+            let overlaps = !is_too_late && !self.unfinished_runs(shared, record).await?.is_empty();
             if overlaps && *overlap == Overlap::Wait {
                 return Ok(OVERLAP_INTERVAL);
             } else if overlaps {
@@ -179,13 +184,20 @@ impl Entry {
         Ok(time_until(record.next, env))
     }
 
-    async fn overlaps(&self, shared: &Shared, record: &Record) -> Result<bool> {
-        match &record.last_run {
-            Some(run) if self.schedule.overlap != Overlap::Allow => {
-                self.schedule.action.is_unfinished(&shared.clients, run.id).await
-            }
-            _ => Ok(false),
+    /// Returns the runs that a tick must not overlap.
+    async fn unfinished_runs(&self, shared: &Shared, record: &Record) -> Result<Vec<Uuid>> {
+        let mut unfinished = Vec::new();
+        if self.schedule.overlap == Overlap::Allow {
+            return Ok(unfinished);
         }
+        let mut runs = record.overtaken_runs.clone();
+        runs.extend(record.last_run.as_ref().map(|run| run.id));
+        for id in runs {
+            if self.schedule.action.is_unfinished(&shared.clients, id).await? {
+                unfinished.push(id);
+            }
+        }
+        Ok(unfinished)
     }
 
     fn tick(&self, id: Uuid, time: DateTime<Utc>, is_manual: bool) -> Tick {
@@ -206,6 +218,9 @@ impl Entry {
         let &Tick { id, time, is_manual, .. } = tick;
         passed.last_run = Some(Run { id, time, committed_at: env.timestamp(), is_manual });
         passed.failure = None;
+        if !is_manual {
+            passed.overtaken_runs.clear();
+        }
         let committed =
             async { self.commit(shared, &mut passed, self.changes(clients, tick).await?).await };
         let Err(error) = committed.await else {
@@ -224,8 +239,9 @@ impl Entry {
         }
         counters.add(Count::Received);
         counters.add(Count::Retried);
-        counters.last_failure.set(env.timestamp(), &error);
-        record.failure = Some(brief(&error));
+        let problem = if error.operation() == RUN { brief(error.message()) } else { brief(&error) };
+        counters.last_failure.set(env.timestamp(), &problem);
+        record.failure = Some(problem);
         self.commit(shared, record, Changes::new()).await.map(|()| false)
     }
 
@@ -233,7 +249,7 @@ impl Entry {
         let changes = AssertUnwindSafe(self.schedule.action.changes(clients, tick));
         changes.catch_unwind().await.unwrap_or_else(|payload| {
             let reason = format!("its function panicked: {}", panic_message(&*payload));
-            Err(Error::new(ErrorKind::Internal, "run schedule", reason))
+            Err(Error::new(ErrorKind::Internal, RUN, reason))
         })
     }
 

@@ -32,6 +32,9 @@ pub(super) struct Record {
     pub(super) is_paused: bool,
     pub(super) requested: Option<Request>,
     pub(super) last_run: Option<Run>,
+    /// The runs before `last_run` that were unfinished when that was committed as a manual one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) overtaken_runs: Vec<Uuid>,
     pub(super) last_skip: Option<Skip>,
     pub(super) failure: Option<String>,
 }

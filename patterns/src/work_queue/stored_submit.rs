@@ -1,7 +1,6 @@
 //! The methods of [`WorkQueue`] for stored tasks.
 
-use postrider_core::{Envelope, Error, ErrorKind, Escaped, Result};
-use tokio::runtime::Handle;
+use postrider_core::{Envelope, Error, ErrorKind, Result};
 
 use super::{
     Tasks, WorkQueue,
@@ -18,6 +17,11 @@ impl WorkQueue {
     /// [`ErrorKind::Invalid`] if the work queue has no [store](super::WorkQueueBuilder::store).
     pub fn tasks(&self) -> Result<Tasks> {
         self.inner.stored_tasks().cloned()
+    }
+
+    /// Declares the status queue of the queue `name`, and follows it from now on.
+    pub(crate) async fn maintain(&self, name: &str) -> Result<()> {
+        self.inner.stored_tasks()?.maintain(&self.inner.naming.task_queue(name)).await
     }
 }
 
@@ -74,17 +78,9 @@ impl Inner {
 
     /// Returns the changes that record a task of the outbox.
     pub(super) fn record(&self, envelope: &Envelope) -> Result<Changes> {
-        let queue = envelope.address.routing_key();
         // The task may expire while no worker runs.
-        if let Some(tasks) = self.stored.as_ref().filter(|tasks| !tasks.maintains(queue))
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let (tasks, queue) = (tasks.clone(), queue.to_owned());
-            runtime.spawn(async move {
-                if let Err(error) = tasks.maintain(&queue).await {
-                    tracing::debug!(queue, error = %Escaped(&error), "status queue not declared");
-                }
-            });
+        if let Some(tasks) = &self.stored {
+            tasks.maintain_soon(envelope.address.routing_key());
         }
         Ok(Changes::new().item(Submission(envelope).record(&self.tenant)?))
     }

@@ -10,7 +10,7 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{HOUR, MINUTE, Report, Site, report};
+use crate::{HOUR, MINUTE, Report, SECOND, Site, report};
 
 #[derive(Serialize, Deserialize)]
 struct HourEnded(Report);
@@ -102,6 +102,47 @@ async fn skips_ticks_while_the_previous_stored_task_waits_in_its_queue() {
     assert_eq!(site.minutes(), [1, 4, 5]);
     let id = site.info().await.last_run.unwrap().id.to_string().into();
     assert_eq!(Tasks::new(&site.store).get(&id).await.unwrap().unwrap().status, StoredStatus::Done);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_expires_before_any_worker_has_started_is_finished() {
+    let site = Site::without_worker();
+    let options = SubmitOptions::default().stored().with_ttl(MINUTE / 2);
+    let schedule =
+        Schedule::every("report", MINUTE).submit_with(options, report).overlap(Overlap::Skip);
+    let first = site.start(schedule.clone()).await;
+    site.until(2).await;
+    assert_eq!(site.info().await.last_run.unwrap().time, site.at(2));
+    first.stop(SECOND).await;
+    // This task expires while no instance runs.
+    tokio::time::sleep(MINUTE / 2).await;
+    let _second = site.start(schedule).await;
+    site.until(3).await;
+    assert_eq!(site.info().await.last_run.unwrap().time, site.at(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn manual_runs_hide_no_unfinished_run() {
+    for unfinished in 0..3 {
+        let site = Site::without_worker();
+        let running = site.start(stored_task().overlap(Overlap::Skip)).await;
+        site.until(1).await;
+        let mut ids = vec![site.info().await.last_run.unwrap().id];
+        for _ in 0..2 {
+            ids.push(site.schedules().run_now("report").await.unwrap());
+            tokio::time::sleep(5 * SECOND).await;
+        }
+        let tasks = Tasks::new(&site.store);
+        let last = ids.remove(unfinished);
+        for id in ids {
+            tasks.cancel(&id.to_string().into()).await.unwrap();
+        }
+        site.until(3).await;
+        assert_eq!(running.stats().acked, 3, "run {unfinished}");
+        tasks.cancel(&last.to_string().into()).await.unwrap();
+        site.until(4).await;
+        assert_eq!(running.stats().acked, 4, "run {unfinished}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

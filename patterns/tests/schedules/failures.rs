@@ -22,7 +22,7 @@ async fn a_panic_stops_no_other_schedule_and_a_fixed_release_runs_the_tick() {
     site.until(100).await;
     let info = site.info().await;
     assert_eq!(info.state, ScheduleState::Failing);
-    assert!(info.problem.unwrap().contains("panicked: no template"));
+    assert_eq!(info.problem.unwrap(), "its function panicked: no template");
     assert!((2..20).contains(&old.stats().retried), "{:?}", old.stats());
 
     let _new = site.start(every(HOUR)).await;

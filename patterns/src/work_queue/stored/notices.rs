@@ -69,6 +69,12 @@ pub(super) async fn record(records: &Records, delivery: Delivery, limits: Limits
             }
             backoff.wait().await;
         }
+    } else if delivery.message().message_type.as_deref() != Some(REPORT) {
+        let message_type = delivery.message().message_type.as_deref().unwrap_or_default();
+        tracing::warn!(
+            queue = &*delivery.info().queue, message_type = %Escaped(&message_type),
+            "message dropped; it is no notice of a stored task"
+        );
     }
     delivery.ack();
 }

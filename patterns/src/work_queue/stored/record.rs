@@ -150,6 +150,14 @@ impl Record {
         Some(Self { has_cancellation: true, ..next })
     }
 
+    /// Ends a task that is being cancelled, and whose worker has vanished. The holder stays, so that it is notified if it
+    /// was only cut off from the store.
+    pub(super) fn abandon(&self, holder: Holder, now: DateTime<Utc>) -> Option<Self> {
+        let is_held = self.status == StoredStatus::Running && self.holder == Some(holder);
+        (is_held && self.has_cancellation)
+            .then(|| Self { holder: self.holder, ..self.with_status(StoredStatus::Cancelled, now) })
+    }
+
     /// The message has returned to its queue.
     pub(super) fn waiting(&self, status: StoredStatus, now: DateTime<Utc>) -> Self {
         self.with_status(if self.has_cancellation { StoredStatus::Cancelled } else { status }, now)
@@ -192,7 +200,10 @@ impl Record {
             return None;
         }
         if self.status.is_final() || self.has_cancellation {
-            return self.end(StoredStatus::Cancelled, now);
+            // Only the record keeps a redrive from running the task, and nothing tells when the dead letter is gone.
+            let ended = self.end(StoredStatus::Cancelled, now).unwrap_or_else(|| self.clone());
+            let kept = Self { retention_seconds: marks::MAX_RETENTION.as_secs(), ..ended };
+            return (kept != *self).then_some(kept);
         }
         let error = HandlerError::new(error.class(), shorten(error.message()).to_owned())
             .with_code(shorten(error.code()).to_owned());

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     codec::{Codec, CodecError},
     consumer::{Disposition, StoreWait},
-    error::HandlerError,
+    error::{ErrorClass, HandlerError, codes},
     message::{headers, status_queue},
     store::{Store, Tenant},
     work_queue::cancellation::CancelledTasks,
@@ -98,9 +98,10 @@ impl Recorder {
             (is_first && !is_cancelled).then(|| Versioned { record: fresh.clone(), version: 1 });
         let run = Run::new(&self.shared, id, codec, wait.clone(), assumed);
         let start = |record: Option<&Record>, now| {
-            // The record of a failed task may have been deleted before its redrive.
+            // The record of a failed task may have been deleted before its redrive. Any other delivery may be that of a
+            // task that has ended.
             let Some(record) = record else {
-                return (!is_cancelled)
+                return (fresh.redrives > 0 && !info.redelivered && !is_cancelled)
                     .then(|| fresh.running(info.attempt, Some(run.holder()), now));
             };
             if record.status.is_final() || record.has_cancellation || is_cancelled {
@@ -135,6 +136,7 @@ impl Recorder {
             Ok(Some((StoredStatus::Duplicate, _))) => Begun::Duplicate,
             // Not acknowledged, because this may be the only copy: one that an earlier release has redriven.
             Ok(Some((_, Some(error)))) => Begun::Settle(Disposition::DeadLetter(error)),
+            Ok(None) if !is_cancelled => Begun::Settle(Disposition::DeadLetter(not_stored())),
             Ok(_) => Begun::Cancelled,
         };
         run.set_settled();
@@ -155,4 +157,10 @@ impl Recorder {
             tracing::warn!(error = %Escaped(&error), "failure of a task left to its status queue");
         }
     }
+}
+
+fn not_stored() -> HandlerError {
+    let why = "the store of the worker has no record of this task: the task has ended and its retention is over, the \
+               submitter has another store, or the store has lost data; redrive the task to run it anyway";
+    HandlerError::new(ErrorClass::Rejected, why).with_code(codes::TASK_NOT_STORED)
 }

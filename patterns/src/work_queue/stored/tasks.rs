@@ -1,12 +1,15 @@
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{HashMap, HashSet, hash_map::Entry},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
 use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 use uuid::Uuid;
 
 use super::{
@@ -29,6 +32,9 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// The notice of a redrive that has just returned may still be on its way.
 const REDRIVE_TIME: Duration = Duration::from_millis(50);
+
+/// How often a waiter looks whether the worker of a task that is being cancelled has vanished.
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
 const LIST_PAGE: usize = 200;
 
@@ -83,9 +89,15 @@ struct Broker {
     tenant: Tenant,
     /// By the name of the task queue.
     keepers: Mutex<HashMap<String, Keeper>>,
+    /// The task queues whose status queue is being declared in the background.
+    declaring: Mutex<HashSet<String>>,
 }
 
 impl Broker {
+    fn declaring(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.declaring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn keepers(&self) -> MutexGuard<'_, HashMap<String, Keeper>> {
         self.keepers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -105,7 +117,8 @@ impl Tasks {
     pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
         let (transport, tenant) = (Arc::clone(transport), Tenant::of(transport));
         (self.records.env, self.tenant) = (Some(transport.env().clone()), Some(tenant.clone()));
-        self.broker = Some(Arc::new(Broker { transport, tenant, keepers: Mutex::default() }));
+        let (keepers, declaring) = (Mutex::default(), Mutex::default());
+        self.broker = Some(Arc::new(Broker { transport, tenant, keepers, declaring }));
         self
     }
 
@@ -143,9 +156,16 @@ impl Tasks {
             return Err(not_found("wait", id));
         }
         let (mut changes, mut is_first) = (self.waiters.watch(id.as_str()), true);
+        let mut is_cancelling = false;
         loop {
-            // The sender stays while it has a receiver.
-            let _open = changes.changed().await;
+            if !is_cancelling {
+                // The sender stays while it has a receiver.
+                let _open = changes.changed().await;
+            } else if timeout(PRESENCE_INTERVAL, changes.changed()).await.is_err() {
+                // This changes the record if the worker has vanished.
+                let _repeated = self.get(id).await;
+                continue;
+            }
             let seen = changes.borrow_and_update().clone();
             let record = match seen {
                 Seen::Item(item) => {
@@ -154,6 +174,7 @@ impl Tasks {
                 Seen::Error => self.read(id).await?,
             };
             let record = record.ok_or_else(|| not_found("wait", id))?;
+            is_cancelling = record.has_cancellation;
             let may_be_redriven =
                 std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;
             if may_be_redriven {
@@ -186,7 +207,8 @@ impl Tasks {
     pub async fn cancel(&self, id: &MessageId) -> Result<CancelOutcome> {
         self.get(id).await?.ok_or_else(|| not_found("cancel", id))?;
         let current = self.records.update(id.as_str(), Record::cancel).await?;
-        Ok(match current.ok_or_else(|| not_found("cancel", id))?.record.status {
+        let record = current.ok_or_else(|| not_found("cancel", id))?.record;
+        Ok(match self.describe(id.clone(), record, &mut HashMap::new()).await?.status {
             StoredStatus::Cancelled => CancelOutcome::Cancelled,
             status if status.is_finished() => CancelOutcome::TooLate(status),
             _ => CancelOutcome::Requested,
@@ -243,7 +265,7 @@ impl Tasks {
     }
 
     /// Whether [`maintain`](Self::maintain) has nothing to do.
-    pub(in crate::work_queue) fn maintains(&self, queue: &str) -> bool {
+    fn maintains(&self, queue: &str) -> bool {
         let is_owner = |keeper: &Keeper| keeper.role != Role::Reader;
         self.broker.as_ref().is_none_or(|broker| broker.keepers().get(queue).is_some_and(is_owner))
     }
@@ -262,6 +284,21 @@ impl Tasks {
             );
         }
         Ok(())
+    }
+
+    /// Runs [`maintain`](Self::maintain) in the background, unless that happens already.
+    pub(in crate::work_queue) fn maintain_soon(&self, queue: &str) {
+        let (Some(broker), Ok(runtime)) = (&self.broker, Handle::try_current()) else { return };
+        if self.maintains(queue) || !broker.declaring().insert(queue.to_owned()) {
+            return;
+        }
+        let (tasks, broker, queue) = (self.clone(), Arc::clone(broker), queue.to_owned());
+        runtime.spawn(async move {
+            if let Err(error) = tasks.maintain(&queue).await {
+                tracing::debug!(queue, error = %Escaped(&error), "status queue not declared");
+            }
+            broker.declaring().remove(&queue);
+        });
     }
 
     async fn read(&self, id: &MessageId) -> Result<Option<Record>> {
@@ -299,7 +336,8 @@ impl Tasks {
         true
     }
 
-    /// Adds what the worker of a running task knows. If it has vanished, the broker has queued the task again.
+    /// Adds what the worker of a running task knows. If it has vanished, the broker has queued the task again, and
+    /// a requested cancellation takes effect.
     async fn describe(
         &self,
         id: MessageId,
@@ -307,7 +345,7 @@ impl Tasks {
         presences: &mut HashMap<Uuid, Presence>,
     ) -> Result<TaskInfo> {
         let (holder, mut task) = (record.holder, TaskInfo::new(id, record));
-        let Some(holder) = holder else { return Ok(task) };
+        let Some(holder) = holder.filter(|_| !task.status.is_finished()) else { return Ok(task) };
         let presence = match presences.entry(holder.worker) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Presence::read(&self.records, holder.worker).await?),
@@ -315,9 +353,23 @@ impl Tasks {
         let now = self.records.now();
         if now - task.updated_at < LEASE || presence.is_running(holder, now) {
             task.progress = presence.progress(holder);
-        } else {
-            task.status = StoredStatus::Queued;
+            return Ok(task);
         }
+        if task.is_cancelling {
+            match self
+                .records
+                .update(task.id.as_str(), |record, now| record.abandon(holder, now))
+                .await
+            {
+                Ok(Some(current)) => return Ok(TaskInfo::new(task.id, current.record)),
+                Ok(None) => {}
+                // Readers may lack the permission to write.
+                Err(error) => {
+                    tracing::debug!(error = %Escaped(&error), "end of a cancelled task not recorded")
+                }
+            }
+        }
+        task.status = StoredStatus::Queued;
         Ok(task)
     }
 }

@@ -7,12 +7,12 @@ use std::sync::{
 
 use postrider_core::{Error, ErrorKind, Overflow, Queue};
 use postrider_patterns::{
-    Context, Deduplicate, ErrorClass, RetryPolicy, Store, StoredStatus, WorkQueue,
+    CancelOutcome, Context, Deduplicate, ErrorClass, RetryPolicy, Store, StoredStatus, WorkQueue,
     work_queue::TaskQuery,
 };
 use tokio::time::{sleep, timeout};
 
-use super::{Setup, stored};
+use super::{DAY, Setup, stored};
 use crate::support::{
     Gate, HOUR, Job, Log, Patterns, SECOND, World, declare_queue, jobs, ready, test_store::Point,
     tests, wait_until,
@@ -25,6 +25,9 @@ tests! {
         refused_task_leaves_no_record,
         finished_task_does_not_run_again,
         task_of_a_vanished_worker_counts_as_queued,
+        task_of_a_vanished_worker_can_be_cancelled,
+        finished_task_does_not_run_again_after_its_retention,
+        finished_task_does_not_run_again_from_its_dead_letter,
         task_of_a_stopped_worker_is_queued,
         outage_of_the_store_uses_up_no_retries,
         commits_with_unknown_outcomes_repeat_no_handler;
@@ -167,4 +170,61 @@ async fn commits_with_unknown_outcomes_repeat_no_handler(world: &World) {
     }
     sleep(HOUR).await;
     assert_eq!(log.len(), 20);
+}
+
+async fn task_of_a_vanished_worker_can_be_cancelled(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    for (silence, outcome) in
+        [(30 * SECOND, CancelOutcome::Cancelled), (SECOND, CancelOutcome::Requested)]
+    {
+        let frozen = setup.start(gate.handle(world.worker().store(&setup.freezing_after(1)))).await;
+        let id = setup.submit(7).await;
+        setup.wait_for(&id, StoredStatus::Running).await;
+        frozen.stop(SECOND).await;
+        sleep(silence).await;
+        assert_eq!(setup.tasks.cancel(&id).await.unwrap(), outcome);
+        let task = timeout(60 * SECOND, setup.tasks.wait(&id)).await.unwrap().unwrap();
+        assert_eq!(task.status, StoredStatus::Cancelled);
+
+        let running = setup.start(gate.handle(setup.worker())).await;
+        wait_until(|| running.stats().cancelled == 1).await;
+        running.stop(SECOND).await;
+    }
+    assert!(gate.started().is_empty());
+}
+
+/// Lets a worker complete the waiting task, and end before it acknowledges it.
+async fn complete_without_ack(setup: &Setup<'_>, gate: &Gate) {
+    gate.open(1);
+    let frozen = setup.world.worker().store(&setup.freezing_after(2));
+    let frozen = setup.start(gate.handle(frozen)).await;
+    sleep(SECOND).await;
+    frozen.stop(SECOND).await;
+}
+
+async fn finished_task_does_not_run_again_after_its_retention(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    setup.submit_with(7, stored().stored_for(HOUR)).await;
+    // The second round has a redriven message.
+    for runs in 1..=2 {
+        complete_without_ack(&setup, &gate).await;
+        sleep(2 * HOUR).await;
+        let running = setup.start(gate.handle(setup.worker())).await;
+        sleep(SECOND).await;
+        assert_eq!((gate.started().len(), running.stats().dead_lettered), (runs, 1));
+        running.stop(SECOND).await;
+        setup.redrive().await;
+    }
+}
+
+async fn finished_task_does_not_run_again_from_its_dead_letter(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let id = setup.submit_with(7, stored().with_ttl(HOUR)).await;
+    complete_without_ack(&setup, &gate).await;
+    sleep(10 * DAY).await;
+    let running = setup.start(gate.handle(setup.worker())).await;
+    setup.redrive().await;
+    sleep(SECOND).await;
+    assert_eq!((gate.started(), running.stats().acked), (vec![7], 1));
+    assert_eq!(setup.result(&id).await, 7);
 }

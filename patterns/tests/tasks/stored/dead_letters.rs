@@ -2,29 +2,35 @@
 
 use std::time::Duration;
 
-use postrider_core::Address;
+use postrider_core::{Address, Message, Queue};
 use postrider_patterns::{
-    DeadLetterFilter, HandlerError, RedriveOptions, StoredStatus, SubmitOptions, TaskError, Tasks,
-    WorkQueue, codes,
+    CancelOutcome, DeadLetterFilter, HandlerError, RedriveOptions, StoredStatus, SubmitOptions,
+    TaskError, Tasks, WorkQueue, codes,
 };
 use tokio::time::sleep;
 
-use super::{Setup, stored};
+use super::{DAY, Setup, stored};
 use crate::support::{
-    HOUR, Job, Patterns, SECOND, World, in_time, publish, ready, receive, remove_queue, tests,
-    wait_for_dead_letters, wait_for_ready,
+    Gate, HOUR, Job, Patterns, SECOND, World, declare_queue, in_time, publish, ready, receive,
+    record_warnings, remove_queue, tests, wait_for_dead_letters, wait_for_ready, wait_until,
 };
 
 tests! {
     any_broker:
         expired_task_fails_without_a_worker_and_continues_after_a_redrive,
         failed_task_can_be_edited_and_redriven,
-        dead_letter_is_kept_although_its_queue_was_missing;
+        dead_letter_is_kept_although_its_queue_was_missing,
+        task_without_a_record_runs_only_after_a_redrive;
     in_memory:
         task_fails_at_the_delivery_limit,
         client_catches_up_with_the_broker,
         failed_task_runs_again_only_after_a_redrive,
         other_dead_letters_are_not_copied,
+        status_queue_leaves_the_queues_of_users_alone,
+        status_queue_warns_of_other_messages,
+        longest_queue_names_have_their_own_status_queues,
+        outbox_declares_the_status_queue_once,
+        cancellation_outlives_its_dead_letter,
         task_can_be_redriven_after_its_retention;
 }
 
@@ -142,7 +148,10 @@ async fn other_dead_letters_are_not_copied(world: &World) {
     setup.submit_with(1, SubmitOptions::default().with_ttl(TTL)).await;
     let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
     wait_for_ready(&*setup.transport, dead_letters.queue(), 1).await;
-    assert_eq!(ready(&*setup.transport, &format!("{}.status", world.job_queue())).await, 0);
+    assert_eq!(
+        ready(&*setup.transport, &format!("{}.postrider.status", world.job_queue())).await,
+        0
+    );
     assert!(!receive(&*setup.transport, dead_letters.queue()).await.info().redelivered);
 }
 
@@ -151,10 +160,85 @@ async fn task_can_be_redriven_after_its_retention(world: &World) {
     let id = setup.submit_with(3, SubmitOptions::default().stored_for(HOUR).with_ttl(TTL)).await;
     sleep(2 * HOUR).await;
     assert!(setup.tasks.get(&id).await.unwrap().is_none());
+    setup.redrive().await;
+    sleep(SECOND).await;
+    assert!(setup.tasks.get(&id).await.unwrap().is_none());
     let _running = setup.start_doubling().await;
-    let dead_letters = world.dead_letters(&setup.transport, &world.job_queue());
-    let report = dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
-    assert_eq!(report.unwrap().done, 1);
     sleep(SECOND).await;
     assert_eq!(setup.result(&id).await, 6);
+}
+
+async fn status_queue_leaves_the_queues_of_users_alone(world: &World) {
+    let (setup, own) = (Setup::new(world).await, format!("{}.status", world.job_queue()));
+    declare_queue(&*setup.transport, Queue::durable(own.clone())).await;
+    publish(&*setup.transport, Address::queue(own.clone()), Message::new("shipped")).await;
+    let _running = setup.start_doubling().await;
+    sleep(HOUR).await;
+    assert_eq!(ready(&*setup.transport, &own).await, 1);
+}
+
+async fn status_queue_warns_of_other_messages(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit(1).await;
+    let (lines, _recording) = record_warnings();
+    let without_store = world.worker().on_result(|job: Job, context| async move {
+        context.progress(0.5, "half");
+        sleep(SECOND).await;
+        Ok(job.number)
+    });
+    let _running = setup.start(without_store).await;
+    assert_eq!(setup.result(&id).await, 1);
+    let status = Address::queue(format!("{}.postrider.status", world.job_queue()));
+    publish(&*setup.transport, status, Message::new("shipped")).await;
+    sleep(SECOND).await;
+    assert_eq!(lines.items().iter().filter(|line| line.contains("no notice")).count(), 1);
+}
+
+async fn longest_queue_names_have_their_own_status_queues(world: &World) {
+    let setup = Setup::new(world).await;
+    for last in ['a', 'b'] {
+        let name = format!("{}{last}", "\u{e9}".repeat(121));
+        let (job, options) = (Job { number: 1 }, stored().with_ttl(TTL));
+        let id = setup.queue.submit_named(&name, "job", &job, options).await.unwrap();
+        setup.wait_for(&id, StoredStatus::Failed).await;
+    }
+}
+
+async fn outbox_declares_the_status_queue_once(world: &World) {
+    let setup = Setup::new(world).await;
+    let spawned = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = spawned();
+    for number in 0..100 {
+        let _uncommitted = setup.queue.outbox_with_id(&Job { number }, &stored()).unwrap();
+    }
+    assert_eq!(spawned() - before, 1);
+    sleep(SECOND).await;
+    let status = format!("{}.postrider.status", world.job_queue());
+    assert!(setup.transport.queue_info(&status).await.unwrap().is_some());
+}
+
+async fn cancellation_outlives_its_dead_letter(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let id = setup.submit_with(1, stored().with_ttl(HOUR)).await;
+    assert_eq!(setup.tasks.cancel(&id).await.unwrap(), CancelOutcome::Cancelled);
+    sleep(10 * DAY).await;
+    let running = setup.start(gate.handle(setup.worker())).await;
+    setup.redrive().await;
+    sleep(SECOND).await;
+    assert_eq!((gate.started(), running.stats().cancelled), (vec![], 1));
+}
+
+/// As after a failover to a standby that lacks the record.
+async fn task_without_a_record_runs_only_after_a_redrive(world: &World) {
+    let setup = Setup::new(world).await;
+    let running = setup.start_doubling().await;
+    let (id, lost) = setup.queue.outbox_with_id(&Job { number: 4 }, &stored()).unwrap();
+    let message = lost.messages[0].envelope.message.clone();
+    publish(&*setup.transport, Address::queue(world.job_queue()), message).await;
+    let dead_letters = world.dead_letters(&setup.transport, running.queue());
+    let dead = wait_for_dead_letters(&dead_letters, 1).await.remove(0);
+    assert_eq!(dead.code(), Some(codes::TASK_NOT_STORED));
+    setup.redrive().await;
+    wait_until(|| running.stats().acked == 1).await;
+    assert_eq!(setup.result(&id).await, 8);
 }

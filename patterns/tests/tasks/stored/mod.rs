@@ -19,8 +19,8 @@ use std::{
 use futures_util::future::BoxFuture;
 use postrider_core::{Result, Transport};
 use postrider_patterns::{
-    MessageId, Running, Store, StoredStatus, SubmitOptions, TaskInfo, Tasks, WorkQueue, Worker,
-    store::InMemoryStore,
+    DeadLetterFilter, MessageId, RedriveOptions, Running, Store, StoredStatus, SubmitOptions,
+    TaskInfo, Tasks, WorkQueue, Worker, store::InMemoryStore,
 };
 use tokio::time::sleep;
 
@@ -93,6 +93,14 @@ impl<'a> Setup<'a> {
             }
         })
         .await
+    }
+
+    /// Redrives the only dead letter.
+    async fn redrive(&self) {
+        let dead_letters = self.world.dead_letters(&self.transport, &self.world.job_queue());
+        let report =
+            dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+        assert_eq!(report.unwrap().done, 1);
     }
 
     /// Returns the store with a function that is called around its operations.
