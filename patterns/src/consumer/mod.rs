@@ -71,7 +71,7 @@ mod vanished;
 
 pub(crate) use self::{
     attempt::Attempt,
-    batch::{Batching, Collector, Hurry, HurryGuard},
+    batch::{Batching, Collector, Hurry, HurryGuard, as_suspect},
     consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},

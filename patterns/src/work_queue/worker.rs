@@ -348,12 +348,13 @@ impl Worker {
         self.settings.adapts_prefetch = self.settings.prefetch.is_none();
         self.settings.max_failures =
             self.batching.max_failures(&self.retry, self.queue_limits.delivery_limit, capabilities);
-        self.start_batches();
-        let put_back = PutBack::new(transport, &publisher);
-        let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
+        // First, so that a start counts after the wait for a slot that batches add.
         if !self.rules.is_empty() {
             self.handlers.values_mut().for_each(|it| *it = limit::guard(Arc::clone(it)));
         }
+        self.start_batches();
+        let put_back = PutBack::new(transport, &publisher);
+        let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
         let own_queue = (&*self.queue, self.queue_limits);
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {

@@ -14,6 +14,7 @@ mod suspects;
 pub(crate) use self::{
     batching::{Batching, Hurry, HurryGuard},
     collector::Collector,
+    suspects::as_suspect,
 };
 pub use self::{
     items::{Batch, Outcomes},

@@ -3,6 +3,7 @@
 use std::{cell::Cell, sync::Arc, time::Duration};
 
 use postrider_core::{DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Transport};
+use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -38,6 +39,11 @@ pub(in crate::work_queue) struct Limiter {
     pub(super) parking: Parking,
     pub(super) delivery_limit: u32,
     pub(super) stopping: CancellationToken,
+    /// Held by the one drain that waits for a handler, so that all lines together take turns with the queue.
+    pub(super) queueing: Mutex<()>,
+    /// Held by the one running task that may have crashed its process.
+    pub(super) suspect: Arc<Mutex<()>>,
+    pub(super) suspect_settled: Arc<Notify>,
 }
 
 impl Limiter {
@@ -54,7 +60,18 @@ impl Limiter {
         let parking =
             Parking::new(&gates, Lane::new(Tenant::of(transport), queue), queue_limits.ttl);
         let (delivery_limit, stopping) = (queue_limits.delivery_limit, CancellationToken::new());
-        Some((Arc::new(Self { rules, gates, parking, delivery_limit, stopping }), new_lines))
+        let (queueing, suspect, suspect_settled) = Default::default();
+        let limiter = Self {
+            rules,
+            gates,
+            parking,
+            delivery_limit,
+            stopping,
+            queueing,
+            suspect,
+            suspect_settled,
+        };
+        Some((Arc::new(limiter), new_lines))
     }
 
     /// Returns `None` if the task must be parked.
@@ -67,7 +84,7 @@ impl Limiter {
         {
             return Ok(None);
         }
-        let turn = gates.open(gate.id).await?;
+        let turn = gates.open_for(gate).await?;
         if turn.usage.share(line, gate.limit.bounds) == 0 {
             return Ok(None);
         }

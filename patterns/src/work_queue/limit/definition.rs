@@ -105,6 +105,9 @@ impl Limit {
 
     /// Shares the limit with all workers of the same store and [`Tenant`](crate::store::Tenant) that use this name. Give
     /// them the same numbers. Default: only the workers of one queue share it.
+    ///
+    /// The name is also the identity of the limit across deploys. Without one, adding or removing a call of
+    /// [`by`](Self::by) can make it count from zero.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self

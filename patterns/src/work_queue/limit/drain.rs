@@ -1,10 +1,14 @@
 //! Runs the tasks of one line as fast as their limit allows.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use postrider_core::{Envelope, ErrorKind, Escaped, Result};
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit},
+    sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit},
     time::sleep,
 };
 
@@ -14,9 +18,9 @@ use super::{
     gates::{BACKOFF, Turn},
     lines,
     parked::Parked,
-    resumed::Resumed,
-    rules::Gate,
-    usage::millis,
+    resumed::{Resumed, is_suspect},
+    rules::{Gate, is_for_others},
+    usage::{Bounds, millis},
 };
 use crate::{
     consumer::Intake,
@@ -54,8 +58,10 @@ pub(super) struct Drain {
 enum Round {
     Progress,
     Closed,
-    /// With the limit if another line waits for it.
-    Blocked(Duration, Option<Arc<Limit>>),
+    /// With a signal that ends the wait early.
+    Blocked(Duration, Option<Arc<Notify>>),
+    /// Only other workers of a shared queue have handlers for the next tasks.
+    ForOthers,
     /// The worker stops or is paused.
     Halted,
 }
@@ -94,7 +100,14 @@ impl Drain {
                 Ok(Round::Progress) => {}
                 Ok(Round::Closed) if lines.retire(line) => return,
                 Ok(Round::Closed) => {}
-                Ok(Round::Blocked(wait, shared)) => {
+                // Its alarm is still set.
+                Ok(Round::ForOthers) => {
+                    lines.has_left.store(true, Ordering::Relaxed);
+                    if lines.retire(line) {
+                        return;
+                    }
+                }
+                Ok(Round::Blocked(wait, signal)) => {
                     // While tasks arrive, each would start another drain.
                     if (lines.is_crowded() || (wait > MAX_SLEEP && !was_touched))
                         && self.set_alarm(wait.min(MAX_ALARM)).await
@@ -103,8 +116,8 @@ impl Drain {
                         return;
                     }
                     let freed = async {
-                        match &shared {
-                            Some(limit) => limit.freed.notified().await,
+                        match &signal {
+                            Some(signal) => signal.notified().await,
                             None => pending().await,
                         }
                     };
@@ -142,15 +155,23 @@ impl Drain {
     }
 
     async fn round(&self) -> Result<Round> {
-        let Limiter { gates, parking, stopping, .. } = &*self.limiter;
+        let Limiter { gates, parking, stopping, queueing, suspect, suspect_settled, .. } =
+            &*self.limiter;
+        let slot = async {
+            let _queueing = queueing.lock().await;
+            self.intake.slot().await
+        };
         // First, so that no permit waits for a handler while another worker could use it.
-        let Some(Some(slot)) = stopping.run_until_cancelled(self.intake.slot()).await else {
+        let Some(Some(slot)) = stopping.run_until_cancelled(slot).await else {
             return Ok(Round::Halted);
         };
         let Some(item) = parking.first(&self.line, 1).await?.pop() else {
             drop(slot);
             return self.close().await;
         };
+        let is_mixed = self.is_for_others(&item);
+        let item = if is_mixed { self.own_tasks(1, true).await?.pop() } else { Some(item) };
+        let Some(item) = item else { return Ok(Round::ForOthers) };
         let first = match self.candidate(item.clone()) {
             Ok(first) => first,
             Err(error) => {
@@ -158,10 +179,15 @@ impl Drain {
                 return self.set_aside(item).await;
             }
         };
+        let alone =
+            is_suspect(&self.limiter, &first.task).then(|| Arc::clone(suspect).try_lock_owned());
+        let Ok(alone) = alone.transpose() else {
+            return Ok(Round::Blocked(POLL, Some(Arc::clone(suspect_settled))));
+        };
         let gate = first.gate().cloned();
         let (turn, share) = match &gate {
             Some(gate) => {
-                let turn = gates.open(gate.id).await?;
+                let turn = gates.open_for(gate).await?;
                 let share = turn.usage.share(&self.line, gate.limit.bounds);
                 if share == 0 {
                     drop(slot);
@@ -171,20 +197,36 @@ impl Drain {
             }
             None => (None, MAX_TASKS),
         };
-        let mut slots = self.intake.more_slots(share - 1).await;
+        let mut slots = self.intake.more_slots(if alone.is_some() { 0 } else { share - 1 }).await;
         slots.push(slot);
         let mut candidates = vec![first];
         if slots.len() > 1 {
-            let items = parking.first(&self.line, slots.len()).await?;
+            let items = self.own_tasks(slots.len(), is_mixed).await?;
             let id = gate.as_ref().map(|gate| gate.id);
             let readable = items.into_iter().map_while(|item| self.candidate(item).ok());
-            candidates = readable.take_while(|it| it.gate().map(|gate| gate.id) == id).collect();
+            let fits = |it: &Candidate| {
+                it.gate().map(|gate| gate.id) == id && !is_suspect(&self.limiter, &it.task)
+            };
+            candidates = readable.take_while(fits).collect();
         }
         if !candidates.is_empty() {
             slots.truncate(candidates.len());
-            self.resume(candidates, turn.zip(gate), slots).await?;
+            self.resume(candidates, turn.zip(gate), slots, alone).await?;
         }
         Ok(Round::Progress)
+    }
+
+    fn is_for_others(&self, item: &Item) -> bool {
+        let processor = &self.intake.process().inner;
+        let envelope = || decode_envelope(&decode::<Parked>(&item.data)?.envelope);
+        processor.shares_queue && envelope().is_ok_and(|it| is_for_others(&Arc::new(it), processor))
+    }
+
+    /// Returns up to `max` tasks that are not for other workers. If the line `is_mixed`, it looks further ahead.
+    async fn own_tasks(&self, max: usize, is_mixed: bool) -> Result<Vec<Item>> {
+        let items =
+            self.limiter.parking.first(&self.line, if is_mixed { MAX_TASKS } else { max }).await?;
+        Ok(items.into_iter().filter(|item| !self.is_for_others(item)).take(max).collect())
     }
 
     fn candidate(&self, item: Item) -> Result<Candidate> {
@@ -201,12 +243,13 @@ impl Drain {
         candidates: Vec<Candidate>,
         limited: Option<(Turn<'_>, Gate)>,
         slots: Vec<OwnedSemaphorePermit>,
+        mut alone: Option<OwnedMutexGuard<()>>,
     ) -> Result<()> {
         let gates = &self.limiter.gates;
         let lease = limited.as_ref().map_or(DEFAULT_LEASE, |(_, gate)| gate.limit.bounds.lease);
         let (mut changes, mut taken) = (Changes::new(), Vec::new());
         for Candidate { item, task, envelope, gate } in candidates {
-            let (resumed, take) = Resumed::take(&self.limiter, item, task, lease);
+            let (resumed, take) = Resumed::take(&self.limiter, item, task, lease, alone.take());
             changes = changes.and(take);
             taken.push((resumed, envelope, gate.err()));
         }
@@ -242,9 +285,16 @@ impl Drain {
     async fn wait(&self, mut turn: Turn<'_>, limit: &Arc<Limit>) -> Result<Round> {
         let is_shared = turn.usage.waiting().any(|line| line != self.line);
         let rate = limit.bounds.rate;
+        let lacks_only_a_slot = turn.usage.free(Bounds { at_once: None, ..limit.bounds }) > 0;
         let wait = match rate.and_then(|rate| turn.usage.next_start(rate)) {
             Some(time) => Duration::from_millis((time - turn.now).unsigned_abs()),
             None if is_shared => SHARED_POLL,
+            // Each look of a crowded worker costs several commits.
+            None if lacks_only_a_slot && self.limiter.gates.lines.is_crowded() => {
+                let wait = POLL.saturating_mul(2_u32.saturating_pow(turn.usage.polls));
+                turn.usage.polls = turn.usage.polls.saturating_add(1);
+                wait.min(limit.bounds.lease).min(DEFAULT_LEASE)
+            }
             None => rate.map_or(POLL, |rate| rate.period.min(POLL)),
         };
         let (end, back_at) = (self.limiter.gates.env.deadline(wait), turn.now + millis(wait));
@@ -257,7 +307,7 @@ impl Drain {
             turn.commit(Changes::new()).await?;
         }
         let wait = end.saturating_duration_since(self.limiter.gates.env.now());
-        Ok(Round::Blocked(wait, is_shared.then(|| Arc::clone(limit))))
+        Ok(Round::Blocked(wait, is_shared.then(|| Arc::clone(&limit.freed))))
     }
 
     /// Deletes the alarm of an empty line. A task that is parked meanwhile changes its version. The gate is part of the

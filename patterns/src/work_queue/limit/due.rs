@@ -1,6 +1,11 @@
 //! Finds the work that is due in the store: lines, tasks of crashed workers, and idle gates.
 
-use std::{convert::Infallible, slice, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    slice,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Escaped, Result};
@@ -29,7 +34,13 @@ const UNLIMITED_PAUSE: Duration = Duration::from_secs(5);
 /// How many claims follow at [`LINE_PAUSE`] after the worker was crowded.
 const EAGER_CLAIMS: u32 = 50;
 
+/// After an outage, the leases of running tasks have ended, too. Their workers renew or settle them within this time.
+const RECOVERY_GRACE: Duration = Duration::from_secs(5);
+
+/// A count reads all parked tasks. So the interval grows by itself for each [`TASKS_PER_INTERVAL`].
 const COUNT_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(600);
+const TASKS_PER_INTERVAL: u64 = 10_000;
 
 /// Gives parked tasks to the handlers of a worker. After it has begun to stop, waits until they are settled.
 pub(in crate::work_queue) async fn feed(
@@ -60,12 +71,13 @@ pub(in crate::work_queue) async fn feed(
 }
 
 /// Claims items. If there are none, it waits for at least `pause`, and with `may_idle` until there may be some.
+/// Returns `None` after an error.
 async fn claim(
     limiter: &Limiter,
     (kind, lease, max): (&str, Duration, usize),
     pause: Duration,
     may_idle: bool,
-) -> Vec<Item> {
+) -> Option<Vec<Item>> {
     let (store, worker) = (&limiter.gates.store, limiter.gates.worker);
     let mut work = store.subscribe();
     // Gates are shared between queues, and any worker can delete them.
@@ -75,7 +87,7 @@ async fn claim(
         store.claim_in(kind, slice::from_ref(&limiter.parking.lane), worker, lease, max).await
     };
     match claimed {
-        Ok(items) if !items.is_empty() => return items,
+        Ok(items) if !items.is_empty() => return Some(items),
         Ok(_) if may_idle => {
             sleep(if limiter.rules.is_empty() { UNLIMITED_PAUSE } else { pause }).await;
             tokio::select! {
@@ -88,9 +100,10 @@ async fn claim(
         Err(error) => {
             tracing::debug!(kind, error = %Escaped(&error), "due items not claimed; retrying");
             sleep(PAUSE).await;
+            return None;
         }
     }
-    Vec::new()
+    Some(Vec::new())
 }
 
 async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible {
@@ -104,7 +117,14 @@ async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible 
             sleep(LINE_PAUSE).await;
             continue;
         }
-        for line in claim(limiter, (LIMIT_LINE, LINE_LEASE, max), LINE_PAUSE, eager == 0).await {
+        let due = claim(limiter, (LIMIT_LINE, LINE_LEASE, max), LINE_PAUSE, eager == 0)
+            .await
+            .unwrap_or_default();
+        // Otherwise this worker could always be the first to claim a line that it leaves to others.
+        if due.is_empty() && lines.has_left.swap(false, Ordering::Relaxed) {
+            sleep(LINE_LEASE.mul_f64(1.0 + limiter.gates.env.random_unit())).await;
+        }
+        for line in due {
             lines.add(&line.key);
         }
     }
@@ -112,8 +132,22 @@ async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible 
 
 async fn recover_tasks(limiter: &Limiter) -> Infallible {
     loop {
-        let lost = claim(limiter, (RESUMED_TASK, LEASE, MAX_CLAIMED), PAUSE, true).await;
-        log(join_all(lost.into_iter().map(|task| resumed::recover(limiter, task))).await);
+        // Also at first, because a worker may start because an outage has ended.
+        outlast_outage(limiter).await;
+        while let Some(lost) = claim(limiter, (RESUMED_TASK, LEASE, MAX_CLAIMED), PAUSE, true).await
+        {
+            log(join_all(lost.into_iter().map(|task| resumed::recover(limiter, task))).await);
+        }
+    }
+}
+
+/// Waits until the store has answered for [`RECOVERY_GRACE`].
+async fn outlast_outage(limiter: &Limiter) {
+    let mut answered = Duration::ZERO;
+    while answered < RECOVERY_GRACE {
+        let is_up = limiter.gates.store.item(RESUMED_TASK, "probe").await.is_ok();
+        answered = if is_up { answered + PAUSE } else { Duration::ZERO };
+        sleep(PAUSE).await;
     }
 }
 
@@ -122,7 +156,7 @@ async fn delete_gates(limiter: &Limiter) -> Infallible {
         |gate: Item| async move { limiter.gates.store.commit(gates::delete(&gate)?).await };
     loop {
         let idle = claim(limiter, (LIMIT_GATE, LEASE, MAX_CLAIMED), PAUSE, true).await;
-        log(join_all(idle.into_iter().map(delete)).await);
+        log(join_all(idle.into_iter().flatten().map(delete)).await);
     }
 }
 
@@ -136,7 +170,7 @@ fn log(results: Vec<Result<()>>) {
 
 /// Reports the number of parked tasks, while there are any.
 async fn count(limiter: &Limiter, intake: &Intake<Limited>, has_lines: &Notify) -> Infallible {
-    let mut is_idle = limiter.rules.is_empty();
+    let (mut is_idle, mut interval) = (limiter.rules.is_empty(), COUNT_INTERVAL);
     loop {
         if is_idle {
             has_lines.notified().await;
@@ -146,7 +180,10 @@ async fn count(limiter: &Limiter, intake: &Intake<Limited>, has_lines: &Notify) 
             let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
             intake.counters().set_parked(own.map_or(0, |backlog| backlog.count));
             is_idle = own.is_none();
+            let total: u64 = lanes.iter().map(|backlog| backlog.count).sum();
+            let factor = u32::try_from(1 + total / TASKS_PER_INTERVAL).unwrap_or(u32::MAX);
+            interval = COUNT_INTERVAL.saturating_mul(factor).min(MAX_COUNT_INTERVAL);
         }
-        sleep(COUNT_INTERVAL).await;
+        sleep(interval).await;
     }
 }

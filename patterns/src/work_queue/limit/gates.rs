@@ -24,6 +24,7 @@ use super::{
     definition::DEFAULT_LEASE,
     lines::Lines,
     permit::{Holding, Permit},
+    rules::Gate,
     usage::{Holder, Usage, millis},
 };
 use crate::{
@@ -87,6 +88,13 @@ impl Gates {
         self.read(gate, place, writing).await
     }
 
+    /// As [`open`](Self::open), for a decision by the limit of `gate`.
+    pub(super) async fn open_for(self: &Arc<Self>, gate: &Gate) -> Result<Turn<'_>> {
+        let mut turn = self.open(gate.id).await?;
+        turn.usage.adopt(gate.limit.bounds, turn.now);
+        Ok(turn)
+    }
+
     async fn read(
         &self,
         gate: Uuid,
@@ -108,9 +116,11 @@ impl Gates {
             starts: held.started.len(),
             revision: held.revision,
         };
-        let holder = own.holder(self.worker, now);
-        held.started.iter().for_each(|at| usage.add_starts(*at, holder.window, 1));
-        usage.hold(holder);
+        if let Some(limit) = &own.limit {
+            usage.adopt(limit.bounds, now);
+        }
+        held.started.iter().for_each(|at| usage.add_starts(*at, 1));
+        usage.hold(own.holder(self.worker, now));
         drop(held);
         Ok(Turn { gates: self, gate, usage, now, read_at, expected, own, place, _writing: writing })
     }
@@ -211,10 +221,8 @@ struct Own {
 
 impl Own {
     fn holder(&self, worker: Uuid, now: i64) -> Holder {
-        let bounds = self.limit.as_ref().map(|limit| limit.bounds);
-        let until = now + bounds.map_or(0, |bounds| millis(bounds.lease));
-        let window = bounds.and_then(|bounds| bounds.rate).map_or(0, |rate| rate.window());
-        Holder { worker, until, running: self.running, starting: self.starting, window }
+        let until = now + self.limit.as_ref().map_or(0, |limit| millis(limit.bounds.lease));
+        Holder { worker, until, running: self.running, starting: self.starting }
     }
 }
 
@@ -250,6 +258,7 @@ impl Turn<'_> {
             held.revision += 1;
             self.own.revision += 1;
         }
+        self.usage.polls = 0;
         self.own.running += limit.bounds.at_once.map_or(0, |_| count);
         self.own.starting += limit.bounds.rate.map_or(0, |_| count);
         self.usage.hold(self.own.holder(self.gates.worker, self.now));

@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
 };
 
 use tokio::sync::{Notify, mpsc};
@@ -22,6 +22,8 @@ pub(super) struct Lines {
     /// The end of the keys of this queue's lines.
     suffix: String,
     active: Mutex<HashMap<String, Active>>,
+    /// Set when a line was left to other workers.
+    pub(super) has_left: AtomicBool,
     new: mpsc::UnboundedSender<(String, Arc<Notify>)>,
 }
 
@@ -41,7 +43,7 @@ impl Lines {
     pub(super) fn new(queue: &str) -> (Self, NewLines) {
         let (new, received) = mpsc::unbounded_channel();
         let suffix = format!(".{}", derived_id([queue.as_bytes()]).simple());
-        (Self { suffix, active: Mutex::default(), new }, received)
+        (Self { suffix, active: Mutex::default(), has_left: AtomicBool::new(false), new }, received)
     }
 
     fn active(&self) -> MutexGuard<'_, HashMap<String, Active>> {
@@ -94,13 +96,15 @@ impl Lines {
         }
     }
 
-    /// As [`touch`](Self::touch), and ends its wait for a permit.
+    /// As [`touch`](Self::touch), and ends its wait for a permit. It has extra room, because its alarm may be far away.
     pub(super) fn wake(&self, line: &str) {
-        if let Some(known) = self.active().get_mut(line) {
+        let mut active = self.active();
+        if let Some(known) = active.get_mut(line) {
             known.is_touched = true;
-            return known.woken.notify_one();
+            known.woken.notify_one();
+        } else if active.len() < 2 * MAX_LINES {
+            self.insert(&mut active, line);
         }
-        self.touch(line);
     }
 
     pub(super) fn take_touched(&self, line: &str) -> bool {

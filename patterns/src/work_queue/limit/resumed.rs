@@ -13,7 +13,10 @@ use std::{
 use postrider_core::{
     Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Settlement, SettlementSink,
 };
-use tokio::{sync::OwnedSemaphorePermit, time::sleep};
+use tokio::{
+    sync::{OwnedMutexGuard, OwnedSemaphorePermit},
+    time::sleep,
+};
 use uuid::Uuid;
 
 use super::{
@@ -23,7 +26,7 @@ use super::{
     parked::Parked,
 };
 use crate::{
-    consumer::Intake,
+    consumer::{Intake, as_suspect},
     error::{ErrorClass, HandlerError, codes},
     message::format_time,
     store::{
@@ -35,12 +38,25 @@ use crate::{
 /// The lease of a task grows by a random part of itself for each crash, up to this number of crashes.
 const MAX_SPREAD: u32 = 4;
 
+/// One crash is usually not caused by a task.
+const SUSPECT_CRASHES: u32 = 2;
+
+/// The longest pause before a failed renewal is repeated.
+const RENEWAL_RETRY: Duration = Duration::from_secs(1);
+
+/// Whether a task may be what crashes its process. It then runs without other such tasks.
+pub(super) fn is_suspect(limiter: &Limiter, task: &Parked) -> bool {
+    task.crashes >= limiter.delivery_limit.clamp(1, SUSPECT_CRASHES)
+}
+
 pub(super) struct Resumed {
     /// Its key and its owner. Each task has its own, so that no renewal keeps a task that was taken by a commit with an
     /// unknown result.
     id: Uuid,
     task: Parked,
     lease: Duration,
+    /// The lock of a [suspect](is_suspect).
+    alone: Option<OwnedMutexGuard<()>>,
 }
 
 impl Resumed {
@@ -50,6 +66,7 @@ impl Resumed {
         item: Item,
         task: Parked,
         lease: Duration,
+        alone: Option<OwnedMutexGuard<()>>,
     ) -> (Self, Changes) {
         let env = &limiter.gates.env;
         // Tasks that were lost together return apart, so that only one of them keeps crashing.
@@ -60,7 +77,7 @@ impl Resumed {
         let changes = Changes::new()
             .item(ItemChange::delete(PARKED_TASK, item.key).expect(Expected::Version(item.version)))
             .item(resumed.due_at(env.timestamp_after(lease)).in_lane(limiter.parking.lane.clone()));
-        (Self { id, task, lease }, changes)
+        (Self { id, task, lease, alone }, changes)
     }
 
     fn refusal(&self, limiter: &Limiter) -> Option<HandlerError> {
@@ -92,7 +109,8 @@ impl Resumed {
         let acked = Arc::new(Acked::default());
         let delivery = Delivery::new(envelope, info, 0, Arc::clone(&acked) as _);
         let running = async {
-            TICKET.scope(Cell::new(Some(ticket)), Box::pin(intake.handle(delivery))).await;
+            let handling = as_suspect(self.alone.is_some(), Box::pin(intake.handle(delivery)));
+            TICKET.scope(Cell::new(Some(ticket)), handling).await;
             drop(slot);
             self.settle(&limiter, acked.0.load(Ordering::Relaxed)).await;
         };
@@ -101,13 +119,20 @@ impl Resumed {
             () = running => {}
             never = self.renew(&limiter) => match never {},
         }
+        if let Some(alone) = self.alone {
+            drop(alone);
+            limiter.suspect_settled.notify_waiters();
+        }
     }
 
     async fn renew(&self, limiter: &Limiter) -> Infallible {
+        let mut pause = self.lease / 5;
         loop {
-            sleep(self.lease / 5).await;
+            sleep(pause).await;
+            pause = self.lease / 5;
             if let Err(error) = limiter.gates.store.renew(RESUMED_TASK, self.id, self.lease).await {
                 tracing::debug!(error = %Escaped(&error), "lease of a resumed task not renewed");
+                pause = pause.min(RENEWAL_RETRY);
             }
         }
     }

@@ -118,9 +118,19 @@ impl Rules {
         }
         let [scope, name] = match &limit.name {
             Some(name) => ["", name.as_str()],
-            None => [lane.name.as_str(), limit.keys.first().map_or("", |(first, _)| *first)],
+            None => [lane.name.as_str(), limit.keys.iter().map(|(it, _)| *it).min().unwrap_or("")],
         };
         let id = derived_id([lane.tenant.as_str(), scope, name, &key].map(str::as_bytes));
         Ok(Some(Gate { id, limit: Arc::clone(limit) }))
     }
+}
+
+/// Whether the processor would leave a task to the other workers of its queue.
+pub(super) fn is_for_others(received: &Arc<Envelope>, processor: &TaskProcessor) -> bool {
+    let task_type = || {
+        let foreign = processor.decoding.read(received, processor.limits).ok()?;
+        let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
+        Some(processor.head(message, foreign.as_ref()).ok()?.task_type.unwrap_or_default())
+    };
+    processor.shares_queue && task_type().is_some_and(|it| !processor.handlers.contains_key(&*it))
 }

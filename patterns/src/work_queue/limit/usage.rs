@@ -1,6 +1,6 @@
 //! How much of its limit a key has used. Pure; times are milliseconds since 1970.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -36,6 +36,10 @@ pub(super) struct Usage {
     /// The key and the version of the gate's guard.
     pub(super) guard: (Uuid, u64),
     holders: Vec<Holder>,
+    /// How long a start counts.
+    window: i64,
+    /// How often a crowded worker has found no slot since the last permit.
+    pub(super) polls: u32,
     /// Until when how many starts count, in order.
     starts: Vec<(i64, u32)>,
     /// The lines that take turns, the next one first, each with the time at which it loses its place.
@@ -51,24 +55,38 @@ pub(super) struct Holder {
     pub(super) running: u32,
     /// Handlers that may start until the end of the lease. The rate thus holds however slow the store or the worker is.
     pub(super) starting: u32,
-    pub(super) window: i64,
 }
 
 impl Usage {
     pub(super) fn expire(&mut self, now: i64) {
         for holder in self.holders.extract_if(.., |it| it.until <= now).collect::<Vec<_>>() {
-            self.add_starts(holder.until, holder.window, holder.starting);
+            self.add_starts(holder.until, holder.starting);
         }
         self.starts.retain(|(until, _)| *until > now);
         self.waiting.retain(|(_, until)| *until > now);
     }
 
+    /// Counts earlier starts by the period of `bounds`, which a deploy may have changed.
+    pub(super) fn adopt(&mut self, bounds: Bounds, now: i64) {
+        let Some(window) = bounds.rate.map(Rate::window).filter(|it| *it != self.window) else {
+            return;
+        };
+        let old = mem::replace(&mut self.window, window);
+        for (until, count) in mem::take(&mut self.starts) {
+            // Rounding can have moved a start into the future.
+            self.add_starts(until.saturating_sub(old).min(now), count);
+        }
+        // Their places last until a start by the old period.
+        self.waiting.clear();
+        self.expire(now);
+    }
+
     /// Starts are rounded up to a hundredth of the window, which bounds the size of the item.
-    pub(super) fn add_starts(&mut self, at: i64, window: i64, count: u32) {
+    pub(super) fn add_starts(&mut self, at: i64, count: u32) {
         if count == 0 {
             return;
         }
-        let (end, step) = (at.saturating_add(window), (window / 100).max(1));
+        let (end, step) = (at.saturating_add(self.window), (self.window / 100).max(1));
         let until = end.saturating_add((step - end.rem_euclid(step)) % step);
         match self.starts.binary_search_by_key(&until, |(until, _)| *until) {
             Ok(index) => self.starts[index].1 = self.starts[index].1.saturating_add(count),
@@ -140,7 +158,7 @@ impl Usage {
 
     /// Returns when nothing of it counts any more.
     pub(super) fn end(&self) -> Option<i64> {
-        let holders = self.holders.iter().map(|it| it.until.saturating_add(it.window));
+        let holders = self.holders.iter().map(|it| it.until.saturating_add(self.window));
         let starts = self.starts.last().map(|(until, _)| *until);
         holders.chain(starts).chain(self.waiting.iter().map(|(_, until)| *until)).max()
     }
@@ -159,14 +177,9 @@ mod tests {
 
     #[test]
     fn permits_of_a_crashed_worker_count_as_starts_at_the_end_of_its_lease() {
-        let ((rate, bounds), mut usage) = (per_second(2), Usage::default());
-        usage.hold(Holder {
-            worker: Uuid::nil(),
-            until: 5_000,
-            running: 0,
-            starting: 2,
-            window: 1_000,
-        });
+        let ((rate, bounds), mut usage) =
+            (per_second(2), Usage { window: 1_000, ..Usage::default() });
+        usage.hold(Holder { worker: Uuid::nil(), until: 5_000, running: 0, starting: 2 });
         assert_eq!((usage.free(bounds), usage.next_start(rate)), (0, None));
         usage.expire(5_999);
         assert_eq!((usage.free(bounds), usage.next_start(rate)), (0, Some(6_000)));
@@ -176,8 +189,8 @@ mod tests {
 
     #[test]
     fn size_does_not_depend_on_the_rate() {
-        let mut usage = Usage::default();
-        (0..60_000).for_each(|at| usage.add_starts(at, 60_000, 1));
+        let mut usage = Usage { window: 60_000, ..Usage::default() };
+        (0..60_000).for_each(|at| usage.add_starts(at, 1));
         assert_eq!((usage.starts.len(), usage.started()), (101, 60_000));
     }
 

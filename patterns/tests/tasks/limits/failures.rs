@@ -1,11 +1,17 @@
 //! Limits hold and no task is lost, while workers crash and the store fails.
 
-use postrider_patterns::{Limit, codes, message::headers};
-use tokio::time::sleep;
+use std::sync::Arc;
 
-use super::{Billing, MILLI, by_customer};
+use postrider_patterns::{Batch, BatchLimits, Limit, Task, Worker, codes, message::headers};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::{Billing, Invoice, MILLI, by_customer};
 use crate::support::{
-    HOUR, Patterns, SECOND, World, database::Status, tests, text, wait_for_dead_letters,
+    HOUR, Log, Patterns, SECOND, World, database::Status, tests, text, three_attempts,
+    wait_for_dead_letters,
 };
 
 tests! {
@@ -15,6 +21,8 @@ tests! {
         a_worker_without_the_store_cancels_its_handler_in_time,
         a_stop_returns_slots_and_tasks_at_once,
         a_task_that_keeps_crashing_is_dead_lettered,
+        a_task_that_keeps_crashing_spares_its_neighbours,
+        a_resumed_task_runs_once_despite_a_long_outage,
         random_crashes_and_outages;
 }
 
@@ -88,6 +96,64 @@ async fn a_task_that_keeps_crashing_is_dead_lettered(world: &World) {
     let dead = wait_for_dead_letters(&world.dead_letters(&billing.transport, "invoice"), 1).await;
     assert_eq!(text(dead[0].message(), headers::ERROR_CODE), Some(codes::DELIVERY_LIMIT));
     assert_eq!(billing.runs.of("a").len(), 5);
+}
+
+async fn a_task_that_keeps_crashing_spares_its_neighbours(_: &World) {
+    for is_batched in [false, true] {
+        let world = World::in_memory();
+        let billing = Billing::new(&world).await;
+        billing.park(&["a", "b"], 3).await;
+        let (crashed, done) = (Arc::new(Notify::new()), Log::default());
+        let (crash, log) = (Arc::clone(&crashed), done.clone());
+        let handle = move |tasks: Vec<Invoice>| {
+            let (crash, log) = (Arc::clone(&crash), log.clone());
+            async move {
+                sleep(SECOND).await;
+                if tasks.iter().any(|task| task.customer == "a" && task.number == 2) {
+                    crash.notify_one();
+                }
+                sleep(5 * SECOND).await;
+                tasks.into_iter().for_each(|task| log.push(task));
+                Ok(())
+            }
+        };
+        loop {
+            let (worker, handle) = (
+                Worker::new(Invoice::QUEUE).retry(three_attempts()).delivery_limit(4),
+                handle.clone(),
+            );
+            let worker = if is_batched {
+                let handler = move |tasks: Batch<Invoice>| handle(tasks.into_iter().collect());
+                worker.on_batch(BatchLimits::new(10, SECOND), handler)
+            } else {
+                worker.on(move |task: Invoice, _| handle(vec![task]))
+            };
+            let (running, link) = billing.start(worker.limit(by_customer(Limit::at_once(5)))).await;
+            if timeout(100 * SECOND, crashed.notified()).await.is_err() {
+                assert_eq!((done.len(), running.stats().dead_lettered), (5, 1), "{is_batched}");
+                break;
+            }
+            link.state().status = Status::Silent;
+            drop(running);
+            sleep(100 * SECOND).await;
+        }
+    }
+}
+
+async fn a_resumed_task_runs_once_despite_a_long_outage(_: &World) {
+    // The handler ends during the outage or after it.
+    for (time, outage) in [10, 100].into_iter().flat_map(|it| (60..66).map(move |n| (it, n))) {
+        let billing = Billing::new(&World::in_memory()).await;
+        billing.park(&["a"], 1).await;
+        let instances =
+            billing.start_three(|| by_customer(Limit::per_second(1)), time * SECOND).await;
+        sleep(8 * SECOND).await;
+        instances.iter().for_each(|(_, link)| link.state().status = Status::Down);
+        sleep(outage * SECOND / 2).await;
+        instances.iter().for_each(|(_, link)| link.state().status = Status::Up);
+        sleep(100 * SECOND).await;
+        assert_eq!(billing.runs.numbers("a"), [0, 1], "{time} {outage}");
+    }
 }
 
 async fn random_crashes_and_outages(_: &World) {

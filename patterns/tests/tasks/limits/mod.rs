@@ -38,6 +38,14 @@ impl TaskWithResult for Invoice {
     type Output = ();
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+struct Reminder(Invoice);
+
+impl Task for Reminder {
+    const TYPE: &'static str = "reminder";
+    const QUEUE: &'static str = Invoice::QUEUE;
+}
+
 fn invoice(customer: &str, number: u32) -> Invoice {
     Invoice { customer: customer.to_owned(), number }
 }
@@ -167,6 +175,19 @@ impl Billing {
     async fn submit(&self, customer: &str, numbers: impl IntoIterator<Item = u32>) {
         let tasks: Vec<_> = numbers.into_iter().map(|number| invoice(customer, number)).collect();
         self.queue.submit_all(&tasks).await.unwrap();
+    }
+
+    /// Runs task 0 of each customer, and leaves tasks 1 to `last` in lines that are due.
+    async fn park(&self, customers: &[impl AsRef<str> + Sync], last: u32) {
+        let limit = by_customer(Limit::per(1, 10 * SECOND));
+        let (running, _) = self.start(self.worker(MILLI).concurrency(1).limit(limit)).await;
+        for customer in customers {
+            self.submit(customer.as_ref(), 0..=last).await;
+        }
+        sleep(8 * SECOND).await;
+        running.stop(SECOND).await;
+        assert_eq!(self.parked().await, customers.len() as u64 * u64::from(last));
+        sleep(20 * SECOND).await;
     }
 
     async fn wait_for(&self, tasks: usize) {

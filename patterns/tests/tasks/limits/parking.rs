@@ -9,7 +9,7 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use super::{Billing, Invoice, MILLI, by_customer, invoice};
+use super::{Billing, Invoice, MILLI, Reminder, by_customer, invoice};
 use crate::support::{
     HOUR, Log, Patterns, SECOND, TestTransport, World, tests, text, three_attempts,
     wait_for_dead_letters,
@@ -20,6 +20,9 @@ tests! {
         tasks_resume_by_priority_and_then_in_order,
         retries_count_as_starts_and_keep_their_message,
         tasks_run_after_their_limit_has_changed,
+        a_shorter_period_applies_to_earlier_starts,
+        the_order_of_keys_does_not_matter,
+        workers_of_a_shared_queue_resume_only_their_tasks,
         tasks_move_to_another_tenant,
         expired_tasks_and_panicking_keys_are_dead_lettered,
         stored_tasks_stay_queued_and_can_be_cancelled,
@@ -103,6 +106,43 @@ async fn tasks_run_after_their_limit_has_changed(_: &World) {
         billing.wait_for(10).await;
         assert!(billing.runs.most_within("b", SECOND) <= most);
     }
+}
+
+async fn a_shorter_period_applies_to_earlier_starts(world: &World) {
+    let billing = park_nine(world).await;
+    let _running = billing.start(billing.worker(MILLI).limit(Limit::per_second(1))).await;
+    billing.submit("a", [5]).await;
+    sleep(20 * SECOND).await;
+    assert_eq!((billing.runs.done(), billing.runs.most_within("b", SECOND)), (11, 1));
+    billing.assert_leaves_nothing().await;
+}
+
+async fn the_order_of_keys_does_not_matter(world: &World) {
+    let billing = Billing::new(world).await;
+    let by_reminder = |limit: Limit| limit.by(|task: &Reminder| task.0.customer.clone());
+    let limit = || Limit::per(1, HOUR);
+    for limit in [by_reminder(by_customer(limit())), by_customer(by_reminder(limit()))] {
+        let (running, _) = billing.start(billing.worker(MILLI).limit(limit)).await;
+        billing.submit("a", [0]).await;
+        sleep(SECOND).await;
+        running.stop(SECOND).await;
+    }
+    assert_eq!((billing.runs.of("a").len(), billing.parked().await), (1, 1));
+}
+
+async fn workers_of_a_shared_queue_resume_only_their_tasks(world: &World) {
+    let billing = Billing::new(world).await;
+    billing.park(&["a"], 5).await;
+    let limit = || by_customer(Limit::per(1, 5 * SECOND)).by(|it: &Reminder| it.0.customer.clone());
+    let reminders = Worker::new(Invoice::QUEUE).on(|_: Reminder, _| async { Ok(()) });
+    let _other = billing.start(reminders.share_queue().limit(limit())).await;
+    // It joins the line of the invoices.
+    billing.queue.submit_all(&[Reminder(invoice("a", 9))]).await.unwrap();
+    sleep(30 * SECOND).await;
+    assert_eq!(billing.parked().await, 5);
+    let _running = billing.start(billing.worker(MILLI).share_queue().limit(limit())).await;
+    sleep(60 * SECOND).await;
+    assert_eq!(billing.runs.numbers("a"), [0, 1, 2, 3, 4, 5]);
 }
 
 async fn tasks_move_to_another_tenant(world: &World) {

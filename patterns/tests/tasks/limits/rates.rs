@@ -17,6 +17,8 @@ tests! {
         slots_spread_over_instances,
         a_backlog_costs_nothing_and_delays_no_other_key,
         more_keys_wait_than_a_worker_drains_at_once,
+        many_lines_leave_handlers_to_the_queue,
+        many_keys_without_a_slot_are_rarely_polled,
         queues_with_a_named_limit_take_turns,
         tenants_have_their_own_limits,
         refuses_invalid_limits;
@@ -110,6 +112,38 @@ async fn more_keys_wait_than_a_worker_drains_at_once(world: &World) {
         assert!(billing.runs.span(customer) < 12 * SECOND, "{:?}", billing.runs.span(customer));
     }
     billing.assert_leaves_nothing().await;
+}
+
+async fn many_lines_leave_handlers_to_the_queue(world: &World) {
+    let billing = Billing::new(world).await;
+    billing.park(&(0..50).map(|number| format!("c{number}")).collect::<Vec<_>>(), 4).await;
+    let worker = billing.worker(100 * MILLI).concurrency(1);
+    let _running = billing.start(worker.limit(by_customer(Limit::at_once(1)))).await;
+    sleep(SECOND).await;
+    let customers = ["v", "w", "x", "y", "z"];
+    for customer in customers {
+        billing.submit(customer, [0]).await;
+    }
+    sleep(2 * SECOND).await;
+    assert_eq!(customers.map(|customer| billing.runs.of(customer).len()), [1; 5]);
+}
+
+async fn many_keys_without_a_slot_are_rarely_polled(world: &World) {
+    let billing = Billing::new(world).await;
+    let worker = billing.worker(60 * SECOND).concurrency(400);
+    let (_running, link) =
+        billing.start(worker.limit(by_customer(Limit::at_once(1).lease(HOUR)))).await;
+    let customers: Vec<_> = (0..300).map(|number| format!("c{number}")).collect();
+    for customer in &customers {
+        billing.submit(customer, 0..2).await;
+    }
+    sleep(20 * SECOND).await;
+    link.state().operations = 0;
+    sleep(30 * SECOND).await;
+    let operations = link.state().operations;
+    assert!(operations < 15_000, "{operations}");
+    sleep(30 * SECOND).await;
+    assert!(customers.iter().all(|customer| billing.runs.of(customer).len() == 2));
 }
 
 #[derive(Serialize, Deserialize)]
