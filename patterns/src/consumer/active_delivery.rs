@@ -99,7 +99,7 @@ impl<P: Process> ActiveDelivery<P> {
             }
             Disposition::Release => drop(self),
             Disposition::Postpone { .. } | Disposition::Parked => {
-                self.settle(Outcome::Postponed, Delivery::ack)
+                self.settle(Outcome::Postponed, Delivery::ack);
             }
             Disposition::DeadLetter(error) => self.dead_letter(&envelope, &info, &error).await,
         }

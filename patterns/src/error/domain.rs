@@ -55,13 +55,16 @@ pub trait DomainError:
     fn code(&self) -> Cow<'static, str>;
 }
 
+/// Boxed, so that the pointer to it is thin, and results with a `HandlerError` stay small.
+type Encode = Box<dyn Fn(Codec) -> Result<Bytes, CodecError> + Send + Sync>;
+
 /// Encodes a domain error in the codec of the reply.
 #[derive(Clone)]
-pub(crate) struct Detail(Arc<dyn Fn(Codec) -> Result<Bytes, CodecError> + Send + Sync>);
+pub(crate) struct Detail(Arc<Encode>);
 
 impl Detail {
     pub(crate) fn new<E: DomainError>(error: E) -> Self {
-        Self(Arc::new(move |codec| codec.encode_within(&error, LIMITS)))
+        Self(Arc::new(Box::new(move |codec| codec.encode_within(&error, LIMITS))))
     }
 
     /// JSON as text, MessagePack as bytes.

@@ -194,7 +194,7 @@ async fn crashes_fail_only_their_cause(world: &World) {
     let counting_releases = |transport| {
         TestTransport::claiming(transport, |capabilities| capabilities.uncounted_release = false)
     };
-    let brokers: [fn(Arc<dyn Transport>) -> Arc<dyn Transport>; 2] = [|it| it, counting_releases];
+    let brokers: [fn(_) -> _; 2] = [|it| it, counting_releases];
     for (round, broker) in (1..).zip(brokers) {
         world.submit(&transport, 0..20).await;
         // The queue allows 20 failures.

@@ -27,7 +27,8 @@ fn healthy(handled: &Handled) -> Subscription {
 async fn block(world: &World, transport: &Arc<dyn Transport>, bus: &EventBus, count: u32) {
     let failing = failing_if(&Handled::default(), |_| true).retry(RetryPolicy::never());
     let running = bus.subscribe(failing.ordered_by_key(1)).await.unwrap();
-    bus.publish_all(&Vec::from_iter((0..count).map(|number| booked("a", number)))).await.unwrap();
+    let events: Vec<_> = (0..count).map(|number| booked("a", number)).collect();
+    bus.publish_all(&events).await.unwrap();
     eventually(|| running.stats(), |stats| stats.dead_lettered == u64::from(count)).await;
     stop(running).await;
     wait_for_dead_letters(&dead_letters(world, transport)[0], count.into()).await;
