@@ -123,7 +123,7 @@ async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
     let id = MessageId::from(id);
     tasks.get(&id).await?.ok_or_else(|| {
         let causes =
-            "Use the whole ID. Only stored tasks have a status, until their retention ends";
+            "Use the whole ID, and check --tenant. Only stored tasks have a status, until their retention ends";
         format!("there is no task '{id}'. {causes}").into()
     })
 }

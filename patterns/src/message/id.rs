@@ -26,6 +26,12 @@ impl From<String> for MessageId {
     }
 }
 
+impl From<&str> for MessageId {
+    fn from(id: &str) -> Self {
+        Self::new(id.to_owned())
+    }
+}
+
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)

@@ -131,7 +131,7 @@ impl Drain {
                 }
                 Ok(Round::Halted) => break,
                 Err(error) if error.kind() == ErrorKind::Conflict => {
-                    gates.pause_after_conflict().await
+                    gates.pause_after_conflict().await;
                 }
                 Err(error) => {
                     if !is_failing {

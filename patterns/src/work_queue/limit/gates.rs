@@ -157,7 +157,7 @@ impl Gates {
             match self.store_held(gate, &holding).await {
                 Ok(()) => (backoff, failing_since) = (BACKOFF, None),
                 Err(error) if error.kind() == ErrorKind::Conflict => {
-                    self.pause_after_conflict().await
+                    self.pause_after_conflict().await;
                 }
                 Err(error) => {
                     failing_since.get_or_insert_with(|| {

@@ -8,6 +8,9 @@ use postrider_core::{Env, ErrorKind, Result};
 use super::{marks::is_key, record::Record};
 use crate::store::{Changes, Item, Store, decode, kinds::TASK};
 
+/// Returns the new record for the current one and the time, or `None` to leave it.
+type Change<'a> = dyn Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync + 'a;
+
 #[derive(Debug, Clone)]
 pub(super) struct Records {
     pub(super) store: Arc<dyn Store>,
@@ -59,7 +62,7 @@ impl Records {
         &self,
         id: &str,
         mut assumed: Option<Versioned>,
-        change: &(dyn Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync),
+        change: &Change<'_>,
     ) -> Result<Option<Versioned>> {
         loop {
             let is_read = assumed.is_none();

@@ -45,5 +45,8 @@ async fn at_the_deadline_the_call_is_dropped_and_all_tasks_return_uncounted(worl
         (world.worker().retry(postrider_patterns::RetryPolicy::never()), Calls::default());
     let running = batched(worker, limits, &calls, succeed).start(&transport).await.unwrap();
     ended(&running, 10).await;
-    assert_eq!(calls.items().into_iter().map(sorted).collect::<Vec<_>>(), [(0..10).collect::<Vec<_>>()]);
+    assert_eq!(
+        calls.items().into_iter().map(sorted).collect::<Vec<_>>(),
+        [(0..10).collect::<Vec<_>>()]
+    );
 }
