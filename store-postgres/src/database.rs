@@ -8,20 +8,12 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Escaped, Result};
+use postrider_postgres::{Connection, Failure, Hosts, Schema, ServerId, Url, Value};
 use tokio::{
     sync::Semaphore,
     time::{sleep, timeout},
 };
 use tokio_postgres::{Row, error::SqlState};
-
-use crate::{
-    connection::{Connection, ServerId},
-    error::Failure,
-    hosts::Hosts,
-    schema::Schema,
-    url::Url,
-    value::Value,
-};
 
 const MAX_CONNECTIONS: usize = 8;
 

@@ -120,17 +120,8 @@
 //! The guide `docs/stores.md` describes the parameters, permissions, backups, poolers and failover.
 
 mod changes;
-mod connection;
 mod database;
-mod error;
-mod hosts;
 mod migrations;
-mod pooler;
-mod schema;
-#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
-mod tls;
-mod url;
-mod value;
 mod writer;
 
 use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
@@ -143,6 +134,7 @@ use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
     OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
 };
+use postrider_postgres::Value;
 use tokio::sync::watch;
 use tokio_postgres::Row;
 use uuid::Uuid;
@@ -152,7 +144,7 @@ pub use self::{
     migrations::{MIGRATIONS, migration_scripts},
 };
 
-use self::{changes::to_integer, database::Database, value::Value, writer::Writer};
+use self::{changes::to_integer, database::Database, migrations::TABLES, writer::Writer};
 
 /// The crates whose types appear in this API, in the versions that it uses.
 pub mod reexports {
@@ -186,7 +178,7 @@ impl PostgresStore {
         let database = Arc::new(Database::new(url)?);
         let mut connection =
             database.connect().await.map_err(|failure| failure.explain("connect"))?;
-        migrations::apply(&mut connection.client, &database.schema, MIGRATIONS).await?;
+        TABLES.apply(&mut connection.client, &database.schema).await?;
         database.keep(connection);
         let work = watch::Sender::default();
         let writer = Writer::start(Arc::clone(&database), work.clone());
@@ -215,7 +207,7 @@ impl PostgresStore {
     pub async fn missing_migrations(url: &str) -> Result<usize> {
         let database = Database::new(url)?;
         let connection = database.connect().await.map_err(|failure| failure.explain("connect"))?;
-        migrations::missing(&connection.client, &database.schema, MIGRATIONS).await
+        TABLES.missing(&connection.client, &database.schema).await
     }
 
     /// Returns the SQL that applies changes in a transaction of your own: `select postrider.commit($1)`, with the schema of

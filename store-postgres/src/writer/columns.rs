@@ -4,13 +4,11 @@ use std::collections::{HashMap, HashSet};
 
 use chrono::{DateTime, Datelike, SubsecRound, Utc};
 use postrider_patterns::store::{Append, EventRecord, Expected, ItemChange};
+use postrider_postgres::Value;
 use uuid::Uuid;
 
 use super::commit::Commit;
-use crate::{
-    changes::{limit_time, to_integer},
-    value::Value,
-};
+use crate::changes::{limit_time, to_integer};
 
 /// The changes of a group as arrays, which the server reads faster than JSON.
 #[derive(Default)]

@@ -6,8 +6,7 @@ use std::{
 
 use postrider_core::{Env, Result};
 use postrider_patterns::store::{Changes, encode_envelope};
-
-use crate::error::Failure;
+use postrider_postgres::Failure;
 
 /// The name of the lock of all events. The names of other locks contain a slash.
 pub(super) const EVENTS: &str = "events";

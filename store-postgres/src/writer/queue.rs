@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
+use postrider_postgres::Failure;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
 use super::commit::{Commit, EVENTS, Group, LOCK_TIMEOUT, MAX_LOCKS, Outcome, Track};
-use crate::error::Failure;
 
 /// The maximum number of commits in one transaction.
 pub(super) const MAX_GROUP: usize = 128;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use postrider_core::Env;
+use postrider_postgres::{Failure, Value};
 use serde_json::json;
 use tokio_postgres::error::SqlState;
 
@@ -10,7 +11,7 @@ use super::{
     columns::Columns,
     commit::{Commit, Group, LOCK_TIMEOUT, MAX_LOCKS, Outcome, Track},
 };
-use crate::{changes, database::Database, error::Failure, value::Value};
+use crate::{changes, database::Database};
 
 const COMMIT_GROUP: &str =
     "select postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,

@@ -3,7 +3,8 @@ use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
 
 /// A parameter of a statement. With its type, the statement need not be prepared first.
-pub(crate) trait Value: ToSql + Sync {
+pub trait Value: ToSql + Sync {
+    /// Its type in PostgreSQL.
     fn sql_type(&self) -> Type;
 }
 

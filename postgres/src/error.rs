@@ -5,7 +5,7 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 
 /// The reason why a statement has failed.
 #[derive(Debug, Clone)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The statement was not sent.
     NotSent(ErrorKind, String),
     /// The server has rejected the statement, so that nothing was changed.
@@ -32,11 +32,13 @@ impl Failure {
         Self::NotSent(kind, error.message().to_owned())
     }
 
-    pub(crate) fn is_rejection(&self, code: &SqlState) -> bool {
+    /// Whether the server has rejected the statement with this code.
+    pub fn is_rejection(&self, code: &SqlState) -> bool {
         matches!(self, Self::Rejected(actual, _) if actual == code)
     }
 
-    pub(crate) fn explain(&self, operation: &'static str) -> Error {
+    /// Converts it into an error of `operation`. The outcome of a lost `commit` or `reassign` is unknown.
+    pub fn explain(&self, operation: &'static str) -> Error {
         let (kind, reason) = match self {
             Self::NotSent(kind, reason) => (*kind, reason),
             Self::Rejected(code, reason) => (kind_of(code), reason),

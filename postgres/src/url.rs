@@ -1,4 +1,4 @@
-//! The URL of a store. Its parameters are those of libpq, and `schema`.
+//! The URL of a server. Its parameters are those of libpq, and `schema`.
 
 use std::{error::Error as _, time::Duration};
 
@@ -49,7 +49,7 @@ pub(crate) struct Identity {
     pub(crate) key: String,
 }
 
-/// The servers that the store accepts.
+/// The acceptable servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
     Writable,
@@ -57,17 +57,24 @@ pub(crate) enum Target {
     PreferWritable,
 }
 
+/// A parsed URL.
 #[derive(Debug)]
-pub(crate) struct Url {
+pub struct Url {
     pub(crate) config: Config,
-    pub(crate) schema: Schema,
+    /// The parameter `schema`. Default: `postrider`.
+    pub schema: Schema,
     pub(crate) target: Target,
     pub(crate) verification: Verification,
     pub(crate) identity: Option<Identity>,
 }
 
 impl Url {
-    pub(crate) fn parse(url: &str) -> Result<Self> {
+    /// Parses a URL.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` for a wrong or unknown parameter.
+    pub fn parse(url: &str) -> Result<Self> {
         let (base, query) = split_query(url);
         let mut forwarded = Vec::new();
         let [mut schema, mut target, mut mode, mut authorities, mut certificate, mut key] =

@@ -24,7 +24,7 @@ const SETTINGS: [&str; 8] = [
 ];
 
 /// Identifies a running server by the time of its start. An address can move to another one.
-pub(crate) type ServerId = DateTime<Utc>;
+pub type ServerId = DateTime<Utc>;
 
 #[derive(Debug)]
 enum Session {
@@ -34,12 +34,17 @@ enum Session {
     Shared(String),
 }
 
+/// An open connection. Dropping it closes the socket.
 #[derive(Debug)]
-pub(crate) struct Connection {
-    pub(crate) client: Client,
-    pub(crate) server: ServerId,
-    pub(crate) is_writable: bool,
-    pub(crate) opened: Instant,
+pub struct Connection {
+    /// The client of the driver.
+    pub client: Client,
+    /// The server that has answered.
+    pub server: ServerId,
+    /// Whether it accepted changes at the login.
+    pub is_writable: bool,
+    /// The time of the login.
+    pub opened: Instant,
     session: Session,
     _task: Task,
 }
@@ -88,7 +93,11 @@ impl Connection {
     }
 
     /// Runs a statement, which is written for the default schema, as a transaction.
-    pub(crate) async fn query(
+    ///
+    /// # Errors
+    ///
+    /// If the server rejects it, or the connection is lost.
+    pub async fn query(
         &mut self,
         schema: &Schema,
         sql: &str,
@@ -141,7 +150,7 @@ mod tests {
     use crate::{tls, url::Url};
 
     #[tokio::test]
-    #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+    #[ignore = "needs a server"]
     async fn a_direct_connection_keeps_its_statements() {
         let url = env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL is not set");
         let encrypted = cfg!(feature = "tls").then_some("require");

@@ -1,4 +1,4 @@
-//! Detects a pooler, such as `PgBouncer`, between the store and the server.
+//! Detects a pooler, such as `PgBouncer`, between the client and the server.
 
 use std::{
     convert::Infallible,

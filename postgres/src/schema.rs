@@ -7,7 +7,7 @@ const MAX_BYTES: usize = 63;
 
 /// The name of the schema with the tables. It has no characters that end an identifier or a string in SQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Schema(String);
+pub struct Schema(String);
 
 impl Default for Schema {
     fn default() -> Self {
@@ -30,7 +30,7 @@ impl Schema {
 
     /// Rewrites SQL for the default schema: its qualified names, and the string `'postrider'`, from which locks derive.
     /// Other strings, such as kinds of items, stay.
-    pub(crate) fn rewrite(&self, sql: &str) -> String {
+    pub fn rewrite(&self, sql: &str) -> String {
         if self.0 == DEFAULT {
             return sql.to_owned();
         }

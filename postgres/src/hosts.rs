@@ -1,6 +1,7 @@
 //! Finds the server to use among the hosts of a URL.
 
 use std::{
+    fmt,
     net::IpAddr,
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
@@ -39,7 +40,8 @@ struct Endpoint {
 /// The last failure of each host.
 type Failures = watch::Sender<Vec<Option<Failure>>>;
 
-pub(crate) struct Hosts {
+/// The hosts of a URL.
+pub struct Hosts {
     config: Config,
     tls: Tls,
     target: Target,
@@ -48,8 +50,19 @@ pub(crate) struct Hosts {
     current: AtomicUsize,
 }
 
+impl fmt::Debug for Hosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hosts").field("target", &self.target).finish_non_exhaustive()
+    }
+}
+
 impl Hosts {
-    pub(crate) fn new(url: &Url) -> Result<Self> {
+    /// Prepares connections, and reads the certificates.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if hosts and ports do not match, and the errors of the certificates.
+    pub fn new(url: &Url) -> Result<Self> {
         let config = url.config.clone();
         let (hosts, addresses) = (config.get_hosts(), config.get_hostaddrs());
         let (count, ports) = (hosts.len().max(addresses.len()), config.get_ports());
@@ -76,7 +89,12 @@ impl Hosts {
         Ok(Self { config, tls, target: url.target, endpoints, current })
     }
 
-    pub(crate) async fn connect(&self) -> Result<Connection, Failure> {
+    /// Connects to the first acceptable server, beginning with the last one that was. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The reason for each host, after the `connect_timeout` at the latest, 10 seconds by default.
+    pub async fn connect(&self) -> Result<Connection, Failure> {
         let limit = self.config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
         let failures = Failures::new(vec![None; self.endpoints.len()]);
         let searches = (0..3).map(|round| {

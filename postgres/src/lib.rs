@@ -1,0 +1,25 @@
+//! The common layer of the PostgreSQL store and transport: URLs, TLS, the choice of a host, and migrations.
+//!
+//! Applications use `postrider-store-postgres` or `postrider-transport-postgres`. This crate follows their needs, so its
+//! API can change with any release.
+
+mod connection;
+mod error;
+mod hosts;
+mod migrations;
+mod pooler;
+mod schema;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
+mod url;
+mod value;
+
+pub use self::{
+    connection::{Connection, ServerId},
+    error::Failure,
+    hosts::Hosts,
+    migrations::Migrations,
+    schema::Schema,
+    url::Url,
+    value::Value,
+};

@@ -1,0 +1,220 @@
+use std::time::Duration;
+
+use postrider_core::{Error, ErrorKind, Result};
+use tokio::time::sleep;
+use tokio_postgres::{Client, IsolationLevel, error::SqlState, types::Type};
+
+use crate::{error::Failure, schema::Schema};
+
+/// An administrator may have created the schema. `if not exists` would need the permission to create it.
+const CREATE_SCHEMA: &str =
+    "do $$ begin if not exists (select from pg_namespace where nspname = 'postrider') then
+create schema postrider;
+end if; end $$;";
+
+/// The time for other writers, after a migration has waited in vain for their tables.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// The scripts that create and update a schema. They are written for the schema `postrider`.
+#[derive(Debug, Clone, Copy)]
+pub struct Migrations<'a> {
+    /// The scripts, in order. Each records its number, from 1, in the table `postrider.migrations`. An additive one
+    /// records the negative of its number, so that releases that do not know it still start.
+    pub scripts: &'a [&'a str],
+    /// A function that the first script creates, by which the schema is recognised.
+    pub function: &'a str,
+}
+
+fn adapt(sql: &str, schema: &Schema) -> String {
+    schema.rewrite(&sql.replace("create schema postrider;", CREATE_SCHEMA))
+}
+
+impl Migrations<'_> {
+    /// Returns the scripts for another schema. They also accept one that exists and is empty.
+    #[must_use]
+    pub fn scripts_for(&self, schema: &Schema) -> Vec<String> {
+        self.scripts.iter().map(|sql| adapt(sql, schema)).collect()
+    }
+
+    /// Applies the scripts that the database lacks.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the tables are too new, `Unauthorized` if the user may not change them, and those of the connection.
+    pub async fn apply(&self, client: &mut Client, schema: &Schema) -> Result<()> {
+        let version =
+            self.version(client, schema).await.map_err(|failure| failure.explain("migrate"))?;
+        if version.pending(self.scripts).map_err(|failure| failure.explain("migrate"))?.is_empty() {
+            return Ok(());
+        }
+        let is_locked = |failure: &Failure| {
+            failure.is_rejection(&SqlState::LOCK_NOT_AVAILABLE)
+                || failure.is_rejection(&SqlState::T_R_DEADLOCK_DETECTED)
+        };
+        loop {
+            let error = match self.try_apply(client, schema).await {
+                Ok(()) => return Ok(()),
+                Err(failure) if is_locked(&failure) => {
+                    tracing::warn!("an open transaction delays the migration; retrying");
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                Err(failure) => failure.explain("migrate"),
+            };
+            if error.kind() != ErrorKind::Unauthorized {
+                return Err(error);
+            }
+            let reason =
+                format!("{}; run `postrider migrate` as the owner of the tables", error.message());
+            return Err(Error::new(error.kind(), "migrate", reason));
+        }
+    }
+
+    async fn try_apply(&self, client: &mut Client, schema: &Schema) -> Result<(), Failure> {
+        let tx = client
+            .build_transaction()
+            .isolation_level(IsolationLevel::ReadCommitted)
+            .start()
+            .await?;
+        // Several instances may start at the same time. While a script waits for a table, all its other users wait too.
+        let lock = "set local lock_timeout = 0; set local statement_timeout = 0;
+        select pg_advisory_xact_lock(hashtext('postrider'), 1); set local lock_timeout = '1s'";
+        tx.batch_execute(&schema.rewrite(lock)).await?;
+        for sql in self.version(tx.client(), schema).await?.pending(self.scripts)? {
+            tx.batch_execute(&adapt(sql, schema)).await?;
+        }
+        Ok(tx.commit().await?)
+    }
+
+    /// Returns the number of scripts that the database lacks.
+    ///
+    /// # Errors
+    ///
+    /// If the server is unavailable, or the user may not read the tables.
+    pub async fn missing(&self, client: &Client, schema: &Schema) -> Result<usize> {
+        let version =
+            self.version(client, schema).await.map_err(|failure| failure.explain("read"))?;
+        Ok(self.scripts.len().saturating_sub(version.applied))
+    }
+
+    /// Prepares no statements, which a pooler would lose.
+    async fn version(&self, client: &Client, schema: &Schema) -> Result<Version, Failure> {
+        // Not `to_regproc`, which may not notice what was created while this connection waited for the lock. Not the table
+        // `migrations`, because other tools create one with this name.
+        let function = "select from pg_proc join pg_namespace on pg_namespace.oid = pronamespace
+        where nspname = 'postrider' and proname::text = $1";
+        if client
+            .query_typed(&schema.rewrite(function), &[(&self.function, Type::TEXT)])
+            .await?
+            .is_empty()
+        {
+            return Ok(Version::default());
+        }
+        let numbers = "select coalesce(max(abs(version)), 0), coalesce(max(version), 0) from postrider.migrations";
+        let rows = client.query_typed(&schema.rewrite(numbers), &[]).await?;
+        let number = |number: i32| usize::try_from(number).unwrap_or(usize::MAX);
+        let version = rows
+            .first()
+            .map(|row| Version { applied: number(row.get(0)), required: number(row.get(1)) });
+        Ok(version.unwrap_or_default())
+    }
+}
+
+/// The state of the tables.
+#[derive(Default)]
+struct Version {
+    /// The number of the last migration.
+    applied: usize,
+    /// The number of the last migration that is not additive. Releases without additive migrations read only this
+    /// maximum, which is why the others are negative.
+    required: usize,
+}
+
+impl Version {
+    /// Returns the scripts to apply, or an error if a program with these scripts cannot use the tables.
+    fn pending<'a>(&self, scripts: &'a [&'a str]) -> Result<&'a [&'a str], Failure> {
+        if self.required > scripts.len() {
+            let reason = format!(
+                "the tables have version {}, but this program supports only version {}; update the program",
+                self.required,
+                scripts.len()
+            );
+            return Err(Failure::NotSent(ErrorKind::Unsupported, reason));
+        }
+        Ok(scripts.get(self.applied..).unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::env;
+
+    use futures_util::future::try_join_all;
+    use postrider_core::Env;
+
+    use super::*;
+    use crate::{Hosts, Url};
+
+    const SCRIPTS: [&str; 5] = [
+        "create schema postrider; create table postrider.migrations (version int primary key);
+        create function postrider.mark() returns int return 1; insert into postrider.migrations values (1)",
+        // The pause lets other instances reach the lock.
+        "create table a (); select pg_sleep(0.2); insert into postrider.migrations values (-2)",
+        "create table b (); insert into postrider.migrations values (-3)",
+        "drop table a; insert into postrider.migrations values (4)",
+        "create table c (); insert into postrider.migrations values (-5)",
+    ];
+
+    fn hosts(url: &str) -> Hosts {
+        Hosts::new(&Url::parse(url).unwrap()).unwrap()
+    }
+
+    fn first(known: usize) -> Migrations<'static> {
+        Migrations { scripts: &SCRIPTS[..known], function: "mark" }
+    }
+
+    async fn in_new_database(test: impl AsyncFnOnce(&Hosts)) {
+        let url = env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL is not set");
+        let name = format!("test_{}", Env::system().new_id().simple());
+        let server = hosts(&url).connect().await.unwrap();
+        server.client.batch_execute(&format!("create database {name}")).await.unwrap();
+        let (address, _) = url.rsplit_once('/').unwrap();
+        test(&hosts(&format!("{address}/{name}"))).await;
+        server.client.batch_execute(&format!("drop database {name} with (force)")).await.unwrap();
+    }
+
+    /// Starts a release that has the first `known` scripts.
+    async fn start(database: &Hosts, known: usize) -> Result<()> {
+        first(known).apply(&mut database.connect().await.unwrap().client, &Schema::default()).await
+    }
+
+    #[tokio::test]
+    #[ignore = "needs a server"]
+    async fn releases_that_start_together_apply_each_addition_once() {
+        in_new_database(async |database| {
+            let connection = database.connect().await.unwrap();
+            start(database, 1).await.unwrap();
+            assert_eq!(first(3).missing(&connection.client, &Schema::default()).await.unwrap(), 2);
+            try_join_all([3, 2, 1, 3, 2, 3].map(|known| start(database, known))).await.unwrap();
+            for known in 1..=3 {
+                assert_eq!(
+                    first(known).missing(&connection.client, &Schema::default()).await.unwrap(),
+                    0
+                );
+                start(database, known).await.unwrap();
+            }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs a server"]
+    async fn an_addition_does_not_hide_an_earlier_breaking_migration() {
+        in_new_database(async |database| {
+            start(database, 5).await.unwrap();
+            start(database, 4).await.unwrap();
+            assert_eq!(start(database, 3).await.unwrap_err().kind(), ErrorKind::Unsupported);
+        })
+        .await;
+    }
+}
