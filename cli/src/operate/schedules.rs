@@ -63,7 +63,7 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
     let (done, run_id) = match command {
         Command::Run(_) => {
             let id = schedules.run_now(name).await?;
-            (format!("runs within a second, with the ID {id}"), Some(id))
+            (format!("is requested to run, with the ID {id}"), Some(id))
         }
         Command::Pause(_) => (schedules.pause(name).await.map(|()| "paused")?.to_owned(), None),
         Command::Resume(_) => (schedules.resume(name).await.map(|()| "resumed")?.to_owned(), None),

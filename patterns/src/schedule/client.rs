@@ -4,7 +4,7 @@ use std::{
     sync::Arc,
 };
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use uuid::Uuid;
 
@@ -143,7 +143,7 @@ impl Schedules {
         let (is_defined, now) = (self.is_defined(name).await?, self.now());
         self.change("remove", name, |record| {
             if is_defined {
-                return Err("a running instance defines the schedule; pause it, or remove it from the program");
+                return Err("a running instance defines the schedule; remove it from the program first, or only pause it");
             }
             // The item stays, so that an instance with a slow clock repeats no tick. A much later one came from a wrong clock.
             let handled = record.handled.map(|handled| handled.min(now + MAX_LATENESS));
@@ -198,12 +198,16 @@ impl Schedules {
     }
 
     async fn describe(&self, items: &[Item]) -> Result<Vec<ScheduleInfo>> {
-        let instances = Instances::read(&*self.store, &self.tenant, self.now()).await?;
-        Ok(items.iter().filter_map(|item| describe(item, &instances)).collect())
+        let now = self.now();
+        let instances = Instances::read(&*self.store, &self.tenant, now).await?;
+        Ok(items.iter().filter_map(|item| describe(item, &instances, now)).collect())
     }
 }
 
-fn describe(item: &Item, instances: &Instances) -> Option<ScheduleInfo> {
+/// Instances look at their schedules once a second, and the clock of the reader may be ahead.
+const LATE_AFTER: TimeDelta = TimeDelta::seconds(5);
+
+fn describe(item: &Item, instances: &Instances, now: DateTime<Utc>) -> Option<ScheduleInfo> {
     let (tenant, name) = Tenant::split_item_key(&item.key);
     let (record, definition, unreadable) = match Record::decode(Some(item)) {
         Ok(mut record) => {
@@ -225,6 +229,8 @@ fn describe(item: &Item, instances: &Instances) -> Option<ScheduleInfo> {
     } else {
         ScheduleState::Active
     };
+    let next_run =
+        record.next.filter(|_| matches!(state, ScheduleState::Active | ScheduleState::Failing));
     Some(ScheduleInfo {
         tenant,
         name: name.to_owned(),
@@ -233,9 +239,8 @@ fn describe(item: &Item, instances: &Instances) -> Option<ScheduleInfo> {
         is_paused: record.is_paused,
         instances: same.len(),
         waiting_definitions: BTreeSet::from_iter(others).into_iter().cloned().collect(),
-        next_run: record
-            .next
-            .filter(|_| matches!(state, ScheduleState::Active | ScheduleState::Failing)),
+        next_run,
+        is_late: next_run.is_some_and(|next| now - next > LATE_AFTER),
         last_run: record.last_run,
         last_skip: record.last_skip,
         requested_run: record.requested.map(|request| request.id),

@@ -142,6 +142,9 @@ fn check_field(index: usize, field: &str) -> Result<(), String> {
 
 fn describe(error: CronError) -> String {
     match error {
+        CronError::ComponentError(reason) if reason.starts_with("Range") => {
+            "a range goes upwards, within these; to pass their end, list two ranges".to_owned()
+        }
         CronError::ComponentError(reason) | CronError::InvalidPattern(reason) => reason,
         // Its text quotes the field after names were replaced.
         CronError::IllegalCharacters(_) => "unknown name or character".to_owned(),

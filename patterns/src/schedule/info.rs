@@ -29,6 +29,9 @@ pub struct ScheduleInfo {
     /// The next tick. It is in the past while that tick is late. `None` if the schedule is paused or undefined, and for
     /// a second after it was resumed.
     pub next_run: Option<DateTime<Utc>>,
+    /// Whether the next tick is more than 5 seconds late: its instances have crashed, their part `scheduler` is paused, or
+    /// it waits for the previous run.
+    pub is_late: bool,
     /// The latest run.
     pub last_run: Option<Run>,
     /// The latest ticks that did not run.
@@ -46,6 +49,9 @@ impl ScheduleInfo {
         let mut notes = Vec::from_iter(self.problem.clone());
         if self.state == ScheduleState::Undefined {
             notes.push("no running instance defines it".to_owned());
+        }
+        if self.is_late && self.problem.is_none() {
+            notes.push("late; is its scheduler down or paused, or a run unfinished?".to_owned());
         }
         notes.extend(self.requested_run.map(|_| "a manual run is requested".to_owned()));
         notes.extend(self.waiting_definitions.iter().map(|it| format!("will change to {it}")));

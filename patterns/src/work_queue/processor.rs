@@ -1,6 +1,6 @@
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, Once, PoisonError},
 };
 
 use bytes::Bytes;
@@ -112,6 +112,7 @@ pub(super) struct TaskProcessor {
     pub(super) cancelled_tasks: Arc<CancelledTasks>,
     pub(super) recorder: Option<Recorder>,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
+    pub(super) lacks_store: Once,
     pub(super) _listening: DropGuard,
 }
 
@@ -188,7 +189,16 @@ impl TaskProcessor {
         head: (Codec, Option<DateTime<Utc>>),
         reporter: Option<&Reporter>,
     ) -> Result<Option<Run>, Disposition> {
-        let Some(recorder) = self.recorder.as_ref().filter(|_| Recorder::is_stored(message)) else {
+        if !Recorder::is_stored(message) {
+            return Ok(None);
+        }
+        let Some(recorder) = &self.recorder else {
+            self.lacks_store.call_once(|| {
+                tracing::warn!(
+                    queue = %info.queue,
+                    "stored tasks reach a worker without a store, which ignores their cancellation; set Worker::store"
+                );
+            });
             return Ok(None);
         };
         // Boxed, because this future is part of that of each delivery.

@@ -1,4 +1,9 @@
-use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use postrider_core::{
     Address, Capabilities, ConsumerOptions, Error, ErrorKind, PublisherOptions, Result, Topology,
@@ -376,6 +381,7 @@ impl Worker {
             cancelled_tasks,
             recorder,
             idempotency_store: of_tenant(self.idempotency_store, &Tenant::of(transport)),
+            lacks_store: Once::new(),
             _listening: ended.drop_guard(),
         };
         let limiter = limiting.as_ref().map(|(limiter, _)| Arc::clone(limiter));

@@ -55,7 +55,7 @@ fn errors_name_the_field() {
         ("1,,2 * * * *", "the minute is '1,,2'"),
         ("@ * * * *", "the shorthands are"),
         ("0 24 * * *", "the hour is '24'"),
-        ("0 22-2 * * *", "the hour is '22-2'"),
+        ("0 22-2 * * *", "the hour is '22-2', but takes 0-23: a range goes upwards"),
         ("0 mon * * *", "the hour is 'mon'"),
         ("0 ２ * * *", "the hour is '２'"),
         ("0 0 0 * *", "the day of month is '0'"),

@@ -68,9 +68,11 @@ async fn ticks_of_a_paused_part_are_missed() {
     fleet.pause("reports", "scheduler").await.unwrap();
     site.until(4).await;
     assert_eq!(site.minutes(), [1]);
+    assert!(site.info().await.notes()[0].starts_with("late"));
     fleet.resume("reports", "scheduler").await.unwrap();
     site.until(5).await;
     assert_eq!(site.minutes(), [1, 4, 5]);
+    assert!(!site.info().await.is_late);
 }
 
 #[tokio::test(start_paused = true)]
