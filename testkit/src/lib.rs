@@ -33,7 +33,8 @@
 //! `store` (feature `patterns`) contains the tests for databases.
 //!
 //! For RabbitMQ, `rabbitmq::main` runs the suite with a ready-made harness, and `differential::run`
-//! compares the transport with the in-memory one (feature `rabbitmq`). `corpus` reads malformed messages
+//! compares the transport with the in-memory one (feature `rabbitmq`). `postgres::harness` is the harness for
+//! PostgreSQL (feature `postgres`). `world::Suite` and `differential::run_on` take any harness. `corpus` reads malformed messages
 //! for tests of decoders.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -50,6 +51,8 @@ pub mod durability;
 pub mod event_sourcing;
 pub mod harness;
 pub mod mock;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 pub mod proxy;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;

@@ -202,7 +202,7 @@ fn failed(what: &str, error: impl Display) -> Error {
 }
 
 /// Whether a name contains a UUID.
-fn has_id(name: &str) -> bool {
+pub(crate) fn has_id(name: &str) -> bool {
     name.as_bytes().windows(36).any(|window| {
         let mut bytes = window.iter().enumerate();
         bytes.all(|(place, byte)| match place {
