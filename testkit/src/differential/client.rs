@@ -11,7 +11,7 @@ use tokio::time;
 
 use super::outcome::{MessageRecord, Outcome, QueueCounts, Received};
 use crate::{
-    harness::Connection,
+    harness::{BrokerHarness, Connection, Fault, TestBroker},
     proxy::FaultProxy,
     rabbitmq::{Connect, Login},
     raw::RawLogin,
@@ -24,6 +24,8 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Client {
     connections: Vec<Connection>,
     publisher: Arc<dyn Publisher>,
+    /// A harness may stop its broker when this is dropped.
+    broker: Option<Arc<dyn TestBroker>>,
 }
 
 impl Client {
@@ -53,13 +55,20 @@ impl Client {
         .await
     }
 
+    pub(super) async fn of_harness(harness: &dyn BrokerHarness) -> Result<Self> {
+        let broker = harness.broker(&[Fault::ConnectionLoss]).await?;
+        let mut client = Self::open(async || broker.connect().await).await?;
+        client.broker = Some(broker);
+        Ok(client)
+    }
+
     async fn open(connect: impl AsyncFn() -> Result<Connection>) -> Result<Self> {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             connections.push(connect().await?);
         }
         let publisher = connections[0].transport.publisher(PublisherOptions::default()).await?;
-        Ok(Self { connections, publisher })
+        Ok(Self { connections, publisher, broker: None })
     }
 
     pub(super) fn transport(&self, connection: usize) -> &Arc<dyn Transport> {

@@ -41,7 +41,7 @@ impl Comparison<'_> {
         if is_same {
             Ok(ignored)
         } else {
-            Err(format!("in memory: {memory:#?}\nRabbitMQ: {rabbitmq:#?}"))
+            Err(format!("in memory: {memory:#?}\non the broker: {rabbitmq:#?}"))
         }
     }
 

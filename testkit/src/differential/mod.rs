@@ -1,7 +1,7 @@
 //! Differential tests between the in-memory broker and RabbitMQ.
 //!
 //! [`run`] compares the results of random programs on both brokers. A program that fails twice is shortened and printed
-//! with its seed.
+//! with its seed. [`run_on`] does the same with any other broker, which then takes the place of `rabbitmq` in the code.
 //!
 //! `docs/differences.md` lists the known differences. Code that ignores or avoids one cites its name,
 //! for example: difference `streams` (no program declares a stream queue).
@@ -17,7 +17,7 @@ mod rng;
 mod run;
 mod shrink;
 
-pub use run::{Protocol, run};
+pub use run::{Protocol, run, run_on};
 
 #[doc(hidden)]
 #[allow(deprecated, reason = "old names")]

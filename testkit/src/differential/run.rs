@@ -22,12 +22,16 @@ use super::{
     shrink::shrink,
 };
 use crate::{
+    harness::BrokerHarness,
     lock,
     rabbitmq::{Connect, Release},
     raw::RawLogin,
 };
 
 const WORKERS: u64 = 32;
+
+/// Fewer, because a database allows few connections.
+const WORKERS_OF_HARNESS: u64 = 12;
 
 /// Take about two minutes.
 const PROGRAMS: u64 = 400;
@@ -68,16 +72,29 @@ pub enum Protocol {
 pub fn run(release: Release, protocol: Protocol, connect: Connect) {
     let name = release.name();
     let login = release.login().unwrap_or_else(|error| panic!("{name}: {error}"));
-    let brokers = Brokers { login, connect, protocol };
-    let seeds = Seeds::from_env();
+    compare(name, &Brokers::RabbitMq { login, connect, protocol }, WORKERS, PROGRAMS);
+}
+
+/// As [`run`], on the broker of `harness` and by default with this number of `programs`. The broker may differ from the
+/// in-memory one only as RabbitMQ does over AMQP 0.9.1.
+///
+/// # Panics
+///
+/// As [`run`]. The harness needs a real clock and [`Fault::ConnectionLoss`](crate::harness::Fault::ConnectionLoss).
+pub fn run_on(harness: &dyn BrokerHarness, programs: u64) {
+    compare(harness.name(), &Brokers::Harness(harness), WORKERS_OF_HARNESS, programs);
+}
+
+fn compare(name: &str, brokers: &Brokers<'_>, workers: u64, programs: u64) {
+    let seeds = Seeds::from_env(programs);
     let next = AtomicU64::new(0);
     let totals = Mutex::new(Totals::default());
     thread::scope(|scope| {
-        for _ in 0..WORKERS.min(seeds.count) {
+        for _ in 0..workers.min(seeds.count) {
             scope.spawn(|| {
                 let runtime = Builder::new_current_thread().enable_all().build();
                 let outcome =
-                    runtime.expect("a runtime").block_on(work(&brokers, seeds, &next, &totals));
+                    runtime.expect("a runtime").block_on(work(brokers, seeds, &next, &totals));
                 outcome.unwrap_or_else(|error| panic!("{name}: {error}"));
             });
         }
@@ -97,16 +114,16 @@ struct Seeds {
 }
 
 impl Seeds {
-    fn from_env() -> Self {
+    fn from_env(programs: u64) -> Self {
         const SEED: &str = "POSTRIDER_DIFFERENTIAL_SEED";
         const COUNT: &str = "POSTRIDER_DIFFERENTIAL_PROGRAMS";
         let number = |name: &str, text: String| {
             text.parse().unwrap_or_else(|_| panic!("{name} must be a number: {text:?}"))
         };
         let (first, default) = match env::var(SEED) {
-            Ok(text) if text == "new" => (Env::system().random() % 1_000_000_000, PROGRAMS),
+            Ok(text) if text == "new" => (Env::system().random() % 1_000_000_000, programs),
             Ok(text) => (number(SEED, text), 1),
-            Err(_) => (1, PROGRAMS),
+            Err(_) => (1, programs),
         };
         Self { first, count: env::var(COUNT).map_or(default, |text| number(COUNT, text)) }
     }
@@ -153,7 +170,7 @@ impl fmt::Display for Totals {
 }
 
 async fn work(
-    brokers: &Brokers,
+    brokers: &Brokers<'_>,
     seeds: Seeds,
     next: &AtomicU64,
     totals: &Mutex<Totals>,
@@ -171,27 +188,39 @@ async fn work(
     Ok(())
 }
 
-struct Brokers {
-    login: RawLogin,
-    connect: Connect,
-    protocol: Protocol,
+enum Brokers<'a> {
+    RabbitMq { login: RawLogin, connect: Connect, protocol: Protocol },
+    Harness(&'a dyn BrokerHarness),
+}
+
+impl Brokers<'_> {
+    /// The protocol whose differences are ignored.
+    const fn protocol(&self) -> Protocol {
+        match self {
+            Self::RabbitMq { protocol, .. } => *protocol,
+            Self::Harness(_) => Protocol::Amqp091,
+        }
+    }
 }
 
 struct Worker<'a> {
-    brokers: &'a Brokers,
+    brokers: &'a Brokers<'a>,
     memory: Client,
     rabbitmq: Client,
 }
 
 impl<'a> Worker<'a> {
-    async fn connect(brokers: &'a Brokers) -> Result<Self> {
-        let rabbitmq = Client::rabbitmq(&brokers.login, brokers.connect).await?;
+    async fn connect(brokers: &'a Brokers<'a>) -> Result<Self> {
+        let rabbitmq = match brokers {
+            Brokers::RabbitMq { login, connect, .. } => Client::rabbitmq(login, *connect).await?,
+            Brokers::Harness(harness) => Client::of_harness(*harness).await?,
+        };
         Ok(Self { brokers, memory: Client::in_memory().await?, rabbitmq })
     }
 
     fn features(&self) -> Features {
         let (memory, rabbitmq) = (self.memory.capabilities(), self.rabbitmq.capabilities());
-        Features::shared(memory, rabbitmq, self.brokers.protocol)
+        Features::shared(memory, rabbitmq, self.brokers.protocol())
     }
 
     async fn close(&self) {
@@ -203,7 +232,7 @@ impl<'a> Worker<'a> {
         program: &Program,
         pause: Duration,
     ) -> std::result::Result<Summary, String> {
-        let executor = Executor::new(&self.memory, &self.rabbitmq, self.brokers.protocol, pause);
+        let executor = Executor::new(&self.memory, &self.rabbitmq, self.brokers.protocol(), pause);
         time::timeout(PROGRAM_TIMEOUT, executor.run(program))
             .await
             .unwrap_or_else(|_| Err(format!("timed out after {PROGRAM_TIMEOUT:?}")))

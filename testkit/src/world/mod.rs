@@ -20,10 +20,13 @@
 //! }
 //! ```
 //!
+//! [`Suite`] runs them on any other broker.
+//!
 //! Methods panic if the broker fails.
 
 #![allow(clippy::missing_panics_doc, reason = "see the module")]
 
+mod exceptions;
 mod memory;
 mod runner;
 
@@ -34,7 +37,7 @@ use postrider_patterns::{Defaults, Naming, message::NameTemplate};
 use postrider_transport_inmemory::{Broker, InMemory};
 
 use self::memory::MemoryBroker;
-pub use self::runner::{Run, Test, run};
+pub use self::runner::{Run, Suite, Test, run};
 use crate::{
     harness::{ConnectOptions, Connection, Fault, TestBroker},
     proxy::FaultProxy,

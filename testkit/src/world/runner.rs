@@ -13,9 +13,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{TIMEOUT, World};
+use super::{TIMEOUT, World, exceptions::Exceptions};
 use crate::{
-    harness::BrokerHarness,
+    harness::{BrokerHarness, Clock, Fault},
     rabbitmq::{Connect, harnesses},
     runner::THREADS,
     trial,
@@ -34,6 +34,7 @@ enum Brokers {
     Memory,
     MemoryInRealTime,
     RabbitMq,
+    Servers,
 }
 
 /// A test and the brokers that it runs on. [`tests!`](crate::tests) creates it.
@@ -76,19 +77,29 @@ impl Test {
         Self { module, name, run, brokers: Brokers::RabbitMq }
     }
 
+    /// Runs on all brokers that are reached over a network: those with [`Fault::Network`].
+    #[must_use]
+    pub const fn on_servers(module: &'static str, name: &'static str, run: Run) -> Self {
+        Self { module, name, run, brokers: Brokers::Servers }
+    }
+
+    fn title(self, broker: &str) -> String {
+        let module = self.module.split_once("::").map(|(_crate, module)| module);
+        let name: Vec<_> = [Some(broker), module, Some(self.name)].into_iter().flatten().collect();
+        name.join("::")
+    }
+
     fn trial<F>(self, broker: &str, run: F) -> Trial
     where
         F: FnOnce(Run) -> Result<(), Failed> + Send + 'static,
     {
-        let module = self.module.split_once("::").map(|(_crate, module)| module);
-        let name: Vec<_> = [Some(broker), module, Some(self.name)].into_iter().flatten().collect();
         let tags: Vec<_> = broker.split("::").chain(["pattern"]).collect();
-        trial::test(name.join("::"), &tags, move |_| run(self.run))
+        trial::test(self.title(broker), &tags, move |_| run(self.run))
     }
 
     fn memory_trial(self) -> Option<Trial> {
         match self.brokers {
-            Brokers::RabbitMq => None,
+            Brokers::RabbitMq | Brokers::Servers => None,
             Brokers::MemoryInRealTime => Some(self.trial("memory", run_in_real_time)),
             _ => Some(self.trial("memory", run_on_virtual_time)),
         }
@@ -97,13 +108,33 @@ impl Test {
     fn rabbitmq_trial(self, protocol: &str, harness: &Arc<dyn BrokerHarness>) -> Option<Trial> {
         let broker = harness.name();
         let runs = match self.brokers {
-            Brokers::All | Brokers::RabbitMq => true,
+            Brokers::All | Brokers::RabbitMq | Brokers::Servers => true,
             Brokers::AllButRabbitMq40 => broker != "rabbitmq-4.0",
             Brokers::Memory | Brokers::MemoryInRealTime => false,
         };
         let harness = Arc::clone(harness);
-        let trial = |broker: &str| self.trial(broker, move |run| run_on_rabbitmq(&*harness, run));
+        let trial = |broker: &str| self.trial(broker, move |run| run_on_harness(&*harness, run));
         runs.then(|| trial(&format!("{protocol}::{broker}")))
+    }
+
+    fn harness_trial(
+        self,
+        harness: &Arc<dyn BrokerHarness>,
+        exceptions: &Exceptions<'_>,
+    ) -> Option<Trial> {
+        let broker = harness.name();
+        let missing = match self.brokers {
+            Brokers::Memory | Brokers::MemoryInRealTime | Brokers::RabbitMq => return None,
+            Brokers::Servers if !harness.faults().contains(&Fault::Network) => Some("a network"),
+            _ => exceptions.need_of(self.module, self.name),
+        };
+        let harness = Arc::clone(harness);
+        Some(match missing {
+            Some(need) => {
+                trial::not_applicable(self.title(broker), &[broker, "pattern"], need.to_owned())
+            }
+            None => self.trial(broker, move |run| run_on_harness(&*harness, run)),
+        })
     }
 }
 
@@ -134,16 +165,25 @@ fn run_in_real_time(run: Run) -> Result<(), Failed> {
     Ok(())
 }
 
-fn run_on_rabbitmq(harness: &dyn BrokerHarness, run: Run) -> Result<(), Failed> {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+fn run_on_harness(harness: &dyn BrokerHarness, run: Run) -> Result<(), Failed> {
+    let (runtime, limit) = match harness.clock() {
+        Clock::Real => {
+            let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+            (runtime, harness.time_limit())
+        }
+        Clock::Virtual => {
+            let runtime = Builder::new_current_thread().enable_all().start_paused(true).build()?;
+            (runtime, VIRTUAL_TIMEOUT)
+        }
+    };
     runtime.block_on(async {
         let world = World::with_broker(harness.broker(&[]).await?);
-        let test = timeout(harness.time_limit(), run(&world));
+        let test = timeout(limit, run(&world));
         let outcome = AssertUnwindSafe(test).catch_unwind().await;
         let cleaned = clean_up(&world).await;
         match outcome {
             Err(panic) => resume_unwind(panic),
-            Ok(Err(_)) => Err(format!("the test took more than {:?}", harness.time_limit()).into()),
+            Ok(Err(_)) => Err(format!("the test took more than {limit:?}").into()),
             Ok(Ok(())) => cleaned,
         }
     })
@@ -172,14 +212,78 @@ async fn clean_up(world: &World) -> Result<(), Failed> {
 /// Test names start with the broker: `memory::calls::…`, `amqp10::rabbitmq-4.3::calls::…`.
 #[must_use]
 pub fn run(modules: &[&[Test]], transports: &[(&str, Connect)]) -> ExitCode {
-    let mut arguments = trial::arguments();
-    arguments.test_threads.get_or_insert(THREADS);
-    let tests = modules.concat();
-    let mut trials: Vec<_> = tests.iter().filter_map(|test| test.memory_trial()).collect();
-    for (protocol, connect) in transports {
-        for harness in harnesses(*connect, None) {
-            trials.extend(tests.iter().filter_map(|test| test.rabbitmq_trial(protocol, &harness)));
-        }
+    Suite::new(modules).in_memory().on_rabbitmq(transports).run()
+}
+
+/// Tests and the brokers that they run on, for a test target with `harness = false`.
+///
+/// ```no_run
+/// # use std::sync::Arc;
+/// # use postrider_testkit::{harness::BrokerHarness, world::{Suite, Test}};
+/// # const TESTS: &[Test] = &[];
+/// # fn my_harness() -> Arc<dyn BrokerHarness> { unreachable!() }
+/// fn main() -> std::process::ExitCode {
+///     let exceptions = "messaging::tasks::urgent_tasks_run_first needs priorities";
+///     Suite::new(&[TESTS]).on(&my_harness(), exceptions).run()
+/// }
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct Suite {
+    tests: Vec<Test>,
+    trials: Vec<Trial>,
+}
+
+impl Suite {
+    /// Creates a suite without brokers.
+    pub fn new(modules: &[&[Test]]) -> Self {
+        Self { tests: modules.concat(), trials: Vec::new() }
     }
-    libtest_mimic::run(&arguments, trials).exit_code()
+
+    /// Adds the in-memory broker. Test names start with `memory::`.
+    pub fn in_memory(mut self) -> Self {
+        self.trials.extend(self.tests.iter().filter_map(|test| test.memory_trial()));
+        self
+    }
+
+    /// Adds each of `transports` on all RabbitMQ versions in the environment. Test names start with the transport and
+    /// the version.
+    pub fn on_rabbitmq(mut self, transports: &[(&str, Connect)]) -> Self {
+        for (protocol, connect) in transports {
+            for harness in harnesses(*connect, None) {
+                let trial = |test: &Test| test.rabbitmq_trial(protocol, &harness);
+                self.trials.extend(self.tests.iter().filter_map(trial));
+            }
+        }
+        self
+    }
+
+    /// Adds the broker of `harness`, which needs [`Fault::ConnectionLoss`]. Test names start with the name of the
+    /// harness. Tests for the in-memory broker or RabbitMQ alone are left out.
+    ///
+    /// `exceptions` lists the tests that do not apply, one per line: `target::module::test needs what the broker lacks`.
+    /// Empty lines and those that start with `#` are skipped. If a line is malformed, or its module has no such test,
+    /// the test `exceptions` fails.
+    pub fn on(mut self, harness: &Arc<dyn BrokerHarness>, exceptions: &str) -> Self {
+        let known: Vec<_> = self.tests.iter().map(|test| (test.module, test.name)).collect();
+        match Exceptions::parse(exceptions, &known) {
+            Ok(exceptions) => {
+                let trial = |test: &Test| test.harness_trial(harness, &exceptions);
+                self.trials.extend(self.tests.iter().filter_map(trial));
+            }
+            Err(reason) => {
+                let name = format!("{}::exceptions", harness.name());
+                self.trials.push(trial::test(name, &[], |_| Err(reason.into())));
+            }
+        }
+        self
+    }
+
+    /// Runs the tests that the command line selects, by default on eight threads.
+    #[must_use]
+    pub fn run(self) -> ExitCode {
+        let mut arguments = trial::arguments();
+        arguments.test_threads.get_or_insert(THREADS);
+        libtest_mimic::run(&arguments, self.trials).exit_code()
+    }
 }
