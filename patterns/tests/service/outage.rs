@@ -11,7 +11,7 @@ use crate::{
 };
 
 tests! {
-    on_rabbitmq:
+    on_servers:
         starting_and_publishing_fail_in_time_while_the_broker_is_unreachable;
 }
 
