@@ -1,3 +1,5 @@
+use std::fmt;
+
 use crate::HeaderValue;
 
 /// How messages are delayed.
@@ -24,9 +26,67 @@ pub enum ReplyMode {
     Direct,
 }
 
+/// A part of the model of queues and exchanges that a transport can lack. Read it with [`Capabilities::has`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Capability {
+    /// Declaring queues, exchanges and bindings.
+    Topology,
+    /// Bindings that are known to exist.
+    Bindings,
+    /// Exclusive and auto-delete queues.
+    TemporaryQueues,
+    /// [`Transport::queue_info`](crate::Transport::queue_info).
+    QueueCounts,
+    /// Queues with a [single active consumer](crate::Queue::single_active_consumer).
+    SingleActiveConsumers,
+    /// Queues that [forward](crate::Queue::with_dead_letter) their rejected and expired messages.
+    DeadLettering,
+    /// Exchanges that route by [headers](crate::Exchange::headers).
+    HeadersExchanges,
+    /// Queues with a maximum number of messages or bytes.
+    LengthLimits,
+}
+
+impl Capability {
+    /// All of them. Later versions can have more.
+    pub const ALL: &[Self] = &[
+        Self::Topology,
+        Self::Bindings,
+        Self::TemporaryQueues,
+        Self::QueueCounts,
+        Self::SingleActiveConsumers,
+        Self::DeadLettering,
+        Self::HeadersExchanges,
+        Self::LengthLimits,
+    ];
+
+    /// The name of its field in [`Capabilities`], which errors use.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Topology => "topology",
+            Self::Bindings => "bindings",
+            Self::TemporaryQueues => "temporary_queues",
+            Self::QueueCounts => "queue_counts",
+            Self::SingleActiveConsumers => "single_active_consumers",
+            Self::DeadLettering => "dead_lettering",
+            Self::HeadersExchanges => "headers_exchanges",
+            Self::LengthLimits => "length_limits",
+        }
+    }
+}
+
+impl fmt::Display for Capability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
 /// The features that a transport and its broker support.
 ///
-/// Patterns emulate missing features, or return an error on startup.
+/// Patterns emulate missing features, or fail at their start with [`Unsupported`](crate::ErrorKind::Unsupported).
+/// A transport with [`topology`](Self::topology) has each [`Capability`], unless it sets the field to `Some(false)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
@@ -35,6 +95,18 @@ pub struct Capabilities {
     /// Whether the bindings of a declared topology are known to exist; `None` if that follows from
     /// [`topology`](Self::topology). Read it with [`has_bindings`](Self::has_bindings).
     pub bindings: Option<bool>,
+    /// [`Capability::TemporaryQueues`]; `None` if that follows from `topology`.
+    pub temporary_queues: Option<bool>,
+    /// [`Capability::QueueCounts`]; `None` if that follows from `topology`.
+    pub queue_counts: Option<bool>,
+    /// [`Capability::SingleActiveConsumers`]; `None` if that follows from `topology`.
+    pub single_active_consumers: Option<bool>,
+    /// [`Capability::DeadLettering`]; `None` if that follows from `topology`.
+    pub dead_lettering: Option<bool>,
+    /// [`Capability::HeadersExchanges`]; `None` if that follows from `topology`.
+    pub headers_exchanges: Option<bool>,
+    /// [`Capability::LengthLimits`]; `None` if that follows from `topology`.
+    pub length_limits: Option<bool>,
     /// Whether an operator creates the queues and exchanges, although the broker supports [`topology`](Self::topology).
     /// Declaring then only checks that they exist, except exclusive and auto-delete ones.
     pub provisioned: bool,
@@ -77,6 +149,12 @@ impl Capabilities {
         Self {
             topology: false,
             bindings: None,
+            temporary_queues: None,
+            queue_counts: None,
+            single_active_consumers: None,
+            dead_lettering: None,
+            headers_exchanges: None,
+            length_limits: None,
             provisioned: false,
             delayed_publish: Delay::None,
             delayed_retry: Delay::None,
@@ -95,15 +173,65 @@ impl Capabilities {
         }
     }
 
+    /// Returns the field of `capability`, or its default.
+    #[must_use]
+    pub fn has(&self, capability: Capability) -> bool {
+        let field = match capability {
+            Capability::Topology => None,
+            Capability::Bindings => self.bindings,
+            Capability::TemporaryQueues => self.temporary_queues,
+            Capability::QueueCounts => self.queue_counts,
+            Capability::SingleActiveConsumers => self.single_active_consumers,
+            Capability::DeadLettering => self.dead_lettering,
+            Capability::HeadersExchanges => self.headers_exchanges,
+            Capability::LengthLimits => self.length_limits,
+        };
+        field.unwrap_or(self.topology)
+    }
+
+    /// Withdraws `capability`. Withdrawing `topology` also withdraws those that follow from it.
+    #[must_use]
+    pub const fn without(mut self, capability: Capability) -> Self {
+        match capability {
+            Capability::Topology => self.topology = false,
+            Capability::Bindings => self.bindings = Some(false),
+            Capability::TemporaryQueues => self.temporary_queues = Some(false),
+            Capability::QueueCounts => self.queue_counts = Some(false),
+            Capability::SingleActiveConsumers => self.single_active_consumers = Some(false),
+            Capability::DeadLettering => self.dead_lettering = Some(false),
+            Capability::HeadersExchanges => self.headers_exchanges = Some(false),
+            Capability::LengthLimits => self.length_limits = Some(false),
+        }
+        self
+    }
+
     /// Returns [`bindings`](Self::bindings), or its default.
     #[must_use]
     pub fn has_bindings(&self) -> bool {
-        self.bindings.unwrap_or(self.topology)
+        self.has(Capability::Bindings)
     }
 
     /// See [`nested_headers`](Self::nested_headers).
     pub(crate) fn supports_header(&self, name: &str, value: &HeaderValue) -> bool {
         let is_nested = matches!(value, HeaderValue::List(_) | HeaderValue::Map(_));
         !is_nested || self.nested_headers || name.starts_with("x-")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_capability_follows_from_topology_unless_it_is_withdrawn() {
+        let full = Capabilities { topology: true, ..Capabilities::minimal() };
+        for &withdrawn in Capability::ALL {
+            assert!(full.has(withdrawn) && !Capabilities::minimal().has(withdrawn), "{withdrawn}");
+            let rest = full.clone().without(withdrawn);
+            for &other in Capability::ALL {
+                let is_kept = other != withdrawn && withdrawn != Capability::Topology;
+                assert_eq!(rest.has(other), is_kept, "{other} without {withdrawn}");
+            }
+        }
     }
 }

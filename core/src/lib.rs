@@ -53,7 +53,7 @@ mod topology;
 mod transport;
 
 pub use address::{Address, Envelope, MAX_DELAY};
-pub use capabilities::{Capabilities, Delay, ReplyMode};
+pub use capabilities::{Capabilities, Capability, Delay, ReplyMode};
 pub use confirm::{Confirm, ConfirmSender, Verdict};
 pub use consumer::{Consumer, ConsumerOptions, StreamStart};
 pub use delivery::{Delivery, DeliveryInfo, HeldDelivery, Settlement, SettlementSink};

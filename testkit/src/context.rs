@@ -209,6 +209,17 @@ impl TestContext {
         name
     }
 
+    /// Declares a queue, or has the harness create it if the transport cannot.
+    pub(crate) async fn plain_queue(&self, base: &str) -> String {
+        if self.capabilities().topology {
+            return self.queue(base).await;
+        }
+        let name = self.name(base);
+        let created = self.0.broker.create_queue(&name).await;
+        created.unwrap_or_else(|error| panic!("cannot create '{name}': {error}"));
+        name
+    }
+
     /// Declares a quorum queue.
     pub(crate) async fn queue(&self, base: &str) -> String {
         self.declare_queue(Queue::durable(self.name(base))).await
@@ -265,6 +276,10 @@ impl TestContext {
                 Err(error) if error.kind() == ErrorKind::TimedOut => {}
                 outcome => outcome?,
             }
+        }
+        if !self.capabilities().topology {
+            self.0.broker.delete(&self.0.prefix).await?;
+            return self.check_nothing_left(self.env().now() + Self::TIMEOUT).await;
         }
         let transport = self.0.broker.connect().await?.transport;
         let deadline = transport.env().now() + Self::TIMEOUT;

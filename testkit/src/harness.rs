@@ -143,6 +143,13 @@ pub trait TestBroker: Send + Sync {
         Err(unsupported("connect", "connection settings"))
     }
 
+    /// Creates an empty durable queue that any connection can use. The base tier of the suite calls this for a transport
+    /// without the capability `topology`, and [`delete`](Self::delete) after each test.
+    async fn create_queue(&self, _name: &str) -> Result<()> {
+        let what = "`create_queue`, which a transport without the capability `topology` needs";
+        Err(unsupported("create_queue", what))
+    }
+
     /// Address of the broker, for [`Fault::Network`].
     fn address(&self) -> Option<SocketAddr> {
         None

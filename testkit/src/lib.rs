@@ -57,6 +57,7 @@ pub mod proxy;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 pub mod raw;
+pub mod restricted;
 mod runner;
 #[cfg(feature = "patterns")]
 pub mod saga;

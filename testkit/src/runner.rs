@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    behaviour::{Behaviour, behaviours},
+    behaviour::{Behaviour, Exceptions, behaviours},
     context::TestContext,
     harness::{BrokerHarness, Clock, Fault},
     lock, trial,
@@ -30,6 +30,9 @@ use crate::{
 
 /// Variable with the number of rounds. The run ends after the first failed round.
 const REPEAT: &str = "POSTRIDER_REPEAT";
+
+/// The test that compares the behaviours that do not apply with their list.
+const COMPARISON: &str = "matches_list_of_exceptions";
 
 /// More than the processors, since the tests mostly wait.
 pub(crate) const THREADS: usize = 8;
@@ -40,7 +43,7 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Leaks = Arc<Mutex<Vec<String>>>;
 
-pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
+pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>], list: Option<&str>) -> ExitCode {
     let mut arguments = trial::arguments();
     arguments.test_threads.get_or_insert(THREADS);
     let rounds = env::var(REPEAT).ok().filter(|_| !arguments.list);
@@ -56,7 +59,7 @@ pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
             eprintln!("round {round} of {rounds}");
         }
         let leaks = Leaks::default();
-        let trials = trials(harnesses, &leaks);
+        let trials = trials(harnesses, list, &leaks);
         // Taken after the first connections, which can start threads that never end.
         let before = threads();
         let conclusion = libtest_mimic::run(&arguments, trials);
@@ -76,10 +79,10 @@ pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
 }
 
 /// Returns the tests of all harnesses, those with broker-wide faults last.
-fn trials(harnesses: &[Arc<dyn BrokerHarness>], leaks: &Leaks) -> Vec<Trial> {
+fn trials(harnesses: &[Arc<dyn BrokerHarness>], list: Option<&str>, leaks: &Leaks) -> Vec<Trial> {
     let mut trials: Vec<_> = harnesses
         .iter()
-        .flat_map(|harness| trials_of(harness, leaks).into_iter().enumerate())
+        .flat_map(|harness| trials_of(harness, list, leaks).into_iter().enumerate())
         .map(|(index, (is_broker_wide, trial))| (is_broker_wide, index, trial))
         .collect();
     // By index, so that the harnesses take turns: tests with broker-wide faults block their broker.
@@ -112,7 +115,11 @@ fn leaked_threads(before: &BTreeMap<OsString, String>) -> Vec<String> {
 }
 
 /// Returns each test with whether it causes a broker-wide fault, or one failing test if none can run.
-fn trials_of(harness: &Arc<dyn BrokerHarness>, leaks: &Leaks) -> Vec<(bool, Trial)> {
+fn trials_of(
+    harness: &Arc<dyn BrokerHarness>,
+    list: Option<&str>,
+    leaks: &Leaks,
+) -> Vec<(bool, Trial)> {
     let name = harness.name();
     let failure = |test: &str, message: String| {
         vec![(false, trial::test(format!("{name}::{test}"), &[], |_| Err(message.into())))]
@@ -121,24 +128,33 @@ fn trials_of(harness: &Arc<dyn BrokerHarness>, leaks: &Leaks) -> Vec<(bool, Tria
         Ok(capabilities) => capabilities,
         Err(error) => return failure("connect", format!("cannot connect to the broker: {error}")),
     };
-    if !capabilities.topology {
-        let message = "nothing was tested: each behaviour declares its queues, and the transport \
-                       lacks the capability `topology`";
-        return failure("declares_topology", message.to_owned());
-    }
+    let exceptions = match list.map(|list| Exceptions::parse(list, name)).transpose() {
+        Ok(exceptions) => exceptions,
+        Err(message) => return failure(COMPARISON, message),
+    };
+    let unmet = |behaviour: &Behaviour| -> Vec<_> {
+        let needs = behaviour.needs().iter().copied();
+        needs.filter(|need| !need.is_met(&capabilities, harness.faults())).collect()
+    };
+    let behaviours = behaviours();
+    let comparison = exceptions.as_ref().map(|exceptions| {
+        let all: Vec<_> = behaviours.iter().map(|it| (it.name(), unmet(it))).collect();
+        let outcome = exceptions.compare(&all).map_err(Failed::from);
+        (false, trial::test(format!("{name}::{COMPARISON}"), &[name], |_| outcome))
+    });
     let broker_lock = Arc::new(RwLock::new(()));
-    behaviours()
+    behaviours
         .into_iter()
         .map(|behaviour| {
             let title = format!("{name}::{}", behaviour.name());
             let mut tags = vec![name];
             tags.extend(behaviour.faults().any(Fault::is_disruptive).then_some("disruptive"));
-            let missing: Vec<_> = behaviour
-                .needs()
-                .iter()
-                .filter(|need| !need.is_met(&capabilities, harness.faults()))
-                .map(ToString::to_string)
-                .collect();
+            if let Some(reason) =
+                exceptions.as_ref().and_then(|it| it.reason_to_skip(behaviour.name()))
+            {
+                return (false, trial::skipped(title, &tags, reason.to_owned()));
+            }
+            let missing: Vec<_> = unmet(&behaviour).iter().map(ToString::to_string).collect();
             if !missing.is_empty() {
                 return (false, trial::not_applicable(title, &tags, missing.join(", ")));
             }
@@ -157,6 +173,7 @@ fn trials_of(harness: &Arc<dyn BrokerHarness>, leaks: &Leaks) -> Vec<(bool, Tria
             });
             (is_broker_wide, trial)
         })
+        .chain(comparison)
         .collect()
 }
 
@@ -305,7 +322,6 @@ mod tests {
             let mut transport = MockTransport::new();
             transport.expect_env().return_const(Env::system());
             transport.expect_capabilities().return_const(Capabilities::minimal());
-            transport.expect_remove().returning(|_| Ok(()));
             transport.expect_close().returning(|_| Ok(()));
             Ok(Connection::new(Arc::new(transport), Arc::new(Self)))
         }
@@ -348,22 +364,38 @@ mod tests {
         assert!(text.contains("hangs") && text.contains("1s"), "{text}");
     }
 
-    #[test]
-    fn fails_if_no_behaviour_applies() {
-        let harness = harness(true, 60);
-        assert!(behaviours().iter().all(|behaviour| behaviour.needs().contains(&Need::Topology)));
+    /// Returns the numbers of passed and failed tests whose names contain `filter`, and the log.
+    fn run_filtered(filter: &str, list: Option<&str>) -> (u64, u64, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
-        let logfile = Some(log.path().display().to_string());
-        let arguments = libtest_mimic::Arguments { logfile, ..Default::default() };
-        let conclusion = libtest_mimic::run(&arguments, trials(&[harness], &Leaks::default()));
-        assert_eq!((conclusion.num_passed, conclusion.num_failed), (0, 1));
-        assert!(fs::read_to_string(log.path()).unwrap().contains("nothing was tested"));
+        let (logfile, filter) = (Some(log.path().display().to_string()), Some(filter.to_owned()));
+        let arguments = libtest_mimic::Arguments { logfile, filter, ..Default::default() };
+        let trials = trials(&[harness(true, 60)], list, &Leaks::default());
+        let conclusion = libtest_mimic::run(&arguments, trials);
+        (conclusion.num_passed, conclusion.num_failed, fs::read_to_string(log.path()).unwrap())
+    }
+
+    #[test]
+    fn base_tier_fails_if_neither_transport_nor_harness_creates_queues() {
+        let (base, others): (Vec<_>, Vec<_>) =
+            behaviours().into_iter().partition(|it| it.name().starts_with("base::"));
+        assert!(others.iter().all(|behaviour| behaviour.needs().contains(&Need::Topology)));
+        let (passed, failed, log) = run_filtered("mock", None);
+        assert_eq!((passed, failed), (0, base.len() as u64));
+        assert!(log.contains("`create_queue`"), "{log}");
+    }
+
+    #[test]
+    fn follows_the_list_of_exceptions() {
+        let (_, failed, log) = run_filtered(COMPARISON, Some(""));
+        assert!(failed == 1 && log.contains("unsupported: needs Topology"), "{log}");
+        let (passed, failed, log) = run_filtered("mock", Some("[mock]\nskipped: a mock\n    *"));
+        assert!((passed, failed) == (1, 0) && log.contains("not applicable: a mock"), "{log}");
     }
 
     #[test]
     fn reports_a_missing_broker_as_one_failed_test() {
         let harness = harness(false, 60);
-        let trials = trials_of(&harness, &Leaks::default());
+        let trials = trials_of(&harness, None, &Leaks::default());
         let names: Vec<_> = trials.iter().map(|(_, trial)| trial.name()).collect();
         assert_eq!(names, ["mock::connect"]);
     }

@@ -38,10 +38,16 @@ where
 }
 
 /// Creates a test that counts as ignored, also with `--include-ignored`.
-pub(crate) fn not_applicable(name: String, tags: &[&str], missing: String) -> Trial {
+pub(crate) fn not_applicable(name: String, tags: &[&str], mut missing: String) -> Trial {
+    missing.insert_str(0, "needs ");
+    skipped(name, tags, missing)
+}
+
+/// As [`not_applicable`], with any reason.
+pub(crate) fn skipped(name: String, tags: &[&str], reason: String) -> Trial {
     let trial = Trial::ignorable_test(name.clone(), move || {
         let _report = Report::new(name, "not applicable");
-        Ok(Completion::ignored_with(format!("not applicable: needs {missing}")))
+        Ok(Completion::ignored_with(format!("not applicable: {reason}")))
     });
     trial.with_kind(tags.join(" "))
 }

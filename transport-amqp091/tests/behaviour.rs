@@ -6,8 +6,9 @@ mod login;
 
 use std::process::ExitCode;
 
-use postrider_testkit::rabbitmq;
+use postrider_testkit::{behaviour, rabbitmq};
 
 fn main() -> ExitCode {
-    rabbitmq::main(login::connect, None)
+    let harnesses = rabbitmq::harnesses(login::connect, None);
+    behaviour::main_with_list(&harnesses, include_str!("not_applicable.txt"))
 }

@@ -6,8 +6,9 @@ mod login;
 
 use std::{process::ExitCode, time::Duration};
 
-use postrider_testkit::rabbitmq;
+use postrider_testkit::{behaviour, rabbitmq};
 
 fn main() -> ExitCode {
-    rabbitmq::main(login::connect, Some(Duration::from_secs(3)))
+    let harnesses = rabbitmq::harnesses(login::connect, Some(Duration::from_secs(3)));
+    behaviour::main_with_list(&harnesses, include_str!("not_applicable.txt"))
 }

@@ -2,33 +2,38 @@
 //!
 //! Select tests by parts of their names: `cargo test -p postrider-transport-inmemory --test
 //! behaviour -- priority`. `-- memory-virtual` selects the tests on virtual time.
+//!
+//! `memory-minimal` is the broker without `topology`, for the base tier. With `POSTRIDER_WITHDRAW=1`, the suite runs
+//! without each capability in turn, which shows whether the behaviours name all their needs.
 
-use std::{process::ExitCode, sync::Arc};
+use std::{env, process::ExitCode, sync::Arc};
 
 use async_trait::async_trait;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Capability, Env, Error, ErrorKind, Queue, Result, Topology, Transport};
 use postrider_testkit::{
     behaviour,
     harness::{BrokerHarness, Clock, Connection, ConnectionFaults, Fault, TestBroker},
+    restricted,
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 
 const SEED: u64 = 20_260_101;
 
 #[derive(Debug)]
-struct Memory(Clock);
+struct Memory {
+    name: String,
+    clock: Clock,
+    withdrawn: Option<Capability>,
+}
 
 #[async_trait]
 impl BrokerHarness for Memory {
     fn name(&self) -> &str {
-        match self.0 {
-            Clock::Virtual => "memory-virtual",
-            Clock::Real => "memory-real",
-        }
+        &self.name
     }
 
     fn clock(&self) -> Clock {
-        self.0
+        self.clock
     }
 
     fn faults(&self) -> &[Fault] {
@@ -37,21 +42,30 @@ impl BrokerHarness for Memory {
 
     /// Each test gets its own broker, because a broker uses the clock of one runtime.
     async fn broker(&self, _faults: &[Fault]) -> Result<Arc<dyn TestBroker>> {
-        let env = match self.0 {
+        let env = match self.clock {
             Clock::Virtual => Env::simulated(SEED),
             Clock::Real => Env::system(),
         };
-        Ok(Arc::new(MemoryBroker(Broker::new(env))))
+        Ok(Arc::new(MemoryBroker(Broker::new(env), self.withdrawn)))
     }
 }
 
-struct MemoryBroker(Broker);
+struct MemoryBroker(Broker, Option<Capability>);
 
 #[async_trait]
 impl TestBroker for MemoryBroker {
     async fn connect(&self) -> Result<Connection> {
         let transport = Arc::new(InMemory::connect_to(&self.0)?);
-        Ok(Connection::new(transport.clone(), Arc::new(MemoryWire(transport))))
+        let wire = Arc::new(MemoryWire(transport.clone()));
+        Ok(match self.1 {
+            Some(capability) => Connection::new(restricted::without(transport, capability), wire),
+            None => Connection::new(transport, wire),
+        })
+    }
+
+    async fn create_queue(&self, name: &str) -> Result<()> {
+        let queue = Topology::new().queue(Queue::durable(name.to_owned()));
+        InMemory::connect_to(&self.0)?.declare(&queue).await
     }
 
     async fn begin(&self, fault: Fault) -> Result<()> {
@@ -93,6 +107,19 @@ impl ConnectionFaults for MemoryWire {
     }
 }
 
+fn harness(name: &str, clock: Clock, withdrawn: Option<Capability>) -> Arc<dyn BrokerHarness> {
+    Arc::new(Memory { name: format!("memory-{name}"), clock, withdrawn })
+}
+
 fn main() -> ExitCode {
-    behaviour::main(&[Arc::new(Memory(Clock::Virtual)), Arc::new(Memory(Clock::Real))])
+    if env::var_os("POSTRIDER_WITHDRAW").is_some() {
+        let without = |it: &Capability| harness(it.name(), Clock::Virtual, Some(*it));
+        return behaviour::main(&Capability::ALL.iter().map(without).collect::<Vec<_>>());
+    }
+    let harnesses = [
+        harness("virtual", Clock::Virtual, None),
+        harness("real", Clock::Real, None),
+        harness("minimal", Clock::Virtual, Some(Capability::Topology)),
+    ];
+    behaviour::main_with_list(&harnesses, include_str!("not_applicable.txt"))
 }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     codec::Codec,
-    io::{BackgroundPublisher, BroadcastListener},
+    io::{BackgroundPublisher, BroadcastListener, Need},
     middleware::Defaults,
 };
 
@@ -75,6 +75,7 @@ impl<T: Serialize + DeserializeOwned> ConfigPublisher<T> {
         let setting = Setting::new(service.into(), name.into(), naming)?;
         let queue = setting.queue_of("publisher", &transport.env().new_id().to_string());
         let topology = setting.publisher_topology(&queue, 4 * MAX_INSTANCES as u64);
+        Need::CONFIGURATION.check(&**transport)?;
         let listener =
             BroadcastListener::start(transport, setting.naming(), topology, &queue).await?;
         let options = PublisherOptions::default().with_timeout(PUBLISH_TIMEOUT);

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     deprecated::Overrides,
-    io::{BackgroundPublisher, BroadcastListener},
+    io::{BackgroundPublisher, BroadcastListener, Need},
     message::check_name_part,
     middleware::Defaults,
 };
@@ -191,6 +191,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ConfigBuilder<T> {
         let (sender, values) = watch::channel(initial);
         let state = Arc::new(ReaderState::default());
         let queue = setting.queue_of("reader", &transport.env().new_id().to_string());
+        Need::CONFIGURATION.check(&**transport)?;
         let listener = BroadcastListener::start(
             transport,
             setting.naming(),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use postrider_core::{Address, ErrorKind, Escaped, Result, Topology, Transport};
+use postrider_core::{Address, Capability, ErrorKind, Escaped, Result, Topology, Transport};
 use tokio::{sync::Mutex, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -120,7 +120,7 @@ impl DeadLetterTarget {
     /// number of AMQP 0.9.1.
     async fn find_missing(&self) -> Result<Option<String>> {
         let queue = format!("queue '{}'", self.queue);
-        if self.is_unmanaged() {
+        if self.is_unmanaged() || !self.transport.capabilities().has(Capability::QueueCounts) {
             return match self.declare().await {
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(Some(queue)),
                 checked => checked.map(|()| None),

@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result};
+use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -262,11 +262,15 @@ impl RetryPolicy {
 
     /// Refuses unchecked bindings. Without delayed retries it only warns, because earlier releases start such programs, and
     /// they work if the bindings exist.
-    pub(crate) fn check_bindings(&self, capabilities: &Capabilities, pattern: &str) -> Result<()> {
-        if self.lacks_delays(capabilities) {
-            return Need::Bindings.check(capabilities, pattern);
+    pub(crate) fn check_bindings(
+        &self,
+        transport: &dyn Transport,
+        pattern: &'static str,
+    ) -> Result<()> {
+        if self.lacks_delays(transport.capabilities()) {
+            return Need::bindings(pattern).check(transport);
         }
-        Need::Bindings.warn(capabilities, pattern);
+        Need::bindings(pattern).warn(transport);
         Ok(())
     }
 

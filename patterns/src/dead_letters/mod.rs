@@ -177,7 +177,7 @@ impl DeadLetters {
     }
 
     async fn info(&self) -> Result<QueueInfo> {
-        Need::QueueCounts.check(self.transport.capabilities(), "reading dead letters")?;
+        Need::READING_DEAD_LETTERS.check(&*self.transport)?;
         match self.transport.queue_info(&self.queue).await? {
             Some(info) => Ok(info),
             None => {
@@ -293,6 +293,7 @@ impl DeadLetters {
     ///
     /// Those of [`Transport::declare`] and publishing.
     pub async fn import(&self, dead: &DeadMessage) -> Result<()> {
+        Need::IMPORTING_DEAD_LETTERS.check(&*self.transport)?;
         let topology = dead_letter_topology(&self.naming, &self.source_queue);
         declare_quietly(&*self.transport, &self.naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;

@@ -14,7 +14,7 @@ use crate::{
     codec::Codec,
     consumer::{ConsumerPlan, Settings},
     deprecated::Overrides,
-    io::{BackgroundPublisher, BroadcastListener},
+    io::{BackgroundPublisher, BroadcastListener, Need},
     message::check_name_part,
     middleware::Defaults,
 };
@@ -97,6 +97,7 @@ impl Announcement {
         let first = self.first(id);
         first.message(codec).map_err(too_large)?;
         let topology = wire::announcer_topology(&naming, &first.instance.service, &queue);
+        Need::DISCOVERY.check(&**transport)?;
         let listener = BroadcastListener::start(transport, &naming, topology, &queue).await?;
         let background = BackgroundPublisher::start(transport).await?;
         let instance = Arc::new(first.instance.clone());

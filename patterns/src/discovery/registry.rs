@@ -11,7 +11,7 @@ use super::{
     wire,
 };
 use crate::{
-    io::{BackgroundPublisher, BroadcastListener},
+    io::{BackgroundPublisher, BroadcastListener, Need},
     message::check_name_part,
     middleware::Defaults,
 };
@@ -214,6 +214,7 @@ impl RegistryBuilder {
         let queue = naming.discovery_queue("registry", &id);
         let max_waiting = self.bounds.instances as u64 * 4 + 1_000;
         let topology = wire::registry_topology(&naming, &id, &queue, &self.services, max_waiting);
+        Need::DISCOVERY.check(&**transport)?;
         let listener = BroadcastListener::start(transport, &naming, topology, &queue).await?;
         let background = BackgroundPublisher::start(transport).await?;
         let shared = Arc::new(Shared {

@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Backoff, Need, declare, declare_quietly};
+use super::{Backoff, declare, declare_quietly};
 use crate::message::{Naming, well_formed};
 
 /// RabbitMQ 4.0 can lose bindings that are created while it cleans up an old connection, so they
@@ -46,7 +46,6 @@ impl BroadcastListener {
         topology: Topology,
         queue: &str,
     ) -> Result<Self> {
-        Need::TemporaryQueues.check(transport.capabilities(), "discovery or configuration")?;
         // First, so that no loss is missed.
         let transport_events = transport.events();
         let (sender, events) = mpsc::channel(CAPACITY);

@@ -22,7 +22,7 @@ pub(crate) use self::{
     broadcast_listener::{BroadcastEvent, BroadcastListener},
     declare::{Declared, declare, declare_if_permitted, declare_or, declare_quietly},
     exchange_watch::ExchangeWatch,
-    need::Need,
+    need::{Need, naming_transport},
     outbox::{from_outbox, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,

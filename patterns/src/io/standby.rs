@@ -19,8 +19,8 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Whether standby queues are used. They are created during an outage, which a provisioned topology does not allow.
-pub(crate) const fn is_possible(broker: &Capabilities) -> bool {
-    broker.cluster && broker.topology && !broker.provisioned
+pub(crate) fn is_possible(broker: &Capabilities) -> bool {
+    broker.cluster && broker.topology && !broker.provisioned && super::Need::STANDBY.is_met(broker)
 }
 
 const SUFFIX: &str = ".postrider-standby";

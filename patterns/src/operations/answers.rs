@@ -6,7 +6,7 @@ use postrider_core::{Error, ErrorKind, Message, Publisher, PublisherOptions, Res
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    io::{BroadcastEvent, BroadcastListener},
+    io::{BroadcastEvent, BroadcastListener, Need},
     service::{
         ServiceSnapshot,
         remote::wire::{Link, Survey, decode},
@@ -73,11 +73,7 @@ pub(super) struct Surveyor {
 impl Surveyor {
     pub(super) async fn open(link: &Link) -> Result<Self> {
         let Link { transport, naming } = link;
-        if !transport.capabilities().topology {
-            let why = "a survey needs temporary queues, which this connection cannot declare; use RabbitMQ 4, \
-                       or RabbitMQ 3 over AMQP 0.9.1";
-            return Err(Error::new(ErrorKind::Unsupported, "survey", why));
-        }
+        Need::OPERATIONS.check(&**transport)?;
         let id = transport.env().new_id().to_string();
         let (queue, topology) = link.tool_topology(&id);
         let listener = BroadcastListener::start(transport, naming, topology, &queue).await?;

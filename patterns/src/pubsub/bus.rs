@@ -544,7 +544,7 @@ impl EventBusBuilder {
     ///
     /// Errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
-        Need::Bindings.warn(self.transport.capabilities(), "an event bus");
+        Need::bindings("an event bus").warn(&*self.transport);
         let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
         let exchange = naming.event_exchange();
         let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));

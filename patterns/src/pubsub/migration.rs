@@ -120,7 +120,7 @@ impl Migration {
     /// - [`ErrorKind::Mismatch`] if the old queue was declared by another program
     /// - the errors of the transport
     pub async fn run(self, transport: &Arc<dyn Transport>) -> Result<u64> {
-        Need::QueueCounts.check(transport.capabilities(), "a migration")?;
+        Need::MIGRATION.check(&**transport)?;
         let naming = &Defaults::of(transport).naming;
         let wanted = self.partitions.map(|it| Partitions::new(naming, &self.queue, it));
         let wanted = wanted.transpose()?;
@@ -346,7 +346,7 @@ impl Mover<'_> {
             if refills == MAX_REFILLS {
                 self.check_no_direct_messages()?;
                 let why = "the queue still receives events, through a binding that is not among the \
-                           keys; find it with `rabbitmqctl list_bindings`, remove it, and migrate again";
+                           keys; remove it with the broker's tools, and migrate again";
                 return Err(
                     Error::new(ErrorKind::Conflict, "migrate", why).with_context("queue", queue)
                 );

@@ -44,7 +44,7 @@ impl EventTap {
     /// Those of [`Transport::declare`] and [`Transport::consumer`]; [`NotFound`](postrider_core::ErrorKind::NotFound) if
     /// no program has declared the exchange of the events.
     pub async fn open(transport: &Arc<dyn Transport>, patterns: &[&str]) -> Result<Self> {
-        Need::Bindings.check(transport.capabilities(), "a tap of events")?;
+        Need::EVENT_TAP.check(&**transport)?;
         let (naming, env) = (Defaults::of(transport).naming, transport.env());
         let name = || naming.ephemeral_subscription_queue("tap", &env.new_id().to_string());
         let (queue, overflow) = (name(), name());

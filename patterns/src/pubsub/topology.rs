@@ -72,7 +72,8 @@ impl SubscriptionQueues {
         naming: &Naming,
         mut migration: Migration,
     ) -> Result<()> {
-        if !transport.capabilities().topology {
+        // Then it has never had partitions.
+        if !Need::ORDERED_SUBSCRIPTION.is_met(transport.capabilities()) {
             return Ok(());
         }
         let why = match &self.partitions {
@@ -176,15 +177,16 @@ pub(super) fn check(subscription: &Subscription, transport: &Arc<dyn Transport>)
     subscription.middleware.inside(&Defaults::of(transport).middleware).check("subscribe")?;
     let capabilities = transport.capabilities();
     if subscription.partitions.is_some() {
-        Need::QueueCounts.check(capabilities, "an ordered subscription")?;
+        Need::ORDERED_SUBSCRIPTION.check(&**transport)?;
     }
     match subscription.kind {
         Kind::Durable { .. } => {
-            subscription.retry.check_bindings(capabilities, "a subscription")?;
+            Need::SUBSCRIPTION.check(&**transport)?;
+            subscription.retry.check_bindings(&**transport, "a subscription")?;
             RetryMode::check(&subscription.retry, subscription.delivery_limit, capabilities)
         }
         Kind::Ephemeral { .. } => {
-            Need::TemporaryQueues.check(capabilities, "an ephemeral subscription")?;
+            Need::EPHEMERAL_SUBSCRIPTION.check(&**transport)?;
             subscription.retry.check_factor()
         }
     }

@@ -1,8 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use postrider_core::{
-    Capabilities, Error, ErrorKind, Message, PublisherOptions, Result, Transport,
-};
+use postrider_core::{Error, ErrorKind, Message, PublisherOptions, Result, Transport};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -18,7 +16,7 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, RetryMode},
     error::HandlerError,
-    io::SentRoutes,
+    io::{Need, SentRoutes},
     message::headers,
     middleware::Defaults,
     telemetry::System,
@@ -199,12 +197,12 @@ impl Aggregator {
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         let transport = &self.input.overrides.on(transport);
-        let input = self.checked(transport.capabilities())?;
+        let input = self.checked(&**transport)?;
         let held = self.timeout.saturating_add(input.retry.max_total_delay());
         Ok(input.plan(true, transport).held(held))
     }
 
-    fn checked(&self, capabilities: &Capabilities) -> Result<InputQueues> {
+    fn checked(&self, transport: &dyn Transport) -> Result<InputQueues> {
         // One message more than the maximum can arrive before the oldest group ends.
         let prefetch = u16::try_from(self.bounds.parts).ok().and_then(|parts| parts.checked_add(1));
         let bounds = self.bounds;
@@ -230,7 +228,8 @@ impl Aggregator {
             return Err(Error::new(ErrorKind::Invalid, "start", why));
         }
         let input = self.input.clone().concurrency(prefetch.into()).prefetch(prefetch);
-        input.check(capabilities)?;
+        Need::AGGREGATOR.check(transport)?;
+        input.check(transport)?;
         self.by.check()?;
         self.to.check()?;
         Ok(input)
@@ -244,7 +243,7 @@ impl Aggregator {
     /// [`Worker::start`](crate::Worker::start).
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Flow> {
         let transport = &self.input.overrides.on(transport);
-        self.input = self.checked(transport.capabilities())?;
+        self.input = self.checked(&**transport)?;
         let bounds = self.bounds;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let counters = Arc::new(FlowCounters::default());

@@ -11,7 +11,7 @@ use crate::{
         Runner, Running, Settings,
     },
     deprecated::Overrides,
-    io::declare,
+    io::{Need, declare},
     message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
 };
@@ -131,10 +131,11 @@ impl InputQueues {
         HandlerRunner::new(self.retry.clone(), transport.env().clone(), retry_mode, None)
     }
 
-    pub(super) fn check(&self, capabilities: &Capabilities) -> Result<()> {
+    pub(super) fn check(&self, transport: &dyn Transport) -> Result<()> {
         self.settings.check()?;
-        self.retry.check_bindings(capabilities, "routing")?;
-        RetryMode::check(&self.retry, self.delivery_limit, capabilities)?;
+        Need::ROUTING.check(transport)?;
+        self.retry.check_bindings(transport, "routing")?;
+        RetryMode::check(&self.retry, self.delivery_limit, transport.capabilities())?;
         let mut names = self.queues.clone();
         names.sort_unstable();
         names.dedup();

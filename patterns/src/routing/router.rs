@@ -1,9 +1,7 @@
 use std::{fmt, sync::Arc};
 
 use futures_util::FutureExt;
-use postrider_core::{
-    Address, Capabilities, Error, ErrorKind, PublisherOptions, Result, Transport,
-};
+use postrider_core::{Address, Error, ErrorKind, PublisherOptions, Result, Transport};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 
 use super::{
@@ -155,7 +153,7 @@ impl Router {
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
-        self.check(&defaults, transport.capabilities())?;
+        self.check(&defaults, &**transport)?;
         let stores = self.middleware.stores(&defaults.middleware);
         let mut plan = self.input.plan(false, transport).using(stores);
         if let Some(service) = &self.service {
@@ -177,7 +175,7 @@ impl Router {
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Flow> {
         let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
-        self.check(&defaults, transport.capabilities())?;
+        self.check(&defaults, &**transport)?;
         let Self {
             input,
             table,
@@ -248,8 +246,8 @@ impl Router {
         Ok(flow)
     }
 
-    fn check(&self, defaults: &Defaults, capabilities: &Capabilities) -> Result<()> {
-        self.input.check(capabilities)?;
+    fn check(&self, defaults: &Defaults, transport: &dyn Transport) -> Result<()> {
+        self.input.check(transport)?;
         self.middleware.inside(&defaults.middleware).check("start")?;
         self.table.check()?;
         if let Some(address) = &self.tap {

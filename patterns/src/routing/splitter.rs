@@ -1,8 +1,7 @@
 use std::{fmt, sync::Arc};
 
 use postrider_core::{
-    Capabilities, DeliveryInfo, Env, Envelope, Headers, Message, PublisherOptions, Result,
-    Transport,
+    DeliveryInfo, Env, Envelope, Headers, Message, PublisherOptions, Result, Transport,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -111,12 +110,12 @@ impl Splitter {
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
-        self.check(&defaults, transport.capabilities())?;
+        self.check(&defaults, &**transport)?;
         Ok(self.input.plan(false, transport).using(self.middleware.stores(&defaults.middleware)))
     }
 
-    fn check(&self, defaults: &Defaults, capabilities: &Capabilities) -> Result<()> {
-        self.input.check(capabilities)?;
+    fn check(&self, defaults: &Defaults, transport: &dyn Transport) -> Result<()> {
+        self.input.check(transport)?;
         self.middleware.inside(&defaults.middleware).check("start")?;
         self.list.as_ref().map_or(Ok(()), Field::check)?;
         self.to.check()
@@ -131,7 +130,7 @@ impl Splitter {
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Flow> {
         let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
-        self.check(&defaults, transport.capabilities())?;
+        self.check(&defaults, &**transport)?;
         let Self { input, split, to, max_parts, middleware, .. } = self;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let counters = Arc::new(FlowCounters::default());

@@ -49,7 +49,9 @@ impl Scheduler {
     fn check(&self, transport: &Arc<dyn Transport>) -> Result<Vec<Checked>> {
         let mut names = HashSet::new();
         let check = |schedule: &Schedule| {
-            let checked = schedule.check(transport.capabilities())?;
+            let checked = schedule
+                .check(transport.capabilities())
+                .map_err(|error| crate::io::naming_transport(error, transport.as_ref()))?;
             if names.insert(checked.name.clone()) {
                 return Ok(checked);
             }

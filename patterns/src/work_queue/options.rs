@@ -136,7 +136,7 @@ impl SubmitOptions {
         {
             return refuse(
                 ErrorKind::Unsupported,
-                "this broker cannot delay messages; submit the task later",
+                "this broker cannot delay messages (capability `delayed_publish`); submit the task later",
             );
         }
         if self.unique.as_ref().is_some_and(|key| key.len() > MAX_KEY_BYTES) {
@@ -149,7 +149,7 @@ impl SubmitOptions {
             (None, _) => Ok(()),
             (Some(_), 0) => refuse(
                 ErrorKind::Unsupported,
-                "this broker has no priorities; submit the task without a priority",
+                "this broker has no priorities (capability `priority_levels`); submit the task without a priority",
             ),
             (Some(priority), levels) if priority > MAX_PRIORITY.max(levels - 1) => {
                 let highest = MAX_PRIORITY.max(levels - 1);

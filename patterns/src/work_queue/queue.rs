@@ -6,8 +6,8 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Envelope, ErrorKind, Message, PublisherOptions, Queue, Result, Topology, Transport,
-    Verdict,
+    Address, Capability, Envelope, ErrorKind, Message, PublisherOptions, Queue, Result, Topology,
+    Transport, Verdict,
 };
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ use super::{DEFAULT_PRIORITY, SubmitOptions, Task, Tasks, stored, tracker::Track
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
-    io::{SentRoutes, declare_quietly, to_outbox},
+    io::{Need, SentRoutes, declare_quietly, naming_transport, to_outbox},
     message::{
         MessageId, Naming, RouteKind, dead_letter_topology, dead_lettering_queue, headers,
         random_id, status_queue,
@@ -225,7 +225,7 @@ impl Inner {
         }
         let queue = self.naming.task_queue(name);
         let capabilities = self.transport.capabilities();
-        let lacks_worker = if capabilities.topology {
+        let lacks_worker = if capabilities.has(Capability::QueueCounts) {
             match self.transport.queue_info(&queue).await {
                 // The permission to publish does not cover the queue. A missing one makes tasks unroutable.
                 Err(error)
@@ -241,6 +241,11 @@ impl Inner {
                     true
                 }
             }
+        } else if capabilities.topology {
+            // An existing queue with other limits is adopted.
+            let topology = task_topology(&self.naming, &queue, QueueLimits::default());
+            declare_quietly(&*self.transport, &self.naming, &topology).await?;
+            false
         } else {
             // This only checks that the queue exists. Its consumers are unknown.
             let topology = Topology::new().queue(Queue::durable(queue.clone()));
@@ -310,7 +315,9 @@ impl Inner {
         params: &P,
         options: &SubmitOptions,
     ) -> Result<(MessageId, Envelope), PublishError> {
-        options.check(self.transport.capabilities())?;
+        options
+            .check(self.transport.capabilities())
+            .map_err(|error| naming_transport(error, &*self.transport))?;
         let env = self.transport.env();
         let (id, now) = (id.unwrap_or_else(|| random_id(env).to_string()), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
@@ -331,7 +338,7 @@ impl Inner {
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
             // Workers without a store, also those of earlier releases, report there.
-            let has_status_queue = self.transport.capabilities().topology;
+            let has_status_queue = Need::TASK_NOTICES.is_met(self.transport.capabilities());
             message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }
         match &options.cause {
@@ -396,8 +403,9 @@ impl WorkQueueBuilder {
     ///
     /// # Errors
     ///
-    /// Errors of [`Transport::publisher`].
+    /// [`ErrorKind::Unsupported`] if the transport lacks a capability, and errors of [`Transport::publisher`].
     pub async fn connect(self) -> Result<WorkQueue> {
+        Need::WORK_QUEUE.check(&*self.transport)?;
         let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
         let options = PublisherOptions::default();
         let publisher = self.transport.publisher(options).await?;

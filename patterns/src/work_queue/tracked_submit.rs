@@ -99,7 +99,7 @@ impl WorkQueue {
             ErrorKind::NotFound => Ok(()),
             _ => Err(error),
         });
-        Need::TemporaryQueues.check(transport.capabilities(), "cancelling a task")?;
+        Need::CANCELLING.check(&**transport)?;
         // Publishing to a missing exchange would be an error.
         declare(&**transport, &self.inner.naming, &cancellation::exchange(exchange)).await?;
         let cancel = cancellation::cancel(exchange.to_owned(), id.as_str().to_owned());
@@ -122,7 +122,7 @@ impl Inner {
             return Ok(Arc::clone(open));
         }
         let Self { transport, publisher, naming, .. } = self;
-        Need::TemporaryQueues.check(transport.capabilities(), "tracking a task")?;
+        Need::TRACKING.check(&**transport)?;
         let opening =
             Tracker::open(transport, &publisher.inner, naming, self.limits, self.max_handles);
         let open = Arc::new(opening.await?);

@@ -30,7 +30,7 @@ use crate::{
     deprecated::Overrides,
     error::HandlerError,
     idempotency::{IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
-    io::{BackgroundPublisher, declare, declare_if_permitted},
+    io::{BackgroundPublisher, Need, declare, declare_if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
     store::{Store, Tenant},
@@ -252,7 +252,7 @@ impl Worker {
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         let transport = &self.overrides.on(transport);
         let (defaults, capabilities) = (Defaults::of(transport), transport.capabilities());
-        self.check(&defaults, capabilities)?;
+        self.check(&defaults, &**transport)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID, capabilities);
         let queue = defaults.naming.task_queue(&self.queue);
         let address = Address::queue(queue.clone());
@@ -270,18 +270,17 @@ impl Worker {
 
     fn topology(&self, naming: &Naming, id: &str, capabilities: &Capabilities) -> Topology {
         let queue = naming.task_queue(&self.queue);
-        let tasks = task_topology(naming, &queue, self.queue_limits);
-        if capabilities.topology {
-            let notices = self.store.as_ref().map(|_| stored::topology(naming, &queue));
-            tasks
-                .and(cancellation::topology(naming, &self.queue, id))
-                .and(notices.unwrap_or_default())
-        } else {
-            tasks
+        let mut topology = task_topology(naming, &queue, self.queue_limits);
+        if Need::CANCELLING.is_met(capabilities) {
+            topology = topology.and(cancellation::topology(naming, &self.queue, id));
         }
+        if self.store.is_some() && Need::TASK_NOTICES.is_met(capabilities) {
+            topology = topology.and(stored::topology(naming, &queue));
+        }
+        topology
     }
 
-    fn check(&self, defaults: &Defaults, capabilities: &Capabilities) -> Result<()> {
+    fn check(&self, defaults: &Defaults, transport: &dyn Transport) -> Result<()> {
         let mut problems = self.problems.clone();
         let task_types: Vec<_> = self.handlers.keys().copied().collect();
         problems.extend(self.rules.problems(&task_types, self.store.as_ref()));
@@ -296,7 +295,8 @@ impl Worker {
         }
         self.settings.check()?;
         self.middleware.inside(&defaults.middleware).check("start")?;
-        RetryMode::check(&self.retry, self.queue_limits.delivery_limit, capabilities)
+        Need::WORKER.check(transport)?;
+        RetryMode::check(&self.retry, self.queue_limits.delivery_limit, transport.capabilities())
     }
 
     /// Declares the queue and starts to handle its tasks. Cancellation safe.
@@ -306,14 +306,15 @@ impl Worker {
     /// - [`ErrorKind::Invalid`] for a worker without handlers, a task type with two handlers or another queue, a
     ///   middleware that was added twice but [must not be](crate::Middleware::resource_id), or options out of
     ///   range.
-    /// - [`ErrorKind::Unsupported`] if the broker does not support the retry policy or the consumer timeout.
+    /// - [`ErrorKind::Unsupported`] if the transport lacks a capability, or does not support the retry policy or the
+    ///   consumer timeout.
     /// - [`ErrorKind::Mismatch`] if the queue exists as a stream. Other existing queues are adopted.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let transport = &self.overrides.on(transport);
         let capabilities = transport.capabilities();
         let defaults = Defaults::of(transport);
-        self.check(&defaults, capabilities)?;
+        self.check(&defaults, &**transport)?;
         let Defaults { naming, limits, middleware, .. } = &defaults;
         let queue = naming.task_queue(&self.queue);
         let id = transport.env().new_id().to_string();
@@ -321,7 +322,7 @@ impl Worker {
         let declared = declare(&**transport, naming, &tasks).await?;
         self.settings = self.settings.on_queue((&declared, &queue), &self.retry, capabilities);
         let control = cancellation::topology(naming, &self.queue, &id);
-        let is_cancellable = capabilities.topology
+        let is_cancellable = Need::CANCELLING.is_met(capabilities)
             && declare_if_permitted(&**transport, naming, &control, "cancelling tasks").await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let env = transport.env().clone();

@@ -1,14 +1,16 @@
-use postrider_core::{ConsumerOptions, ErrorKind, Queue, Topology, Verdict};
+use postrider_core::{
+    Capability::QueueCounts, ConsumerOptions, ErrorKind, Queue, Topology, Verdict,
+};
 
 use super::{
-    Behaviour,
+    Behaviour, all_needing,
     need::TOPOLOGY,
     support::{cancelled, message_to, numbers},
 };
 use crate::{TestContext, context::expect_error};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(rejects_empty_queue_name, TOPOLOGY),
         Behaviour::new(reports_message_and_consumer_counts, TOPOLOGY),
         Behaviour::new(reports_no_info_for_missing_queue, TOPOLOGY),
@@ -17,7 +19,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(ends_consumers_of_deleted_queue, TOPOLOGY),
         Behaviour::new(reports_publishes_to_deleted_queue_as_unroutable, TOPOLOGY),
         Behaviour::new(ignores_settlements_of_deleted_queue, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 fn only(queue: &str) -> Topology {

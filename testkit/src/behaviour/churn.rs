@@ -1,24 +1,29 @@
 use std::{task::Poll, time::Duration};
 
 use futures_util::future;
-use postrider_core::{ConsumerOptions, PublisherExt, Queue, Topology};
+use postrider_core::{
+    Capability::{QueueCounts, SingleActiveConsumers, TemporaryQueues},
+    ConsumerOptions, PublisherExt, Queue, Topology,
+};
 
 use super::{
-    Behaviour,
+    Behaviour, all_needing,
     need::TOPOLOGY,
     support::{message_to, numbers, publisher_on},
 };
 use crate::{TestContext, context::assert_never_lost};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(releases_closed_consumers_and_publishers, TOPOLOGY),
         Behaviour::new(cancelled_creation_of_a_consumer_holds_nothing, TOPOLOGY),
         Behaviour::new(replacing_a_consumer_keeps_the_order, TOPOLOGY),
-        Behaviour::new(stopped_single_active_consumer_releases_in_order, TOPOLOGY),
-        Behaviour::new(deletes_unused_auto_delete_queues, TOPOLOGY),
-        Behaviour::new(releases_closed_connections, TOPOLOGY),
-    ]
+        Behaviour::new(stopped_single_active_consumer_releases_in_order, TOPOLOGY)
+            .needing(&[SingleActiveConsumers]),
+        Behaviour::new(deletes_unused_auto_delete_queues, TOPOLOGY).needing(&[TemporaryQueues]),
+        Behaviour::new(releases_closed_connections, TOPOLOGY).needing(&[TemporaryQueues]),
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn releases_closed_consumers_and_publishers(ctx: TestContext) {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use postrider_core::{
-    ConnectionState, ConsumerOptions, Delivery, ErrorKind, PublisherOptions, Queue, Topology,
-    Verdict,
+    Capability::QueueCounts, ConnectionState, ConsumerOptions, Delivery, ErrorKind,
+    PublisherOptions, Queue, Topology, Verdict,
 };
 use tokio::time;
 
 use super::{
-    Behaviour,
+    Behaviour, all_needing,
     need::TOPOLOGY,
     support::{message_to, numbers, publisher_on, sort_numerically},
 };
@@ -19,7 +19,7 @@ use crate::{
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(close_waits_for_unacked_deliveries, TOPOLOGY),
         Behaviour::new(close_times_out_with_unacked_deliveries, TOPOLOGY),
         Behaviour::new(close_waits_for_confirms, TOPOLOGY),
@@ -31,7 +31,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(second_close_returns_immediately, TOPOLOGY),
         Behaviour::new(dropped_consumer_requeues_prefetched_messages, TOPOLOGY),
         Behaviour::new(ignores_settlements_after_close, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 const DEADLINE: Duration = Duration::from_secs(15);

@@ -2,8 +2,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future};
 use postrider_core::{
-    Address, Binding, Confirm, Envelope, Exchange, Message, Overflow, Publisher, PublisherOptions,
-    Queue, Topology, Verdict,
+    Address, Binding,
+    Capability::{LengthLimits, QueueCounts},
+    Confirm, Envelope, Exchange, Message, Overflow, Publisher, PublisherOptions, Queue, Topology,
+    Verdict,
 };
 use tokio::time;
 
@@ -16,17 +18,21 @@ use crate::{TestContext, harness::Fault};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
-        Behaviour::new(matches_confirms_to_messages, TOPOLOGY),
-        Behaviour::new(matches_confirms_to_concurrent_senders, TOPOLOGY),
-        Behaviour::new(reports_rejection_by_one_of_several_queues, TOPOLOGY),
+        Behaviour::new(matches_confirms_to_messages, TOPOLOGY)
+            .needing(&[QueueCounts, LengthLimits]),
+        Behaviour::new(matches_confirms_to_concurrent_senders, TOPOLOGY)
+            .needing(&[QueueCounts, LengthLimits]),
+        Behaviour::new(reports_rejection_by_one_of_several_queues, TOPOLOGY)
+            .needing(&[QueueCounts, LengthLimits]),
         Behaviour::new(
             reports_unconfirmed_messages_as_unknown_after_connection_loss,
             &[Need::Topology, Need::Fault(Fault::HeldConfirms), Need::Fault(Fault::ConnectionLoss)],
-        ),
+        )
+        .needing(&[LengthLimits]),
         Behaviour::new(applies_timeout_to_first_publish, HELD_CONFIRMS),
         Behaviour::new(reports_unconfirmed_message_as_unknown_after_timeout, HELD_CONFIRMS),
-        Behaviour::new(send_waits_while_window_is_full, HELD_CONFIRMS),
-        Behaviour::new(flush_waits_for_delayed_confirms, HELD_CONFIRMS),
+        Behaviour::new(send_waits_while_window_is_full, HELD_CONFIRMS).needing(&[LengthLimits]),
+        Behaviour::new(flush_waits_for_delayed_confirms, HELD_CONFIRMS).needing(&[LengthLimits]),
         Behaviour::new(confirm_can_be_awaited_after_cancelled_wait, HELD_CONFIRMS),
     ]
 }

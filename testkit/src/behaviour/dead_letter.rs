@@ -2,17 +2,18 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{
-    Address, Binding, DeadLetter, Delivery, Envelope, Exchange, HeaderValue, Message, Queue,
-    Topology,
+    Address, Binding,
+    Capability::{DeadLettering, QueueCounts},
+    DeadLetter, Delivery, Envelope, Exchange, HeaderValue, Message, Queue, Topology,
 };
 use tokio::time;
 
-use super::{Behaviour, Need, need::TOPOLOGY, support::dead_letters_to};
+use super::{Behaviour, Need, all_needing, need::TOPOLOGY, support::dead_letters_to};
 use crate::{TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
-        Behaviour::new(dead_letters_rejected_messages, TOPOLOGY),
+    let behaviours = vec![
+        Behaviour::new(dead_letters_rejected_messages, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(dead_letter_has_reject_reason, &[Need::Topology, Need::RejectReason]),
         Behaviour::new(dead_letter_keeps_body_and_properties, TOPOLOGY),
         Behaviour::new(dead_letter_keeps_routing_key, TOPOLOGY),
@@ -20,10 +21,14 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(dead_letter_exchange_routes_to_all_bound_queues, TOPOLOGY),
         Behaviour::new(lists_latest_death_first, TOPOLOGY),
         Behaviour::new(counts_repeated_deaths, TOPOLOGY),
-        Behaviour::new(drops_expired_message_in_dead_letter_cycle, TOPOLOGY),
-        Behaviour::new(drops_rejected_message_in_dead_letter_cycle, TOPOLOGY),
-        Behaviour::new(drops_message_if_dead_letter_exchange_is_missing, TOPOLOGY),
-    ]
+        Behaviour::new(drops_expired_message_in_dead_letter_cycle, TOPOLOGY)
+            .needing(&[QueueCounts]),
+        Behaviour::new(drops_rejected_message_in_dead_letter_cycle, TOPOLOGY)
+            .needing(&[QueueCounts]),
+        Behaviour::new(drops_message_if_dead_letter_exchange_is_missing, TOPOLOGY)
+            .needing(&[QueueCounts]),
+    ];
+    all_needing(&[DeadLettering], behaviours)
 }
 
 #[derive(Debug)]

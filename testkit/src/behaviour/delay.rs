@@ -1,6 +1,6 @@
 use std::{mem, time::Duration};
 
-use postrider_core::{Address, Envelope, Exchange, Message, Verdict};
+use postrider_core::{Address, Capability::QueueCounts, Envelope, Exchange, Message, Verdict};
 
 use super::{Behaviour, Need, support::message_to};
 use crate::{TestContext, context::text};
@@ -8,7 +8,7 @@ use crate::{TestContext, context::text};
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const NEEDS: &[Need] = &[Need::Topology, Need::DelayedPublish];
     vec![
-        Behaviour::new(delivers_delayed_message_on_time, NEEDS),
+        Behaviour::new(delivers_delayed_message_on_time, NEEDS).needing(&[QueueCounts]),
         Behaviour::new(delivers_in_order_of_delay, NEEDS),
         Behaviour::new(routes_delayed_message_by_exchange, NEEDS),
         Behaviour::new(rejects_delayed_message_to_missing_exchange, NEEDS),

@@ -3,30 +3,38 @@
 use std::time::Duration;
 
 use futures_util::future;
-use postrider_core::Queue;
+use postrider_core::{
+    Capability::{DeadLettering, QueueCounts},
+    Queue,
+};
 
-use super::{Behaviour, Need, dead_letter::assert_dead_letter, support::dead_letters_to};
+use super::{
+    Behaviour, Need, all_needing, dead_letter::assert_dead_letter, support::dead_letters_to,
+};
 use crate::{TestContext, context::text, harness::Fault};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const NEEDS: &[Need] = &[Need::Topology, Need::DeliveryLimit];
-    vec![
-        Behaviour::new(limit_allows_one_more_delivery, NEEDS),
-        Behaviour::new(limit_zero_allows_one_delivery, NEEDS),
+    let behaviours = vec![
+        Behaviour::new(limit_allows_one_more_delivery, NEEDS).needing(&[DeadLettering]),
+        Behaviour::new(limit_zero_allows_one_delivery, NEEDS).needing(&[DeadLettering]),
         Behaviour::new(drops_message_at_limit_without_dead_letter_queue, NEEDS),
         Behaviour::new(
             limit_counts_delayed_retries,
             &[Need::Topology, Need::DeliveryLimit, Need::DelayedRetry],
-        ),
+        )
+        .needing(&[DeadLettering]),
         Behaviour::new(
             limit_does_not_count_releases,
             &[Need::Topology, Need::DeliveryLimit, Need::UncountedRelease],
-        ),
+        )
+        .needing(&[DeadLettering]),
         Behaviour::new(redelivers_indefinitely_without_limit, NEEDS),
         Behaviour::new(
             limit_counts_deliveries_lost_with_connection,
             &[Need::Topology, Need::DeliveryLimit, Need::Fault(Fault::ConnectionLoss)],
-        ),
+        )
+        .needing(&[DeadLettering]),
         Behaviour::new(
             lost_connection_counts_once_with_two_consumers,
             &[
@@ -35,8 +43,10 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
                 Need::ExactAttempts,
                 Need::Fault(Fault::ConnectionLoss),
             ],
-        ),
-    ]
+        )
+        .needing(&[DeadLettering]),
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn limited(ctx: &TestContext, limit: u32) -> (String, String) {

@@ -1,9 +1,14 @@
 use std::time::Duration;
 
-use postrider_core::{ConsumerOptions, ErrorKind, PublisherExt, Queue, Topology};
+use postrider_core::{
+    Capability::{
+        DeadLettering, LengthLimits, QueueCounts, SingleActiveConsumers, TemporaryQueues,
+    },
+    ConsumerOptions, ErrorKind, PublisherExt, Queue, Topology,
+};
 
 use super::{
-    Behaviour, Need,
+    Behaviour, Need, all_needing,
     need::TOPOLOGY,
     support::{dead_letters_to, message_to, publisher_on},
 };
@@ -11,17 +16,28 @@ use crate::{TestContext, context::expect_error};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const CONSUMERS: &[Need] = &[Need::Topology, Need::ExclusiveConsumers];
-    vec![
-        Behaviour::new(locks_exclusive_queue_to_its_connection, TOPOLOGY),
-        Behaviour::new(exclusive_queue_accepts_publishes_of_other_connections, TOPOLOGY),
-        Behaviour::new(deletes_exclusive_queue_with_its_connection, TOPOLOGY),
+    let behaviours = vec![
+        Behaviour::new(locks_exclusive_queue_to_its_connection, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(exclusive_queue_accepts_publishes_of_other_connections, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(deletes_exclusive_queue_with_its_connection, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
         Behaviour::new(rejects_consumers_beside_exclusive_consumer, CONSUMERS),
         Behaviour::new(rejects_exclusive_consumer_on_queue_in_use, CONSUMERS),
-        Behaviour::new(rejects_exclusive_consumer_on_single_active_consumer_queue, CONSUMERS),
-        Behaviour::new(deletes_auto_delete_queue_with_its_last_consumer, TOPOLOGY),
-        Behaviour::new(auto_delete_drops_requeued_messages, TOPOLOGY),
-        Behaviour::new(keeps_auto_delete_queue_until_first_consumer, TOPOLOGY),
-    ]
+        Behaviour::new(rejects_exclusive_consumer_on_single_active_consumer_queue, CONSUMERS)
+            .needing(&[SingleActiveConsumers]),
+        Behaviour::new(deletes_auto_delete_queue_with_its_last_consumer, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(auto_delete_drops_requeued_messages, TOPOLOGY).needing(&[
+            TemporaryQueues,
+            DeadLettering,
+            LengthLimits,
+        ]),
+        Behaviour::new(keeps_auto_delete_queue_until_first_consumer, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn locks_exclusive_queue_to_its_connection(ctx: TestContext) {

@@ -1,24 +1,32 @@
 use std::time::Duration;
 
-use postrider_core::{Message, Queue};
+use postrider_core::{
+    Capability::{DeadLettering, QueueCounts},
+    Message, Queue,
+};
 use tokio::time;
 
-use super::{Behaviour, dead_letter::assert_dead_letter, need::TOPOLOGY, support::dead_letters_to};
+use super::{
+    Behaviour, all_needing, dead_letter::assert_dead_letter, need::TOPOLOGY,
+    support::dead_letters_to,
+};
 use crate::{TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
-        Behaviour::new(expires_message_after_its_ttl, TOPOLOGY),
-        Behaviour::new(expires_message_after_ttl_of_queue, TOPOLOGY),
-        Behaviour::new(applies_lower_ttl_of_message_and_queue, TOPOLOGY),
-        Behaviour::new(removes_ttl_from_dead_letter, TOPOLOGY),
+    let behaviours = vec![
+        Behaviour::new(expires_message_after_its_ttl, TOPOLOGY).needing(&[DeadLettering]),
+        Behaviour::new(expires_message_after_ttl_of_queue, TOPOLOGY).needing(&[DeadLettering]),
+        Behaviour::new(applies_lower_ttl_of_message_and_queue, TOPOLOGY).needing(&[DeadLettering]),
+        Behaviour::new(removes_ttl_from_dead_letter, TOPOLOGY).needing(&[DeadLettering]),
         Behaviour::new(drops_expired_message_without_dead_letter_queue, TOPOLOGY),
         Behaviour::new(delivers_message_before_its_ttl_ends, TOPOLOGY),
-        Behaviour::new(does_not_expire_unacked_message, TOPOLOGY),
-        Behaviour::new(expires_message_with_zero_ttl_immediately, TOPOLOGY),
+        Behaviour::new(does_not_expire_unacked_message, TOPOLOGY).needing(&[DeadLettering]),
+        Behaviour::new(expires_message_with_zero_ttl_immediately, TOPOLOGY)
+            .needing(&[DeadLettering]),
         Behaviour::new(deletes_unused_queue, TOPOLOGY),
         Behaviour::new(keeps_queue_with_consumer, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 const TTL: Duration = Duration::from_millis(800);

@@ -1,9 +1,12 @@
 use std::ops::Range;
 
-use postrider_core::{Overflow, Queue, QueueKind, Verdict};
+use postrider_core::{
+    Capability::{DeadLettering, LengthLimits, QueueCounts},
+    Overflow, Queue, QueueKind, Verdict,
+};
 
 use super::{
-    Behaviour,
+    Behaviour, all_needing,
     dead_letter::assert_dead_letter,
     need::TOPOLOGY,
     support::{dead_letters_to, message_to, numbers},
@@ -11,14 +14,16 @@ use super::{
 use crate::{TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(drops_oldest_message_at_max_length, TOPOLOGY),
         Behaviour::new(drops_oldest_message_at_max_length_bytes, TOPOLOGY),
-        Behaviour::new(dead_letters_messages_dropped_at_max_length, TOPOLOGY),
+        Behaviour::new(dead_letters_messages_dropped_at_max_length, TOPOLOGY)
+            .needing(&[DeadLettering]),
         Behaviour::new(rejects_publishes_at_max_length, TOPOLOGY),
         Behaviour::new(rejects_publishes_at_max_length_bytes, TOPOLOGY),
         Behaviour::new(max_length_does_not_count_unacked_messages, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[QueueCounts, LengthLimits], behaviours)
 }
 
 async fn drops_oldest_message_at_max_length(ctx: TestContext) {

@@ -4,9 +4,9 @@
 
 use std::io;
 
-use postrider_core::Delivery;
+use postrider_core::{Capability::QueueCounts, Delivery};
 
-use super::{Behaviour, need::MALFORMED_MESSAGES};
+use super::{Behaviour, all_needing, need::MALFORMED_MESSAGES};
 use crate::{
     TestContext,
     context::{assert_never_lost, text},
@@ -14,7 +14,7 @@ use crate::{
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(delivers_message_id_that_is_not_utf8, MALFORMED_MESSAGES),
         Behaviour::new(delivers_correlation_id_that_is_not_utf8, MALFORMED_MESSAGES),
         Behaviour::new(delivers_type_that_is_not_utf8, MALFORMED_MESSAGES),
@@ -25,7 +25,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(delivers_headers_nested_2000_levels_deep, MALFORMED_MESSAGES),
         Behaviour::new(delivers_value_body_that_nests_in_its_first_frame, MALFORMED_MESSAGES),
         Behaviour::new(delivers_value_body_that_nests_after_its_first_frame, MALFORMED_MESSAGES),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 /// `café` in Latin-1.

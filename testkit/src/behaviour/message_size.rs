@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use postrider_core::{
-    Address, Envelope, ErrorKind, HeaderValue, MAX_HEADER_BYTES, Message, Queue, Verdict,
+    Address, Capability::DeadLettering, Envelope, ErrorKind, HeaderValue, MAX_HEADER_BYTES,
+    Message, Queue, Verdict,
 };
 
 use super::{
@@ -16,8 +17,9 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(delivers_empty_and_large_bodies, TOPOLOGY),
         Behaviour::new(delivers_bodies_around_frame_size, TOPOLOGY),
-        Behaviour::new(delivers_large_bodies_with_any_properties, TOPOLOGY),
-        Behaviour::new(delivers_headers_up_to_size_limit, TOPOLOGY),
+        Behaviour::new(delivers_large_bodies_with_any_properties, TOPOLOGY)
+            .needing(&[DeadLettering]),
+        Behaviour::new(delivers_headers_up_to_size_limit, TOPOLOGY).needing(&[DeadLettering]),
         Behaviour::new(rejects_body_over_size_limit, &[Need::Topology, Need::MaxMessageSize]),
     ]
 }

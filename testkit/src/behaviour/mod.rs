@@ -4,6 +4,7 @@
 //! `settlement::ack_removes_message`. Behaviours check the contract of `postrider-core` on any supported broker.
 
 mod admin;
+mod base;
 #[cfg(feature = "patterns")]
 pub(crate) mod calls;
 mod churn;
@@ -12,6 +13,7 @@ mod confirms;
 mod dead_letter;
 mod delay;
 mod delivery_limit;
+mod exceptions;
 mod exclusive;
 mod expiry;
 mod faults;
@@ -36,9 +38,11 @@ mod watermill;
 use std::{any, process::ExitCode, sync::Arc};
 
 use futures_util::future::LocalBoxFuture;
+use postrider_core::Capability;
 #[cfg(feature = "patterns")]
 use postrider_core::ReplyMode;
 
+pub(crate) use self::exceptions::Exceptions;
 #[doc(hidden)]
 pub use self::need::Need;
 use crate::{
@@ -50,11 +54,35 @@ use crate::{
 /// Runs the suite with the arguments of the command line, for a test target with `harness = false`.
 ///
 /// Behaviours that do not apply count as ignored, with the missing requirement. Fails if a broker cannot be
-/// reached, or if a transport lacks the capability `topology`, without which no behaviour applies.
-/// `--report-time` prints the duration of each test.
+/// reached. The behaviours in `base` apply to every transport; without the capability `topology`, they need
+/// [`TestBroker::create_queue`](crate::harness::TestBroker::create_queue). `--report-time` prints the duration of each test.
 #[must_use]
 pub fn main(harnesses: &[Arc<dyn BrokerHarness>]) -> ExitCode {
-    runner::main(harnesses)
+    runner::main(harnesses, None)
+}
+
+/// As [`main`], and compares the behaviours that do not apply with `list`, so that a lost capability or fault cannot skip
+/// tests unnoticed.
+///
+/// Each harness gets the test `matches_list_of_exceptions`, which prints the lines that are missing. Start with an empty
+/// file, and pass it with `include_str!`.
+///
+/// ```text
+/// # Sections name one or more harnesses. A harness can have several sections.
+/// [my-broker my-old-broker]
+/// unsupported: The broker has no direct replies.
+///     calls::direct::*
+///     replies::does_not_redeliver_direct_replies
+/// ```
+///
+/// | group | its behaviours |
+/// |---|---|
+/// | `unsupported` | must lack a capability or a fault |
+/// | `optional` | may lack a fault, which depends on the servers that run |
+/// | `skipped` | do not run, for the given reason |
+#[must_use]
+pub fn main_with_list(harnesses: &[Arc<dyn BrokerHarness>], list: &str) -> ExitCode {
+    runner::main(harnesses, Some(list))
 }
 
 #[doc(hidden)]
@@ -78,6 +106,12 @@ impl Behaviour {
             needs: needs.to_vec(),
             run: Arc::new(move |ctx| Box::pin(run(ctx))),
         }
+    }
+
+    /// Adds the parts of `topology` that it needs.
+    fn needing(mut self, capabilities: &[Capability]) -> Self {
+        self.needs.extend(capabilities.iter().copied().map(Need::Capability));
+        self
     }
 
     /// Returns the behaviour with direct replies, in a module `direct`.
@@ -119,9 +153,15 @@ impl Behaviour {
     }
 }
 
+/// Adds needs to all behaviours of a module.
+fn all_needing(capabilities: &[Capability], behaviours: Vec<Behaviour>) -> Vec<Behaviour> {
+    behaviours.into_iter().map(|behaviour| behaviour.needing(capabilities)).collect()
+}
+
 #[doc(hidden)]
 pub fn behaviours() -> Vec<Behaviour> {
     [
+        base::behaviours(),
         publishing::behaviours(),
         message_size::behaviours(),
         confirms::behaviours(),

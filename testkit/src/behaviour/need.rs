@@ -1,6 +1,6 @@
 use std::fmt;
 
-use postrider_core::{Capabilities, Delay, ReplyMode};
+use postrider_core::{Capabilities, Capability, Delay, ReplyMode};
 
 use crate::harness::Fault;
 
@@ -32,6 +32,8 @@ pub enum Need {
     RejectReason,
     DirectReplies,
     Fault(Fault),
+    /// A part of `Topology`.
+    Capability(Capability),
 }
 
 impl Need {
@@ -50,6 +52,7 @@ impl Need {
             Self::RejectReason => capabilities.reject_reason,
             Self::DirectReplies => capabilities.reply_mode == ReplyMode::Direct,
             Self::Fault(fault) => faults.contains(fault),
+            Self::Capability(capability) => capabilities.has(*capability),
         }
     }
 }
@@ -58,6 +61,7 @@ impl fmt::Display for Need {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fault(fault) => fault.fmt(f),
+            Self::Capability(capability) => write!(f, "{capability:?}"),
             capability => write!(f, "{capability:?}"),
         }
     }

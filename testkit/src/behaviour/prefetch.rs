@@ -1,15 +1,15 @@
-use postrider_core::{ConsumerOptions, Delivery};
+use postrider_core::{Capability::QueueCounts, ConsumerOptions, Delivery};
 use tokio::time;
 
 use super::{
-    Behaviour,
+    Behaviour, all_needing,
     need::TOPOLOGY,
     support::{numbers, sort_numerically},
 };
 use crate::{TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(prefetch_limits_unacked_deliveries, TOPOLOGY),
         Behaviour::new(every_settlement_frees_capacity, TOPOLOGY),
         Behaviour::new(settlement_in_other_task_wakes_consumer, TOPOLOGY),
@@ -18,7 +18,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(distributes_messages_among_idle_consumers, TOPOLOGY),
         Behaviour::new(distributes_messages_among_busy_consumers, TOPOLOGY),
         Behaviour::new(slow_consumer_does_not_block_others, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn prefetch_limits_unacked_deliveries(ctx: TestContext) {

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use postrider_core::{
-    Address, Binding, ConsumerOptions, Envelope, ErrorKind, Exchange, Message, PublisherExt,
-    PublisherOptions, Topology, Verdict,
+    Address, Binding, Capability::QueueCounts, ConsumerOptions, Envelope, ErrorKind, Exchange,
+    Message, PublisherExt, PublisherOptions, Topology, Verdict,
 };
 
 use super::{
@@ -24,7 +24,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(sends_nothing_of_invalid_batch, TOPOLOGY),
         Behaviour::new(rejects_zero_window_and_prefetch, TOPOLOGY),
         Behaviour::new(publisher_continues_after_publish_to_missing_exchange, TOPOLOGY),
-        Behaviour::new(missing_exchange_does_not_affect_other_messages, TOPOLOGY),
+        Behaviour::new(missing_exchange_does_not_affect_other_messages, TOPOLOGY)
+            .needing(&[QueueCounts]),
         Behaviour::new(rejects_publish_to_internal_exchange, TOPOLOGY),
         Behaviour::new(ignores_forged_publish_ids, TOPOLOGY),
         Behaviour::new(accepts_maximum_timeouts, TOPOLOGY),

@@ -1,8 +1,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use postrider_core::{
-    Address, Binding, ConnectionState, ConsumerOptions, Envelope, ErrorKind, Exchange, Message,
-    Publisher, PublisherExt, PublisherOptions, Queue, Topology, TransportEvent, Verdict,
+    Address, Binding,
+    Capability::{QueueCounts, TemporaryQueues},
+    ConnectionState, ConsumerOptions, Envelope, ErrorKind, Exchange, Message, Publisher,
+    PublisherExt, PublisherOptions, Queue, Topology, TransportEvent, Verdict,
 };
 use tokio::{task, time};
 
@@ -20,15 +22,22 @@ use crate::{
 pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(emits_events_on_connection_loss_and_recovery, CONNECTION_LOSS),
-        Behaviour::new(consumer_continues_after_connection_loss, CONNECTION_LOSS),
-        Behaviour::new(requeues_unacked_messages_on_connection_loss, CONNECTION_LOSS),
+        Behaviour::new(consumer_continues_after_connection_loss, CONNECTION_LOSS)
+            .needing(&[QueueCounts]),
+        Behaviour::new(requeues_unacked_messages_on_connection_loss, CONNECTION_LOSS)
+            .needing(&[QueueCounts]),
         Behaviour::new(publisher_continues_after_connection_loss, CONNECTION_LOSS),
-        Behaviour::new(restores_exclusive_queue_after_connection_loss, CONNECTION_LOSS),
-        Behaviour::new(recovers_from_rapid_connection_losses, CONNECTION_LOSS),
-        Behaviour::new(connection_loss_does_not_affect_other_connections, CONNECTION_LOSS),
+        Behaviour::new(restores_exclusive_queue_after_connection_loss, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(recovers_from_rapid_connection_losses, CONNECTION_LOSS)
+            .needing(&[QueueCounts]),
+        Behaviour::new(connection_loss_does_not_affect_other_connections, CONNECTION_LOSS)
+            .needing(&[QueueCounts]),
         Behaviour::new(accepted_messages_survive_connection_losses, CONNECTION_LOSS),
-        Behaviour::new(close_during_recovery_releases_connection, CONNECTION_LOSS),
-        Behaviour::new(restores_durable_topology_after_outage, OUTAGE),
+        Behaviour::new(close_during_recovery_releases_connection, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(restores_durable_topology_after_outage, OUTAGE)
+            .needing(&[TemporaryQueues, QueueCounts]),
         Behaviour::new(publish_waits_for_end_of_outage, OUTAGE),
         Behaviour::new(send_times_out_during_outage, OUTAGE),
         Behaviour::new(close_completes_during_outage, OUTAGE),

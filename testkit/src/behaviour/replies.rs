@@ -1,13 +1,15 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, Delivery, Envelope, ErrorKind, Message, Publisher, PublisherExt, Replies, ReplyMode,
+    Address,
+    Capability::{QueueCounts, TemporaryQueues},
+    Delivery, Envelope, ErrorKind, Message, Publisher, PublisherExt, Replies, ReplyMode,
     ReplyOptions, Transport, Verdict,
 };
 use tokio::time;
 
 use super::{
-    Behaviour, Need,
+    Behaviour, Need, all_needing,
     need::{CONNECTION_LOSS, NETWORK, TOPOLOGY},
     support::{numbers, publisher_on},
 };
@@ -22,7 +24,7 @@ const MODES: &[ReplyMode] =
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const DIRECT: &[Need] = &[Need::Topology, Need::DirectReplies];
-    vec![
+    let behaviours = vec![
         Behaviour::new(receives_replies_of_any_connection, TOPOLOGY),
         Behaviour::new(rejects_unsupported_reply_modes_and_zero_prefetch, TOPOLOGY),
         Behaviour::new(buffers_replies_up_to_prefetch, TOPOLOGY),
@@ -32,10 +34,11 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
             CONNECTION_LOSS,
         ),
         Behaviour::new(returns_reply_address_when_replies_can_be_routed, NETWORK),
-        Behaviour::new(detects_closed_requester, TOPOLOGY),
+        Behaviour::new(detects_closed_requester, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(close_waits_for_unacked_replies, TOPOLOGY),
         Behaviour::new(does_not_redeliver_direct_replies, DIRECT),
-    ]
+    ];
+    all_needing(&[TemporaryQueues], behaviours)
 }
 
 fn supported_modes(ctx: &TestContext) -> &'static [ReplyMode] {

@@ -2,19 +2,25 @@
 
 use std::time::Duration;
 
-use postrider_core::{Delivery, Queue};
+use postrider_core::{
+    Capability::{DeadLettering, QueueCounts},
+    Delivery, Queue,
+};
 
-use super::{Behaviour, Need, dead_letter::assert_dead_letter, support::dead_letters_to};
+use super::{
+    Behaviour, Need, all_needing, dead_letter::assert_dead_letter, support::dead_letters_to,
+};
 use crate::{TestConsumer, TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const NEEDS: &[Need] = &[Need::Topology, Need::DeliveryLimit, Need::DelayedRetry];
-    vec![
+    let behaviours = vec![
         Behaviour::new(retry_delay_grows_with_failures, NEEDS),
         Behaviour::new(retry_delay_applies_only_to_failed_messages, NEEDS),
         Behaviour::new(explicit_retry_delay_overrides_delay_of_queue, NEEDS),
-        Behaviour::new(dead_letters_last_failure_without_delay, NEEDS),
-    ]
+        Behaviour::new(dead_letters_last_failure_without_delay, NEEDS).needing(&[DeadLettering]),
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn declare(ctx: &TestContext, min: Duration, max: Duration) -> String {

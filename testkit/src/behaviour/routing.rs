@@ -1,7 +1,8 @@
 use futures_util::{StreamExt, stream};
 use postrider_core::{
-    Address, Binding, Envelope, Exchange, HeaderValue, Message, PublisherExt, Queue, Topology,
-    Verdict,
+    Address, Binding,
+    Capability::{HeadersExchanges, QueueCounts, TemporaryQueues},
+    Envelope, Exchange, HeaderValue, Message, PublisherExt, Queue, Topology, Verdict,
 };
 
 use super::{Behaviour, need::TOPOLOGY, support::message_to};
@@ -11,15 +12,17 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(default_exchange_routes_by_queue_name, TOPOLOGY),
         Behaviour::new(direct_exchange_routes_by_exact_key, TOPOLOGY),
-        Behaviour::new(topic_exchange_matches_patterns, TOPOLOGY),
-        Behaviour::new(fanout_exchange_copies_to_every_queue, TOPOLOGY),
-        Behaviour::new(headers_exchange_matches_all_or_any, TOPOLOGY),
-        Behaviour::new(headers_exchange_compares_types_and_x_headers, TOPOLOGY),
+        Behaviour::new(topic_exchange_matches_patterns, TOPOLOGY).needing(&[QueueCounts]),
+        Behaviour::new(fanout_exchange_copies_to_every_queue, TOPOLOGY).needing(&[QueueCounts]),
+        Behaviour::new(headers_exchange_matches_all_or_any, TOPOLOGY).needing(&[HeadersExchanges]),
+        Behaviour::new(headers_exchange_compares_types_and_x_headers, TOPOLOGY)
+            .needing(&[HeadersExchanges]),
         Behaviour::new(delivers_one_copy_for_several_matching_bindings, TOPOLOGY),
         Behaviour::new(alternate_exchange_receives_unroutable_messages, TOPOLOGY),
         Behaviour::new(routes_through_bound_exchanges, TOPOLOGY),
         Behaviour::new(routes_once_in_exchange_cycle, TOPOLOGY),
-        Behaviour::new(deletes_auto_delete_exchange_with_its_last_binding, TOPOLOGY),
+        Behaviour::new(deletes_auto_delete_exchange_with_its_last_binding, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
         Behaviour::new(delivery_has_exchange_and_routing_key, TOPOLOGY),
     ]
 }

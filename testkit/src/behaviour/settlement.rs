@@ -1,10 +1,10 @@
 use std::time::Duration;
 
-use postrider_core::{Delivery, Message, Queue, TransportEvent};
+use postrider_core::{Capability::QueueCounts, Delivery, Message, Queue, TransportEvent};
 use tokio::time;
 
 use super::{
-    Behaviour, Need,
+    Behaviour, Need, all_needing,
     need::{CONNECTION_LOSS, TOPOLOGY},
     support::{numbers, sort_numerically, stale},
 };
@@ -12,7 +12,7 @@ use crate::{TestConsumer, TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const DELAYED_RETRY: &[Need] = &[Need::Topology, Need::DelayedRetry];
-    vec![
+    let behaviours = vec![
         Behaviour::new(ack_removes_message, TOPOLOGY),
         Behaviour::new(acks_out_of_order_keep_unacked_messages, TOPOLOGY),
         Behaviour::new(release_requeues_at_original_position, TOPOLOGY),
@@ -29,7 +29,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(drops_rejected_message_without_dead_letter_queue, TOPOLOGY),
         Behaviour::new(requeues_dropped_delivery_and_emits_event, TOPOLOGY),
         Behaviour::new(reports_stale_settlements_after_connection_loss, CONNECTION_LOSS),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 fn assert_counts(delivery: &Delivery, attempt: u32, failures: u32) {

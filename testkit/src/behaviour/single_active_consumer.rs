@@ -1,16 +1,20 @@
 use std::time::Duration;
 
-use postrider_core::{Queue, Topology};
+use postrider_core::{
+    Capability::{QueueCounts, SingleActiveConsumers},
+    Queue, Topology,
+};
 
-use super::{Behaviour, need::TOPOLOGY, support::numbers};
+use super::{Behaviour, all_needing, need::TOPOLOGY, support::numbers};
 use crate::{TestContext, context::text};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(delivers_to_one_consumer_only, TOPOLOGY),
-        Behaviour::new(next_consumer_continues_in_order, TOPOLOGY),
+        Behaviour::new(next_consumer_continues_in_order, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(next_connection_continues_with_unacked_messages, TOPOLOGY),
-    ]
+    ];
+    all_needing(&[SingleActiveConsumers], behaviours)
 }
 
 fn queues(ctx: &TestContext) -> [Queue; 2] {

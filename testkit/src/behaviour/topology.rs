@@ -1,8 +1,11 @@
 use std::time::Duration;
 
 use postrider_core::{
-    Action, Address, Binding, DeadLetter, Entity, Envelope, ErrorKind, Exchange, Message, Overflow,
-    Queue, Topology, Verdict,
+    Action, Address, Binding,
+    Capability::{
+        DeadLettering, LengthLimits, QueueCounts, SingleActiveConsumers, TemporaryQueues,
+    },
+    DeadLetter, Entity, Envelope, ErrorKind, Exchange, Message, Overflow, Queue, Topology, Verdict,
 };
 
 use super::{Behaviour, need::TOPOLOGY};
@@ -10,19 +13,36 @@ use crate::{TestContext, context::expect_error};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
-        Behaviour::new(repeated_declaration_changes_nothing, TOPOLOGY),
-        Behaviour::new(reports_conflicting_argument_of_queue, TOPOLOGY),
-        Behaviour::new(rejects_making_existing_queue_exclusive, TOPOLOGY),
+        Behaviour::new(repeated_declaration_changes_nothing, TOPOLOGY)
+            .needing(&[DeadLettering, LengthLimits]),
+        Behaviour::new(reports_conflicting_argument_of_queue, TOPOLOGY).needing(&[
+            SingleActiveConsumers,
+            DeadLettering,
+            LengthLimits,
+        ]),
+        Behaviour::new(rejects_making_existing_queue_exclusive, TOPOLOGY)
+            .needing(&[TemporaryQueues]),
         Behaviour::new(reports_conflicting_argument_of_exchange, TOPOLOGY),
-        Behaviour::new(plan_lists_missing_entities_without_creating_them, TOPOLOGY),
-        Behaviour::new(plan_reports_conflicts, TOPOLOGY),
+        Behaviour::new(plan_lists_missing_entities_without_creating_them, TOPOLOGY).needing(&[
+            QueueCounts,
+            DeadLettering,
+            LengthLimits,
+        ]),
+        Behaviour::new(plan_reports_conflicts, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(rejects_reserved_and_invalid_names, TOPOLOGY),
-        Behaviour::new(rejects_unsupported_queues, TOPOLOGY),
+        Behaviour::new(rejects_unsupported_queues, TOPOLOGY)
+            .needing(&[TemporaryQueues, QueueCounts]),
         Behaviour::new(rejects_binding_with_missing_end, TOPOLOGY),
         Behaviour::new(rejects_binding_of_default_exchange, TOPOLOGY),
-        Behaviour::new(remove_is_idempotent, TOPOLOGY),
-        Behaviour::new(removing_binding_keeps_queue_and_exchange, TOPOLOGY),
-        Behaviour::new(removing_exchange_removes_its_bindings, TOPOLOGY),
+        Behaviour::new(remove_is_idempotent, TOPOLOGY).needing(&[
+            QueueCounts,
+            DeadLettering,
+            LengthLimits,
+        ]),
+        Behaviour::new(removing_binding_keeps_queue_and_exchange, TOPOLOGY)
+            .needing(&[DeadLettering, LengthLimits]),
+        Behaviour::new(removing_exchange_removes_its_bindings, TOPOLOGY)
+            .needing(&[DeadLettering, LengthLimits]),
     ]
 }
 

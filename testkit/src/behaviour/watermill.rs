@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use futures_util::future;
 use postrider_core::{
-    Address, Binding, Envelope, ErrorKind, Exchange, Message, Publisher, PublisherOptions, Queue,
-    Topology, Transport, Verdict,
+    Address, Binding, Capability::QueueCounts, Envelope, ErrorKind, Exchange, Message, Publisher,
+    PublisherOptions, Queue, Topology, Transport, Verdict,
 };
 use tokio::{sync::mpsc, time};
 
@@ -24,14 +24,15 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(consumes_many_queues_concurrently, TOPOLOGY),
         Behaviour::new(redelivers_failed_messages, TOPOLOGY),
         Behaviour::new(delivers_next_message_after_ack, TOPOLOGY),
-        Behaviour::new(continues_with_new_consumer_after_close, TOPOLOGY),
+        Behaviour::new(continues_with_new_consumer_after_close, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(closes_concurrently, TOPOLOGY),
-        Behaviour::new(repeated_failures_lose_no_messages, TOPOLOGY),
+        Behaviour::new(repeated_failures_lose_no_messages, TOPOLOGY).needing(&[QueueCounts]),
         Behaviour::new(every_subscriber_receives_messages_in_order, TOPOLOGY),
         Behaviour::new(closing_publishers_lose_no_messages, TOPOLOGY),
         Behaviour::new(queues_do_not_share_messages, TOPOLOGY),
-        Behaviour::new(delivery_outlives_its_consumer, TOPOLOGY),
-        Behaviour::new(consumer_dropped_while_waiting_loses_no_messages, TOPOLOGY),
+        Behaviour::new(delivery_outlives_its_consumer, TOPOLOGY).needing(&[QueueCounts]),
+        Behaviour::new(consumer_dropped_while_waiting_loses_no_messages, TOPOLOGY)
+            .needing(&[QueueCounts]),
         Behaviour::new(new_consumer_receives_earlier_messages, TOPOLOGY),
         Behaviour::new(broker_restarts_lose_no_messages, OUTAGE),
         Behaviour::new(every_consumer_group_receives_all_messages, TOPOLOGY),

@@ -147,7 +147,7 @@ impl RpcClientBuilder {
             _ => ReplyMode::TemporaryQueue,
         });
         if mode != ReplyMode::Direct {
-            Need::TemporaryQueues.check(transport.capabilities(), "an RPC client")?;
+            Need::RPC_CLIENT.check(&*transport)?;
         }
         // The queue is deleted with the connection, so an unacknowledged reply would not be delivered again.
         let mut options = ReplyOptions::new(queue.clone()).with_mode(mode).auto_ack().replaceable();

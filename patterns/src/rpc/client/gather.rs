@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     consumer::Context,
-    io::standby,
+    io::{Need, standby},
     message::headers,
     rpc::{Request, RpcError, control, wire},
     telemetry::Operation,
@@ -270,6 +270,7 @@ impl RpcClient {
 
 impl Inner {
     async fn servers(&self, call: &Call<'_>) -> Result<usize, RpcError> {
+        Need::GATHERING.check(&*self.transport)?;
         let queue = call.address.routing_key();
         let standby = async || {
             let info = self.transport.queue_info(&standby::name(queue)).await;

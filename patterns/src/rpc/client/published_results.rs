@@ -26,7 +26,7 @@ impl PublishedResults {
         queue: String,
         pending: &Arc<PendingCalls>,
     ) -> Result<Self> {
-        Need::TemporaryQueues.check(transport.capabilities(), "receiving published results")?;
+        Need::PUBLISHED_RESULTS.check(&**transport)?;
         let exchange = naming.command_exchange();
         let topology = Topology::new()
             .exchange(Exchange::topic(exchange.clone()))

@@ -396,8 +396,11 @@ impl RpcServer {
         let queue = self.queue(naming);
         let id = transport.env().new_id().to_string();
         match self.bus {
-            Some(_) => Need::Bindings.warn(transport.capabilities(), "a command or query handler"),
-            None => Need::TemporaryQueues.check(transport.capabilities(), "an RPC server")?,
+            Some(_) => {
+                Need::BUS_HANDLER.check(&**transport)?;
+                Need::bindings("a command or query handler").warn(&**transport);
+            }
+            None => Need::RPC_SERVER.check(&**transport)?,
         }
         let topology = self.shared_topology(naming);
         let requests = RequestQueue::declare(transport, naming, &topology).await?;

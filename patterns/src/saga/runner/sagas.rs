@@ -182,7 +182,10 @@ impl Sagas {
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
         let Self { transport, store, functions, options, outbox_grace, started, .. } = self;
-        Need::TemporaryQueues.check(transport.capabilities(), "running sagas")?;
+        Need::SAGAS.check(&*transport)?;
+        if options.accepts_requests {
+            Need::SAGA_REQUESTS.check(&*transport)?;
+        }
         // Steps are stored as JSON. MessagePack would change some of their values.
         let json = Defaults::of(&transport).codec(Codec::Json).on(&transport);
         let client = RpcClient::builder(&json).name(CLIENT_NAME).connect().await?;

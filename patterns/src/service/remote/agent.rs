@@ -14,7 +14,7 @@ use super::{
     wire::{Link, Survey},
 };
 use crate::{
-    io::{Backoff, BroadcastEvent, BroadcastListener, declare_quietly},
+    io::{Backoff, BroadcastEvent, BroadcastListener, Need, declare_quietly},
     service::ServiceMonitor,
 };
 
@@ -39,14 +39,13 @@ pub(in crate::service) struct Agent {
 }
 
 impl Agent {
-    /// Begins to follow the pauses. Call this before the parts start. Returns `None` if the broker has no temporary queues.
+    /// Begins to follow the pauses. Call this before the parts start. Returns `None` if the transport lacks a capability.
     pub(in crate::service) async fn start(
         transport: &Arc<dyn Transport>,
         pauses: &Pauses,
     ) -> Option<Self> {
-        if !transport.capabilities().topology {
-            let error = "this connection cannot declare queues";
-            tracing::info!(feature = FEATURE, error, "feature disabled");
+        if let Err(error) = Need::OPERATIONS.check(&**transport) {
+            tracing::info!(feature = FEATURE, error = error.message(), "feature disabled");
             return None;
         }
         let (link, ended) = (Link::new(transport), CancellationToken::new());

@@ -179,7 +179,7 @@ impl StreamReceiver {
     /// [`Transport::consumer`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let transport = &self.overrides.on(transport);
-        Need::TemporaryQueues.check(transport.capabilities(), "a stream receiver")?;
+        Need::STREAM_RECEIVER.check(&**transport)?;
         let (handler, budget) = self.checked()?;
         let Self { service, settings, queue_kind, sweeps, .. } = self;
         let naming = Defaults::of(transport).naming;

@@ -216,7 +216,7 @@ impl StreamSenderBuilder {
     /// [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn connect(self) -> Result<StreamSender> {
         let Self { transport, name, settings } = self;
-        Need::TemporaryQueues.check(transport.capabilities(), "a stream sender")?;
+        Need::STREAM_SENDER.check(transport.as_ref())?;
         let max = transport.capabilities().max_message_size;
         limits::check_chunk_size("connect", settings.chunk_size, max)?;
         limits::check_window("connect", settings.window)?;

@@ -10,7 +10,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{dispatch, notices, records::Records};
 use crate::{
     consumer::Defaults,
-    io::declare_quietly,
+    io::{Need, declare_quietly},
     message::status_queue,
     store::{
         Changes, Expected, ItemChange,
@@ -43,7 +43,11 @@ impl Role {
             return Ok(Self::OwnerWithoutNotices);
         }
         let naming = Defaults::of(transport).naming;
-        match declare_quietly(&**transport, &naming, &notices::topology(&naming, queue)).await {
+        let declaring = async {
+            Need::TASK_NOTICES.check(&**transport)?;
+            declare_quietly(&**transport, &naming, &notices::topology(&naming, queue)).await
+        };
+        match declaring.await {
             Ok(()) => Ok(Self::Owner),
             Err(error) if error.is_retryable() || error.kind() == ErrorKind::Closed => Err(error),
             Err(error) => {
@@ -96,7 +100,9 @@ impl Keeper {
 impl Work {
     async fn follow_notices(&self) {
         let _ended = self.caught_up.clone().drop_guard();
-        if self.role == Role::OwnerWithoutNotices || !self.transport.capabilities().topology {
+        if self.role == Role::OwnerWithoutNotices
+            || !Need::TASK_NOTICES.is_met(self.transport.capabilities())
+        {
             return;
         }
         loop {

@@ -14,7 +14,9 @@ mod shutdown;
 mod streams;
 mod unconfirmed;
 
-use super::Behaviour;
+use postrider_core::Capability::{Bindings, LengthLimits, QueueCounts, TemporaryQueues};
+
+use super::{Behaviour, all_needing};
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     let behaviours: Vec<_> = [
@@ -31,6 +33,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     .into_iter()
     .flatten()
     .collect();
+    let behaviours =
+        all_needing(&[TemporaryQueues, Bindings, QueueCounts, LengthLimits], behaviours);
     let direct: Vec<_> = behaviours.iter().map(Behaviour::direct).collect();
     behaviours.into_iter().chain(direct).collect()
 }

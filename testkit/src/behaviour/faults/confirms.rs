@@ -1,14 +1,18 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, future, stream::FuturesUnordered};
-use postrider_core::{Address, Error, Overflow, Publisher, PublisherOptions, Queue, Verdict};
+use postrider_core::{
+    Address,
+    Capability::{LengthLimits, QueueCounts},
+    Error, Overflow, Publisher, PublisherOptions, Queue, Verdict,
+};
 use tokio::time;
 
 use super::traffic::numbered;
 use crate::{
     TestContext,
     behaviour::{
-        Behaviour,
+        Behaviour, all_needing,
         need::{NETWORK, TOPOLOGY},
         support::message_to,
     },
@@ -16,12 +20,13 @@ use crate::{
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
-        Behaviour::new(matches_confirms_of_many_queues, TOPOLOGY),
+    let behaviours = vec![
+        Behaviour::new(matches_confirms_of_many_queues, TOPOLOGY).needing(&[LengthLimits]),
         Behaviour::new(cancelled_sends_free_their_capacity, TOPOLOGY),
         Behaviour::new(reports_unknown_verdicts_in_time_without_confirms, NETWORK),
         Behaviour::new(reports_unknown_verdicts_in_time_under_load, NETWORK),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 /// Quorum queues confirm later than classic queues.

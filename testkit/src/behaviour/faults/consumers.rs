@@ -1,19 +1,20 @@
-use postrider_core::Delivery;
+use postrider_core::{Capability::QueueCounts, Delivery};
 
 use crate::{
     TestContext,
     behaviour::{
-        Behaviour,
+        Behaviour, all_needing,
         need::CONNECTION_LOSS,
         support::{numbers, stale},
     },
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(stuck_handler_does_not_block_other_consumers, CONNECTION_LOSS),
         Behaviour::new(does_not_restore_consumer_dropped_after_loss, CONNECTION_LOSS),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn stuck_handler_does_not_block_other_consumers(ctx: TestContext) {

@@ -1,7 +1,8 @@
 use std::collections::BTreeSet;
 
 use postrider_core::{
-    Address, Binding, Confirm, ErrorKind, Exchange, Publisher, Queue, Topology, Verdict,
+    Address, Binding, Capability::LengthLimits, Confirm, ErrorKind, Exchange, Publisher, Queue,
+    Topology, Verdict,
 };
 
 use super::traffic::{Publishing, numbered};
@@ -18,7 +19,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
         Behaviour::new(publisher_continues_after_queue_is_recreated, TOPOLOGY),
         Behaviour::new(publisher_continues_after_exchange_is_recreated, TOPOLOGY),
-        Behaviour::new(consumes_queue_recreated_with_other_arguments, TOPOLOGY),
+        Behaviour::new(consumes_queue_recreated_with_other_arguments, TOPOLOGY)
+            .needing(&[LengthLimits]),
     ]
 }
 

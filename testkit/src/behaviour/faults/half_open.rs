@@ -3,24 +3,25 @@
 
 use std::time::Duration;
 
-use postrider_core::{Queue, Topology};
+use postrider_core::{Capability::TemporaryQueues, Queue, Topology};
 use tokio::time;
 
 use super::partial_failure::Neighbour;
 use crate::{
     TestContext,
     behaviour::{
-        Behaviour,
+        Behaviour, all_needing,
         need::NETWORK,
         support::{lost, message_to},
     },
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(publishes_while_old_connection_is_half_open, NETWORK),
         Behaviour::new(restores_exclusive_queues_of_half_open_connection, NETWORK),
-    ]
+    ];
+    all_needing(&[TemporaryQueues], behaviours)
 }
 
 /// Time from the detection of the loss to the next successful publish or call.

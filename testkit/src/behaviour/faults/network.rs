@@ -1,13 +1,15 @@
 use std::time::Duration;
 
-use postrider_core::{ConnectionState, ErrorKind, Publisher, PublisherOptions, Verdict};
+use postrider_core::{
+    Capability::QueueCounts, ConnectionState, ErrorKind, Publisher, PublisherOptions, Verdict,
+};
 use tokio::time;
 
 use super::traffic::{Duplicates, Traffic, WINDOW};
 use crate::{
     TestContext,
     behaviour::{
-        Behaviour,
+        Behaviour, all_needing,
         need::NETWORK,
         support::{lost, message_to, numbers, publisher_on},
     },
@@ -16,7 +18,7 @@ use crate::{
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
+    let behaviours = vec![
         Behaviour::new(traffic_continues_after_closes_and_resets, NETWORK),
         Behaviour::new(reports_unknown_verdicts_while_broker_is_silent, NETWORK),
         Behaviour::new(reconnects_after_broker_missed_heartbeats, NETWORK),
@@ -28,7 +30,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         Behaviour::new(consumer_dropped_during_stall_requeues_in_order, NETWORK),
         Behaviour::new(heartbeats_keep_idle_connection_open, NETWORK),
         Behaviour::new(heartbeats_keep_connection_open_during_slow_handler, NETWORK),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 /// The shortest that brokers recommend.

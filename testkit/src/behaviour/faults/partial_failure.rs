@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::BoxStream;
-use postrider_core::{Publisher, PublisherOptions, Queue, Topology, TransportEvent, Verdict};
+use postrider_core::{
+    Capability::{QueueCounts, TemporaryQueues},
+    Publisher, PublisherOptions, Queue, Topology, TransportEvent, Verdict,
+};
 use tokio::time;
 
 use crate::{
@@ -26,10 +29,11 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     const QUEUE_OUTAGE: &[Need] = &[Need::Topology, Need::Fault(Fault::QueueOutage)];
     const CLUSTER: &[Need] = &[Need::Topology, Need::Fault(Fault::NodeOutage)];
     vec![
-        Behaviour::new(restores_other_resources_while_queue_is_locked, NETWORK),
+        Behaviour::new(restores_other_resources_while_queue_is_locked, NETWORK)
+            .needing(&[TemporaryQueues]),
         Behaviour::new(restores_other_resources_while_queue_has_no_quorum, QUORUM),
-        Behaviour::new(consumer_continues_after_queue_crash, QUEUE_CRASH),
-        Behaviour::new(consumer_continues_after_queue_outage, QUEUE_OUTAGE),
+        Behaviour::new(consumer_continues_after_queue_crash, QUEUE_CRASH).needing(&[QueueCounts]),
+        Behaviour::new(consumer_continues_after_queue_outage, QUEUE_OUTAGE).needing(&[QueueCounts]),
         Behaviour::new(restores_other_resources_while_node_is_down, CLUSTER),
         Behaviour::new(undeliverable_decimal_header_blocks_only_its_queue, MALFORMED_MESSAGES),
         Behaviour::new(undeliverable_reply_to_blocks_only_its_queue, MALFORMED_MESSAGES),

@@ -1,20 +1,21 @@
-use postrider_core::{Address, ErrorKind, PublisherOptions};
+use postrider_core::{Address, Capability::QueueCounts, ErrorKind, PublisherOptions};
 
 use super::traffic::{Duplicates, Publishing, Traffic, WINDOW};
 use crate::{
     TestContext,
-    behaviour::{Behaviour, Need, need::OUTAGE, support::numbers},
+    behaviour::{Behaviour, Need, all_needing, need::OUTAGE, support::numbers},
     context::expect_error,
     harness::Fault,
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     const CRASH: &[Need] = &[Need::Topology, Need::Fault(Fault::Outage), Need::Fault(Fault::Crash)];
-    vec![
+    let behaviours = vec![
         Behaviour::new(traffic_continues_after_broker_restart, OUTAGE),
         Behaviour::new(traffic_continues_after_broker_crash, CRASH),
         Behaviour::new(connect_fails_while_broker_is_stopped, OUTAGE),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 async fn traffic_continues_after_broker_restart(ctx: TestContext) {

@@ -3,29 +3,36 @@
 use std::time::Duration;
 
 use postrider_core::{
-    Address, Binding, Envelope, Exchange, Message, Publisher, Queue, Topology, TransportEvent,
-    Verdict,
+    Address, Binding,
+    Capability::{QueueCounts, TemporaryQueues},
+    Envelope, Exchange, Message, Publisher, Queue, Topology, TransportEvent, Verdict,
 };
 use tokio::time;
 
 use crate::{
     TestConsumer, TestContext,
     behaviour::{
-        Behaviour,
+        Behaviour, all_needing,
         need::{CONNECTION_LOSS, NETWORK},
         support::publisher_on,
     },
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
-    vec![
-        Behaviour::new(restores_auto_delete_queue_and_exchange, CONNECTION_LOSS),
-        Behaviour::new(does_not_restore_deleted_topology, CONNECTION_LOSS),
-        Behaviour::new(restores_consumers_once_after_rapid_losses, CONNECTION_LOSS),
-        Behaviour::new(restores_reply_queue_during_requests, CONNECTION_LOSS),
-        Behaviour::new(restores_exclusive_queue_after_missed_heartbeats, NETWORK),
+    let behaviours = vec![
+        Behaviour::new(restores_auto_delete_queue_and_exchange, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(does_not_restore_deleted_topology, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(restores_consumers_once_after_rapid_losses, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(restores_reply_queue_during_requests, CONNECTION_LOSS)
+            .needing(&[TemporaryQueues]),
+        Behaviour::new(restores_exclusive_queue_after_missed_heartbeats, NETWORK)
+            .needing(&[TemporaryQueues]),
         Behaviour::new(restores_queue_that_expired_while_disconnected, NETWORK),
-    ]
+    ];
+    all_needing(&[QueueCounts], behaviours)
 }
 
 fn auto_delete(ctx: &TestContext) -> (Address, Topology) {
