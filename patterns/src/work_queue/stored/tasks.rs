@@ -365,7 +365,7 @@ impl Tasks {
                 Ok(None) => {}
                 // Readers may lack the permission to write.
                 Err(error) => {
-                    tracing::debug!(error = %Escaped(&error), "end of a cancelled task not recorded")
+                    tracing::debug!(error = %Escaped(&error), "end of a cancelled task not recorded");
                 }
             }
         }
