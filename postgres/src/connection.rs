@@ -1,12 +1,16 @@
 //! One connection, to a server or to a pooler.
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    future::poll_fn,
+    sync::{Mutex, PoisonError},
+};
 
 use chrono::{DateTime, Utc};
 use futures_util::future::join3;
 use postrider_core::{Env, ErrorKind, Escaped};
-use tokio::{task::AbortHandle, time::Instant};
-use tokio_postgres::{Client, Config, Row, Statement, types::ToSql};
+use tokio::{sync::mpsc, task::AbortHandle, time::Instant};
+use tokio_postgres::{AsyncMessage, Client, Config, Notification, Row, Statement, types::ToSql};
 
 use crate::{error::Failure, pooler::is_pooled, schema::Schema, tls::Tls, value::Value};
 
@@ -29,7 +33,7 @@ pub type ServerId = DateTime<Utc>;
 #[derive(Debug)]
 enum Session {
     /// The session keeps the settings, and these statements by their SQL.
-    Own(HashMap<String, Statement>),
+    Own(Mutex<HashMap<String, Statement>>),
     /// Other clients of a pooler use the session between transactions. Each transaction begins with this SQL.
     Shared(String),
 }
@@ -45,8 +49,13 @@ pub struct Connection {
     pub is_writable: bool,
     /// The time of the login.
     pub opened: Instant,
+    /// The `host:port` of the URL at which it was reached.
+    pub node: String,
+    /// The process of the server. `None` behind a pooler, where it changes.
+    pub backend: Option<i32>,
     session: Session,
-    _task: Task,
+    notifications: tokio::sync::Mutex<mpsc::UnboundedReceiver<Notification>>,
+    task: Task,
 }
 
 /// Closes the socket also if the server does not respond.
@@ -62,10 +71,18 @@ impl Drop for Task {
 impl Connection {
     pub(crate) async fn open(config: &Config, tls: Tls) -> Result<Self, Failure> {
         let failed = |error| Failure::before_statement(&error);
-        let (client, socket) = config.connect(tls).await.map_err(failed)?;
-        let task = tokio::spawn(async {
-            if let Err(error) = socket.await {
-                tracing::warn!(error = %Escaped(&error), "connection to PostgreSQL lost");
+        let (client, mut socket) = config.connect(tls).await.map_err(failed)?;
+        let (notify, notifications) = mpsc::unbounded_channel();
+        let task = tokio::spawn(async move {
+            while let Some(message) = poll_fn(|cx| socket.poll_message(cx)).await {
+                match message {
+                    Ok(AsyncMessage::Notification(notification)) => drop(notify.send(notification)),
+                    Ok(_) => {}
+                    Err(error) => {
+                        tracing::warn!(error = %Escaped(&error), "connection to PostgreSQL lost");
+                        break;
+                    }
+                }
             }
         });
         let task = Task(task.abort_handle());
@@ -86,19 +103,41 @@ impl Connection {
                 settings("set")
             );
             client.batch_execute(&sql).await.map_err(failed)?;
-            Session::Own(HashMap::new())
+            Session::Own(Mutex::default())
         };
         let (server, is_writable, opened) = (row.get(1), row.get(2), Env::system().now());
-        Ok(Self { client, server, is_writable, opened, session, _task: task })
+        let backend = matches!(session, Session::Own(_)).then(|| row.get(0));
+        let (node, notifications) = (String::new(), notifications.into());
+        Ok(Self {
+            client,
+            server,
+            is_writable,
+            opened,
+            node,
+            backend,
+            session,
+            notifications,
+            task,
+        })
     }
 
-    /// Runs a statement, which is written for the default schema, as a transaction.
+    /// Waits for the next notification after a `listen`. Returns `None` when the connection has ended. Cancellation safe.
+    pub async fn notification(&self) -> Option<Notification> {
+        self.notifications.lock().await.recv().await
+    }
+
+    /// Closes the socket. Running and later statements fail.
+    pub fn close(&self) {
+        self.task.0.abort();
+    }
+
+    /// Runs a statement, which is written for the default schema, as a transaction. Concurrent ones are pipelined.
     ///
     /// # Errors
     ///
     /// If the server rejects it, or the connection is lost.
     pub async fn query(
-        &mut self,
+        &self,
         schema: &Schema,
         sql: &str,
         values: &[&dyn Value],
@@ -106,15 +145,20 @@ impl Connection {
         let client = &self.client;
         let untyped = values.iter().map(|value| *value as &(dyn ToSql + Sync));
         let types = values.iter().map(|value| value.sql_type());
-        match &mut self.session {
+        match &self.session {
             Session::Own(statements) => {
-                if !statements.contains_key(sql) {
+                let statements = || statements.lock().unwrap_or_else(PoisonError::into_inner);
+                let known = statements().get(sql).cloned();
+                let statement = if let Some(statement) = known {
+                    statement
+                } else {
                     let (rewritten, types) = (schema.rewrite(sql), types.collect::<Vec<_>>());
                     let statement = client.prepare_typed(&rewritten, &types).await;
                     let statement = statement.map_err(|error| Failure::before_statement(&error))?;
-                    statements.insert(sql.to_owned(), statement);
-                }
-                Ok(client.query(&statements[sql], &untyped.collect::<Vec<_>>()).await?)
+                    statements().insert(sql.to_owned(), statement.clone());
+                    statement
+                };
+                Ok(client.query(&statement, &untyped.collect::<Vec<_>>()).await?)
             }
             Session::Shared(begin) => {
                 let (sql, values) = (schema.rewrite(sql), untyped.zip(types).collect::<Vec<_>>());
@@ -157,7 +201,7 @@ mod tests {
         for mode in ["disable", "prefer"].into_iter().chain(encrypted) {
             let url = Url::parse(&format!("{url}?sslmode={mode}")).unwrap();
             let tls = tls::connector(&url).unwrap();
-            let mut connection = Connection::open(&url.config, tls).await.unwrap();
+            let connection = Connection::open(&url.config, tls).await.unwrap();
             let rows =
                 connection.query(&url.schema, "select from pg_prepared_statements", &[]).await;
             assert_eq!(rows.unwrap().len(), 1, "{mode}");

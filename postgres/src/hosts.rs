@@ -37,6 +37,16 @@ struct Endpoint {
     port: u16,
 }
 
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.host {
+            Host::Tcp(name) => write!(f, "{name}:{}", self.port),
+            #[cfg(unix)]
+            Host::Unix(folder) => write!(f, "{}:{}", folder.display(), self.port),
+        }
+    }
+}
+
 /// The last failure of each host.
 type Failures = watch::Sender<Vec<Option<Failure>>>;
 
@@ -122,8 +132,9 @@ impl Hosts {
             failures.send_modify(|failures| failures[index] = Some(failure));
             None
         });
-        let (index, connection) = race(attempts.collect(), Option::is_some).await.pop()??;
+        let (index, mut connection) = race(attempts.collect(), Option::is_some).await.pop()??;
         self.current.store(index, Ordering::Relaxed);
+        connection.node = self.endpoints[index].to_string();
         Some(connection)
     }
 
@@ -193,14 +204,8 @@ impl Hosts {
             return failure.clone();
         }
         let errors: Vec<_> = failures.iter().map(|failure| failure.explain("connect")).collect();
-        let reasons = self.endpoints.iter().zip(&errors).map(|(endpoint, error)| {
-            let host = match &endpoint.host {
-                Host::Tcp(name) => name.clone(),
-                #[cfg(unix)]
-                Host::Unix(folder) => folder.display().to_string(),
-            };
-            format!("{host}:{}: {}", endpoint.port, error.message())
-        });
+        let reasons = self.endpoints.iter().zip(&errors);
+        let reasons = reasons.map(|(endpoint, error)| format!("{endpoint}: {}", error.message()));
         // A host that is down may accept the login later.
         let kind = if failures.iter().all(|failure| is_permanent(failure)) {
             errors[0].kind()

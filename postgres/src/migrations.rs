@@ -15,10 +15,10 @@ end if; end $$;";
 /// The time for other writers, after a migration has waited in vain for their tables.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// The scripts that create and update a schema. They are written for the schema `postrider`.
+/// The scripts that create and update a schema. They are written for its default name.
 #[derive(Debug, Clone, Copy)]
 pub struct Migrations<'a> {
-    /// The scripts, in order. Each records its number, from 1, in the table `postrider.migrations`. An additive one
+    /// The scripts, in order. Each records its number, from 1, in the table `migrations`. An additive one
     /// records the negative of its number, so that releases that do not know it still start.
     pub scripts: &'a [&'a str],
     /// A function that the first script creates, by which the schema is recognised.
@@ -26,7 +26,8 @@ pub struct Migrations<'a> {
 }
 
 fn adapt(sql: &str, schema: &Schema) -> String {
-    schema.rewrite(&sql.replace("create schema postrider;", CREATE_SCHEMA))
+    let create = schema.adopt("create schema postrider;");
+    schema.rewrite(&sql.replace(&create, &schema.adopt(CREATE_SCHEMA)))
 }
 
 impl Migrations<'_> {
@@ -79,7 +80,7 @@ impl Migrations<'_> {
         // Several instances may start at the same time. While a script waits for a table, all its other users wait too.
         let lock = "set local lock_timeout = 0; set local statement_timeout = 0;
         select pg_advisory_xact_lock(hashtext('postrider'), 1); set local lock_timeout = '1s'";
-        tx.batch_execute(&schema.rewrite(lock)).await?;
+        tx.batch_execute(&schema.rewrite(&schema.adopt(lock))).await?;
         for sql in self.version(tx.client(), schema).await?.pending(self.scripts)? {
             tx.batch_execute(&adapt(sql, schema)).await?;
         }
@@ -104,14 +105,14 @@ impl Migrations<'_> {
         let function = "select from pg_proc join pg_namespace on pg_namespace.oid = pronamespace
         where nspname = 'postrider' and proname::text = $1";
         if client
-            .query_typed(&schema.rewrite(function), &[(&self.function, Type::TEXT)])
+            .query_typed(&schema.rewrite(&schema.adopt(function)), &[(&self.function, Type::TEXT)])
             .await?
             .is_empty()
         {
             return Ok(Version::default());
         }
         let numbers = "select coalesce(max(abs(version)), 0), coalesce(max(version), 0) from postrider.migrations";
-        let rows = client.query_typed(&schema.rewrite(numbers), &[]).await?;
+        let rows = client.query_typed(&schema.rewrite(&schema.adopt(numbers)), &[]).await?;
         let number = |number: i32| usize::try_from(number).unwrap_or(usize::MAX);
         let version = rows
             .first()

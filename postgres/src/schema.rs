@@ -7,11 +7,15 @@ const MAX_BYTES: usize = 63;
 
 /// The name of the schema with the tables. It has no characters that end an identifier or a string in SQL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Schema(String);
+pub struct Schema {
+    name: String,
+    /// The name for which SQL is written.
+    default: &'static str,
+}
 
 impl Default for Schema {
     fn default() -> Self {
-        Self(DEFAULT.to_owned())
+        Self { name: DEFAULT.to_owned(), default: DEFAULT }
     }
 }
 
@@ -23,25 +27,51 @@ impl Schema {
         } else if name.starts_with("pg_") || name == "information_schema" {
             "PostgreSQL reserves the name in `schema`; choose another one"
         } else {
-            return Ok(Self(name.to_owned()));
+            return Ok(Self { name: name.to_owned(), default: DEFAULT });
         };
         Err(Error::new(ErrorKind::Invalid, "connect", reason))
+    }
+
+    /// The name, unless it is the default.
+    #[must_use]
+    pub fn custom_name(&self) -> Option<&str> {
+        (self.name != self.default).then_some(&self.name)
+    }
+
+    /// Returns the schema of the broker beside this one of a store. Its SQL is written for `postrider_broker`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the name becomes too long or reserved.
+    pub fn of_broker(&self) -> Result<Self> {
+        let name = format!("{}_broker", self.name);
+        if name.len() > MAX_BYTES {
+            let reason =
+                "`schema` can have at most 56 characters, because the broker appends `_broker`";
+            return Err(Error::new(ErrorKind::Invalid, "connect", reason));
+        }
+        Ok(Self { default: "postrider_broker", ..Self::new(&name)? })
+    }
+
+    /// Converts SQL for the schema `postrider` into SQL for the default of this kind of schema.
+    pub(crate) fn adopt(&self, sql: &str) -> String {
+        sql.replace(DEFAULT, self.default)
     }
 
     /// Rewrites SQL for the default schema: its qualified names, and the string `'postrider'`, from which locks derive.
     /// Other strings, such as kinds of items, stay.
     pub fn rewrite(&self, sql: &str) -> String {
-        if self.0 == DEFAULT {
+        if self.name == self.default {
             return sql.to_owned();
         }
-        let mut parts = sql.split(DEFAULT);
+        let mut parts = sql.split(self.default);
         let mut rewritten = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             match (rewritten.ends_with('\''), part.starts_with('\'')) {
-                (true, true) => rewritten.push_str(&self.0),
-                (true, false) => rewritten.push_str(DEFAULT),
+                (true, true) => rewritten.push_str(&self.name),
+                (true, false) => rewritten.push_str(self.default),
                 // The name may be a keyword.
-                (false, _) => rewritten.extend(["\"", &self.0, "\""]),
+                (false, _) => rewritten.extend(["\"", &self.name, "\""]),
             }
             rewritten.push_str(part);
         }

@@ -63,6 +63,8 @@ pub struct Url {
     pub(crate) config: Config,
     /// The parameter `schema`. Default: `postrider`.
     pub schema: Schema,
+    /// The URL without its password.
+    pub redacted: String,
     pub(crate) target: Target,
     pub(crate) verification: Verification,
     pub(crate) identity: Option<Identity>,
@@ -126,7 +128,7 @@ impl Url {
             }
         };
         let schema = schema.as_deref().map(Schema::new).transpose()?.unwrap_or_default();
-        Ok(Self { config, schema, target, verification, identity })
+        Ok(Self { config, schema, redacted: redact(base, query), target, verification, identity })
     }
 }
 
@@ -136,6 +138,26 @@ fn split_query(url: &str) -> (&str, &str) {
     let authority = url[host..].split('/').next().unwrap_or_default();
     let start = host + authority.find('@').unwrap_or(0);
     url[start..].find('?').map_or((url, ""), |at| (&url[..start + at], &url[start + at + 1..]))
+}
+
+fn redact(base: &str, query: &str) -> String {
+    // The other form, `host=… password=…`, is not shown at all.
+    let is_url = |(scheme, _): &(&str, &str)| matches!(*scheme, "postgres" | "postgresql");
+    let (scheme, rest) = base.split_once("://").filter(is_url).unwrap_or(("postgres", ""));
+    let mut url = match rest.rsplit_once('@') {
+        Some((login, hosts)) => {
+            format!("{scheme}://{}@{hosts}", login.split(':').next().unwrap_or_default())
+        }
+        None => format!("{scheme}://{rest}"),
+    };
+    let is_shown = |parameter: &&str| {
+        let name = parameter.split('=').next().unwrap_or_default();
+        !name.is_empty() && percent_decode_str(name).decode_utf8_lossy() != "password"
+    };
+    for (index, parameter) in query.split('&').filter(is_shown).enumerate() {
+        url.extend([if index == 0 { "?" } else { "&" }, parameter]);
+    }
+    url
 }
 
 fn configure(base: &str, parameters: &[String]) -> Result<Config> {
@@ -251,6 +273,17 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{query}");
             assert!(error.to_string().contains(name), "{error}");
             assert!(!format!("{error:?}").contains("s3cret"), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn hides_the_password_wherever_it_is() {
+        for (url, redacted) in [
+            ("postgres://u:s3?cret@h:1,i/d?schema=a", "postgres://u@h:1,i/d?schema=a"),
+            ("postgresql://h/?pass%77ord=s3cret&user=a@b", "postgresql://h/?user=a@b"),
+            ("host=h password=s3cret", "postgres://"),
+        ] {
+            assert_eq!(Url::parse(url).unwrap().redacted, redacted);
         }
     }
 

@@ -1,0 +1,185 @@
+//! The JSON in the columns `properties` and `headers`, as described in `migrations/1/tables.sql`.
+
+use std::{borrow::Cow, time::Duration};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use chrono::{DateTime, Utc};
+use postrider_core::{HeaderValue, Headers, Message};
+use serde_json::{Map, Value, json};
+
+pub(crate) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Rounds up, so that nothing is delivered early.
+pub(crate) fn delay_millis(delay: Duration) -> i64 {
+    i64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX)
+}
+
+/// PostgreSQL has no NUL in text.
+pub(crate) fn text(text: &str) -> Value {
+    if text.contains('\0') { json!({"text": STANDARD.encode(text)}) } else { text.into() }
+}
+
+fn read_text(value: Value) -> Option<Cow<'static, str>> {
+    match value {
+        Value::String(text) => Some(text.into()),
+        other => String::from_utf8(read_bytes(other.get("text")?)?).ok().map(Cow::Owned),
+    }
+}
+
+fn read_bytes(value: &Value) -> Option<Vec<u8>> {
+    STANDARD.decode(value.as_str()?).ok()
+}
+
+fn time(time: DateTime<Utc>) -> Value {
+    json!([time.timestamp(), time.timestamp_subsec_nanos()])
+}
+
+fn read_time(value: &Value) -> Option<DateTime<Utc>> {
+    DateTime::from_timestamp(value.get(0)?.as_i64()?, value.get(1)?.as_u64()?.try_into().ok()?)
+}
+
+pub(crate) fn properties(message: &Message) -> String {
+    let texts = [
+        ("message_id", &message.message_id),
+        ("correlation_id", &message.correlation_id),
+        ("causation_id", &message.causation_id),
+        ("reply_to", &message.reply_to),
+        ("content_type", &message.content_type),
+        ("content_encoding", &message.content_encoding),
+        ("type", &message.message_type),
+        ("key", &message.key),
+        ("app_id", &message.app_id),
+    ];
+    let others = [
+        ("timestamp", message.timestamp.map(time)),
+        ("deadline", message.deadline.map(time)),
+        ("transient", (!message.durable).then_some(Value::Bool(true))),
+    ];
+    let all =
+        texts.into_iter().map(|(name, value)| (name, value.as_deref().map(text))).chain(others);
+    let present = all.filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    serde_json::to_string(&present.collect::<Map<_, _>>()).unwrap_or_default()
+}
+
+/// Returns `None` if some are malformed. Unknown ones are ignored, so that later releases can add some.
+pub(crate) fn read_properties(json: &str, message: &mut Message) -> Option<()> {
+    let mut is_complete = true;
+    for (name, value) in serde_json::from_str::<Map<String, Value>>(json).ok()? {
+        let field = match name.as_str() {
+            "message_id" => &mut message.message_id,
+            "correlation_id" => &mut message.correlation_id,
+            "causation_id" => &mut message.causation_id,
+            "reply_to" => &mut message.reply_to,
+            "content_type" => &mut message.content_type,
+            "content_encoding" => &mut message.content_encoding,
+            "type" => &mut message.message_type,
+            "key" => &mut message.key,
+            "app_id" => &mut message.app_id,
+            "timestamp" | "deadline" => {
+                let field =
+                    if name == "deadline" { &mut message.deadline } else { &mut message.timestamp };
+                *field = read_time(&value);
+                is_complete &= field.is_some();
+                continue;
+            }
+            "transient" => {
+                message.durable = value != true;
+                continue;
+            }
+            _ => continue,
+        };
+        *field = read_text(value);
+        is_complete &= field.is_some();
+    }
+    is_complete.then_some(())
+}
+
+pub(crate) fn headers(headers: &Headers) -> Value {
+    headers.iter().map(|(name, value)| Value::Array(vec![text(name), header(value)])).collect()
+}
+
+fn header(value: &HeaderValue) -> Value {
+    match value {
+        HeaderValue::Bool(value) => (*value).into(),
+        HeaderValue::Int(number) => (*number).into(),
+        // As text, because PostgreSQL would not keep it apart from a whole number.
+        HeaderValue::Float(number) => json!({"float": format!("{number:?}")}),
+        HeaderValue::Text(value) => text(value),
+        HeaderValue::Bytes(bytes) => json!({"bytes": STANDARD.encode(bytes)}),
+        HeaderValue::Timestamp(value) => json!({"time": time(*value)}),
+        HeaderValue::List(items) => items.iter().map(header).collect(),
+        HeaderValue::Map(entries) => json!({"map": headers(entries)}),
+        _ => Value::Null,
+    }
+}
+
+pub(crate) fn read_headers(json: &str) -> Option<Headers> {
+    read_pairs(serde_json::from_str(json).ok()?)
+}
+
+fn read_pairs(pairs: Value) -> Option<Headers> {
+    let Value::Array(pairs) = pairs else { return None };
+    let read = |mut pair: Value| {
+        Some((read_text(pair.get_mut(0)?.take())?, read_header(pair.get_mut(1)?.take())?))
+    };
+    pairs.into_iter().map(read).collect()
+}
+
+fn read_header(value: Value) -> Option<HeaderValue> {
+    Some(match value {
+        Value::Null => HeaderValue::Null,
+        Value::Bool(value) => value.into(),
+        Value::Number(number) => number.as_i64()?.into(),
+        Value::String(text) => text.into(),
+        Value::Array(items) => {
+            HeaderValue::List(items.into_iter().map(read_header).collect::<Option<_>>()?)
+        }
+        Value::Object(tagged) => {
+            let (tag, value) = tagged.into_iter().next()?;
+            match tag.as_str() {
+                "float" => HeaderValue::Float(value.as_str()?.parse().ok()?),
+                "text" => String::from_utf8(read_bytes(&value)?).ok()?.into(),
+                "bytes" => HeaderValue::Bytes(read_bytes(&value)?.into()),
+                "time" => read_time(&value)?.into(),
+                "map" => read_pairs(value)?.into(),
+                _ => return None,
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::MAX_HEADER_LEVELS;
+
+    use super::*;
+
+    #[test]
+    fn keeps_nul_extreme_values_and_the_deepest_headers() {
+        let nest = |inner, _| HeaderValue::Map(Headers::from_iter([("a\0", inner)]));
+        let deepest = (1..MAX_HEADER_LEVELS).fold(DateTime::<Utc>::MIN_UTC.into(), nest);
+        let message = Message::new("")
+            .with_key("a\0b")
+            .with_deadline(DateTime::<Utc>::MAX_UTC)
+            .transient()
+            .with_header("z", deepest)
+            .with_header("\0", vec![1.0.into(), f64::MIN_POSITIVE.into(), i64::MIN.into()])
+            .with_header("a", "\0");
+        message.check("publish").unwrap();
+        let (properties, headers) = (properties(&message), headers(&message.headers).to_string());
+        assert!(!properties.contains("\\u0000") && !headers.contains("\\u0000"));
+        let mut read = Message::new("");
+        read_properties(&properties, &mut read).unwrap();
+        read.headers = read_headers(&headers).unwrap();
+        assert_eq!(read, message);
+    }
+
+    #[test]
+    fn reads_the_other_properties_beside_a_malformed_one() {
+        let mut read = Message::new("");
+        assert_eq!(read_properties(r#"{"key":7,"later":1,"type":"a"}"#, &mut read), None);
+        assert_eq!(read, Message::new("").with_type("a"));
+    }
+}

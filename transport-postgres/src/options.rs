@@ -1,0 +1,67 @@
+use std::time::Duration;
+
+use postrider_core::{Env, Error, ErrorKind, Result};
+
+/// Options of [`Postgres::connect_with`](crate::Postgres::connect_with).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Options {
+    /// The source of time, random numbers and IDs. Delays and expiry follow the clock of the server. Default: the system.
+    pub env: Env,
+    /// Half the time after which a silent server or a frozen process is given up, from 100 milliseconds to an hour.
+    /// Behind a pooler, this also applies to a killed process. Default: 10 seconds.
+    pub heartbeat: Duration,
+    /// The longest pause between attempts to reconnect. Default: 5 seconds.
+    pub max_reconnect_pause: Duration,
+    /// How long operations other than publishing wait for a lost connection. Default: 30 seconds.
+    pub operation_timeout: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            env: Env::system(),
+            heartbeat: Duration::from_secs(10),
+            max_reconnect_pause: Duration::from_secs(5),
+            operation_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Options {
+    /// Sets [`env`](Self::env).
+    #[must_use]
+    pub fn with_env(mut self, env: Env) -> Self {
+        self.env = env;
+        self
+    }
+
+    /// Sets [`heartbeat`](Self::heartbeat).
+    #[must_use]
+    pub const fn with_heartbeat(mut self, heartbeat: Duration) -> Self {
+        self.heartbeat = heartbeat;
+        self
+    }
+
+    /// Sets [`max_reconnect_pause`](Self::max_reconnect_pause).
+    #[must_use]
+    pub const fn with_max_reconnect_pause(mut self, pause: Duration) -> Self {
+        self.max_reconnect_pause = pause;
+        self
+    }
+
+    /// Sets [`operation_timeout`](Self::operation_timeout).
+    #[must_use]
+    pub const fn with_operation_timeout(mut self, timeout: Duration) -> Self {
+        self.operation_timeout = timeout;
+        self
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if (Duration::from_millis(100)..=Duration::from_secs(3_600)).contains(&self.heartbeat) {
+            return Ok(());
+        }
+        let why = format!("the heartbeat is {:?}; set 100 milliseconds to an hour", self.heartbeat);
+        Err(Error::new(ErrorKind::Invalid, "connect", why))
+    }
+}

@@ -1,0 +1,91 @@
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use postrider_core::{
+    Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result, Verdict,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::coop,
+    time::{timeout, timeout_at},
+};
+
+use crate::{client::Link, supervisor::Handle};
+
+#[derive(Debug)]
+pub(crate) struct PostgresPublisher {
+    handle: Arc<Handle>,
+    timeout: Duration,
+    window: Arc<Semaphore>,
+    window_size: u32,
+}
+
+impl PostgresPublisher {
+    pub(crate) fn new(handle: Arc<Handle>, options: &PublisherOptions) -> Result<Self> {
+        let max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
+        if !(1..=max).contains(&options.window) {
+            let why = format!("the window must be from 1 to {max} messages");
+            return Err(Error::new(ErrorKind::Invalid, "publisher", why));
+        }
+        let window = Arc::new(Semaphore::new(options.window));
+        Ok(Self { handle, timeout: options.timeout, window, window_size: options.window as u32 })
+    }
+
+    async fn enqueue(&self, envelope: Envelope) -> Result<Confirm> {
+        // A publisher that never has to wait must not starve other tasks.
+        coop::consume_budget().await;
+        let client = &self.handle.client;
+        let ready = client.current_link().zip(self.window.clone().try_acquire_owned().ok());
+        let (link, permit) = match ready {
+            Some(ready) => ready,
+            // Keeps the future small for the common case.
+            None => Box::pin(self.wait_for_room()).await?,
+        };
+        Ok(link.outbox.push(envelope, client.options.env.deadline(self.timeout), permit))
+    }
+
+    async fn wait_for_room(&self) -> Result<(Link, OwnedSemaphorePermit)> {
+        let client = &self.handle.client;
+        let deadline = client.options.env.deadline(self.timeout);
+        let Ok(Ok(permit)) = timeout_at(deadline, self.window.clone().acquire_owned()).await else {
+            let why = "PostgreSQL confirms no messages and the publisher's window is full";
+            return Err(Error::new(ErrorKind::Unavailable, "publish", why));
+        };
+        Ok((client.link("publish", deadline).await?, permit))
+    }
+}
+
+#[async_trait]
+impl Publisher for PostgresPublisher {
+    async fn send(&self, envelope: Envelope) -> Result<Confirm> {
+        envelope.check("publish", &self.handle.client.capabilities)?;
+        self.enqueue(envelope).await
+    }
+
+    async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
+        for envelope in &envelopes {
+            envelope.check("publish", &self.handle.client.capabilities)?;
+        }
+        let count = envelopes.len();
+        let mut confirms = Vec::with_capacity(count);
+        for envelope in envelopes {
+            match self.enqueue(envelope).await {
+                Ok(confirm) => confirms.push(confirm),
+                Err(error) if confirms.is_empty() => return Err(error),
+                // The rest is not sent either: each would wait as long, and then be out of order.
+                Err(error) => {
+                    let verdict = Verdict::Rejected(error.to_string().into());
+                    confirms.resize_with(count, || Confirm::ready(verdict.clone()));
+                    break;
+                }
+            }
+        }
+        Ok(confirms)
+    }
+
+    async fn flush(&self) -> Result<()> {
+        let all = timeout(self.timeout, self.window.acquire_many(self.window_size)).await;
+        let why = "PostgreSQL did not confirm all messages in time";
+        all.map(drop).map_err(|_| Error::new(ErrorKind::TimedOut, "flush", why))
+    }
+}

@@ -1,0 +1,93 @@
+//! Restores temporary queues and consumers in a new session.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use postrider_core::{Entity, ErrorKind, Escaped, MissingResource, Topology, TransportEvent};
+use tokio::time::sleep;
+
+use crate::{client::Client, lock::lock, session::Session, subscription::Subscription, topology};
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Declares the recorded entities that `is_wanted` selects by their description, and subscribes interrupted consumers.
+/// What fails does not delay the rest.
+pub(crate) async fn restore(
+    client: &Arc<Client>,
+    session: &Arc<Session>,
+    is_wanted: impl Fn(&str) -> bool,
+) {
+    let mut missing = Vec::new();
+    let entities = lock(&client.record).entities();
+    for entity in entities {
+        let (name, part) = match entity {
+            Entity::Exchange(it) => {
+                (format!("exchange '{}'", it.name), Topology::new().exchange(it))
+            }
+            Entity::Queue(it) => (format!("queue '{}'", it.name), Topology::new().queue(*it)),
+            Entity::Binding(it) => (format!("binding {it}"), Topology::new().bind(it)),
+        };
+        if !is_wanted(&name) {
+            continue;
+        }
+        match topology::declare(session, &part).await {
+            Ok(queue_ids) => lock(&client.record).add(&part, &queue_ids),
+            // Its durable end was deleted on purpose, and the binding with it.
+            Err(error) if error.kind() == ErrorKind::NotFound && missing.is_empty() => {
+                lock(&client.record).remove(&part);
+            }
+            Err(error) => missing.push(MissingResource::new(name, error.to_string())),
+        }
+    }
+    for consumer in client.consumers() {
+        if !consumer.subscription().is_some_and(|subscription| subscription.is_interrupted()) {
+            continue;
+        }
+        let queue = format!("queue '{}'", consumer.queue);
+        if missing.iter().any(|missing| missing.entity == queue) {
+            continue;
+        }
+        match Subscription::open(session, &client.events, &consumer.queue, &consumer.options).await
+        {
+            Ok(subscription) => {
+                consumer.continue_with(subscription.clone());
+                client.start(consumer, subscription);
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => client.cancel(&consumer, error),
+            Err(error) => {
+                missing
+                    .push(MissingResource::new(format!("consumer of {queue}"), error.to_string()));
+            }
+        }
+    }
+    if !session.is_lost() {
+        report(client, &missing);
+    }
+}
+
+fn report(client: &Client, missing: &[MissingResource]) {
+    let before = mem::replace(&mut *lock(&client.missing), missing.to_vec());
+    let lacks = |list: &[MissingResource], entity: &str| list.iter().all(|it| it.entity != entity);
+    for MissingResource { entity, cause, .. } in missing.iter().cloned() {
+        if lacks(&before, &entity) {
+            tracing::error!(entity = %Escaped(&entity), cause = %Escaped(&cause), "resource not restored after reconnecting");
+            client.events.send(TransportEvent::NotRestored { entity, cause });
+        }
+    }
+    for MissingResource { entity, .. } in before {
+        if lacks(missing, &entity) {
+            client.events.send(TransportEvent::ResourceRestored { entity });
+        }
+    }
+}
+
+/// Retries what is missing, and subscribes consumers again after their timeout. Never returns.
+pub(crate) async fn keep_restoring(client: &Arc<Client>, session: &Arc<Session>) {
+    loop {
+        let missing = lock(&client.missing).clone();
+        tokio::select! {
+            () = client.interrupted.notified() => {}
+            () = sleep(RETRY_PAUSE), if !missing.is_empty() => {}
+        }
+        restore(client, session, |name| missing.iter().any(|it| it.entity == name)).await;
+    }
+}

@@ -1,0 +1,478 @@
+//! A row of `consumers`: claims the messages of a queue and settles them, until it is cancelled or its session is lost.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    mem,
+    sync::{Arc, Mutex, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use chrono::DateTime;
+use postrider_core::{
+    Address, ConsumerOptions, Delivery, DeliveryInfo, Envelope, Escaped, EventSender, Message,
+    Result, Revocation, Settlement, SettlementSink, TransportEvent,
+};
+use postrider_postgres::{Failure, Value};
+use tokio::{
+    sync::{Notify, watch},
+    task::yield_now,
+    time::{Instant, sleep, sleep_until},
+};
+use tokio_postgres::Row;
+
+use crate::{
+    format,
+    lock::lock,
+    session::{Lane, Session, explain},
+    signals::Signal,
+};
+
+/// Of claims, and of settlements that are not acknowledgements.
+const MAX_BATCH: usize = 1_000;
+
+/// How long messages are left to other consumers, which may be frozen, and how often they are looked at meanwhile.
+const PATIENCE: Duration = Duration::from_millis(500);
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(500);
+const MAX_HINDERED_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a subscription has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    /// It was cancelled, and all its deliveries are settled.
+    Finished,
+    Deleted,
+    Revoked,
+    Lost,
+}
+
+#[derive(Debug)]
+struct Claimed {
+    id: i64,
+    envelope: Arc<Envelope>,
+    info: DeliveryInfo,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    buffer: VecDeque<Claimed>,
+    /// Deliveries that the application has.
+    unsettled: usize,
+    /// When the buffered and unsettled messages were claimed. Only with a consumer timeout.
+    claimed_at: HashMap<i64, Instant>,
+    acknowledged: Vec<i64>,
+    returned: VecDeque<(i64, Settlement)>,
+    /// Counts settlements and the cancellation.
+    changes: u64,
+    is_cancelled: bool,
+    end: Option<End>,
+}
+
+/// The arguments of one call of `take`.
+#[derive(Debug)]
+struct Request {
+    acknowledged: Vec<i64>,
+    returned: Vec<(i64, Settlement)>,
+    kept: usize,
+    wanted: usize,
+    is_cancelled: bool,
+    /// `None` if some changes are left for the next request.
+    changes: Option<u64>,
+}
+
+/// What the task of a subscription remembers between its calls.
+#[derive(Debug, Default)]
+struct Progress {
+    claim_at: Option<Instant>,
+    timeout_at: Option<Instant>,
+    leaving_some_since: Option<Instant>,
+    has_failed: bool,
+    has_reported_cancel: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    pub(crate) queue: Arc<str>,
+    pub(crate) is_auto_delete: bool,
+    session: Arc<Session>,
+    events: EventSender,
+    id: i64,
+    pub(crate) queue_id: i64,
+    prefetch: usize,
+    timeout: Option<(Duration, Revocation)>,
+    state: Mutex<State>,
+    signal: Arc<Signal>,
+    /// For the stream, and for those who wait until all is settled.
+    changed: Notify,
+    /// The number of changes that the server has.
+    stored: watch::Sender<u64>,
+}
+
+impl Subscription {
+    pub(crate) async fn open(
+        session: &Arc<Session>,
+        events: &EventSender,
+        queue: &Arc<str>,
+        options: &ConsumerOptions,
+    ) -> Result<Arc<Self>> {
+        let sql = "select * from postrider_broker.subscribe($1, $2, $3, $4, $5)";
+        let (name, prefetch) = (options.name.as_deref(), i32::from(options.prefetch));
+        let values: [&dyn Value; 5] =
+            [&session.id, &&**queue, &name, &prefetch, &options.exclusive];
+        let rows = session.query(Lane::Consuming, sql, &values).await;
+        let rows = rows.map_err(|it| explain(&it, "consume").with_context("queue", &**queue))?;
+        let row = &rows[0];
+        let (queue_id, is_quorum, is_auto_delete): (i64, bool, bool) =
+            (row.get(1), row.get(2), row.get(3));
+        let timeout = options.timeout.filter(|_| is_quorum && !is_auto_delete);
+        Ok(Arc::new(Self {
+            queue: queue.clone(),
+            is_auto_delete,
+            session: session.clone(),
+            events: events.clone(),
+            id: row.get(0),
+            queue_id,
+            prefetch: options.prefetch.into(),
+            timeout: timeout.map(|limit| (limit, Revocation::default())),
+            state: Mutex::default(),
+            signal: session.signals.watch(queue_id),
+            changed: Notify::new(),
+            stored: watch::Sender::new(0),
+        }))
+    }
+
+    /// Returns `None` if no more deliveries follow.
+    pub(crate) async fn next(self: &Arc<Self>) -> Option<Delivery> {
+        loop {
+            let changed = self.changed.notified();
+            {
+                let mut state = lock(&self.state);
+                if state.is_cancelled || state.end.is_some() || self.session.is_lost() {
+                    return None;
+                }
+                if self.signal.is_deleted.load(Ordering::Acquire) {
+                    return None;
+                }
+                if let Some(Claimed { id, envelope, info }) = state.buffer.pop_front() {
+                    state.unsettled += 1;
+                    return Some(Delivery::new(envelope, info, id.cast_unsigned(), self.clone()));
+                }
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the buffered messages. The others can still be settled.
+    pub(crate) fn cancel(&self) {
+        let mut state = lock(&self.state);
+        if !mem::replace(&mut state.is_cancelled, true) {
+            state.release_buffer();
+            self.signal.changed.notify_one();
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// The numbers of buffered and of unsettled deliveries.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        let state = lock(&self.state);
+        if state.end.is_some() { (0, 0) } else { (state.buffer.len(), state.unsettled) }
+    }
+
+    /// Whether its consumer needs a new subscription.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        match lock(&self.state).end {
+            Some(End::Finished | End::Deleted) => false,
+            Some(End::Lost) => true,
+            // Only after the server has its messages back.
+            Some(End::Revoked) => *self.stored.borrow() == u64::MAX,
+            None => self.session.is_lost(),
+        }
+    }
+
+    /// Waits until a cancelled subscription has no unsettled deliveries.
+    pub(crate) async fn settled(&self) {
+        loop {
+            let changed = self.changed.notified();
+            if self.counts().1 == 0 {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until the server has the settlements so far.
+    pub(crate) async fn flush(&self) {
+        let changes = lock(&self.state).changes;
+        drop(self.stored.subscribe().wait_for(|stored| *stored >= changes).await);
+    }
+
+    pub(crate) async fn run(&self) -> End {
+        let end = tokio::select! {
+            biased;
+            () = self.session.lost() => End::Lost,
+            end = self.serve() => end,
+        };
+        self.end(end);
+        self.stored.send_replace(u64::MAX);
+        end
+    }
+
+    fn end(&self, end: End) {
+        let mut state = lock(&self.state);
+        state.end = Some(end);
+        state.buffer.clear();
+        self.changed.notify_waiters();
+    }
+
+    async fn serve(&self) -> End {
+        let mut progress = Progress::default();
+        loop {
+            if self.signal.is_deleted.load(Ordering::Acquire) {
+                return End::Deleted;
+            }
+            self.check_timeout(&mut progress);
+            let Some(request) = self.request(&mut progress) else {
+                let next = [progress.claim_at, progress.timeout_at].into_iter().flatten().min();
+                tokio::select! {
+                    () = self.signal.changed.notified() => {}
+                    () = sleep_until(next.unwrap_or_else(|| self.session.env.now())), if next.is_some() => {}
+                }
+                // Handlers that are about to finish get into the same batch.
+                yield_now().await;
+                continue;
+            };
+            let began = self.session.env.now();
+            match self.exchange(&request, &mut progress).await {
+                Ok(Some(end)) => return end,
+                Ok(None) => progress.has_failed = false,
+                Err(Failure::Rejected(code, _)) if code.code() == "PR404" => return End::Deleted,
+                Err(Failure::Lost(_)) => return End::Lost,
+                Err(failure) => {
+                    let error = explain(&failure, "consume");
+                    tracing::warn!(queue = %Escaped(&self.queue), error = %Escaped(&error), "cannot claim or settle messages; retrying");
+                    lock(&self.state).take_back(request);
+                    progress.has_failed = true;
+                    self.signal.has_messages.store(true, Ordering::Release);
+                    sleep(PAUSE_AFTER_FAILURE).await;
+                }
+            }
+            if self.session.is_hindered.load(Ordering::Relaxed) {
+                sleep((self.session.env.now() - began).min(MAX_HINDERED_PAUSE)).await;
+            }
+        }
+    }
+
+    fn check_timeout(&self, progress: &mut Progress) {
+        let Some((limit, revocation)) = &self.timeout else { return };
+        let now = self.session.env.now();
+        if progress.timeout_at.is_some_and(|at| now < at) {
+            return;
+        }
+        let mut state = lock(&self.state);
+        progress.timeout_at = state.claimed_at.values().min().map(|oldest| *oldest + *limit);
+        if progress.timeout_at.take_if(|at| *at <= now).is_some() {
+            state.end = Some(End::Revoked);
+            state.claimed_at.clear();
+            state.changes += 1;
+            drop(state);
+            revocation.revoke(*limit);
+            tracing::warn!(
+                queue = %Escaped(&self.queue), after = ?limit,
+                "consumer timeout exceeded; the broker redelivers all unsettled messages"
+            );
+        }
+    }
+
+    /// Returns `None` if there is nothing to tell or to ask the server.
+    fn request(&self, progress: &mut Progress) -> Option<Request> {
+        let mut state = lock(&self.state);
+        // Acknowledgements need no space on a full disk, and free some.
+        let only_acknowledges = progress.has_failed && !state.acknowledged.is_empty();
+        let count = if only_acknowledges { 0 } else { state.returned.len().min(MAX_BATCH) };
+        let left = state.returned.len() - count;
+        let kept = state.buffer.len() + state.unsettled + left;
+        let is_cancelled = state.is_cancelled || state.end.is_some();
+        let room = self.prefetch.saturating_sub(kept).min(MAX_BATCH);
+        let wanted = if is_cancelled || only_acknowledges { 0 } else { room };
+        let is_due = progress.claim_at.take_if(|at| *at <= self.session.env.now()).is_some();
+        let has_messages = wanted > 0 && self.signal.has_messages.swap(false, Ordering::AcqRel);
+        if state.changes == *self.stored.borrow() && !has_messages && !(is_due && wanted > 0) {
+            return None;
+        }
+        Some(Request {
+            acknowledged: mem::take(&mut state.acknowledged),
+            returned: state.returned.drain(..count).collect(),
+            kept,
+            wanted,
+            is_cancelled,
+            changes: (left == 0).then_some(state.changes),
+        })
+    }
+
+    async fn exchange(
+        &self,
+        request: &Request,
+        progress: &mut Progress,
+    ) -> Result<Option<End>, Failure> {
+        let now = self.session.env.now();
+        let shares = progress.leaving_some_since.is_none_or(|since| now < since + PATIENCE);
+        let rows = self.take(request, shares).await?;
+        if let Some((outlook, claimed)) = rows.split_last() {
+            let now = self.session.env.now();
+            self.buffer(claimed, now);
+            let more_in = outlook.get::<_, Option<i64>>("more_in");
+            progress.claim_at = more_in.map(|ms| now + Duration::from_millis(ms.unsigned_abs()));
+            if outlook.get("leaves_some") {
+                progress.claim_at = Some(now + LOOK_AGAIN);
+                let since = progress.leaving_some_since.filter(|_| claimed.is_empty());
+                progress.leaving_some_since = since.or(Some(now));
+            } else {
+                progress.leaving_some_since = None;
+                if claimed.len() == request.wanted && request.wanted > 0 {
+                    progress.claim_at = Some(now);
+                }
+            }
+        }
+        let Some(changes) = request.changes else { return Ok(None) };
+        if request.is_cancelled {
+            let is_revoked = {
+                let state = lock(&self.state);
+                state.end == Some(End::Revoked) && state.changes == changes
+            };
+            if is_revoked || request.kept == 0 {
+                let sql = "select postrider_broker.skip_flush(), postrider_broker.unsubscribe($1, $2, false)";
+                self.session.query(Lane::Consuming, sql, &[&self.session.id, &self.id]).await?;
+                return Ok(Some(if is_revoked { End::Revoked } else { End::Finished }));
+            }
+            if self.is_auto_delete && !progress.has_reported_cancel {
+                let sql = "select postrider_broker.delete_if_abandoned($1)";
+                self.session.query(Lane::Consuming, sql, &[&self.queue_id]).await?;
+                progress.has_reported_cancel = true;
+            }
+        }
+        self.stored.send_replace(changes);
+        Ok(None)
+    }
+
+    async fn take(&self, request: &Request, shares: bool) -> Result<Vec<Row>, Failure> {
+        let (mut returned, mut delays, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
+        for (id, settlement) in &request.returned {
+            let (delay, reason) = match settlement {
+                Settlement::Retry { after } => (Some(format::delay_millis(*after)), None),
+                Settlement::Reject { reason } => (None, Some(format::text(reason).to_string())),
+                _ => (None, None),
+            };
+            returned.push(*id);
+            delays.push(delay);
+            reasons.push(reason);
+        }
+        let values: [&dyn Value; 10] = [
+            &self.session.id,
+            &self.id,
+            &request.acknowledged,
+            &returned,
+            &delays,
+            &reasons,
+            &(request.kept as i32),
+            &(request.wanted as i32),
+            &request.is_cancelled,
+            &shares,
+        ];
+        let sql = "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+        self.session.query(Lane::Consuming, sql, &values).await
+    }
+
+    fn buffer(&self, rows: &[Row], now: Instant) {
+        if rows.is_empty() {
+            return;
+        }
+        self.session.claimed.fetch_add(rows.len() as u64, Ordering::Relaxed);
+        let claimed: Vec<_> = rows.iter().map(|row| read(&self.queue, row)).collect();
+        let mut state = lock(&self.state);
+        if self.timeout.is_some() {
+            state.claimed_at.extend(claimed.iter().map(|claimed| (claimed.id, now)));
+        }
+        state.buffer.extend(claimed);
+        if state.is_cancelled {
+            state.release_buffer();
+        }
+        drop(state);
+        self.changed.notify_waiters();
+    }
+}
+
+impl State {
+    fn release_buffer(&mut self) {
+        for Claimed { id, .. } in self.buffer.drain(..) {
+            self.claimed_at.remove(&id);
+            self.returned.push_back((id, Settlement::Release));
+        }
+        self.changes += 1;
+    }
+
+    /// Repeating a settlement is harmless as long as nothing was claimed since.
+    fn take_back(&mut self, request: Request) {
+        self.acknowledged.extend(request.acknowledged);
+        for settlement in request.returned.into_iter().rev() {
+            self.returned.push_front(settlement);
+        }
+    }
+}
+
+impl SettlementSink for Subscription {
+    fn settle(&self, tag: u64, settlement: Settlement) {
+        let (id, queue) = (tag.cast_signed(), || self.queue.to_string());
+        if settlement == Settlement::Abandon {
+            self.events.send(TransportEvent::Abandoned { queue: queue() });
+        }
+        let mut state = lock(&self.state);
+        match state.end {
+            Some(End::Deleted) => return,
+            None if !self.session.is_lost() => {}
+            _ => return self.events.send(TransportEvent::StaleSettlement { queue: queue() }),
+        }
+        state.unsettled -= 1;
+        state.changes += 1;
+        state.claimed_at.remove(&id);
+        match settlement {
+            Settlement::Ack => state.acknowledged.push(id),
+            other => state.returned.push_back((id, other)),
+        }
+        if state.is_cancelled {
+            self.changed.notify_waiters();
+        }
+        drop(state);
+        self.signal.changed.notify_one();
+    }
+
+    fn revocation(&self) -> Option<&Revocation> {
+        self.timeout.as_ref().map(|(_, revocation)| revocation)
+    }
+}
+
+fn read(queue: &Arc<str>, row: &Row) -> Claimed {
+    let count = |column: usize| u32::try_from(row.get::<_, i64>(column)).unwrap_or(u32::MAX);
+    let mut info = DeliveryInfo::first(queue.clone());
+    (info.attempt, info.failures) = (count(1), count(2));
+    info.redelivered = info.attempt > 1;
+    info.first_failed = row.get::<_, Option<i64>>(3).and_then(DateTime::from_timestamp_micros);
+
+    let mut message = Message::new(Bytes::copy_from_slice(row.get(10)));
+    message.ttl = row.get::<_, Option<i64>>(4).map(|ttl| Duration::from_millis(ttl.unsigned_abs()));
+    message.priority = row.get::<_, Option<i16>>(5).and_then(|priority| priority.try_into().ok());
+    if format::read_properties(row.get(8), &mut message).is_none() {
+        info.malformed = Some("the column `properties` is malformed".into());
+    }
+    match row.get::<_, Option<&str>>(9).map(format::read_headers) {
+        Some(Some(headers)) => message.headers = headers,
+        Some(None) => info.malformed = Some("the column `headers` is malformed".into()),
+        None => {}
+    }
+    let address = match (row.get(6), row.get::<_, String>(7)) {
+        ("", queue) => Address::queue(queue),
+        (exchange, key) => Address::exchange(exchange.to_owned(), key),
+    };
+    Claimed { id: row.get(0), envelope: Arc::new(Envelope::new(address, message)), info }
+}

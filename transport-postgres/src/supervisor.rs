@@ -1,0 +1,136 @@
+//! The task that runs the sessions of a transport, one after the other.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::{ErrorKind, Escaped, TransportEvent};
+use postrider_postgres::Hosts;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::{
+    client::{Client, Link, Status},
+    outbox::Outbox,
+    recovery,
+    session::{Lane, Session},
+    upkeep, vacuum,
+};
+
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+
+/// For an attempt to reconnect, including the migrations.
+const MAX_ATTEMPT: Duration = Duration::from_secs(60);
+
+/// How long logins must fail until the transport counts as refused.
+const REFUSED_AFTER: Duration = Duration::from_secs(60);
+
+/// For the last settlements, and the end of the session.
+const MAX_FAREWELL: Duration = Duration::from_millis(2_500);
+
+/// Shared by a transport, its publishers and its consumers. Dropping the last one closes the connections.
+#[derive(Debug)]
+pub(crate) struct Handle {
+    pub(crate) client: Arc<Client>,
+    stop: CancellationToken,
+    _stop_on_drop: DropGuard,
+}
+
+impl Handle {
+    pub(crate) fn spawn(client: Client, hosts: Hosts, link: Link) -> Arc<Self> {
+        let (client, stop) = (Arc::new(client), CancellationToken::new());
+        tokio::spawn(supervise(client.clone(), hosts, link, stop.clone()));
+        Arc::new(Self { client, _stop_on_drop: stop.clone().drop_guard(), stop })
+    }
+
+    /// Ends the session, and waits for that.
+    pub(crate) async fn stop(&self) {
+        self.stop.cancel();
+        let mut status = self.client.status.subscribe();
+        let closed = status.wait_for(|status| matches!(status, Status::Closed));
+        // The runtime of the task may be gone.
+        let _closed = timeout(MAX_FAREWELL + FIRST_PAUSE, closed).await.is_ok();
+    }
+}
+
+/// Starts the background work of a session, which ends with it.
+pub(crate) fn activate(session: Session) -> Link {
+    let link = Link { session: Arc::new(session), outbox: Arc::new(Outbox::new()) };
+    let Link { session, outbox } = link.clone();
+    tokio::spawn(async move { outbox.run(&session).await });
+    let session = link.session.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = upkeep::run(&session) => {}
+            () = vacuum::run(&session) => {}
+        }
+    });
+    link
+}
+
+async fn supervise(client: Arc<Client>, hosts: Hosts, mut link: Link, stop: CancellationToken) {
+    stop.run_until_cancelled(stay_connected(&client, &hosts, &mut link)).await;
+    client.begin_closing();
+    let session = &link.session;
+    let farewell = async {
+        client.flush().await;
+        upkeep::announce(session).await;
+        // This commit waits for the disk, and so for all acknowledgements before it.
+        let sql = "select postrider_broker.end_session($1, false)";
+        session.query(Lane::Consuming, sql, &[&session.id]).await
+    };
+    if !session.is_lost() && !matches!(timeout(MAX_FAREWELL, farewell).await, Ok(Ok(_))) {
+        tracing::warn!("closed without an answer of PostgreSQL; messages may be delivered again");
+    }
+    session.lose("the transport was closed");
+    client.status.send_replace(Status::Closed);
+}
+
+async fn stay_connected(client: &Arc<Client>, hosts: &Hosts, link: &mut Link) {
+    let node_of = |link: &Link| link.session.connection(Lane::Control).node.clone();
+    for epoch in 2.. {
+        tokio::select! {
+            biased;
+            () = link.session.lost() => {}
+            () = recovery::keep_restoring(client, &link.session) => {}
+        }
+        let (cause, old_node) = (link.session.cause().to_owned(), node_of(link));
+        client.status.send_replace(Status::Down { error: None, is_refused: false });
+        tracing::warn!(cause = %Escaped(&cause), "connection lost; reconnecting");
+        client.events.send(TransportEvent::Lost { cause });
+        while link.session.is_lost() {
+            *link = activate(reconnect(client, hosts, &link.session).await);
+            recovery::restore(client, &link.session, |_| true).await;
+        }
+        client.status.send_replace(Status::Up(link.clone()));
+        let node = node_of(link);
+        tracing::info!(node = %Escaped(&node), "connection restored");
+        if node != old_node {
+            client.events.send(TransportEvent::NodeChanged { node });
+        }
+        client.events.send(TransportEvent::Restored { epoch });
+    }
+}
+
+async fn reconnect(client: &Client, hosts: &Hosts, previous: &Session) -> Session {
+    let (options, env) = (&client.options, &client.options.env);
+    let (mut pause, mut refused_since, mut was_refused) = (FIRST_PAUSE, None, false);
+    loop {
+        // At random, so that the clients of a restarted server do not all come at once.
+        let limit = pause.min(options.max_reconnect_pause.max(Duration::from_millis(1)));
+        sleep(limit.mul_f64(0.5 + env.random_unit() / 2.0)).await;
+        pause = limit.saturating_mul(2);
+        let attempt = Session::open(hosts, &previous.schema, options, Some(previous.id));
+        let (cause, is_outage) = match timeout(MAX_ATTEMPT, attempt).await {
+            Ok(Ok(session)) => return session,
+            Ok(Err(error)) => (error.to_string(), error.kind() == ErrorKind::Unavailable),
+            Err(_) => ("PostgreSQL does not respond".to_owned(), true),
+        };
+        tracing::warn!(cause = %Escaped(&cause), "cannot reconnect; retrying");
+        refused_since = refused_since.or_else(|| Some(env.now())).filter(|_| !is_outage);
+        let is_refused = refused_since.is_some_and(|since| env.now() >= since + REFUSED_AFTER);
+        client.status.send_replace(Status::Down { error: Some(cause.clone()), is_refused });
+        if is_refused && !was_refused {
+            client.events.send(TransportEvent::Refused { cause });
+        }
+        was_refused = is_refused;
+    }
+}
