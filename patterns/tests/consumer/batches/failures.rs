@@ -5,7 +5,6 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use postrider_core::Transport;
 use postrider_patterns::{
     Batch, BatchLimits, ErrorClass, HandlerError, RetryPolicy, Task, Worker, codes,
 };
