@@ -122,9 +122,10 @@ async fn patterns_work_without_a_capability_or_name_it() {
 }
 
 mod servers {
-    use postrider_testkit::{harness::BrokerHarness, rabbitmq};
+    use postrider_testkit::{harness::BrokerHarness, postgres, rabbitmq};
     use postrider_transport_amqp10::Amqp10;
     use postrider_transport_amqp091::Amqp091;
+    use postrider_transport_postgres::Postgres;
 
     use super::*;
 
@@ -167,6 +168,15 @@ mod servers {
             )
         };
         check(&*rabbitmq::harnesses(connect, None)[0], "RabbitMQ").await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs PostgreSQL"]
+    async fn postgresql() {
+        let connect: postgres::Connect = |url, _heartbeat| {
+            Box::pin(async move { Ok(Arc::new(Postgres::connect(&url).await?) as _) })
+        };
+        check(&*postgres::harness(connect), "PostgreSQL").await;
     }
 
     mod tag_foreign {
