@@ -7,7 +7,7 @@ use postrider_core::{
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::coop,
-    time::{timeout, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use crate::{client::Link, supervisor::Handle};
@@ -35,23 +35,22 @@ impl PostgresPublisher {
         // A publisher that never has to wait must not starve other tasks.
         coop::consume_budget().await;
         let client = &self.handle.client;
+        let deadline = client.options.env.deadline(self.timeout);
         let ready = client.current_link().zip(self.window.clone().try_acquire_owned().ok());
         let (link, permit) = match ready {
             Some(ready) => ready,
             // Keeps the future small for the common case.
-            None => Box::pin(self.wait_for_room()).await?,
+            None => Box::pin(self.wait_for_room(deadline)).await?,
         };
-        Ok(link.outbox.push(envelope, client.options.env.deadline(self.timeout), permit))
+        Ok(link.outbox.push(envelope, deadline, permit))
     }
 
-    async fn wait_for_room(&self) -> Result<(Link, OwnedSemaphorePermit)> {
-        let client = &self.handle.client;
-        let deadline = client.options.env.deadline(self.timeout);
+    async fn wait_for_room(&self, deadline: Instant) -> Result<(Link, OwnedSemaphorePermit)> {
         let Ok(Ok(permit)) = timeout_at(deadline, self.window.clone().acquire_owned()).await else {
             let why = "PostgreSQL confirms no messages and the publisher's window is full";
             return Err(Error::new(ErrorKind::Unavailable, "publish", why));
         };
-        Ok((client.link("publish", deadline).await?, permit))
+        Ok((self.handle.client.link("publish", deadline).await?, permit))
     }
 }
 

@@ -17,5 +17,5 @@ fn connect(
 }
 
 fn main() -> ExitCode {
-    behaviour::main(&[postgres::harness(connect)])
+    behaviour::main_with_list(&[postgres::harness(connect)], include_str!("not_applicable.txt"))
 }

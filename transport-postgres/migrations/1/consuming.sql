@@ -133,7 +133,7 @@ begin
         perform postrider_broker.restore_order(q);
     end if;
     moment := postrider_broker.clock();
-    if postrider_broker.needs_tending(q.id, moment) then
+    if wanted > 0 and postrider_broker.needs_tending(q.id, moment) then
         perform postrider_broker.tend(q);
     end if;
 
@@ -175,7 +175,10 @@ begin
         update postrider_broker.consumers set held = kept, cancelled = is_cancelled where id = c.id;
     end if;
     if returned <> '{}' then
-        perform postrider_broker.drop_head(q);
+        -- A queue that goes with its last consumer makes no dead letters of what that returns.
+        if not q.auto_delete or exists (select from postrider_broker.consumers where queue = q.id and not cancelled) then
+            perform postrider_broker.drop_head(q);
+        end if;
         perform postrider_broker.forward(q);
         perform postrider_broker.wake(q.id, c.id);
     end if;

@@ -91,31 +91,24 @@ end $$;
 -- Dead-letters the first messages of a queue that drops its head, until it keeps its limits.
 create function postrider_broker.drop_head(q postrider_broker.queues) returns void language plpgsql as $$
 declare
-    demand bigint;
-    waiting bigint;
-    bytes bigint;
     head record;
 begin
     if q.rejects_publishes or not postrider_broker.is_limited(q) or not postrider_broker.may_overflow(q, 0, 0) then
         return;
     end if;
-    demand := postrider_broker.demand(q);
-    select count(*), sum(size) into waiting, bytes from (
-        select octet_length(body) as size from postrider_broker.messages where queue = q.id and holder = 0
-        order by rank, id offset demand
-    ) m;
+    -- One statement, so that a concurrent claim changes the demand and the messages together.
     for head in
-        select ctid, octet_length(body) as size from postrider_broker.messages where queue = q.id and holder = 0
-        order by rank, id offset demand
+        select ctid, count(*) over from_last as waiting, sum(size) over from_last as bytes from (
+            select ctid, rank, id, octet_length(body) as size from postrider_broker.messages
+            where queue = q.id and holder = 0 order by rank, id offset postrider_broker.demand(q)
+        ) m window from_last as (order by rank desc, id desc rows unbounded preceding) order by rank, id
     loop
-        exit when not postrider_broker.exceeds(q, waiting, bytes);
+        exit when not postrider_broker.exceeds(q, head.waiting, head.bytes);
         -- One by one, because consumers would pass over locked messages that stay.
         perform from postrider_broker.messages where ctid = head.ctid for update skip locked;
         if found then
             perform postrider_broker.bury(q, head.ctid, 'maxlen');
         end if;
-        waiting := waiting - 1;
-        bytes := bytes - head.size;
     end loop;
     perform postrider_broker.record_usage(q.id, null, null);
 end $$;

@@ -1,0 +1,67 @@
+use std::time::Duration;
+
+use postrider_core::{
+    Capability, ConsumerOptions, Delay, ErrorKind, Queue, ReplyMode, Topology, Transport,
+};
+use postrider_transport_postgres::Postgres;
+use tokio::time::timeout;
+
+use crate::support::{Database, PATIENCE, consume, next, send};
+
+const OWN: &str =
+    "pg_stat_activity where datname = current_database() and application_name = 'postrider'";
+
+#[tokio::test]
+async fn reports_its_capabilities() {
+    let database = Database::create().await;
+    let transport = Postgres::connect(&format!("{}?password=s3cret", database.url)).await.unwrap();
+    assert!(!format!("{transport:?}").contains("s3cret"));
+    assert_eq!(transport.messaging_system(), "postgresql");
+    let it = transport.capabilities();
+    assert!(Capability::ALL.iter().all(|capability| it.has(*capability)));
+    assert_eq!((it.delayed_publish, it.delayed_retry), (Delay::Native, Delay::Native));
+    assert_eq!((it.priority_levels, it.max_message_size), (32, Some(16 << 20)));
+    assert_eq!(it.reply_mode, ReplyMode::ExclusiveQueue);
+    assert!(it.delivery_limit && it.uncounted_release && it.exact_attempts);
+    assert!(it.exclusive_consumers && it.nested_headers && it.reject_reason);
+    assert!(!it.streams && !it.cluster && !it.provisioned);
+    let stream = transport.declare(&Topology::new().queue(Queue::stream("s"))).await;
+    assert_eq!(stream.unwrap_err().kind(), ErrorKind::Unsupported);
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn uses_four_connections_until_it_is_dropped() {
+    let database = Database::create().await;
+    let transport = Postgres::connect(&database.url).await.unwrap();
+    let mut consumers = Vec::new();
+    for queue in (0..30).map(|number| number.to_string()) {
+        transport.declare(&Topology::new().queue(Queue::durable(queue.clone()))).await.unwrap();
+        consumers.push(consume(&transport, &queue).await);
+        send(&transport, &queue, ["x"]).await;
+    }
+    for consumer in &mut consumers {
+        next(consumer).await.ack();
+    }
+    database.wait_for_count(OWN, 4).await;
+    drop((transport, consumers));
+    database.wait_for_count(OWN, 0).await;
+    assert_eq!(database.count("postrider_broker.sessions").await, 0);
+    assert_eq!(database.count("postrider_broker.messages").await, 0);
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn revokes_deliveries_after_the_consumer_timeout_and_continues() {
+    let database = Database::create().await;
+    let transport = database.transport_with(Queue::durable("q")).await;
+    let options = ConsumerOptions::default().with_timeout(Duration::from_secs(1));
+    let mut consumer = transport.consumer("q", options).await.unwrap();
+    send(&transport, "q", ["slow"]).await;
+    let slow = next(&mut consumer).await;
+    timeout(PATIENCE, slow.revocation().unwrap().revoked()).await.unwrap();
+    slow.ack();
+    let again = next(&mut consumer).await;
+    assert!(again.info().redelivered && again.info().failures == 0, "{:?}", again.info());
+    database.delete().await;
+}

@@ -1,0 +1,9 @@
+//! What only this transport does, on the server in `POSTRIDER_POSTGRES_URL`. Each test has a database of its own.
+
+mod connections;
+mod limits;
+mod processes;
+mod sql;
+mod support;
+mod tables;
+mod tag_pgbouncer;
