@@ -150,6 +150,12 @@ impl Options {
         self
     }
 
+    /// Returns whether a callback or a file provides the user or the password.
+    #[must_use]
+    pub const fn has_credentials(&self) -> bool {
+        self.credentials.is_some() || self.user_file.is_some() || self.password_file.is_some()
+    }
+
     /// Sets [`operation_timeout`](Self::operation_timeout).
     #[must_use]
     pub const fn with_operation_timeout(mut self, timeout: Duration) -> Self {

@@ -78,6 +78,16 @@ impl Tls {
         self
     }
 
+    /// Returns whether neither authorities nor a client certificate are set.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.authorities.is_none()
+            && self.authorities_file.is_none()
+            && self.identity.is_none()
+            && self.identity_callback.is_none()
+            && self.certificate_file.is_none()
+    }
+
     /// The additional certificate authorities, in PEM.
     #[must_use]
     pub fn authorities(&self) -> Option<&str> {

@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-#[cfg(any(feature = "amqp091", feature = "amqp10"))]
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
 use postrider_amqp::Options;
 use postrider_core::{Error, ErrorKind, Result, Transport};
 
-/// The options of a build without AMQP.
-#[cfg(not(any(feature = "amqp091", feature = "amqp10")))]
+/// The options of a build without a broker on the network.
+#[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "postgres")))]
 #[derive(Default)]
 struct Options {
     #[cfg(feature = "inmemory")]
@@ -24,11 +24,18 @@ pub(crate) const SCHEMES: &[&str] = &[
     "amqp10",
     #[cfg(all(feature = "amqp10", feature = "tls"))]
     "amqp10s",
+    #[cfg(feature = "postgres")]
+    "postgres",
+    #[cfg(feature = "postgres")]
+    "postgresql",
 ];
 
 /// Connects to the broker at `url`. Cancellation safe.
 ///
 /// An AMQP URL can list the nodes of a cluster: `amqp://user:password@a:5672,b:5672/vhost`.
+///
+/// `postgres://user:password@host/database`, or `postgresql://`, uses PostgreSQL as the broker. The same URL can serve as
+/// the [`store`](crate::store()). The tables are created if they are missing.
 ///
 /// `memory://name` is a broker inside this process, shared by all connections with this name.
 /// `memory://` creates a new one.
@@ -52,12 +59,15 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 }
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
-/// [`Options::env`]. Requires the feature `amqp091` or `amqp10`.
+/// [`Options::env`]. Requires the feature `amqp091`, `amqp10` or `postgres`.
+///
+/// PostgreSQL uses [`Options::env`], [`Options::wait_for_broker`], [`Options::operation_timeout`] and
+/// [`Options::max_reconnect_pause`].
 ///
 /// # Errors
 ///
-/// As [`connect`].
-#[cfg(any(feature = "amqp091", feature = "amqp10"))]
+/// As [`connect`]. [`ErrorKind::Unsupported`] if an option that PostgreSQL cannot apply differs from its default.
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
 pub async fn connect_with(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
     open(url, options).await
 }
@@ -90,6 +100,11 @@ async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
         "amqp10" | "amqp10s" => {
             Ok(Arc::new(postrider_transport_amqp10::Amqp10::connect_with(url, options).await?))
         }
+        #[cfg(feature = "postgres")]
+        "postgres" | "postgresql" => {
+            let url = format!("{}{}", scheme.to_ascii_lowercase(), &url[scheme.len()..]);
+            Ok(Arc::new(crate::connect_postgres::connect(&url, options).await?))
+        }
         scheme => Err(unsupported(scheme)),
     }
 }
@@ -99,6 +114,7 @@ fn unsupported(scheme: &str) -> Error {
         "memory" => Some("inmemory"),
         "amqp" | "amqps" => Some("amqp091"),
         "amqp10" | "amqp10s" => Some("amqp10"),
+        "postgres" | "postgresql" => Some("postgres"),
         _ => None,
     };
     let why = match feature {
@@ -112,7 +128,7 @@ fn unsupported(scheme: &str) -> Error {
 
 fn support(schemes: &[&str]) -> String {
     match schemes {
-        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091' or 'amqp10'"
+        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091', 'amqp10' or 'postgres'"
             .to_owned(),
         schemes => format!("this build supports {}://", schemes.join("://, ")),
     }
@@ -124,13 +140,18 @@ mod tests {
 
     #[test]
     fn names_the_feature_for_an_unsupported_scheme() {
-        let error = unsupported("amqp10");
-        assert_eq!(error.kind(), ErrorKind::Unsupported);
-        assert!(error.message().ends_with("enable the feature 'amqp10'"), "{error}");
+        for (scheme, feature) in [("amqp10", "amqp10"), ("postgresql", "postgres")] {
+            let error = unsupported(scheme);
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert!(error.message().ends_with(&format!("the feature '{feature}'")), "{error}");
+        }
     }
 
     #[test]
     fn names_the_features_if_there_is_no_transport() {
-        assert!(support(&[]).ends_with("enable the feature 'inmemory', 'amqp091' or 'amqp10'"));
+        assert!(
+            support(&[])
+                .ends_with("enable the feature 'inmemory', 'amqp091', 'amqp10' or 'postgres'")
+        );
     }
 }

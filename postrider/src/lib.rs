@@ -1,8 +1,8 @@
-//! Messaging patterns for microservices, over RabbitMQ or in memory.
+//! Messaging patterns for microservices, over RabbitMQ, over PostgreSQL or in memory.
 //!
 //! Postrider has remote calls, events, work queues, large payloads, routing, sagas, event sourcing and a transactional
-//! outbox. [`connect`] chooses the broker by its URL. All patterns run on RabbitMQ 4 and in memory. Other AMQP 1.0 brokers
-//! support no replies, and patterns that need to manage queues do not start there.
+//! outbox. [`connect`] chooses the broker by its URL. All patterns run on RabbitMQ 4, on PostgreSQL and in memory. Other
+//! AMQP 1.0 brokers support no replies, and patterns that need to manage queues do not start there.
 //!
 //! The types that most programs need are at the root of this crate, the others in their modules, for example
 //! [`routing::Splitter`] and [`core::Topology`].
@@ -41,7 +41,8 @@
 //! | `inmemory` (default) | `memory://name` | in-memory broker inside the process |
 //! | `amqp091` | `amqp://user:password@host/vhost` | RabbitMQ over AMQP 0.9.1 |
 //! | `amqp10` | `amqp10://user:password@host/vhost` | RabbitMQ 4 and others over AMQP 1.0 |
-//! | `tls` with one of these | `amqps://…`, `amqp10s://…` | the same with TLS |
+//! | `postgres` | `postgres://user:password@host/database` | PostgreSQL 15 or later |
+//! | `tls` with one of these | `amqps://…`, `amqp10s://…`, `postgres://…?sslmode=verify-full` | the same with TLS |
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
 //! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a
@@ -50,6 +51,8 @@
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
 mod connect;
+#[cfg(feature = "postgres")]
+mod connect_postgres;
 mod deprecated;
 mod open;
 
@@ -63,12 +66,16 @@ pub use postrider_transport_amqp10 as amqp10;
 pub use postrider_transport_amqp091 as amqp091;
 #[cfg(feature = "inmemory")]
 pub use postrider_transport_inmemory as inmemory;
+#[cfg(feature = "postgres")]
+pub use postrider_transport_postgres as transport_postgres;
 
-#[cfg(any(feature = "amqp091", feature = "amqp10"))]
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
 pub use self::connect::connect_with;
 pub use self::{connect::connect, open::store};
 #[cfg(any(feature = "amqp091", feature = "amqp10"))]
-pub use postrider_amqp::{Credentials, Options, Tls, delay::topology as delay_topology};
+pub use postrider_amqp::delay::topology as delay_topology;
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
+pub use postrider_amqp::{Credentials, Options, Tls};
 pub use postrider_core as core;
 pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
