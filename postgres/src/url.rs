@@ -277,17 +277,6 @@ mod tests {
     }
 
     #[test]
-    fn hides_the_password_wherever_it_is() {
-        for (url, redacted) in [
-            ("postgres://u:s3?cret@h:1,i/d?schema=a", "postgres://u@h:1,i/d?schema=a"),
-            ("postgresql://h/?pass%77ord=s3cret&user=a@b", "postgresql://h/?user=a@b"),
-            ("host=h password=s3cret", "postgres://"),
-        ] {
-            assert_eq!(Url::parse(url).unwrap().redacted, redacted);
-        }
-    }
-
-    #[test]
     fn reads_logins_and_timeouts_as_libpq_does() {
         let config = Url::parse("postgres://u:a?b@h/d?tcp_user_timeout=1500").unwrap().config;
         assert_eq!(config.get_password(), Some(&b"a?b"[..]));

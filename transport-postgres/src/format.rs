@@ -149,37 +149,3 @@ fn read_header(value: Value) -> Option<HeaderValue> {
         }
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use postrider_core::MAX_HEADER_LEVELS;
-
-    use super::*;
-
-    #[test]
-    fn keeps_nul_extreme_values_and_the_deepest_headers() {
-        let nest = |inner, _| HeaderValue::Map(Headers::from_iter([("a\0", inner)]));
-        let deepest = (1..MAX_HEADER_LEVELS).fold(DateTime::<Utc>::MIN_UTC.into(), nest);
-        let message = Message::new("")
-            .with_key("a\0b")
-            .with_deadline(DateTime::<Utc>::MAX_UTC)
-            .transient()
-            .with_header("z", deepest)
-            .with_header("\0", vec![1.0.into(), f64::MIN_POSITIVE.into(), i64::MIN.into()])
-            .with_header("a", "\0");
-        message.check("publish").unwrap();
-        let (properties, headers) = (properties(&message), headers(&message.headers).to_string());
-        assert!(!properties.contains("\\u0000") && !headers.contains("\\u0000"));
-        let mut read = Message::new("");
-        read_properties(&properties, &mut read).unwrap();
-        read.headers = read_headers(&headers).unwrap();
-        assert_eq!(read, message);
-    }
-
-    #[test]
-    fn reads_the_other_properties_beside_a_malformed_one() {
-        let mut read = Message::new("");
-        assert_eq!(read_properties(r#"{"key":7,"later":1,"type":"a"}"#, &mut read), None);
-        assert_eq!(read, Message::new("").with_type("a"));
-    }
-}

@@ -2,16 +2,14 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    mem,
+    fmt, mem,
     sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
-use bytes::Bytes;
-use chrono::DateTime;
 use postrider_core::{
-    Address, ConsumerOptions, Delivery, DeliveryInfo, Envelope, Escaped, EventSender, Message,
-    Result, Revocation, Settlement, SettlementSink, TransportEvent,
+    ConsumerOptions, Delivery, Escaped, EventSender, Result, Revocation, Settlement,
+    SettlementSink, TransportEvent,
 };
 use postrider_postgres::{Failure, Value};
 use tokio::{
@@ -22,6 +20,7 @@ use tokio::{
 use tokio_postgres::Row;
 
 use crate::{
+    claimed::{self, Claimed},
     format,
     lock::lock,
     session::{Lane, Session, explain},
@@ -46,13 +45,6 @@ pub(crate) enum End {
     Deleted,
     Revoked,
     Lost,
-}
-
-#[derive(Debug)]
-struct Claimed {
-    id: i64,
-    envelope: Arc<Envelope>,
-    info: DeliveryInfo,
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +84,6 @@ struct Progress {
     has_reported_cancel: bool,
 }
 
-#[derive(Debug)]
 pub(crate) struct Subscription {
     pub(crate) queue: Arc<str>,
     pub(crate) is_auto_delete: bool,
@@ -108,6 +99,13 @@ pub(crate) struct Subscription {
     changed: Notify,
     /// The number of changes that the server has.
     stored: watch::Sender<u64>,
+}
+
+/// Without the buffer, because each delivery prints it.
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("queue", &self.queue).finish_non_exhaustive()
+    }
 }
 
 impl Subscription {
@@ -230,7 +228,12 @@ impl Subscription {
         let mut progress = Progress::default();
         loop {
             if self.signal.is_deleted.load(Ordering::Acquire) {
-                return End::Deleted;
+                // A queue that went with the session is restored in the next one.
+                let sql = "select postrider_broker.check_session($1)";
+                return match self.session.query(Lane::Consuming, sql, &[&self.session.id]).await {
+                    Err(Failure::Lost(_)) => End::Lost,
+                    _ => End::Deleted,
+                };
             }
             self.check_timeout(&mut progress);
             let Some(request) = self.request(&mut progress) else {
@@ -389,7 +392,7 @@ impl Subscription {
             return;
         }
         self.session.claimed.fetch_add(rows.len() as u64, Ordering::Relaxed);
-        let claimed: Vec<_> = rows.iter().map(|row| read(&self.queue, row)).collect();
+        let claimed: Vec<_> = rows.iter().map(|row| claimed::read(&self.queue, row)).collect();
         let mut state = lock(&self.state);
         if self.timeout.is_some() {
             state.claimed_at.extend(claimed.iter().map(|claimed| (claimed.id, now)));
@@ -450,29 +453,4 @@ impl SettlementSink for Subscription {
     fn revocation(&self) -> Option<&Revocation> {
         self.timeout.as_ref().map(|(_, revocation)| revocation)
     }
-}
-
-fn read(queue: &Arc<str>, row: &Row) -> Claimed {
-    let count = |column: usize| u32::try_from(row.get::<_, i64>(column)).unwrap_or(u32::MAX);
-    let mut info = DeliveryInfo::first(queue.clone());
-    (info.attempt, info.failures) = (count(1), count(2));
-    info.redelivered = info.attempt > 1;
-    info.first_failed = row.get::<_, Option<i64>>(3).and_then(DateTime::from_timestamp_micros);
-
-    let mut message = Message::new(Bytes::copy_from_slice(row.get(10)));
-    message.ttl = row.get::<_, Option<i64>>(4).map(|ttl| Duration::from_millis(ttl.unsigned_abs()));
-    message.priority = row.get::<_, Option<i16>>(5).and_then(|priority| priority.try_into().ok());
-    if format::read_properties(row.get(8), &mut message).is_none() {
-        info.malformed = Some("the column `properties` is malformed".into());
-    }
-    match row.get::<_, Option<&str>>(9).map(format::read_headers) {
-        Some(Some(headers)) => message.headers = headers,
-        Some(None) => info.malformed = Some("the column `headers` is malformed".into()),
-        None => {}
-    }
-    let address = match (row.get(6), row.get::<_, String>(7)) {
-        ("", queue) => Address::queue(queue),
-        (exchange, key) => Address::exchange(exchange.to_owned(), key),
-    };
-    Claimed { id: row.get(0), envelope: Arc::new(Envelope::new(address, message)), info }
 }

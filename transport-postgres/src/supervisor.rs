@@ -1,6 +1,6 @@
 //! The task that runs the sessions of a transport, one after the other.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use postrider_core::{ErrorKind, Escaped, TransportEvent};
 use postrider_postgres::Hosts;
@@ -27,11 +27,16 @@ const REFUSED_AFTER: Duration = Duration::from_secs(60);
 const MAX_FAREWELL: Duration = Duration::from_millis(2_500);
 
 /// Shared by a transport, its publishers and its consumers. Dropping the last one closes the connections.
-#[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) client: Arc<Client>,
     stop: CancellationToken,
     _stop_on_drop: DropGuard,
+}
+
+impl fmt::Debug for Handle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Handle").field(&self.client.url).finish()
+    }
 }
 
 impl Handle {

@@ -105,7 +105,8 @@ declare
     locked int;
 begin
     perform postrider_broker.skip_flush();
-    select * into c from postrider_broker.consumers where id = consumer_id and session = session_id for no key update;
+    select * into c from postrider_broker.consumers where id = consumer_id and session = session_id
+        and exists (select from postrider_broker.intact_sessions where id = session_id) for no key update;
     if not found then
         perform postrider_broker.check_session(session_id);
         raise 'the queue was deleted' using errcode = 'PR404';

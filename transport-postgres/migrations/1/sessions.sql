@@ -24,16 +24,17 @@ exception when insufficient_privilege then
     null;
 end $$;
 
--- Ends the sessions whose lock is free or whose lease is over. A session cannot test its own lock.
+-- Ends the sessions that are not intact, whose lease is over or whose lock is free. A session cannot test its own lock.
 create function postrider_broker.reap(session_id bigint) returns void language plpgsql set lock_timeout = '200ms' as $$
 declare
     moment bigint := postrider_broker.clock();
     s postrider_broker.sessions;
 begin
     for s in
-        select * from postrider_broker.sessions where case
+        select * from postrider_broker.sessions other where case
             when id = session_id then false
             when lease_ends < moment then true
+            when not exists (select from postrider_broker.intact_sessions where id = other.id) then true
             else backends is not null and pg_try_advisory_xact_lock_shared(id)
         end
     loop
@@ -66,6 +67,7 @@ begin
     end if;
     insert into postrider_broker.sessions (id, lease_ends, backends)
     values (session_id, postrider_broker.clock() + lease * 1000, backend_ids);
+    insert into postrider_broker.intact_sessions values (session_id);
     return (select max_message_size from postrider_broker.settings);
 end $$;
 
@@ -101,6 +103,7 @@ end $$;
 create function postrider_broker.clean_up(session_id bigint) returns boolean language plpgsql as $$
 declare
     moment bigint := postrider_broker.clock();
+    deadline bigint;
     has_more boolean;
     q postrider_broker.queues;
 begin
@@ -113,8 +116,9 @@ begin
     has_more := postrider_broker.sweep();
     -- In random order, so that each has its turn although time is limited.
     for q in select * from postrider_broker.queues where postrider_broker.needs_tending(id, moment) order by random() loop
+        deadline := coalesce(deadline, postrider_broker.clock() + 100000);
         has_more := postrider_broker.tend(q) or has_more;
-        if postrider_broker.clock() > moment + 100000 then
+        if postrider_broker.clock() > deadline then
             has_more := true;
             exit;
         end if;

@@ -33,6 +33,12 @@ create table postrider_broker.sessions (
     backends int[]
 );
 
+-- A crash or a failover empties this table, and so ends all sessions: it may have undone their claims, and a pooler can
+-- hide it from them.
+create unlogged table postrider_broker.intact_sessions (
+    id bigint primary key references postrider_broker.sessions on delete cascade
+);
+
 create table postrider_broker.exchanges (
     name text collate "C" primary key,
     kind text not null check (kind in ('direct', 'topic', 'fanout', 'headers')),

@@ -7,7 +7,7 @@ $$;
 
 create function postrider_broker.check_session(session_id bigint) returns void language plpgsql as $$
 begin
-    if not exists (select from postrider_broker.sessions where id = session_id) then
+    if not exists (select from postrider_broker.intact_sessions where id = session_id) then
         raise 'the server has ended the session' using errcode = 'PR410';
     end if;
 end $$;

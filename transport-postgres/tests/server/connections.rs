@@ -1,7 +1,9 @@
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use postrider_core::{
     Capability, ConsumerOptions, Delay, ErrorKind, Queue, ReplyMode, Topology, Transport,
+    TransportEvent,
 };
 use postrider_transport_postgres::Postgres;
 use tokio::time::timeout;
@@ -14,8 +16,7 @@ const OWN: &str =
 #[tokio::test]
 async fn reports_its_capabilities() {
     let database = Database::create().await;
-    let transport = Postgres::connect(&format!("{}?password=s3cret", database.url)).await.unwrap();
-    assert!(!format!("{transport:?}").contains("s3cret"));
+    let transport = Postgres::connect(&database.url).await.unwrap();
     assert_eq!(transport.messaging_system(), "postgresql");
     let it = transport.capabilities();
     assert!(Capability::ALL.iter().all(|capability| it.has(*capability)));
@@ -63,5 +64,46 @@ async fn revokes_deliveries_after_the_consumer_timeout_and_continues() {
     slow.ack();
     let again = next(&mut consumer).await;
     assert!(again.info().redelivered && again.info().failures == 0, "{:?}", again.info());
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn errors_do_not_show_the_password() {
+    let database = Database::create().await;
+    let address = database.url.split_once('@').unwrap().1;
+    for (login, query) in
+        [("nobody:s3cret?s3cret", "schema=a"), ("nobody", "pass%77ord=s3cret&schema=a")]
+    {
+        let error =
+            Postgres::connect(&format!("postgres://{login}@{address}?{query}")).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unauthorized, "{error}");
+        let url = format!("postgres://nobody@{address}?schema=a");
+        assert!(
+            error.to_string().contains(&url) && !format!("{error:?}").contains("s3cret"),
+            "{error}"
+        );
+    }
+    database.delete().await;
+}
+
+/// As when a pooler hides a crash of the server, or the clock of the server jumps.
+#[tokio::test]
+async fn recovers_if_its_session_ends_while_its_connections_stay() {
+    let database = Database::create().await;
+    let transport = database.transport_with(Queue::exclusive("q")).await;
+    let mut consumer = consume(&transport, "q").await;
+    for ending in [
+        "select postrider_broker.end_session(id, true) from postrider_broker.sessions",
+        "delete from postrider_broker.intact_sessions",
+    ] {
+        let mut events = transport.events();
+        database.execute(ending).await;
+        let restored = async {
+            while !matches!(events.next().await, Some(TransportEvent::Restored { .. })) {}
+        };
+        timeout(PATIENCE, restored).await.unwrap();
+        send(&transport, "q", [ending]).await;
+        assert_eq!(next(&mut consumer).await.message().body, ending);
+    }
     database.delete().await;
 }

@@ -2,6 +2,7 @@
 
 mod connections;
 mod limits;
+mod messages;
 mod processes;
 mod sql;
 mod support;
