@@ -110,7 +110,7 @@ begin
     end if;
     for route in select * from postrider_broker.route_all(batch) loop
         select * into destination from postrider_broker.queues where id = route.queue_id;
-        continue when not found;
+        continue when not found or postrider_broker.has_expired(destination);
         offered := array(
             select p from unnest(route.positions) p
             where destination.id <> all(coalesce((batch[p]).copied_to, '{}'))

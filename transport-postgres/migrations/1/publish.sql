@@ -74,7 +74,11 @@ begin
         using errcode = 'PR404', hint = 'Start a program that declares it.';
     end if;
 
-    queue_ids := postrider_broker.route(coalesce(exchange, ''), address, postrider_broker.terms(pairs));
+    queue_ids := array(
+        select id from postrider_broker.queues reached
+        where id = any((select postrider_broker.route(coalesce(exchange, ''), address, postrider_broker.terms(pairs)))::bigint[])
+            and not postrider_broker.has_expired(reached)
+    );
     if queue is not null and queue_ids = '{}' then
         raise 'cannot publish: there is no queue ''%''', queue
         using errcode = 'PR404', hint = 'Start a worker, which declares it.';

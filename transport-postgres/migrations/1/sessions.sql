@@ -126,13 +126,11 @@ begin
     perform postrider_broker.record_usage(queue, null, null) from postrider_broker.usage group by queue having count(*) > 100;
     -- Last, because these hold the lock of the topology until the commit.
     perform postrider_broker.reap(session_id);
-    for q in
-        select * from postrider_broker.queues unused where used + expires * 1000 < moment
-            and not exists (select from postrider_broker.consumers where queue = unused.id)
-    loop
+    for q in select * from postrider_broker.queues unused where expires is not null and postrider_broker.has_expired(unused) loop
         exit when not pg_try_advisory_xact_lock(hashtext('postrider_broker'), 2);
-        delete from postrider_broker.queues where id = q.id and used = q.used
-            and not exists (select from postrider_broker.consumers where queue = q.id);
+        if postrider_broker.has_expired(q) then
+            delete from postrider_broker.queues where id = q.id;
+        end if;
     end loop;
     update postrider_broker.clean_ups set due = case when has_more then 0 else moment + 200000 end where is_only_row;
     return has_more;

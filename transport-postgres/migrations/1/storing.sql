@@ -14,6 +14,20 @@ returns bigint language sql immutable as $$
     select case q.kind when 'quorum' then moment - (1::bigint << 62) else postrider_broker.rank_of(q, priority) end
 $$;
 
+-- Such a queue counts as deleted, also before the clean-up comes.
+create function postrider_broker.has_expired(q postrider_broker.queues) returns boolean language plpgsql as $$
+begin
+    -- At the start of the transaction, which may have declared the queue, or may not see newer consumers.
+    if q.expires is null or extract(epoch from now()) * 1000000 <= q.used + q.expires * 1000 then
+        return false;
+    end if;
+    -- One statement, because a consumer that leaves changes both tables.
+    return exists (
+        select from postrider_broker.queues where id = q.id and used = q.used
+            and not exists (select from postrider_broker.consumers where queue = q.id)
+    );
+end $$;
+
 -- A message that is not stored yet. Its rank is its delay.
 create function postrider_broker.new_message(
     exchange text, key text, priority int, delay bigint, ttl bigint, properties json, headers jsonb, body bytea
@@ -106,13 +120,16 @@ begin
     );
     for route in select * from postrider_broker.route_all(batch) loop
         select * into q from postrider_broker.queues where id = route.queue_id;
-        continue when not found;
+        continue when not found or postrider_broker.has_expired(q);
         if refused <> '{}' then
             route.positions := array(select n from unnest(route.positions) n where n <> all(refused));
         end if;
         -- The only lock for which publishers wait. They take it in the order of the queues.
         if postrider_broker.is_limited(q) then
             perform pg_advisory_xact_lock(hashtextextended('postrider_broker', q.id));
+            if postrider_broker.needs_tending(q.id, postrider_broker.clock()) then
+                perform postrider_broker.tend(q);
+            end if;
         end if;
         outcome := 'stored';
         queue_id := q.id;

@@ -19,6 +19,11 @@ declare
     q postrider_broker.queues;
 begin
     select * into q from postrider_broker.queues where name = queue_name;
+    if postrider_broker.has_expired(q) then
+        perform postrider_broker.lock_topology();
+        delete from postrider_broker.queues unused where id = q.id and postrider_broker.has_expired(unused);
+        select * into q from postrider_broker.queues where name = queue_name;
+    end if;
     if q.owner <> session_id then
         raise 'the queue ''%'' is exclusive to another connection', queue_name using errcode = 'PR423';
     elsif q.id is null and is_required then
@@ -213,6 +218,7 @@ declare
     q postrider_broker.queues := postrider_broker.find_queue(session_id, queue_name, true);
 begin
     if newest is null then
+        perform postrider_broker.tend(q);
         newest := (select max(id) from postrider_broker.messages where queue = q.id);
     end if;
     delete from postrider_broker.messages where ctid = any(array(

@@ -44,11 +44,11 @@ async fn uses_four_connections_until_it_is_dropped() {
     for consumer in &mut consumers {
         next(consumer).await.ack();
     }
+    database.wait_for_count("postrider_broker.messages", 0).await;
     database.wait_for_count(OWN, 4).await;
     drop((transport, consumers));
     database.wait_for_count(OWN, 0).await;
     assert_eq!(database.count("postrider_broker.sessions").await, 0);
-    assert_eq!(database.count("postrider_broker.messages").await, 0);
     database.delete().await;
 }
 

@@ -1,9 +1,11 @@
 //! The tables do not keep what is gone, and claims do not read the backlog.
 
-use futures_util::future::join_all;
-use postrider_core::{DeadLetter, Queue, Topology, Transport, Verdict};
+use std::time::Duration;
 
-use crate::support::{Database, consume, next, pass, send};
+use futures_util::future::join_all;
+use postrider_core::{DeadLetter, Overflow, Queue, Topology, Transport, Verdict};
+
+use crate::support::{Database, connect, consume, next, pass, send};
 
 #[tokio::test]
 async fn deleting_queues_during_traffic_rejects_nothing_and_leaves_no_rows() {
@@ -68,5 +70,30 @@ async fn plans_for_an_empty_table_do_not_read_a_backlog() {
         "select seq_tup_read + idx_tup_fetch from pg_stat_user_tables where relname = 'messages'";
     let read: i64 = database.client.query_one(read, &[]).await.unwrap().get(0);
     assert!((1_000..BACKLOG / 2).contains(&read), "read {read} rows");
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn what_has_expired_does_not_wait_for_the_clean_up() {
+    let database = Database::create().await;
+    let unused = Queue::durable("unused").with_expires(Duration::from_secs(3_600));
+    let transport = database.transport_with(unused).await;
+    let short = Queue::durable("short").with_max_length(1).with_overflow(Overflow::RejectPublish);
+    transport.declare(&Topology::new().queue(short)).await.unwrap();
+    let blocker = connect(&database.url).await;
+    blocker
+        .batch_execute("begin; select from postrider_broker.clean_ups for update")
+        .await
+        .unwrap();
+    send(&transport, "short", ["old"]).await;
+    database
+        .execute("update postrider_broker.queues set used = 0; update postrider_broker.messages set expires = 0")
+        .await;
+    assert_eq!(send(&transport, "short", ["new"]).await, [Verdict::Accepted]);
+    assert_eq!(send(&transport, "unused", ["late"]).await, [Verdict::Unroutable]);
+    let from_sql =
+        database.client.batch_execute("select postrider_broker.publish('1', 'unused')").await;
+    assert_eq!(from_sql.unwrap_err().code().unwrap().code(), "PR404");
+    assert_eq!(transport.queue_info("unused").await.unwrap(), None);
     database.delete().await;
 }
