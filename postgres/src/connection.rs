@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     future::poll_fn,
+    pin::pin,
     sync::{Mutex, PoisonError},
 };
 
@@ -34,8 +35,13 @@ pub type ServerId = DateTime<Utc>;
 enum Session {
     /// The session keeps the settings, and these statements by their SQL.
     Own(Mutex<HashMap<String, Statement>>),
-    /// Other clients of a pooler use the session between transactions. Each transaction begins with this SQL.
-    Shared(String),
+    /// Other clients of a pooler use the session between transactions.
+    Shared {
+        /// The SQL with which each transaction begins.
+        begin: String,
+        /// Keeps the statements of other threads out of a transaction. The failure of one would roll it back without an error.
+        sending: Mutex<()>,
+    },
 }
 
 /// An open connection. Dropping it closes the socket.
@@ -93,10 +99,8 @@ impl Connection {
         check_encoding(row.get(3))?;
         let settings = |set: &str| SETTINGS.map(|setting| format!("{set} {setting};")).concat();
         let session = if is_pooled(&client, row.get(0)).await {
-            Session::Shared(format!(
-                "begin isolation level read committed; {}",
-                settings("set local")
-            ))
+            let begin = format!("begin isolation level read committed; {}", settings("set local"));
+            Session::Shared { begin, sending: Mutex::default() }
         } else {
             let sql = format!(
                 "set default_transaction_isolation = 'read committed'; {}",
@@ -160,14 +164,18 @@ impl Connection {
                 };
                 Ok(client.query(&statement, &untyped.collect::<Vec<_>>()).await?)
             }
-            Session::Shared(begin) => {
+            Session::Shared { begin, sending } => {
                 let (sql, values) = (schema.rewrite(sql), untyped.zip(types).collect::<Vec<_>>());
                 // The first poll sends all three, so that a cancellation leaves no open transaction.
-                let (begun, rows, committed) = join3(
+                let mut transaction = pin!(join3(
                     client.batch_execute(begin),
                     client.query_typed(&sql, &values),
                     client.batch_execute("commit"),
-                )
+                ));
+                let (begun, rows, committed) = poll_fn(|cx| {
+                    let _sending = sending.lock().unwrap_or_else(PoisonError::into_inner);
+                    transaction.as_mut().poll(cx)
+                })
                 .await;
                 Ok(begun.and(rows).and_then(|rows| committed.map(|()| rows))?)
             }

@@ -102,9 +102,12 @@ declare
     moment bigint := postrider_broker.clock();
     place tid;
     places tid[] := '{}';
+    expired tid[];
     locked int;
 begin
     perform postrider_broker.skip_flush();
+    -- Behind a pooler, `disconnect` finds this transaction by the lock. Otherwise the session has the lock itself.
+    perform pg_try_advisory_xact_lock_shared(session_id);
     select * into c from postrider_broker.consumers where id = consumer_id and session = session_id
         and exists (select from postrider_broker.intact_sessions where id = session_id) for no key update;
     if not found then
@@ -150,13 +153,22 @@ begin
         );
     end if;
     if wanted > 0 then
-        select coalesce(array_agg(ctid) filter (where bytes_before < 8388608), '{}'), count(*) into places, locked from (
-            select ctid, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
-                select ctid, rank, id, octet_length(body) as size from postrider_broker.messages
-                where queue = q.id and holder = 0 and (expires >= moment) is not false
+        -- Expired messages count towards the limit, or each claim would read all of them.
+        select coalesce(array_agg(ctid) filter (where is_live and bytes_before < 8388608), '{}'),
+            array_agg(ctid) filter (where not is_live), count(*)
+        into places, expired, locked from (
+            select ctid, is_live, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
+                select ctid, rank, id, octet_length(body) as size, (expires >= moment) is not false as is_live
+                from postrider_broker.messages where queue = q.id and holder = 0
                 order by rank, id limit wanted for update skip locked
             ) head
         ) sized;
+        if expired is not null then
+            foreach place in array expired loop
+                perform postrider_broker.bury(q, place, 'expired');
+            end loop;
+            perform postrider_broker.forward(q);
+        end if;
         return query
         with claimed as (
             update postrider_broker.messages m set holder = c.id, rank = 0, attempts = m.attempts + 1

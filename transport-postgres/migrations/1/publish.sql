@@ -40,6 +40,8 @@ declare
     q postrider_broker.queues;
     queue_ids bigint[];
 begin
+    -- A database with the encoding SQL_ASCII would store other bytes, and then fail to send them to any consumer.
+    perform convert_to(concat_ws(' ', address, type, message_id, correlation_id, key, headers), 'UTF8');
     mistake := case
         when body is null then 'body is null'
         when (queue is null) = (exchange is null) or exchange = '' then 'name either a queue or an exchange'

@@ -19,6 +19,11 @@ create function postrider_broker.disconnect(s postrider_broker.sessions) returns
 begin
     perform pg_terminate_backend(pid) from pg_stat_activity
     where pid = any(s.backends) and backend_start <= s.started and pid <> pg_backend_pid();
+    if s.backends is null then
+        perform pg_terminate_backend(pid) from pg_locks
+        where locktype = 'advisory' and objsubid = 1 and (classid::bigint << 32 | objid::bigint) = s.id
+            and database = (select oid from pg_database where datname = current_database()) and pid <> pg_backend_pid();
+    end if;
 exception when insufficient_privilege then
     -- Those of other users end by their TCP timeout.
     null;

@@ -169,15 +169,20 @@ create function postrider_broker.tend(q postrider_broker.queues) returns boolean
 declare
     moment bigint := postrider_broker.clock();
     promoted int;
+    places tid[];
+    locked int;
     expired tid[];
     place tid;
 begin
+    select array_agg(ctid) filter (where bytes_before < 8388608), count(*) into places, locked from (
+        select ctid, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
+            select ctid, rank, id, octet_length(body) as size from postrider_broker.messages
+            where queue = q.id and holder = -1 and rank <= moment order by rank, id limit 1000 for update skip locked
+        ) head
+    ) sized;
     -- New rows, because a message gets its place in the queue when it is due. A retried one has had its place.
     with due as (
-        delete from postrider_broker.messages where ctid = any(array(
-            select ctid from postrider_broker.messages where queue = q.id and holder = -1 and rank <= moment
-                and attempts = 0 order by rank, id limit 1000 for update skip locked
-        )) returning *
+        delete from postrider_broker.messages where ctid = any(places) and attempts = 0 returning *
     )
     insert into postrider_broker.messages
         (queue, holder, rank, ttl, expires, priority, exchange, key, properties, headers, body)
@@ -188,10 +193,7 @@ begin
     get diagnostics promoted = row_count;
     with retried as (
         update postrider_broker.messages set holder = 0, rank = postrider_broker.rank_of_returned(q, priority, rank)
-        where ctid = any(array(
-            select ctid from postrider_broker.messages where queue = q.id and holder = -1 and rank <= moment
-                and attempts > 0 order by rank, id limit 1000 for update skip locked
-        )) returning 1
+        where ctid = any(places) and attempts > 0 returning 1
     )
     select promoted + count(*) into promoted from retried;
     expired := array(
@@ -207,6 +209,6 @@ begin
         perform postrider_broker.drop_head(q);
         perform postrider_broker.wake(q.id);
     end if;
-    return postrider_broker.forward(q) or promoted >= 1000 or cardinality(expired) = 200;
+    return postrider_broker.forward(q) or locked = 1000 or promoted < locked or cardinality(expired) = 200;
 end $$;
 

@@ -1,5 +1,6 @@
 //! What only this transport does, on the server in `POSTRIDER_POSTGRES_URL`. Each test has a database of its own.
 
+mod backlogs;
 mod connections;
 mod limits;
 mod messages;

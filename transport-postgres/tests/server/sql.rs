@@ -153,3 +153,18 @@ async fn brokers_in_other_schemas_are_separate_and_can_be_migrated_by_hand() {
     assert_eq!(database.count("postrider_broker.messages").await, 0);
     database.delete().await;
 }
+
+/// The server could not send such a message to a consumer, and it would stay at the head of its queue.
+#[tokio::test]
+async fn refuses_text_that_is_not_utf8() {
+    let database =
+        Database::create_with("encoding 'SQL_ASCII' locale 'C' template template0").await;
+    let _transport = database.transport_with(Queue::durable("jobs")).await;
+    for name in ["type", "key", "message_id", "correlation_id"] {
+        let sql = format!("select postrider_broker.publish('{{}}', 'jobs', {name} => E'caf\\xe9')");
+        let error = database.client.batch_execute(&sql).await.unwrap_err();
+        assert_eq!(error.code().unwrap().code(), "22021", "{name}");
+    }
+    assert_eq!(database.count("postrider_broker.messages").await, 0);
+    database.delete().await;
+}

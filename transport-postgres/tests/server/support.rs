@@ -20,9 +20,13 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) async fn create() -> Self {
+        Self::create_with("").await
+    }
+
+    pub(crate) async fn create_with(options: &str) -> Self {
         let name = format!("test_{}", Env::system().new_id().simple());
         let server = connect(&url_in("POSTRIDER_POSTGRES_URL", None)).await;
-        server.batch_execute(&format!("create database {name}")).await.unwrap();
+        server.batch_execute(&format!("create database {name} {options}")).await.unwrap();
         let url = url_in("POSTRIDER_POSTGRES_URL", Some(&name));
         Self { name, client: connect(&url).await, url }
     }
