@@ -7,6 +7,38 @@ create function postrider_broker.new_id() returns text language sql as $$
     )::uuid::text
 $$;
 
+create function postrider_broker.wrapping_mul(a bigint, b numeric, plus int default 0) returns bigint
+language sql immutable as $$
+    select (mod(mod(a * b + plus, m) + m + half, m) - half)::bigint
+    from (values (18446744073709551616, 9223372036854775808)) powers (m, half)
+$$;
+
+create function postrider_broker.shift_right(a bigint, bits int) returns bigint language sql immutable as $$
+    select (a >> bits) & ((1::bigint << (64 - bits)) - 1)
+$$;
+
+-- The slot of the wire format, so that the events of a key reach one partition, whoever publishes them.
+create function postrider_broker.key_slot(key text) returns int language plpgsql stable as $$
+declare
+    bytes bytea := convert_to(key, 'UTF8');
+    hash bigint := x'cbf29ce484222325'::bigint;
+    slot bigint;
+    jump bigint := 0;
+begin
+    for n in 0 .. length(bytes) - 1 loop
+        hash := postrider_broker.wrapping_mul(hash # get_byte(bytes, n), x'00000100000001b3'::bigint);
+    end loop;
+    hash := postrider_broker.wrapping_mul(hash # postrider_broker.shift_right(hash, 30), x'bf58476d1ce4e5b9'::bigint);
+    hash := postrider_broker.wrapping_mul(hash # postrider_broker.shift_right(hash, 27), x'94d049bb133111eb'::bigint);
+    hash := hash # postrider_broker.shift_right(hash, 31);
+    while jump < 64 loop
+        slot := jump;
+        hash := postrider_broker.wrapping_mul(hash, 2862933555777941757, 1);
+        jump := floor((slot + 1) * (2147483648::float8 / (postrider_broker.shift_right(hash, 33) + 1)));
+    end loop;
+    return slot;
+end $$;
+
 -- Submits a task to a queue, or publishes an event to an exchange, in the transaction of the caller. Returns the ID of
 -- the message. The settings keep plans that were made for empty tables fast.
 create function postrider_broker.publish(
@@ -57,6 +89,9 @@ begin
         when coalesce(octet_length(headers::text), 0) + coalesce(octet_length(key), 0) > 60000
             then 'headers and key can have at most 60000 bytes'
     end;
+    if mistake is null and exchange is not null and key is not null then
+        headers := jsonb_build_object('postrider-key-slot', postrider_broker.key_slot(key)::text) || coalesce(headers, '{}');
+    end if;
     if mistake is null and headers is not null then
         select jsonb_agg(jsonb_build_array(name, value)), min(case
             when octet_length(name) > 255 then 'the name of a header can have at most 255 bytes'

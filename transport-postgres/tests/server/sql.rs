@@ -168,3 +168,22 @@ async fn refuses_text_that_is_not_utf8() {
     assert_eq!(database.count("postrider_broker.messages").await, 0);
     database.delete().await;
 }
+
+/// The slots are those in the tests of ordered subscriptions.
+#[tokio::test]
+async fn an_event_has_the_slot_of_its_key() {
+    let database = Database::create().await;
+    let transport = database.transport_with(Queue::durable("all")).await;
+    let events = Topology::new().exchange(Exchange::topic("events"));
+    transport.declare(&events.bind(Binding::queue("events", "all", "#"))).await.unwrap();
+    let mut consumer = consume(&transport, "all").await;
+    for (key, slot) in [("order-7", "52"), ("customer-4", "2"), ("", "27")] {
+        let arguments = format!("'0', exchange => 'events', type => 't', key => '{key}'");
+        database.execute(&format!("select postrider_broker.publish({arguments})")).await;
+        let delivery = next(&mut consumer).await;
+        let header = delivery.message().headers.get("postrider-key-slot").unwrap();
+        assert_eq!(header.as_text(), Some(slot), "{key}");
+        delivery.ack();
+    }
+    database.delete().await;
+}
