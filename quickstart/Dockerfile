@@ -4,10 +4,10 @@ FROM rust:1-slim-trixie AS build
 WORKDIR /build/quickstart
 COPY --from=postrider . ..
 COPY . .
-RUN cargo build --release --features amqp091 --target-dir /target
+RUN cargo build --release --features amqp091,postgres --target-dir /target
 
 FROM debian:trixie-slim
-# The certificate authorities for amqps://
+# The certificate authorities for amqps:// and postgres://
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /target/release/quickstart /usr/local/bin/
 USER nobody

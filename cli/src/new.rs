@@ -60,7 +60,8 @@ pub(crate) fn run(Arguments { folder, postrider, git }: &Arguments) -> Result<St
          Run it there:\n  \
          cargo run\n  \
          cargo test\n  \
-         BROKER=amqp://localhost cargo run --features amqp091\n"
+         BROKER=amqp://localhost cargo run --features amqp091\n  \
+         BROKER=postgres://user@localhost/database cargo run --features postgres\n"
     ))
 }
 

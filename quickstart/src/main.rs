@@ -2,6 +2,7 @@
 //!
 //! - `cargo run` starts it in memory, and uses it once.
 //! - `BROKER=amqp://localhost cargo run --features amqp091` serves other programs over RabbitMQ.
+//! - `BROKER=postgres://user@localhost/database cargo run --features postgres` does so over PostgreSQL.
 
 use std::{env, error::Error, sync::Arc};
 

@@ -14,6 +14,7 @@ use crate::{
     client::Client,
     consumer::{Consumer, Reader},
     lock::lock,
+    migrations::TABLES,
     options::Options,
     publisher::PostgresPublisher,
     session::Session,
@@ -69,6 +70,18 @@ impl Postgres {
         let virtual_host = url.schema.custom_name().unwrap_or("/").to_owned();
         let client = Client::new(url.redacted, options, capabilities, link.clone());
         Ok(Self { handle: Handle::spawn(client, hosts, link), virtual_host })
+    }
+
+    /// Returns the number of [`MIGRATIONS`](crate::MIGRATIONS) that a database lacks, without applying them.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](Self::connect).
+    pub async fn missing_migrations(url: &str) -> Result<usize> {
+        let url = Url::parse(url)?;
+        let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
+        let connection = hosts.connect().await.map_err(|failure| failure.explain("connect"))?;
+        TABLES.missing(&connection.client, &schema).await
     }
 
     fn client(&self) -> &Arc<Client> {

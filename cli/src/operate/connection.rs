@@ -1,17 +1,20 @@
 //! The options `--store` and `--broker`.
 
-use std::{error::Error, fmt, sync::Arc};
+use std::{error::Error, fmt, sync::Arc, time::Duration};
 
 use clap::Args;
 use postrider::{
     Store, Transport, operations::explain, postgres::PostgresStore, sqlite::SqliteStore,
+    transport_postgres::Postgres,
 };
 
 use crate::Result;
 
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A wrong option that clap cannot detect.
 #[derive(Debug)]
-pub(crate) struct UsageError(&'static str);
+pub(crate) struct UsageError(pub(crate) &'static str);
 
 impl fmt::Display for UsageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,6 +89,14 @@ impl StoreOption {
     }
 }
 
+/// Returns the URL of a PostgreSQL broker as `postrider::connect` reads it: trimmed, and with its scheme in lower case.
+pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
+    let url = url.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}');
+    let (scheme, rest) = url.split_once("://")?;
+    matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql")
+        .then(|| format!("postgres://{rest}"))
+}
+
 fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
     result.map_err(|error| format!("{}. Check {option}", explain(&error)).into())
 }
@@ -93,7 +104,8 @@ fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
 #[derive(Args, Clone)]
 pub(crate) struct BrokerOption {
     #[arg(
-        help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST, or amqps, amqp10 or amqp10s"
+        help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST (or amqps, amqp10, amqp10s), or \
+                postgres://USER:PASSWORD@HOST/DATABASE"
     )]
     #[arg(
         long,
@@ -110,7 +122,28 @@ impl BrokerOption {
         self.broker.is_some()
     }
 
+    /// Returns the URL if the broker is PostgreSQL.
+    pub(crate) fn postgres_url(&self) -> Option<String> {
+        self.broker.as_deref().and_then(as_postgres_url)
+    }
+
+    /// Connects to a broker. As with a [store](StoreOption::open), PostgreSQL must have its tables.
     pub(crate) async fn connect(self) -> Result<Arc<dyn Transport>> {
+        if let Some(url) = self.postgres_url()
+            && advise(Postgres::missing_migrations(&url).await, "--broker")? > 0
+        {
+            let reason = "the tables of the broker are missing or outdated. Check its URL, use the release of the tool \
+                          that your services use, or run `postrider migrate`";
+            return Err(reason.into());
+        }
+        self.connect_and_migrate().await
+    }
+
+    pub(crate) async fn migrate(self) -> Result<()> {
+        Ok(self.connect_and_migrate().await?.close(CLOSE_TIMEOUT).await?)
+    }
+
+    async fn connect_and_migrate(self) -> Result<Arc<dyn Transport>> {
         let reason = "no broker; add --broker URL, or set POSTRIDER_BROKER";
         let url = self.broker.ok_or(UsageError(reason))?;
         advise(postrider::connect(&url).await, "--broker")

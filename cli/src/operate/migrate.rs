@@ -1,14 +1,16 @@
 use clap::{Args, ValueEnum};
-use postrider::{postgres, sqlite};
+use postrider::{postgres, sqlite, transport_postgres};
 
-use super::connection::StoreOption;
+use super::connection::{BrokerOption, StoreOption, UsageError};
 use crate::Result;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     store: StoreOption,
-    /// Print the SQL instead, so that an administrator can run it. For PostgreSQL, it uses the schema of --store
+    #[command(flatten)]
+    broker: BrokerOption,
+    /// Print the SQL instead, so that an administrator can run it. For PostgreSQL, it uses the schema of --store or --broker
     #[arg(long, value_name = "DATABASE")]
     print: Option<Database>,
 }
@@ -17,21 +19,40 @@ pub(crate) struct Arguments {
 enum Database {
     Sqlite,
     Postgres,
+    PostgresBroker,
 }
 
-pub(crate) async fn run(Arguments { store, print }: Arguments) -> Result<String> {
+pub(crate) async fn run(Arguments { store, broker, print }: Arguments) -> Result<String> {
     let migrations = match print {
         Some(Database::Sqlite) => sqlite::MIGRATIONS.iter().map(|sql| (*sql).to_owned()).collect(),
         Some(Database::Postgres) => {
             postgres::migration_scripts(store.postgres_url().unwrap_or("postgres://"))?
         }
-        None => {
-            store.migrate().await?;
-            return Ok("the tables are up to date\n".to_owned());
-        }
+        Some(Database::PostgresBroker) => transport_postgres::migration_scripts(
+            broker.postgres_url().as_deref().unwrap_or("postgres://"),
+        )?,
+        None => return migrate(store, broker).await,
     };
     let scripts = migrations.iter().zip(1..);
     Ok(scripts
         .map(|(sql, number)| format!("-- Migration {number}\nbegin;\n{sql}commit;\n"))
         .collect())
+}
+
+async fn migrate(store: StoreOption, broker: BrokerOption) -> Result<String> {
+    let broker_has_tables = broker.postgres_url().is_some();
+    if !store.is_set() && broker.is_set() && !broker_has_tables {
+        let reason = "no store, and only a postgres:// broker has tables; add --store URL, or set POSTRIDER_STORE";
+        return Err(UsageError(reason).into());
+    }
+    let mut output = String::new();
+    if store.is_set() || !broker_has_tables {
+        store.migrate().await?;
+        output += "the tables are up to date\n";
+    }
+    if broker_has_tables {
+        broker.migrate().await?;
+        output += "the tables of the broker are up to date\n";
+    }
+    Ok(output)
 }

@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Topology(topology::Command),
     /// Print what a running service sends and handles, as AsyncAPI 3
     Asyncapi(asyncapi::Arguments),
-    /// Create or update the tables of a store
+    /// Create or update the tables of a store, and of PostgreSQL as a broker
     Migrate(migrate::Arguments),
     /// Print the completion script for a shell
     Completions(completions::Arguments),

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, env, time::Duration};
 
 use clap::{Args, Subcommand};
 use postrider::{
@@ -11,7 +11,10 @@ use postrider::{
 };
 use serde_json::{Value, json};
 
-use super::{admin::read, connection::BrokerOption};
+use super::{
+    admin::read,
+    connection::{BrokerOption, as_postgres_url},
+};
 use crate::Result;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +26,7 @@ pub(crate) enum Command {
         /// Address of the service's admin endpoint, such as 127.0.0.1:8080
         address: String,
     },
-    /// Print the topology of running services as definitions that RabbitMQ imports
+    /// Print the topology of running services as definitions that RabbitMQ imports. PostgreSQL cannot use them
     Export(Export),
     /// Move the events of a stopped subscription after a change of `ordered_by_key`
     Migrate(Migrate),
@@ -87,6 +90,12 @@ pub(crate) async fn run(command: Command) -> Result<String> {
 }
 
 fn export(Export { addresses, vhost, mut delay, two_priorities }: Export) -> Result<String> {
+    // No error, because the export may prepare a move to RabbitMQ.
+    if env::var("POSTRIDER_BROKER").is_ok_and(|url| as_postgres_url(&url).is_some()) {
+        eprintln!(
+            "warning: these definitions are only for RabbitMQ; on PostgreSQL, services declare their own topology"
+        );
+    }
     let mut parts = Vec::new();
     for address in &addresses {
         let invalid = |error| format!("{address} has not sent definitions: {error}");

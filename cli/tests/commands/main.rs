@@ -6,6 +6,7 @@ mod dead_letters;
 mod live;
 mod messages;
 mod new;
+mod postgres;
 mod projections;
 mod sagas;
 mod schedules;

@@ -24,6 +24,7 @@ fn creates_a_service_that_cargo_accepts() {
     let tree = String::from_utf8(output.stdout).unwrap();
     assert!(tree.starts_with("billing v0.1.0") && tree.contains("── postrider v"), "{tree}");
     assert!(tree.contains("── tokio-rustls v"), "amqps:// needs it: {tree}");
+    assert!(tree.contains("── postrider-transport-postgres v"), "{tree}");
     for file in [".gitignore", ".dockerignore"] {
         assert!(read(file).lines().any(|line| line == ".env"), "{file}");
     }

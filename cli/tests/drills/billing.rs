@@ -1,4 +1,4 @@
-//! A billing service with its own virtual host and schema, and ways to break it.
+//! A billing service with its own queues and tables, and ways to break it.
 
 use std::{
     env,
@@ -30,6 +30,9 @@ use crate::wait::until;
 const HOSTILE: &str = "<img src=x onerror=\"document.body.remove()\">";
 
 pub(crate) const SAGA: &str = "order-7 $(false)";
+
+/// The server of the tests accepts any password.
+pub(crate) const PASSWORD: &str = "s3cret";
 
 pub(crate) const BACKLOG: u64 = 200;
 
@@ -104,8 +107,23 @@ fn variable(name: &str) -> String {
     env::var(name).expect("the exports of scripts/brokers")
 }
 
+async fn administer(sql: &str) {
+    let url = variable("POSTRIDER_POSTGRES_URL");
+    let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(sql).await.unwrap();
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Broker {
+    RabbitMq,
+    /// The database of the store.
+    Postgres,
+}
+
 pub(crate) struct Billing {
-    /// Of the virtual host and the schema.
+    broker: Broker,
+    /// Of the virtual host and the schema, or of the database.
     name: String,
     broker_url: String,
     store_url: String,
@@ -119,17 +137,29 @@ pub(crate) struct Billing {
 }
 
 impl Billing {
-    pub(crate) async fn start() -> Self {
+    pub(crate) async fn start(broker: Broker) -> Self {
         let name = format!("drill_{}", Env::system().new_id().simple());
-        let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL"));
-        management.make_virtual_host(&name).await.unwrap();
-        management.permit("guest", &name, true).await.unwrap();
-        let broker_url = format!("{}/{name}", variable("POSTRIDER_AMQP_URL"));
         let direct = variable("POSTRIDER_POSTGRES_URL");
         let address = direct.split(['@', '/']).nth(3).expect("postgres://user@address/database");
         let database = FaultProxy::start(address.parse().unwrap()).await.unwrap();
-        let store_url = direct.replace(address, &database.address().to_string());
-        let store_url = format!("{store_url}?schema={name}");
+        let proxied = direct.replace(address, &database.address().to_string());
+        let (broker_url, store_url) = match broker {
+            Broker::RabbitMq => {
+                let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL"));
+                management.make_virtual_host(&name).await.unwrap();
+                management.permit("guest", &name, true).await.unwrap();
+                (
+                    format!("{}/{name}", variable("POSTRIDER_AMQP_URL")),
+                    format!("{proxied}?schema={name}"),
+                )
+            }
+            Broker::Postgres => {
+                administer(&format!("create database {name}")).await;
+                let (server, _) = proxied.rsplit_once('/').unwrap();
+                let url = format!("{server}/{name}?password={PASSWORD}");
+                (url.clone(), url)
+            }
+        };
 
         let transport = postrider::connect(&broker_url).await.unwrap();
         let store = postrider::store(&store_url).await.unwrap();
@@ -145,6 +175,7 @@ impl Billing {
             .with_sagas(sagas);
         let service = service.start().await.unwrap();
         Self {
+            broker,
             name,
             broker_url,
             store_url,
@@ -240,14 +271,16 @@ impl Billing {
 
     pub(crate) async fn remove(self) {
         self.service.stop().await;
-        let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL"));
         self.transport.close(Duration::from_secs(10)).await.unwrap();
-        management.remove_virtual_host(&self.name).await.unwrap();
-        let url = variable("POSTRIDER_POSTGRES_URL");
-        let (client, connection) =
-            tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
-        tokio::spawn(connection);
-        client.batch_execute(&format!("DROP SCHEMA {} CASCADE", self.name)).await.unwrap();
+        let name = &self.name;
+        match self.broker {
+            Broker::RabbitMq => {
+                let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL"));
+                management.remove_virtual_host(name).await.unwrap();
+                administer(&format!("drop schema {name} cascade")).await;
+            }
+            Broker::Postgres => administer(&format!("drop database {name} with (force)")).await,
+        }
     }
 }
 

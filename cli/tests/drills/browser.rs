@@ -1,43 +1,18 @@
 //! Operates `postrider console` in headless Chromium, through `chromedriver`.
 
-use std::{
-    io::{self, BufRead, BufReader},
-    process::{Child, Command, Stdio},
-    thread,
-};
+use std::process::Command;
 
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use crate::{
     billing::Billing,
+    process::Process,
     wait::{until, until_visible, with_all},
 };
 
 /// The key of an element's ID, from the standard that `chromedriver` implements.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
-
-/// Kills its process on drop.
-struct Process(Child);
-
-impl Process {
-    /// Also returns the last word of the first line of the output that has this text.
-    fn start(mut command: Command, text: &str) -> (Self, String) {
-        let child = command.stdout(Stdio::piped()).spawn();
-        let mut process = Self(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
-        let mut output = BufReader::new(process.0.stdout.take().expect("a pipe"));
-        let line = (&mut output).lines().map_while(Result::ok).find(|line| line.contains(text));
-        let line = line.unwrap_or_else(|| panic!("{command:?} did not print {text:?}"));
-        thread::spawn(move || io::copy(&mut output, &mut io::sink()));
-        (process, line.split_whitespace().last().expect("a word").to_owned())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 pub(crate) struct Browser {
     agent: ureq::Agent,

@@ -5,7 +5,7 @@ use std::process::Command;
 use tokio::task::block_in_place;
 
 use crate::{
-    billing::{BACKLOG, Billing, SAGA},
+    billing::{BACKLOG, Billing, Broker, PASSWORD, SAGA},
     wait::{until, until_visible, with_all},
 };
 
@@ -43,9 +43,8 @@ async fn shows_no_problem(billing: &Billing) {
     until(async || with_all(run(billing, &["status"]), &["No problems."])).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backlog() {
-    let billing = Billing::start().await;
+async fn backlog(broker: Broker) {
+    let billing = Billing::start(broker).await;
     billing.cause_backlog().await;
     shows_problem(&billing, &["billing", "wait in queue 'invoice'", "none was taken"]).await;
     run(&billing, &["pause", "billing", "invoice"]);
@@ -58,9 +57,8 @@ async fn backlog() {
     billing.remove().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn poison_task() {
-    let billing = Billing::start().await;
+async fn poison_task(broker: Broker) {
+    let billing = Billing::start(broker).await;
     billing.submit(1, -250).await;
     let status = shows_problem(&billing, &["1 dead letter", "-250 cents"]).await;
     let list = paste(&billing, &status, "postrider dead-letters list");
@@ -74,9 +72,8 @@ async fn poison_task() {
     billing.remove().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stuck_saga() {
-    let billing = Billing::start().await;
+async fn stuck_saga(broker: Broker) {
+    let billing = Billing::start(broker).await;
     billing.start_saga().await;
     let status = shows_problem(&billing, &[SAGA, "the address is missing"]).await;
     with_all(paste(&billing, &status, "postrider sagas show"), &["billing.ship"]).unwrap();
@@ -87,9 +84,8 @@ async fn stuck_saga() {
     billing.remove().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn failing_projection() {
-    let billing = Billing::start().await;
+async fn failing_projection(broker: Broker) {
+    let billing = Billing::start(broker).await;
     billing.book_bad_event().await;
     let status = shows_problem(&billing, &["revenue", "account/bad", "below zero"]).await;
     billing.has_readiness(true).await;
@@ -101,7 +97,7 @@ async fn failing_projection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_database() {
-    let billing = Billing::start().await;
+    let billing = Billing::start(Broker::RabbitMq).await;
     shows_no_problem(&billing).await;
     billing.kill_database();
     shows_problem(&billing, &["DOWN      billing: the store", "connect"]).await;
@@ -111,3 +107,33 @@ async fn dead_database() {
     shows_no_problem(&billing).await;
     billing.remove().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_database_that_is_also_the_broker() {
+    let billing = Billing::start(Broker::Postgres).await;
+    shows_no_problem(&billing).await;
+    billing.kill_database();
+    billing.has_readiness(false).await;
+    let status = block_in_place(|| billing.tool().arg("status").output()).expect("the tool runs");
+    assert_eq!(status.status.code(), Some(1), "{status:?}");
+    let error = String::from_utf8(status.stderr).expect("text");
+    assert!(error.contains("Check --broker") && !error.contains(PASSWORD), "{error}");
+    billing.restart_database();
+    billing.has_readiness(true).await;
+    shows_no_problem(&billing).await;
+    billing.submit(1, 250).await;
+    billing.has_invoiced(250).await;
+    billing.remove().await;
+}
+
+macro_rules! on {
+    ($module:ident: $broker:ident; $($name:ident),+) => {
+        mod $module {
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $name() { super::$name(super::Broker::$broker).await; })+
+        }
+    };
+}
+
+on!(rabbitmq: RabbitMq; backlog, poison_task, stuck_saga, failing_projection);
+on!(postgres: Postgres; backlog, poison_task, stuck_saga, failing_projection);

@@ -1,12 +1,12 @@
 //! The drills in the console. It is open before each incident begins.
 
 use crate::{
-    billing::{BACKLOG, Billing, SAGA},
+    billing::{BACKLOG, Billing, Broker, SAGA},
     browser::Browser,
 };
 
 async fn start() -> (Billing, Browser) {
-    let billing = Billing::start().await;
+    let billing = Billing::start(Broker::RabbitMq).await;
     let browser = Browser::open(&billing);
     browser.shows_no_problem().await;
     (billing, browser)
