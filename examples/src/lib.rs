@@ -13,7 +13,7 @@ pub use self::traces::Traces;
 /// The option `--broker`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct BrokerArgs {
-    /// URL of the broker; memory:// runs one inside this process
+    /// URL of the broker: amqp://… or postgres://…; memory:// runs one inside this process
     #[arg(long = "broker", value_name = "URL", default_value = "memory://", global = true)]
     url: String,
 }

@@ -1,4 +1,4 @@
-//! Runs each part of the photo service in a process of its own, on RabbitMQ.
+//! Runs each part of the photo service in a process of its own, on RabbitMQ and on PostgreSQL.
 
 #[path = "../../tests/common/mod.rs"]
 mod common;
@@ -22,17 +22,31 @@ async fn runs_in_four_processes_over_amqp10() {
     runs_in_four_processes(Protocol::Amqp10).await;
 }
 
+#[tokio::test]
+async fn runs_in_four_processes_with_postgres_alone() {
+    let host = VirtualHost::new(Protocol::Postgres).await;
+    let url = host.program_url();
+    spawn_blocking(move || drop(start_and_use(&url, &url))).await.unwrap();
+    host.remove().await;
+}
+
+/// Returns the processes that keep running.
+fn start_and_use(broker: &str, store: &str) -> [Photos; 3] {
+    let start = |role| Photos::start(&[role, "--broker", broker, "--store", store]);
+    let mut others = ["thumbnails", "search", "billing"].map(start);
+    // They log it after their start.
+    let _metrics = others.each_mut().map(Photos::url);
+    use_photos(&start("api").url());
+    others
+}
+
 async fn runs_in_four_processes(protocol: Protocol) {
     let host = VirtualHost::new(protocol).await;
     let (url, python_url) = (host.program_url(), host.url_for(Protocol::Amqp091, host.name()));
     let used = spawn_blocking(move || {
         let folder = tempdir().unwrap();
         let store = format!("sqlite:{}", folder.path().join("photos.db").display());
-        let start = |role| Photos::start(&[role, "--broker", &url, "--store", &store]);
-        let mut others = ["thumbnails", "search", "billing"].map(start);
-        // They log it after their start.
-        let _metrics = others.each_mut().map(Photos::url);
-        use_photos(&start("api").url());
+        let _running = start_and_use(&url, &store);
         search_in_python(&python_url)
     });
     let found = used.await.unwrap();

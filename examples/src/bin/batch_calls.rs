@@ -73,7 +73,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = RpcClient::new(&transport).await?;
 
     // A hundred calls, ten in flight at a time, shared by the servers. Each has its own result.
-    let options = CallOptions::default().with_timeout(Duration::from_secs(2));
+    let options = CallOptions::default().with_timeout(Duration::from_secs(20));
     let options = BatchOptions::default().with_max_in_flight(10).with_call(options);
     let requests = (-3..97).map(|number| SquareRoot { number });
     let results = client.call_batch("math", requests, options).await;

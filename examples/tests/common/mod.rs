@@ -1,4 +1,4 @@
-//! Helpers for tests with RabbitMQ.
+//! Helpers for tests with RabbitMQ and PostgreSQL.
 #![allow(dead_code)] // Each test binary uses only some of them.
 
 use std::{
@@ -21,14 +21,16 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Protocol {
     Amqp091,
     Amqp10,
+    Postgres,
 }
 
 /// A virtual host for one test. Its name is also the user and password of the program under test.
+///
+/// On PostgreSQL, it is a database, and users are told apart by the names of their connections.
 pub(crate) struct VirtualHost {
     name: String,
     protocol: Protocol,
     broker: &'static str,
-    management: Management,
 }
 
 impl VirtualHost {
@@ -39,15 +41,22 @@ impl VirtualHost {
     /// `broker` is the suffix of the broker's environment variables.
     pub(crate) async fn new_on(protocol: Protocol, broker: &'static str) -> Self {
         let name = format!("test-{}", postrider::core::Env::system().new_id());
-        let management =
-            Management::new(&variable(&format!("POSTRIDER_AMQP_MANAGEMENT_URL{broker}")));
-        let host = Self { name, protocol, broker, management };
-        host.management.make_virtual_host(&host.name).await.expect("a virtual host");
-        host.management.make_user(&host.name).await.expect("a user");
+        let host = Self { name, protocol, broker };
+        if matches!(protocol, Protocol::Postgres) {
+            administer(&format!(r#"create database "{}""#, host.name)).await;
+            return host;
+        }
+        let management = host.management();
+        management.make_virtual_host(&host.name).await.expect("a virtual host");
+        management.make_user(&host.name).await.expect("a user");
         for user in [&host.name, "guest"] {
-            host.management.permit(user, &host.name, true).await.expect("permissions");
+            management.permit(user, &host.name, true).await.expect("permissions");
         }
         host
+    }
+
+    fn management(&self) -> Management {
+        Management::new(&variable(&format!("POSTRIDER_AMQP_MANAGEMENT_URL{}", self.broker)))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -63,6 +72,9 @@ impl VirtualHost {
         let (scheme, name) = match protocol {
             Protocol::Amqp091 => ("amqp", "POSTRIDER_AMQP_URL"),
             Protocol::Amqp10 => ("amqp10", "POSTRIDER_AMQP10_URL"),
+            Protocol::Postgres => {
+                return format!("{}?application_name={user}", database_url(&self.name));
+            }
         };
         let url = variable(&format!("{name}{}", self.broker));
         let (_, host) = url.rsplit_once('@').expect("a URL with credentials");
@@ -77,23 +89,39 @@ impl VirtualHost {
     pub(crate) async fn close_connections(&self) -> usize {
         let closing = async {
             loop {
-                let connections = self.management.connections(&self.name).await;
-                let count = connections.expect("the management API").len();
-                // The program is reconnecting.
-                if count == 0 {
-                    sleep(Duration::from_millis(20)).await;
-                    continue;
+                match self.close_open_connections().await {
+                    // The program is reconnecting.
+                    0 => sleep(Duration::from_millis(20)).await,
+                    count => return count,
                 }
-                self.management.close_all(&self.name).await.expect("the management API");
-                return count;
             }
         };
         timeout(TIMEOUT, closing).await.expect("the program reconnects")
     }
 
+    async fn close_open_connections(&self) -> usize {
+        let name = &self.name;
+        if matches!(self.protocol, Protocol::Postgres) {
+            let sql = format!(
+                "select pg_terminate_backend(pid) from pg_stat_activity
+                where datname = '{name}' and application_name = '{name}'"
+            );
+            return administer(&sql).await;
+        }
+        let count = self.management().connections(name).await.expect("the management API").len();
+        if count > 0 {
+            self.management().close_all(name).await.expect("the management API");
+        }
+        count
+    }
+
     pub(crate) async fn remove(self) {
-        self.management.remove_user(&self.name).await.expect("user removed");
-        self.management.remove_virtual_host(&self.name).await.expect("virtual host removed");
+        if matches!(self.protocol, Protocol::Postgres) {
+            administer(&format!(r#"drop database "{}" with (force)"#, self.name)).await;
+            return;
+        }
+        self.management().remove_user(&self.name).await.expect("user removed");
+        self.management().remove_virtual_host(&self.name).await.expect("virtual host removed");
     }
 }
 
@@ -138,16 +166,27 @@ pub(crate) fn variable(name: &str) -> String {
 
 /// Creates a database in PostgreSQL, and deletes it after a successful test.
 pub(crate) async fn with_database(test: impl AsyncFnOnce(String)) {
-    let server = variable("POSTRIDER_POSTGRES_URL");
     let name = format!("test_{}", postrider::core::Env::system().new_id().simple());
-    let execute = async |sql: String| {
-        let (client, connection) =
-            tokio_postgres::connect(&server, tokio_postgres::NoTls).await.expect("a connection");
-        tokio::spawn(connection);
-        client.batch_execute(&sql).await.expect("the command succeeds");
-    };
-    execute(format!("create database {name}")).await;
+    administer(&format!("create database {name}")).await;
+    test(database_url(&name)).await;
+    administer(&format!("drop database {name} with (force)")).await;
+}
+
+fn database_url(name: &str) -> String {
+    let server = variable("POSTRIDER_POSTGRES_URL");
     let (address, _) = server.rsplit_once('/').expect("a URL with a database");
-    test(format!("{address}/{name}")).await;
-    execute(format!("drop database {name} with (force)")).await;
+    format!("{address}/{name}")
+}
+
+/// Runs a statement outside the database of the test, and returns the number of its rows.
+async fn administer(sql: &str) -> usize {
+    let client = sql_client(&variable("POSTRIDER_POSTGRES_URL")).await;
+    client.query(sql, &[]).await.expect("the command succeeds").len()
+}
+
+pub(crate) async fn sql_client(url: &str) -> tokio_postgres::Client {
+    let (client, connection) =
+        tokio_postgres::connect(url, tokio_postgres::NoTls).await.expect("a connection");
+    tokio::spawn(connection);
+    client
 }

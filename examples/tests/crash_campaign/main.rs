@@ -32,7 +32,7 @@ use postrider_examples::units::{Cents, Day};
 use tokio::{
     process::Command,
     sync::watch,
-    task::JoinSet,
+    task::{JoinSet, block_in_place},
     time::{sleep, timeout},
 };
 
@@ -83,8 +83,42 @@ mod tag_campaign {
         with_database(test).await;
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_campaign_with_postgres_alone() {
+        const TEST: &str = "tag_campaign::crash_campaign_with_postgres_alone";
+        if !run_child().await {
+            with_database(async |url| run_with_postgres_alone(TEST, &url).await).await;
+        }
+    }
+
     mod tag_own_postgres {
         use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn crash_campaign_with_postgres_alone_that_is_killed() {
+            const TEST: &str =
+                "tag_campaign::tag_own_postgres::crash_campaign_with_postgres_alone_that_is_killed";
+            if run_child().await {
+                return;
+            }
+            let primary = OwnServer::primary();
+            let standby = primary.synchronous_standby().await;
+            let url = url_of(&[primary.port, standby.port]);
+            let store = postrider::store(&url).await.expect("a database");
+            let kill = async {
+                for sixths in 1..=2 {
+                    wait_for_finished_sagas(&store, sixths * MIN_ORDERS / 6).await;
+                    block_in_place(|| {
+                        primary.crash();
+                        primary.restart();
+                    });
+                }
+                wait_for_finished_sagas(&store, MIN_ORDERS / 2).await;
+                primary.crash();
+                standby.promote();
+            };
+            tokio::join!(run_with_postgres_alone(TEST, &url), kill);
+        }
 
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn crash_campaign_with_two_programs_and_a_failover() {
@@ -99,11 +133,7 @@ mod tag_campaign {
             let store = postrider::store(&url).await.expect("a database");
             let fail_over = async {
                 // Each program still has most of its orders before it.
-                while retry(async || store.count_items("finished_saga").await).await
-                    < MIN_ORDERS as u64 / 3
-                {
-                    sleep(Duration::from_millis(20)).await;
-                }
+                wait_for_finished_sagas(&store, MIN_ORDERS / 3).await;
                 primary.crash();
                 standby.promote();
             };
@@ -116,12 +146,28 @@ mod tag_campaign {
     }
 }
 
-/// `servers` are the versions in `scripts/brokers`.
-async fn run(test: &'static str, store_url: String, program: Program, servers: &[&str]) {
+async fn wait_for_finished_sagas(store: &Arc<dyn Store>, count: usize) {
+    while retry(async || store.count_items("finished_saga").await).await < count as u64 {
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Runs on RabbitMQ. `servers` are the versions in `scripts/brokers`.
+async fn run(test: &'static str, store: String, program: Program, servers: &[&str]) {
     let host = VirtualHost::new(Protocol::Amqp091).await;
-    let transport = postrider::connect(&host.url("guest")).await.expect("a connection");
-    let store = retry(async || postrider::store(&store_url).await).await;
-    let campaign = Campaign { test, program, broker: host.program_url(), store: store_url };
+    run_campaign(Campaign { test, program, broker: host.program_url(), store }, servers).await;
+    host.remove().await;
+}
+
+async fn run_with_postgres_alone(test: &'static str, url: &str) {
+    let (broker, store) = (url.to_owned(), url.to_owned());
+    run_campaign(Campaign { test, program: Program(0), broker, store }, &[]).await;
+}
+
+async fn run_campaign(campaign: Campaign, servers: &[&str]) {
+    let transport = postrider::connect(&campaign.broker).await.expect("a connection");
+    let store = retry(async || postrider::store(&campaign.store).await).await;
+    let program = campaign.program;
 
     let (remaining, _) = watch::channel(CRASHES.to_vec());
     let (stop, _) = watch::channel(false);
@@ -154,7 +200,6 @@ async fn run(test: &'static str, store_url: String, program: Program, servers: &
         "{orders} orders, {crashes} crashes of services, {kills} of servers, {stuck} sagas stuck on purpose"
     );
     transport.close(MAX_WAIT).await.expect("closing");
-    host.remove().await;
 }
 
 /// Kills the broker and the database from time to time, if this is enabled. Returns how often.

@@ -1,6 +1,6 @@
 //! Kills instances that run schedules and tasks, and then compares the stored statuses with what the handlers have done.
 //!
-//! Two programs use the same names in one database. Each has a virtual host and three instances.
+//! Two programs use the same names in one database. Each has three instances, and a virtual host or a schema for its queues.
 
 mod checks;
 #[path = "../common/mod.rs"]
@@ -21,6 +21,7 @@ use crate::{
     checks::Checks, instance::Program, processes::Instances, record::Record, submitter::Submitter,
 };
 
+/// The test that child processes run, with any broker.
 const TEST: &str = "tag_campaign::jobs_survive_killed_instances";
 
 /// Far longer than the leases of killed processes.
@@ -37,16 +38,37 @@ mod tag_campaign {
         if let Some(program) = Program::of_this_process() {
             return program.serve().await;
         }
-        let (seconds, seed) = (setting("SECONDS", 15), setting("SEED", 1));
-        println!("POSTRIDER_JOBS_SEED={seed}");
-        with_database(async |database| {
-            Record::create(&database).await;
-            let second = run(2, &database, seconds, seed.wrapping_add(1));
-            let violations = <[_; 2]>::from(tokio::join!(run(1, &database, seconds, seed), second));
-            assert!(violations.concat().is_empty(), "{}", violations.concat().join("\n"));
-        })
-        .await;
+        let hosts =
+            [VirtualHost::new(Protocol::Amqp091).await, VirtualHost::new(Protocol::Amqp091).await];
+        let brokers = hosts.each_ref().map(VirtualHost::program_url);
+        with_database(async |database| run_both(brokers, &database).await).await;
+        for host in hosts {
+            host.remove().await;
+        }
     }
+
+    mod tag_slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn jobs_survive_killed_instances_with_postgres_alone() {
+            with_database(async |database| {
+                let brokers = ["first", "second"].map(|name| format!("{database}?schema={name}"));
+                run_both(brokers, &database).await;
+            })
+            .await;
+        }
+    }
+}
+
+async fn run_both([first, second]: [String; 2], database: &str) {
+    let (seconds, seed) = (setting("SECONDS", 15), setting("SEED", 1));
+    println!("POSTRIDER_JOBS_SEED={seed}");
+    Record::create(database).await;
+    let first = run(1, first, database, seconds, seed);
+    let second = run(2, second, database, seconds, seed.wrapping_add(1));
+    let violations = <[_; 2]>::from(tokio::join!(first, second)).concat();
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 fn setting(name: &str, default: u64) -> u64 {
@@ -58,9 +80,8 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 /// Runs the campaign of one program, and returns the violated guarantees.
-async fn run(number: i32, database: &str, seconds: u64, seed: u64) -> Vec<String> {
-    let (host, clock) = (VirtualHost::new(Protocol::Amqp091).await, Env::system());
-    let (broker, database) = (host.program_url(), database.to_owned());
+async fn run(number: i32, broker: String, database: &str, seconds: u64, seed: u64) -> Vec<String> {
+    let (clock, database) = (Env::system(), database.to_owned());
     let program = Program { number, broker, database, submits: seconds >= LONG_SECONDS };
     let submitter = Submitter::connect(&program, Env::simulated(seed)).await;
     let mut submitted = submitter.submit_expired().await;
@@ -81,6 +102,5 @@ async fn run(number: i32, database: &str, seconds: u64, seed: u64) -> Vec<String
     println!("program {number}: {} kills; {}", instances.kills(), checks.summary().await);
     instances.stop().await;
     submitter.close().await;
-    host.remove().await;
     violations.iter().map(|violation| format!("program {number}: {violation}")).collect()
 }

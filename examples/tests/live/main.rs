@@ -1,12 +1,14 @@
 //! The examples with RabbitMQ and PostgreSQL.
 
+mod brokers;
 mod command_bus;
 #[path = "../common/mod.rs"]
 mod common;
 mod cqrs;
 mod outbox_crashes;
+mod postgres;
+mod postgres_guide;
 mod processes;
-mod rabbitmq;
 mod step_saga;
 mod tag_producers;
 mod user_service;

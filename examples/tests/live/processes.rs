@@ -288,6 +288,20 @@ on!(amqp10: Amqp10, "";
     dead_letters_a_task_that_crashes_its_workers,
 );
 
+on!(postgres: Postgres, "";
+    finishes_running_tasks_on_sigterm,
+    redelivers_tasks_of_a_killed_worker,
+);
+
+mod tag_slow {
+    use super::*;
+
+    on!(postgres: Postgres, "";
+        requeues_a_task_that_exceeds_the_shutdown_deadline,
+        dead_letters_a_task_that_crashes_its_workers,
+    );
+}
+
 // RabbitMQ 4.0 counts requeued messages as failed, so a crash affects other tasks too.
 mod tag_rabbitmq_4_0 {
     use super::*;

@@ -1,4 +1,4 @@
-//! Calls the user service over RabbitMQ, from Python and while it is killed.
+//! Calls the user service over a broker, from Python and while it is killed.
 
 use std::{
     future::ready,
@@ -66,6 +66,15 @@ async fn every_call_ends_while_the_server_is_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_ends_while_the_server_is_killed_over_amqp10() {
     kill_the_server(Protocol::Amqp10).await;
+}
+
+mod tag_slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_call_ends_while_the_server_is_killed_on_postgres() {
+        kill_the_server(Protocol::Postgres).await;
+    }
 }
 
 async fn kill_the_server(protocol: Protocol) {

@@ -97,6 +97,11 @@ impl OwnServer {
         run(self.command("pg_ctl").args(["stop", "--mode=immediate"]));
     }
 
+    /// Starts the server again after a crash, with the same port.
+    pub(crate) fn restart(&self) {
+        run(self.command("pg_ctl").args(["restart", "--log=log"]));
+    }
+
     pub(crate) fn promote(&self) {
         run(self.command("pg_ctl").arg("promote"));
     }

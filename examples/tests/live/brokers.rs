@@ -1,4 +1,4 @@
-//! Compares the examples on RabbitMQ with the in-memory broker, including lost connections.
+//! Compares the examples on RabbitMQ and PostgreSQL with the in-memory broker, including lost connections.
 
 use std::{
     env, fs,
@@ -77,7 +77,7 @@ fn text(bytes: &[u8]) -> &str {
     str::from_utf8(bytes).expect("text")
 }
 
-fn run(program: &str, arguments: &[&str]) -> String {
+pub(crate) fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output().expect("the program runs");
     assert!(output.status.success(), "{output:?}");
     text(&output.stdout).to_owned()
@@ -144,11 +144,21 @@ async fn close_connections_of_the_shop(protocol: Protocol) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shop_result_is_the_same_after_a_service_was_killed() {
-    const ORDERS: usize = 300;
-    let host = VirtualHost::new(Protocol::Amqp091).await;
     let folder = tempfile::tempdir().expect("a folder");
     let store = format!("sqlite:{}", folder.path().join("shop.db").display());
-    let mut shop = Shop::start(&host, ORDERS, &["--processes", "--store", &store]).await;
+    kill_a_service_of_the_shop(VirtualHost::new(Protocol::Amqp091).await, &store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shop_result_is_the_same_after_a_service_was_killed_with_postgres_alone() {
+    let host = VirtualHost::new(Protocol::Postgres).await;
+    let store = host.program_url();
+    kill_a_service_of_the_shop(host, &store).await;
+}
+
+async fn kill_a_service_of_the_shop(host: VirtualHost, store: &str) {
+    const ORDERS: usize = 300;
+    let mut shop = Shop::start(&host, ORDERS, &["--processes", "--store", store]).await;
     shop.ships(100).await;
     let killed = Command::new("sh")
         .args(["-c", &format!("kill -KILL {}", child_process(shop.process, "inventory"))])
@@ -200,6 +210,11 @@ async fn examples_print_the_same_as_in_memory_over_amqp10() {
     run_every_program(Protocol::Amqp10).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn examples_print_the_same_as_in_memory_on_postgres() {
+    run_every_program(Protocol::Postgres).await;
+}
+
 async fn run_every_program(protocol: Protocol) {
     let host = VirtualHost::new(protocol).await;
     let url = host.program_url();
@@ -223,8 +238,8 @@ async fn run_every_program(protocol: Protocol) {
     }
     let orders = first_orders(300);
     let path = orders.path().to_str().expect("a path of text");
-    let over_rabbitmq = run(env!("CARGO_BIN_EXE_shop"), &["--orders", path, "--broker", &url]);
-    assert_eq!(stable_output(&over_rabbitmq), stable_output(&expected_output(orders.path())));
+    let with_broker = run(env!("CARGO_BIN_EXE_shop"), &["--orders", path, "--broker", &url]);
+    assert_eq!(stable_output(&with_broker), stable_output(&expected_output(orders.path())));
     host.remove().await;
 }
 
@@ -355,8 +370,22 @@ async fn interrupted_sender_leaves_no_partial_file() {
     host.remove().await;
 }
 
+mod tag_slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn shop_result_is_the_same_after_lost_connections_on_postgres() {
+        close_connections_of_the_shop(Protocol::Postgres).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn transfer_resumes_after_both_processes_are_killed_on_postgres() {
+        kill_both_transfer_processes(Protocol::Postgres).await;
+    }
+}
+
 /// Returns the sorted lines, without values that differ in each run.
-fn lines(output: &str) -> Vec<&str> {
+pub(crate) fn lines(output: &str) -> Vec<&str> {
     const NEW: [&str; 2] = ["published event ", ", BLAKE3 "];
     let until = |line: &str| NEW.iter().find_map(|new| Some(line.find(new)? + new.len()));
     let mut lines: Vec<_> =
