@@ -13,7 +13,7 @@ const REASON_HEADER: &str = "postrider-reason";
 pub(super) struct Comparison<'a> {
     pub(super) memory: &'a Capabilities,
     pub(super) rabbitmq: &'a Capabilities,
-    pub(super) protocol: Protocol,
+    pub(super) protocol: Option<Protocol>,
 }
 
 impl Comparison<'_> {
@@ -76,7 +76,7 @@ impl Comparison<'_> {
         let has_higher_counts = attempt(&rabbitmq) >= attempt(&memory)
             && (is_inexact || counts_releases || rabbitmq.failures >= memory.failures);
         if is_dead_letter
-            && self.protocol == Protocol::Amqp10
+            && self.protocol == Some(Protocol::Amqp10)
             && rabbitmq.redelivered
             && has_higher_counts
         {
@@ -89,6 +89,7 @@ impl Comparison<'_> {
         // A redelivery before dead-lettering raises the attempt to one more than the failures.
         let attempt_of_redelivered = rabbitmq.failures.max(u32::from(is_inexact)) + 1;
         if is_dead_letter
+            && self.protocol.is_some()
             && rabbitmq.redelivered
             && rabbitmq.attempt > memory.attempt
             && rabbitmq.attempt == attempt_of_redelivered

@@ -54,7 +54,7 @@ pub(super) struct Summary {
 pub(super) struct Executor<'a> {
     memory: &'a Client,
     rabbitmq: &'a Client,
-    protocol: Protocol,
+    protocol: Option<Protocol>,
     prefix: String,
     /// Pause after operations that RabbitMQ does not confirm.
     pause: Duration,
@@ -77,7 +77,7 @@ impl<'a> Executor<'a> {
     pub(super) fn new(
         memory: &'a Client,
         rabbitmq: &'a Client,
-        protocol: Protocol,
+        protocol: Option<Protocol>,
         pause: Duration,
     ) -> Self {
         let id = memory.env().new_id().simple().to_string();
@@ -386,7 +386,7 @@ impl<'a> Executor<'a> {
                 }
                 if self.rabbitmq.env().now() > deadline {
                     return Err(format!(
-                        "counts of '{queue}'\nin memory: {memory:?}\nRabbitMQ: {rabbitmq:?}"
+                        "counts of '{queue}'\nin memory: {memory:?}\non the broker: {rabbitmq:?}"
                     ));
                 }
                 sleep(POLL_INTERVAL).await;
@@ -399,7 +399,7 @@ impl<'a> Executor<'a> {
     fn expected_counts(&self, queue: &str, counts: QueueCounts) -> QueueCounts {
         let QueueCounts::Found { ready, mut consumers } = counts else { return counts };
         let is_quorum = self.queues.get(queue).is_some_and(|queue| queue.kind == QueueKind::Quorum);
-        if is_quorum || self.protocol == Protocol::Amqp10 {
+        if is_quorum && self.protocol.is_some() || self.protocol == Some(Protocol::Amqp10) {
             if is_quorum && self.is_single_active(queue) {
                 consumers = consumers.min(1);
             }

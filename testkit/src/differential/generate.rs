@@ -39,7 +39,7 @@ impl Features {
     pub(super) fn shared(
         memory: &Capabilities,
         rabbitmq: &Capabilities,
-        protocol: Protocol,
+        protocol: Option<Protocol>,
     ) -> Self {
         let delays = |capabilities: &Capabilities| {
             capabilities.delayed_publish != Delay::None && capabilities.delayed_retry != Delay::None
@@ -49,7 +49,7 @@ impl Features {
             uncounted_release: memory.uncounted_release == rabbitmq.uncounted_release,
             delays: delays(memory) && delays(rabbitmq),
             exclusive_consumers: memory.exclusive_consumers && rabbitmq.exclusive_consumers,
-            byte_limits: protocol == Protocol::Amqp091,
+            byte_limits: protocol != Some(Protocol::Amqp10),
         }
     }
 }

@@ -75,8 +75,8 @@ pub fn run(release: Release, protocol: Protocol, connect: Connect) {
     compare(name, &Brokers::RabbitMq { login, connect, protocol }, WORKERS, PROGRAMS);
 }
 
-/// As [`run`], on the broker of `harness` and by default with this number of `programs`. The broker may differ from the
-/// in-memory one only as RabbitMQ does over AMQP 0.9.1.
+/// As [`run`], on the broker of `harness` and by default with this number of `programs`. The programs avoid the cases
+/// in which RabbitMQ differs. All results must equal those in memory, except where a capability says otherwise.
 ///
 /// # Panics
 ///
@@ -194,11 +194,11 @@ enum Brokers<'a> {
 }
 
 impl Brokers<'_> {
-    /// The protocol whose differences are ignored.
-    const fn protocol(&self) -> Protocol {
+    /// The protocol to RabbitMQ, or `None` for another broker.
+    const fn protocol(&self) -> Option<Protocol> {
         match self {
-            Self::RabbitMq { protocol, .. } => *protocol,
-            Self::Harness(_) => Protocol::Amqp091,
+            Self::RabbitMq { protocol, .. } => Some(*protocol),
+            Self::Harness(_) => None,
         }
     }
 }

@@ -38,7 +38,7 @@ impl Executor<'_> {
                     receive(&mut consumer.rabbitmq, MEMORY_TIMEOUT, &self.prefix).await;
                 let expected = if consumer.ended { Received::End(None) } else { Received::Timeout };
                 if extra != expected {
-                    return Err(format!("only on RabbitMQ, from '{queue}': {extra:?}"));
+                    return Err(format!("only on the broker, from '{queue}': {extra:?}"));
                 }
                 self.drop_consumer(consumer).await;
             }

@@ -10,7 +10,8 @@ use crate::differential::{program::SHORT, run::Protocol};
 impl Executor<'_> {
     /// Difference `dropped-consumer`, difference `overflow-after-requeue`.
     pub(super) fn can_drop(&self, consumer: &ConsumerPair) -> bool {
-        let keeps_queue = self.protocol == Protocol::Amqp10 && self.has_unsettled(consumer.id);
+        let keeps_queue =
+            self.protocol == Some(Protocol::Amqp10) && self.has_unsettled(consumer.id);
         self.queues.get(&consumer.queue).is_none_or(|queue| {
             let is_deleted_when_unused = queue.auto_delete || queue.expires == Some(SHORT);
             !(queue.single_active_consumer
@@ -39,7 +40,7 @@ impl Executor<'_> {
 
     /// Difference `delayed-redelivery`.
     fn hides_redelivery(&self, queue: &Queue) -> bool {
-        self.protocol == Protocol::Amqp10
+        self.protocol == Some(Protocol::Amqp10)
             && self.counts_releases()
             && queue.kind == QueueKind::Classic
     }
@@ -66,7 +67,7 @@ impl Executor<'_> {
     /// Difference `overflow-after-requeue`.
     pub(super) async fn may_overflow(&self, delivery: usize) -> bool {
         let queue = &self.unsettled[delivery].queue;
-        self.protocol == Protocol::Amqp10
+        self.protocol == Some(Protocol::Amqp10)
             && self.queues.get(queue).is_some_and(drops_messages)
             && self.has_ready(queue).await
     }
