@@ -60,8 +60,10 @@ begin
 end $$;
 
 -- How many messages a consumer may claim, so that those with room hold about equally many of a short queue.
-create function postrider_broker.share_of(c postrider_broker.consumers, wanted int, out share int, out leaves_some boolean)
-language plpgsql stable as $$
+-- One that has just returned messages comes last, or it would keep getting what it cannot handle.
+create function postrider_broker.share_of(
+    c postrider_broker.consumers, wanted int, has_returned boolean, out share int, out leaves_some boolean
+) language plpgsql stable as $$
 declare
     others record;
     waiting int;
@@ -78,7 +80,8 @@ begin
     );
     if waiting < 2 * wanted then
         share := least(wanted, greatest(
-            ceil((waiting + others.held + c.held) / (others.number + 1.0)) - c.held, waiting - others.room, 0
+            case when not has_returned then ceil((waiting + others.held + c.held) / (others.number + 1.0)) - c.held end,
+            waiting - others.room, 0
         ));
         leaves_some := share < least(wanted, waiting);
     end if;
@@ -149,7 +152,8 @@ begin
         end if;
     elsif shares and wanted > 0 then
         select * into wanted, leaves_some from postrider_broker.share_of(
-            row(c.id, c.session, c.queue, c.name, c.exclusive, c.prefetch, kept, c.cancelled), wanted
+            row(c.id, c.session, c.queue, c.name, c.exclusive, c.prefetch, kept, c.cancelled), wanted,
+            array_position(reasons, null) is not null
         );
     end if;
     if wanted > 0 then
