@@ -175,8 +175,11 @@ begin
         end if;
         return query
         with claimed as (
-            update postrider_broker.messages m set holder = c.id, rank = 0, attempts = m.attempts + 1
-            from (select ctid, rank from postrider_broker.messages where ctid = any(places) offset 0) old
+            update postrider_broker.messages m set holder = c.id, rank = 0, attempts = m.attempts + 1, claimed = moment + old.n
+            from (
+                select ctid, rank, row_number() over (order by rank, id) as n
+                from postrider_broker.messages where ctid = any(places) offset 0
+            ) old
             where m.ctid = old.ctid returning m.*, old.rank as old_rank
         )
         select id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
@@ -216,10 +219,12 @@ language plpgsql as $$
 declare
     q postrider_broker.queues;
     queue_id bigint;
+    was_cancelled boolean;
     place tid;
 begin
     perform postrider_broker.lock_topology();
-    delete from postrider_broker.consumers where id = consumer_id and session = session_id returning queue into queue_id;
+    delete from postrider_broker.consumers where id = consumer_id and session = session_id
+    returning queue, cancelled into queue_id, was_cancelled;
     perform postrider_broker.delete_if_abandoned(queue_id);
     select * into q from postrider_broker.queues where id = queue_id;
     if not found then
@@ -229,11 +234,14 @@ begin
     end if;
     foreach place in array array(
         select ctid from postrider_broker.messages where queue = q.id and holder = consumer_id
-        order by attempts = 1, postrider_broker.rank_of(q, priority), id
+        order by claimed
     ) loop
         perform postrider_broker.give_back(q, place, case when has_failed then 0 end);
     end loop;
-    perform postrider_broker.restore_order(q);
+    -- It has returned its buffer already, which follows these messages.
+    if was_cancelled then
+        perform postrider_broker.restore_order(q);
+    end if;
     perform postrider_broker.drop_head(q);
     perform postrider_broker.forward(q);
     perform postrider_broker.wake(q.id);

@@ -34,7 +34,7 @@ create function postrider_broker.new_message(
 ) returns postrider_broker.messages language sql immutable as $$
     select row(
         0, case when delay > 0 then -1 else 0 end, delay, 0, 0, 0, null, ttl, null, priority,
-        exchange, key, properties, headers, null, null, body
+        exchange, key, properties, headers, null, null, null, body
     )::postrider_broker.messages
 $$;
 

@@ -140,6 +140,8 @@ create table postrider_broker.messages (
     deaths jsonb,
     -- The queues that have a copy of this dead letter already.
     copied_to bigint[],
+    -- Orders the messages of a consumer by their delivery.
+    claimed bigint,
     body bytea not null,
     primary key (queue, holder, rank, id)
 ) with (
