@@ -67,8 +67,12 @@ impl Executor<'_> {
     /// Difference `overflow-after-requeue`.
     pub(super) async fn may_overflow(&self, delivery: usize) -> bool {
         let queue = &self.unsettled[delivery].queue;
-        self.protocol == Some(Protocol::Amqp10)
-            && self.queues.get(queue).is_some_and(drops_messages)
+        let differs = |queue: &Queue| match self.protocol {
+            Some(protocol) => protocol == Protocol::Amqp10,
+            // Only RabbitMQ and its model drop a returned message for which a consumer has room.
+            None => queue.kind == QueueKind::Classic,
+        };
+        self.queues.get(queue).is_some_and(|queue| drops_messages(queue) && differs(queue))
             && self.has_ready(queue).await
     }
 
