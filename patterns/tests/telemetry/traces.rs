@@ -172,7 +172,12 @@ async fn spans_name_their_system_and_contain_no_ids_in_their_names(world: &World
     let spans = eventually(|| tree(world, trace), |spans| spans.len() == 3).await;
     let names: Vec<_> = spans.iter().map(|(_, _, name)| name).collect();
     assert_eq!(names, ["request", "send event_bus", "process screen.{id}"]);
-    let system = if transport.url().starts_with("memory") { "memory" } else { "rabbitmq" };
+    let system = match transport.url().split(':').next() {
+        Some("memory") => "memory".into(),
+        Some("amqp" | "amqp10") => "rabbitmq".into(),
+        Some("postgres") => "postgresql".into(),
+        _ => transport.messaging_system(),
+    };
     for span in spans_of(trace).iter().filter(|span| span.name != "request") {
         assert_eq!(attribute(span, "messaging.system"), system);
         assert!(!attribute(span, "messaging.destination.name").contains("{id}"), "{span:?}");
