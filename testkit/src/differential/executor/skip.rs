@@ -57,7 +57,9 @@ impl Executor<'_> {
         let is_short = message.ttl.is_some_and(|ttl| ttl <= SHORT);
         let has_priority = queue.max_priority.is_some() && message.priority.is_some();
         let waits_behind_requeued = self.counts_releases() && queue.kind == QueueKind::Quorum;
-        is_short && (has_priority || waits_behind_requeued && self.has_ready(name).await)
+        // RabbitMQ and its model expire only the head of a queue. Other brokers need not wait for that.
+        let differs_behind_others = waits_behind_requeued || self.protocol.is_none();
+        is_short && (has_priority || differs_behind_others && self.has_ready(name).await)
     }
 
     async fn has_ready(&self, queue: &str) -> bool {
