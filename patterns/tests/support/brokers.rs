@@ -1,12 +1,40 @@
 use std::{env, process::ExitCode};
 
-use postrider_testkit::world::{self, Test};
+use postrider_testkit::world::{Suite, Test};
 
-/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ.
+/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ and PostgreSQL.
 pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
     let is_live =
         cfg!(feature = "live-broker") || env::args().any(|word| word == "--include-ignored");
-    world::run(modules, if is_live { rabbitmq::TRANSPORTS } else { &[] })
+    let mut suite = Suite::new(modules).in_memory();
+    if is_live {
+        suite = suite.on_rabbitmq(rabbitmq::TRANSPORTS);
+        if env::var_os(postgres::URL).is_some() {
+            suite = suite.on(&postgres::harness(), include_str!("not_on_postgres.txt"));
+        } else {
+            eprintln!("skipping postgres: {} is not set", postgres::URL);
+        }
+    }
+    suite.run()
+}
+
+mod postgres {
+    use std::{sync::Arc, time::Duration};
+
+    use postrider_core::{Result, Transport};
+    use postrider_testkit::harness::BrokerHarness;
+    use postrider_transport_postgres::{Options, Postgres};
+
+    pub(super) const URL: &str = "POSTRIDER_POSTGRES_URL";
+
+    pub(super) fn harness() -> Arc<dyn BrokerHarness> {
+        postrider_testkit::postgres::harness(|url, _heartbeat| Box::pin(connect(url)))
+    }
+
+    async fn connect(url: String) -> Result<Arc<dyn Transport>> {
+        let options = Options::default().with_max_reconnect_pause(Duration::from_secs(1));
+        Ok(Arc::new(Postgres::connect_with(&url, options).await?))
+    }
 }
 
 mod rabbitmq {
