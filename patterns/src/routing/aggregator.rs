@@ -50,7 +50,8 @@ pub enum Completion {
 }
 
 impl Completion {
-    /// Returns a completion that is computed from the messages in order of arrival.
+    /// Returns a completion that is computed from the messages in the order in which they have joined the group. Messages
+    /// that arrive at the same time can join in any order.
     pub fn when(ready: impl Fn(&[Arc<Inbound>]) -> bool + Send + Sync + 'static) -> Self {
         Self::When(Arc::new(ready))
     }

@@ -4,7 +4,7 @@ use std::{ops::Deref, slice, vec};
 
 use crate::{consumer::Context, error::HandlerError};
 
-/// The tasks or events of one call of a batch handler, in the order of their arrival. It dereferences to a slice of them.
+/// The tasks or events of one call of a batch handler, not always in the order of their queue. It dereferences to a slice of them.
 ///
 /// A handler never receives an empty batch.
 #[derive(Debug, Clone)]
