@@ -47,7 +47,7 @@ mod tests {
     async fn removes_steps_that_do_not_affect_the_failure() {
         let all = Capabilities::minimal();
         let program =
-            generate::program(7, generate::Features::shared(&all, &all, Protocol::Amqp091));
+            generate::program(7, generate::Features::shared(&all, &all, Some(Protocol::Amqp091)));
         let matters = |step: &Step| matches!(step, Step::Declare { topology, .. } if *topology != Topology::new());
         assert!(program.steps.len() > 2);
         let (short, failure) = shrink(program, String::new(), 1_000, async |program: &Program| {
