@@ -16,7 +16,14 @@ pub(crate) struct Claimed {
     pub(crate) info: DeliveryInfo,
 }
 
-pub(crate) fn read(queue: &Arc<str>, row: &Row) -> Claimed {
+/// In the order of their delivery. Sorting on the server would copy the bodies once more.
+pub(crate) fn read_all(queue: &Arc<str>, rows: &[Row]) -> Vec<Claimed> {
+    let mut rows: Vec<_> = rows.iter().map(|row| (row.get::<_, i64>(11), row)).collect();
+    rows.sort_by_key(|(claimed, _)| *claimed);
+    rows.into_iter().map(|(_, row)| read(queue, row)).collect()
+}
+
+fn read(queue: &Arc<str>, row: &Row) -> Claimed {
     let count = |column: usize| u32::try_from(row.get::<_, i64>(column)).unwrap_or(u32::MAX);
     let mut info = DeliveryInfo::first(queue.clone());
     (info.attempt, info.failures) = (count(1), count(2));

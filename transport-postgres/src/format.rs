@@ -1,11 +1,12 @@
 //! The JSON in the columns `properties` and `headers`, as described in `migrations/1/tables.sql`.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use chrono::{DateTime, Utc};
 use postrider_core::{HeaderValue, Headers, Message};
-use serde_json::{Map, Value, json};
+use serde::{Serializer, ser::SerializeMap};
+use serde_json::{Value, json};
 
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
@@ -52,22 +53,39 @@ pub(crate) fn properties(message: &Message) -> String {
         ("key", &message.key),
         ("app_id", &message.app_id),
     ];
-    let others = [
-        ("timestamp", message.timestamp.map(time)),
-        ("deadline", message.deadline.map(time)),
-        ("transient", (!message.durable).then_some(Value::Bool(true))),
-    ];
-    let all =
-        texts.into_iter().map(|(name, value)| (name, value.as_deref().map(text))).chain(others);
-    let present = all.filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    serde_json::to_string(&present.collect::<Map<_, _>>()).unwrap_or_default()
+    let times = [("timestamp", message.timestamp), ("deadline", message.deadline)];
+    let mut json = Vec::with_capacity(256);
+    // Without a tree of values, because each message pays for this.
+    let mut write = || {
+        let mut serializer = serde_json::Serializer::new(&mut json);
+        let mut object = serializer.serialize_map(None)?;
+        for (name, value) in texts {
+            match value.as_deref() {
+                Some(value) if value.contains('\0') => {
+                    object.serialize_entry(name, &text(value))?
+                }
+                Some(value) => object.serialize_entry(name, value)?,
+                None => {}
+            }
+        }
+        for (name, value) in times {
+            if let Some(value) = value {
+                object.serialize_entry(name, &time(value))?;
+            }
+        }
+        if !message.durable {
+            object.serialize_entry("transient", &true)?;
+        }
+        object.end()
+    };
+    write().ok().and_then(|()| String::from_utf8(json).ok()).unwrap_or_default()
 }
 
 /// Returns `None` if some are malformed. Unknown ones are ignored, so that later releases can add some.
 pub(crate) fn read_properties(json: &str, message: &mut Message) -> Option<()> {
     let mut is_complete = true;
-    for (name, value) in serde_json::from_str::<Map<String, Value>>(json).ok()? {
-        let field = match name.as_str() {
+    for (name, value) in serde_json::from_str::<BTreeMap<&str, Value>>(json).ok()? {
+        let field = match name {
             "message_id" => &mut message.message_id,
             "correlation_id" => &mut message.correlation_id,
             "causation_id" => &mut message.causation_id,

@@ -9,6 +9,7 @@ use postrider_postgres::{Migrations, Url};
 pub const MIGRATIONS: &[&str] = &[concat!(
     include_str!("../migrations/1/tables.sql"),
     include_str!("../migrations/1/routing.sql"),
+    include_str!("../migrations/1/usage.sql"),
     include_str!("../migrations/1/limits.sql"),
     include_str!("../migrations/1/dead_letters.sql"),
     include_str!("../migrations/1/storing.sql"),

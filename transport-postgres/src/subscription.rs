@@ -392,7 +392,7 @@ impl Subscription {
             return;
         }
         self.session.claimed.fetch_add(rows.len() as u64, Ordering::Relaxed);
-        let claimed: Vec<_> = rows.iter().map(|row| claimed::read(&self.queue, row)).collect();
+        let claimed = claimed::read_all(&self.queue, rows);
         let mut state = lock(&self.state);
         if self.timeout.is_some() {
             state.claimed_at.extend(claimed.iter().map(|claimed| (claimed.id, now)));

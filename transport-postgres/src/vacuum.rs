@@ -11,7 +11,7 @@ use crate::session::{Lane, Session, explain};
 const CHECK: Duration = Duration::from_secs(1);
 
 /// Autovacuum comes once a minute at most, and claims would pass over the remains of all messages since.
-const VACUUM_AFTER_CLAIMS: u64 = 50_000;
+const VACUUM_AFTER_CLAIMS: u64 = 10_000;
 
 /// Vacuums take at most one part in so many of the time, however long the queues are.
 const VACUUM_SHARE: u32 = 10;

@@ -17,6 +17,8 @@ begin
     elsif is_exclusive and exists (select from postrider_broker.consumers where queue = q.id and not cancelled) then
         raise 'an exclusive consumer was requested, but the queue has a consumer' using errcode = 'PR423';
     end if;
+    -- The function `publish` may have left a surplus.
+    perform postrider_broker.drop_head(q);
     insert into postrider_broker.consumers (session, queue, name, exclusive, prefetch)
     values (session_id, q.id, consumer_name, is_exclusive, max_held)
     returning id, queue, q.kind = 'quorum', q.auto_delete into consumer_id, queue_id, is_quorum, is_auto_delete;
@@ -28,6 +30,7 @@ language plpgsql as $$
 declare
     moment bigint := postrider_broker.clock();
     failed bigint;
+    m record;
 begin
     if delay is not null then
         failed := (select failures + 1 from postrider_broker.messages where ctid = place);
@@ -43,7 +46,12 @@ begin
         failures = coalesce(failed, failures),
         holder = case when delay > 0 then -1 else 0 end,
         rank = case when delay > 0 then moment + delay * 1000 else postrider_broker.rank_of_returned(q, priority, moment) end
-    where ctid = place;
+    where ctid = place returning holder, octet_length(body) as size into m;
+    if m.holder = 0 then
+        perform postrider_broker.record_usage(q, 1, m.size);
+    elsif m.holder = -1 then
+        perform postrider_broker.record_usage(q, 0, 0, 1);
+    end if;
 end $$;
 
 -- The successor of a single active consumer gets the returned messages in their original order.
@@ -87,8 +95,8 @@ begin
     end if;
 end $$;
 
--- Settles messages and claims up to `wanted` others, in order. Each of `returned` is rejected if it has a reason, else
--- retried if it has a delay, else released. `kept` is the number that the consumer still holds after that.
+-- Settles messages and claims up to `wanted` others, whose order is `claimed`. Each of `returned` is rejected if it has a
+-- reason, else retried if it has a delay, else released. `kept` is the number that the consumer holds after that.
 --
 -- The last row has no ID. It says in how many milliseconds more can be claimed, and whether some were left to others.
 create function postrider_broker.take(
@@ -96,7 +104,7 @@ create function postrider_broker.take(
     kept int, wanted int, is_cancelled boolean, shares boolean
 ) returns table (
     id bigint, attempts bigint, failures bigint, first_failed bigint, ttl bigint, priority smallint,
-    exchange text, key text, properties text, headers text, body bytea, more_in bigint, leaves_some boolean
+    exchange text, key text, properties text, headers text, body bytea, claimed bigint, more_in bigint, leaves_some boolean
 ) language plpgsql as $$
 #variable_conflict use_column
 declare
@@ -107,6 +115,7 @@ declare
     places tid[] := '{}';
     expired tid[];
     locked int;
+    bytes bigint;
 begin
     perform postrider_broker.skip_flush();
     -- Behind a pooler, `disconnect` finds this transaction by the lock. Otherwise the session has the lock itself.
@@ -119,7 +128,11 @@ begin
     end if;
     select * into q from postrider_broker.queues where id = c.queue;
     if acknowledged <> '{}' then
-        delete from postrider_broker.messages where queue = q.id and holder = c.id and rank = 0 and id = any(acknowledged);
+        -- With `any`, each row that the consumer holds would be compared with each ID.
+        delete from postrider_broker.messages where ctid = any(array(
+            select (select ctid from postrider_broker.messages where queue = q.id and holder = c.id and rank = 0 and id = done)
+            from unnest(acknowledged) done
+        ));
     end if;
     for n in 1 .. cardinality(returned) loop
         if delays[n] is null then
@@ -141,6 +154,8 @@ begin
     end if;
     moment := postrider_broker.clock();
     if wanted > 0 and postrider_broker.needs_tending(q.id, moment) then
+        -- First, or messages for which it has room would be dropped.
+        update postrider_broker.consumers set held = kept where id = c.id returning held into c.held;
         perform postrider_broker.tend(q);
     end if;
 
@@ -158,33 +173,26 @@ begin
     end if;
     if wanted > 0 then
         -- Expired messages count towards the limit, or each claim would read all of them.
-        select coalesce(array_agg(ctid) filter (where is_live and bytes_before < 8388608), '{}'),
-            array_agg(ctid) filter (where not is_live), count(*)
-        into places, expired, locked from (
-            select ctid, is_live, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
+        select coalesce(array_agg(ctid order by rank, id) filter (where is_live and bytes_before < 8388608), '{}'),
+            sum(size) filter (where is_live and bytes_before < 8388608), array_agg(ctid) filter (where not is_live), count(*)
+        into places, bytes, expired, locked from (
+            select *, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
                 select ctid, rank, id, octet_length(body) as size, (expires >= moment) is not false as is_live
                 from postrider_broker.messages where queue = q.id and holder = 0
                 order by rank, id limit wanted for update skip locked
             ) head
         ) sized;
-        if expired is not null then
-            foreach place in array expired loop
-                perform postrider_broker.bury(q, place, 'expired');
-            end loop;
-            perform postrider_broker.forward(q);
+        if places <> '{}' then
+            perform postrider_broker.record_usage(q, -cardinality(places), -bytes);
         end if;
+        foreach place in array coalesce(expired, '{}') loop
+            perform postrider_broker.bury(q, place, 'expired');
+        end loop;
         return query
-        with claimed as (
-            update postrider_broker.messages m set holder = c.id, rank = 0, attempts = m.attempts + 1, claimed = moment + old.n
-            from (
-                select ctid, rank, row_number() over (order by rank, id) as n
-                from postrider_broker.messages where ctid = any(places) offset 0
-            ) old
-            where m.ctid = old.ctid returning m.*, old.rank as old_rank
-        )
-        select id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
-            key::text collate "default", properties::text, headers::text, body, null::bigint, null::boolean
-        from claimed order by old_rank, id;
+        update postrider_broker.messages m set holder = c.id, rank = 0, attempts = attempts + 1, claimed = moment + n
+        from unnest(places) with ordinality as list (spot, n) where m.ctid = spot
+        returning id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
+            key::text collate "default", properties::text, headers::text, body, claimed, null::bigint, null::boolean;
         more_in := case when locked > cardinality(places) then 0 else (
             select greatest(rank - moment, 0) / 1000 + 1 from postrider_broker.messages where queue = q.id and holder = -1
             order by rank limit 1
@@ -194,11 +202,9 @@ begin
     if (c.held, c.cancelled) <> (kept, is_cancelled) then
         update postrider_broker.consumers set held = kept, cancelled = is_cancelled where id = c.id;
     end if;
-    if returned <> '{}' then
-        -- A queue that goes with its last consumer makes no dead letters of what that returns.
-        if not q.auto_delete or exists (select from postrider_broker.consumers where queue = q.id and not cancelled) then
-            perform postrider_broker.drop_head(q);
-        end if;
+    -- Only now, because dead letters can come back to this queue and push out messages that were being claimed.
+    if returned <> '{}' or expired is not null then
+        perform postrider_broker.drop_head(q);
         perform postrider_broker.forward(q);
         perform postrider_broker.wake(q.id, c.id);
     end if;

@@ -48,12 +48,18 @@ declare
     earlier jsonb;
     history jsonb;
     m record;
+    change int;
 begin
+    select holder, exchange, key, ttl, deaths, octet_length(body) as size into m
+    from postrider_broker.messages where ctid = place;
+    change := (q.dead_exchange is not null and postrider_broker.counts(q, -2))::int - postrider_broker.counts(q, m.holder)::int;
+    if change <> 0 then
+        perform postrider_broker.record_usage(q, change, change * m.size);
+    end if;
     if q.dead_exchange is null then
         delete from postrider_broker.messages where ctid = place;
         return;
     end if;
-    select exchange, key, ttl, deaths into m from postrider_broker.messages where ctid = place;
     select jsonb_agg(d) filter (where d @> death) -> 0, jsonb_agg(d order by n) filter (where not d @> death)
     into earlier, history from jsonb_array_elements(m.deaths) with ordinality as list (d, n);
     death := coalesce(earlier, death || jsonb_build_object('exchange', m.exchange, 'key', m.key, 'ttl', m.ttl))
@@ -116,7 +122,10 @@ begin
             where destination.id <> all(coalesce((batch[p]).copied_to, '{}'))
                 and not postrider_broker.is_cycle((batch[p]).deaths, destination.name)
         );
-        stored := postrider_broker.admit(destination, batch, offered, depth + 1);
+        stored := postrider_broker.admit(destination, batch, offered);
+        if postrider_broker.drop_head(destination) > 0 then
+            perform postrider_broker.forward(destination, depth + 1);
+        end if;
         refused := refused || array(select unnest(offered) except select unnest(stored));
         foreach n in array stored loop
             letter := batch[n];
@@ -137,6 +146,9 @@ begin
         else
             delete from postrider_broker.messages
             where queue = q.id and holder = -2 and rank = next_attempt and id = letter.id;
+            if found and postrider_broker.counts(q, -2) then
+                perform postrider_broker.record_usage(q, -1, -octet_length(letter.body));
+            end if;
         end if;
     end loop;
     return have_left;

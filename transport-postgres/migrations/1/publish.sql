@@ -129,6 +129,7 @@ begin
         )),
         pairs, bytes
     )];
+    -- The clean-up drops heads, because that could fail the transaction of the caller, or make it notify.
     for q in select * from postrider_broker.queues where id = any(queue_ids) loop
         if postrider_broker.admit(q, batch, '{1}') = '{}' then
             raise 'cannot publish: the queue ''%'' is full', q.name using errcode = 'PR429';

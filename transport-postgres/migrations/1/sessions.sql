@@ -120,7 +120,10 @@ begin
     end if;
     has_more := postrider_broker.sweep();
     -- In random order, so that each has its turn although time is limited.
-    for q in select * from postrider_broker.queues where postrider_broker.needs_tending(id, moment) order by random() loop
+    for q in
+        select * from postrider_broker.queues candidate
+        where postrider_broker.needs_tending(id, moment) or postrider_broker.may_overflow(candidate) order by random()
+    loop
         deadline := coalesce(deadline, postrider_broker.clock() + 100000);
         has_more := postrider_broker.tend(q) or has_more;
         if postrider_broker.clock() > deadline then
@@ -128,7 +131,7 @@ begin
             exit;
         end if;
     end loop;
-    perform postrider_broker.record_usage(queue, null, null) from postrider_broker.usage group by queue having count(*) > 100;
+    has_more := postrider_broker.tidy_usage() or has_more;
     -- Last, because these hold the lock of the topology until the commit.
     perform postrider_broker.reap(session_id);
     for q in select * from postrider_broker.queues unused where expires is not null and postrider_broker.has_expired(unused) loop

@@ -38,52 +38,69 @@ create function postrider_broker.new_message(
     )::postrider_broker.messages
 $$;
 
--- Copies the messages at these positions into a queue. Returns the positions for which it had room.
-create function postrider_broker.admit(
-    q postrider_broker.queues, batch postrider_broker.messages[], positions int[], depth int default 0
-) returns int[] language plpgsql as $$
+-- Copies the messages at these positions into a queue. Returns the positions for which it had room. Drops no head.
+create function postrider_broker.admit(q postrider_broker.queues, batch postrider_broker.messages[], positions int[])
+returns int[] language plpgsql as $$
 declare
     moment bigint;
+    ready bigint;
     bytes bigint;
-    may_overflow boolean := false;
 begin
-    if postrider_broker.is_limited(q) then
-        bytes := (select coalesce(sum(octet_length((batch[n]).body)), 0) from unnest(positions) n);
-        may_overflow := postrider_broker.may_overflow(q, cardinality(positions), bytes);
-    end if;
-    if may_overflow and q.rejects_publishes then
+    if q.rejects_publishes and postrider_broker.is_limited(q) then
         positions := postrider_broker.fitting(q, batch, positions);
     end if;
     if positions = '{}' then
         return positions;
     end if;
     moment := postrider_broker.clock();
-    insert into postrider_broker.messages
-        (queue, holder, rank, failures, ttl, expires, priority, exchange, key, properties, headers, deaths, body)
-    select
-        q.id,
-        case (m).holder when -1 then -1 else 0 end,
-        case (m).holder when -1 then moment + (m).rank * 1000 else postrider_broker.rank_of(q, (m).priority) end,
-        (m).failures,
-        (m).ttl,
-        case
-            when (m).holder = -1 then null
-            -- Without any time to live, a message still reaches a consumer that waits for it.
-            when least((m).ttl, q.message_ttl) = 0 and n <= (select postrider_broker.demand(q)) then moment + 500000
-            else moment + least((m).ttl, q.message_ttl) * 1000
-        end,
-        (m).priority, (m).exchange, (m).key, (m).properties, (m).headers, (m).deaths, (m).body
-    from (select batch[p] as m, n from unnest(positions) with ordinality as list (p, n) offset 0) chosen;
-    if may_overflow and q.rejects_publishes then
-        perform postrider_broker.record_usage(q.id, null, null);
-    elsif bytes is not null then
-        perform postrider_broker.record_usage(q.id, cardinality(positions), bytes);
-        if may_overflow then
-            perform postrider_broker.drop_head(q);
-            perform postrider_broker.forward(q, depth);
-        end if;
-    end if;
+    with stored as (
+        insert into postrider_broker.messages
+            (queue, holder, rank, failures, ttl, expires, priority, exchange, key, properties, headers, deaths, body)
+        select
+            q.id,
+            case (m).holder when -1 then -1 else 0 end,
+            case (m).holder when -1 then moment + (m).rank * 1000 else postrider_broker.rank_of(q, (m).priority) end,
+            (m).failures,
+            (m).ttl,
+            case
+                when (m).holder = -1 then null
+                -- Without any time to live, a message still reaches a consumer that waits for it.
+                when least((m).ttl, q.message_ttl) = 0 and n <= (select postrider_broker.demand(q)) then moment + 500000
+                else moment + least((m).ttl, q.message_ttl) * 1000
+            end,
+            (m).priority, (m).exchange, (m).key, (m).properties, (m).headers, (m).deaths, (m).body
+        from (select batch[p] as m, n from unnest(positions) with ordinality as list (p, n) offset 0) chosen
+        returning holder, octet_length(body) as size
+    )
+    select count(*), coalesce(sum(size), 0) into ready, bytes from stored where holder = 0;
+    perform postrider_broker.record_usage(q, ready, bytes, cardinality(positions) - ready);
     return positions;
+end $$;
+
+-- A shortcut for the most common batch, which has one address and neither delays nor times to live. Returns the queues
+-- that it has reached, or null if it has done nothing because one of them has limits or the route depends on headers.
+create function postrider_broker.send_plain(
+    to_exchange text, to_key text, priorities int[], properties text[], headers text[], bodies bytea[]
+) returns postrider_broker.queues[] language plpgsql as $$
+declare
+    queue_ids bigint[] := postrider_broker.route(to_exchange, to_key, null);
+    reached postrider_broker.queues[] := array(
+        select it from postrider_broker.queues it where id = any(queue_ids) and not postrider_broker.has_expired(it)
+    );
+    q postrider_broker.queues;
+begin
+    if queue_ids is null or exists (
+        select from unnest(reached) it where postrider_broker.is_limited(it) or it.message_ttl is not null
+    ) then
+        return null;
+    end if;
+    foreach q in array reached loop
+        insert into postrider_broker.messages (queue, holder, rank, priority, exchange, key, properties, headers, body)
+        select q.id, 0, postrider_broker.rank_of(q, priority::smallint), priority, to_exchange, to_key, p::json, h::jsonb, body
+        from (select unnest(priorities), unnest(properties), unnest(headers), unnest(bodies)) list (priority, p, h, body);
+        perform postrider_broker.record_usage(q, count(*), sum(octet_length(body))) from (select unnest(bodies)) list (body);
+    end loop;
+    return reached;
 end $$;
 
 -- Publishes a batch. Returns a row for each queue, and one without a queue for each other reason to refuse messages.
@@ -95,6 +112,7 @@ declare
     max_size int := (select max_message_size from postrider_broker.settings);
     batch postrider_broker.messages[];
     refused int[] := '{}';
+    reached postrider_broker.queues[];
     q postrider_broker.queues;
     route record;
 begin
@@ -103,7 +121,8 @@ begin
     end if;
     for outcome, positions, subject in
         select 'too large', array_agg(n::int), max_size::text
-        from unnest(bodies) with ordinality as list (body, n) where octet_length(body) > max_size having count(*) > 0
+        from (select unnest(bodies), generate_subscripts(bodies, 1)) list (body, n)
+        where octet_length(body) > max_size having count(*) > 0
         union all
         select case when x.internal then 'internal' else 'no exchange' end, named.members, named.name from (
             select name, array_agg(n::int) as members from unnest(exchanges) with ordinality as list (name, n)
@@ -113,6 +132,16 @@ begin
         refused := refused || positions;
         return next;
     end loop;
+    if refused = '{}' and exchanges[1] = all(exchanges) and keys[1] = all(keys) and 0 = all(delays)
+        and array_remove(ttls, null) = '{}'
+    then
+        reached := postrider_broker.send_plain(exchanges[1], keys[1], priorities, properties, headers, bodies);
+    end if;
+    if reached is not null then
+        return query select 'stored', array(select generate_series(1, cardinality(bodies))), id, name::text collate "default"
+        from unnest(reached);
+        return;
+    end if;
     batch := array(
         select postrider_broker.new_message(x, k, priority, delay, ttl, p::json, h::jsonb, body)
         from unnest(exchanges, keys, priorities, delays, ttls, properties, headers, bodies)
@@ -135,6 +164,9 @@ begin
         queue_id := q.id;
         subject := q.name;
         positions := postrider_broker.admit(q, batch, route.positions);
+        if postrider_broker.drop_head(q) > 0 then
+            perform postrider_broker.forward(q);
+        end if;
         return next;
         if cardinality(positions) < cardinality(route.positions) then
             outcome := 'full';
@@ -164,18 +196,21 @@ begin
             order by expires limit 1) is not null;
 end $$;
 
--- Handles a batch of the due, expired and dead messages of a queue. Returns whether more may be left.
+-- Handles a batch of the due, expired, surplus and dead messages of a queue. Returns whether more may be left.
 create function postrider_broker.tend(q postrider_broker.queues) returns boolean language plpgsql as $$
 declare
     moment bigint := postrider_broker.clock();
     promoted int;
+    bytes bigint;
+    dropped int;
     places tid[];
     locked int;
     expired tid[];
     place tid;
 begin
-    select array_agg(ctid) filter (where bytes_before < 8388608), count(*) into places, locked from (
-        select ctid, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
+    select array_agg(ctid) filter (where bytes_before < 8388608), sum(size) filter (where bytes_before < 8388608), count(*)
+    into places, bytes, locked from (
+        select ctid, size, sum(size) over (order by rank, id rows unbounded preceding) - size as bytes_before from (
             select ctid, rank, id, octet_length(body) as size from postrider_broker.messages
             where queue = q.id and holder = -1 and rank <= moment order by rank, id limit 1000 for update skip locked
         ) head
@@ -196,6 +231,9 @@ begin
         where ctid = any(places) and attempts > 0 returning 1
     )
     select promoted + count(*) into promoted from retried;
+    if promoted > 0 then
+        perform postrider_broker.record_usage(q, promoted, bytes, -promoted);
+    end if;
     expired := array(
         select ctid from (
             select ctid, expires, id from postrider_broker.messages where queue = q.id and holder = 0 and expires < moment
@@ -205,10 +243,11 @@ begin
     foreach place in array expired loop
         perform postrider_broker.bury(q, place, 'expired');
     end loop;
+    dropped := postrider_broker.drop_head(q);
     if promoted > 0 then
-        perform postrider_broker.drop_head(q);
         perform postrider_broker.wake(q.id);
     end if;
-    return postrider_broker.forward(q) or locked = 1000 or promoted < locked or cardinality(expired) = 200;
+    return postrider_broker.forward(q) or locked = 1000 or promoted < locked or cardinality(expired) = 200
+        or dropped = 2000;
 end $$;
 

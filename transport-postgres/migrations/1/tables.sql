@@ -145,18 +145,22 @@ create table postrider_broker.messages (
     body bytea not null,
     primary key (queue, holder, rank, id)
 ) with (
-    autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 20000,
+    -- A throttled autovacuum of a long queue would keep out the vacuums of the transports.
+    autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 20000, autovacuum_vacuum_cost_delay = 0,
     vacuum_truncate = off, vacuum_index_cleanup = on
 );
 create index on postrider_broker.messages (queue, expires) where holder = 0 and expires is not null;
 
--- The rows of a queue with a length limit add up to at least its content. Only a queue that may be full is counted.
+-- The rows of a queue add up to its waiting and its delayed messages, because counting those takes too long. Each
+-- transaction writes rows of its own, so that none waits for another.
 create table postrider_broker.usage (
     id bigint generated always as identity,
     queue bigint not null,
+    writer xid8 not null,
     messages bigint not null,
     bytes bigint not null,
-    primary key (queue, id)
+    delayed bigint not null,
+    primary key (queue, writer, id)
 ) with (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000, vacuum_truncate = off);
 
 create function postrider_broker.clock() returns bigint language sql as $$

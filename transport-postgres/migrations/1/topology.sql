@@ -201,14 +201,19 @@ declare
 begin
     if q.id is null then
         return;
-    elsif postrider_broker.needs_tending(q.id, postrider_broker.clock()) then
+    elsif postrider_broker.needs_tending(q.id, postrider_broker.clock()) or postrider_broker.may_overflow(q) then
         perform postrider_broker.skip_flush();
         perform postrider_broker.tend(q);
     end if;
     return query select
-        count(*) filter (where holder = 0), count(*) filter (where holder > 0), count(*) filter (where holder = -1),
-        (select count(*) from postrider_broker.consumers where queue = q.id and not cancelled)
-    from postrider_broker.messages where queue = q.id;
+        greatest(sum(u.messages) - (
+            select count(*) from postrider_broker.messages where queue = q.id and holder = -2 and postrider_broker.counts(q, -2)
+        ), 0)::bigint,
+        coalesce(c.held, 0), greatest(sum(u.delayed), 0)::bigint, c.active
+    from (
+        select sum(held) as held, count(*) filter (where not cancelled) as active
+        from postrider_broker.consumers where queue = q.id
+    ) c left join postrider_broker.usage u on u.queue = q.id group by c.held, c.active;
 end $$;
 
 -- Deletes a batch of the ready messages and kept dead letters up to an ID, or else up to the newest one.
@@ -216,15 +221,22 @@ create function postrider_broker.purge(session_id bigint, queue_name text, inout
 language plpgsql as $$
 declare
     q postrider_broker.queues := postrider_broker.find_queue(session_id, queue_name, true);
+    counted bigint;
+    bytes bigint;
 begin
     if newest is null then
         perform postrider_broker.tend(q);
         newest := (select max(id) from postrider_broker.messages where queue = q.id);
     end if;
-    delete from postrider_broker.messages where ctid = any(array(
-        select ctid from postrider_broker.messages where queue = q.id and holder in (0, -2) and id <= newest
-        limit 50000 for update skip locked
-    ));
-    get diagnostics purged = row_count;
+    with deleted as (
+        delete from postrider_broker.messages where ctid = any(array(
+            select ctid from postrider_broker.messages where queue = q.id and holder in (0, -2) and id <= newest
+            limit 50000 for update skip locked
+        )) returning postrider_broker.counts(q, holder) as counts, octet_length(body) as size
+    )
+    select count(*), count(*) filter (where counts), sum(size) filter (where counts) into purged, counted, bytes from deleted;
+    if counted > 0 then
+        perform postrider_broker.record_usage(q, -counted, -bytes);
+    end if;
 end $$;
 

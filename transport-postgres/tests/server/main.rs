@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod connections;
+mod lengths;
 mod limits;
 mod messages;
 mod processes;

@@ -41,7 +41,7 @@ async fn vacuums_after_many_messages() {
     let transport = database.transport_with(Queue::durable("q")).await;
     let vacuumed = "pg_stat_user_tables where relname = 'messages' and vacuum_count > 0";
     // A long transaction of another test postpones it.
-    pass(&transport, "q", 50_000).await;
+    pass(&transport, "q", 10_000).await;
     database.wait_for_count(vacuumed, 1).await;
     database.delete().await;
 }
