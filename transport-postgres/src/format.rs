@@ -1,12 +1,12 @@
 //! The JSON in the columns `properties` and `headers`, as described in `migrations/1/tables.sql`.
 
-use std::{borrow::Cow, collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use chrono::{DateTime, Utc};
 use postrider_core::{HeaderValue, Headers, Message};
 use serde::{Serializer, ser::SerializeMap};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
@@ -84,8 +84,8 @@ pub(crate) fn properties(message: &Message) -> String {
 /// Returns `None` if some are malformed. Unknown ones are ignored, so that later releases can add some.
 pub(crate) fn read_properties(json: &str, message: &mut Message) -> Option<()> {
     let mut is_complete = true;
-    for (name, value) in serde_json::from_str::<BTreeMap<&str, Value>>(json).ok()? {
-        let field = match name {
+    for (name, value) in serde_json::from_str::<Map<String, Value>>(json).ok()? {
+        let field = match name.as_str() {
             "message_id" => &mut message.message_id,
             "correlation_id" => &mut message.correlation_id,
             "causation_id" => &mut message.causation_id,

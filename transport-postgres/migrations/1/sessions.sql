@@ -83,23 +83,27 @@ begin
     perform postrider_broker.check_session(session_id);
 end $$;
 
--- Deletes a batch of the messages of deleted queues, which lie between the IDs of the others. Returns whether any did.
+-- The IDs of deleted queues lie between those of the others. Stable, so that a statement cannot see the rows of a new
+-- queue without the queue.
+create function postrider_broker.gaps() returns table (low bigint, high bigint) language sql stable as $$
+    select * from (
+        select lag(id, 1, 0::bigint) over (order by id) as low, id as high
+        from (select id from postrider_broker.queues union all select 9223372036854775807) ids
+    ) gap where high - low > 1
+$$;
+
+-- Deletes a batch of the rows of deleted queues. Returns whether any messages were among them.
 create function postrider_broker.sweep() returns boolean language plpgsql as $$
 begin
     delete from postrider_broker.usage where ctid = any(array(
-        select ctid from postrider_broker.usage u
-        where not exists (select from postrider_broker.queues where id = u.queue) for update skip locked
+        select orphan.ctid from postrider_broker.gaps(), lateral (
+            select ctid from postrider_broker.usage where queue > low and queue < high limit 10000 for update skip locked
+        ) orphan limit 10000
     ));
-    -- One statement, so that it cannot see the messages of a new queue without the queue.
     delete from postrider_broker.messages where ctid = any(array(
-        select orphan.ctid from (
-            select lag(id, 1, 0::bigint) over (order by id) as low, id as high
-            from (select id from postrider_broker.queues union all select 9223372036854775807) ids
-        ) gap, lateral (
-            select ctid from postrider_broker.messages where queue > gap.low and queue < gap.high
-            limit 10000 for update skip locked
-        ) orphan
-        where gap.high - gap.low > 1 limit 10000
+        select orphan.ctid from postrider_broker.gaps(), lateral (
+            select ctid from postrider_broker.messages where queue > low and queue < high limit 10000 for update skip locked
+        ) orphan limit 10000
     ));
     return found;
 end $$;

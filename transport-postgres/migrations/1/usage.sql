@@ -45,8 +45,10 @@ declare
     me xid8 := pg_current_xact_id();
     places tid[];
 begin
-    -- Without reading, which would fail concurrent publishers at the level serializable.
-    if not postrider_broker.is_limited(q) then
+    -- Without reading where possible, because that fails concurrent publishers at the level serializable.
+    if not postrider_broker.is_limited(q)
+        or not q.rejects_publishes and current_setting('transaction_isolation') = 'serializable'
+    then
         insert into postrider_broker.usage (queue, writer, messages, bytes, delayed)
         values (q.id, me, more, more_bytes, more_delayed);
         return;
@@ -69,15 +71,15 @@ declare
     has_more boolean := false;
 begin
     for total in
-        select * from (
-            select queue, count(*) as parts, sum(messages)::bigint as messages, sum(bytes)::bigint as bytes,
+        select q.id as queue, totals.* from postrider_broker.queues q, lateral (
+            select count(*) as parts, sum(messages)::bigint as messages, sum(bytes)::bigint as bytes,
                 sum(delayed)::bigint as delayed,
-                (sum(messages), sum(bytes), sum(delayed)) <> (0, 0, 0) and not exists (
+                count(*) between 1 and 49999 and (sum(messages), sum(bytes), sum(delayed)) <> (0, 0, 0) and not exists (
                     select from unnest(array[0, -1, -2]) state, lateral (
-                        select from postrider_broker.messages where queue = u.queue and holder = state order by rank limit 1
+                        select from postrider_broker.messages where queue = q.id and holder = state order by rank limit 1
                     ) head
                 ) as is_wrong
-            from postrider_broker.usage u group by queue
+            from (select * from postrider_broker.usage where queue = q.id limit 50000) part
         ) totals where is_wrong or parts > 10
     loop
         places := array(select ctid from postrider_broker.usage where queue = total.queue limit 50000 for update skip locked);

@@ -135,19 +135,35 @@ async fn the_counts_of_a_long_queue_cost_no_more() {
 
 #[tokio::test]
 async fn serializable_publishers_do_not_fail_each_other() {
-    let database = Database::create().await;
-    let _transport = database.transport_with(Queue::durable("q")).await;
-    let users = [connect(&database.url).await, connect(&database.url).await];
-    for sql in [
-        "begin isolation level serializable",
-        "select postrider_broker.publish('1', 'q')",
-        "commit",
-    ] {
-        for user in &users {
-            user.batch_execute(sql).await.unwrap();
+    const PUBLISH: &str = "select postrider_broker.publish('1', 'q')";
+    for queue in [Queue::durable("q"), Queue::durable("q").with_max_length(10)] {
+        let database = Database::create().await;
+        let _transport = database.transport_with(queue).await;
+        let users = [connect(&database.url).await, connect(&database.url).await];
+        for sql in ["begin isolation level serializable", PUBLISH, PUBLISH, "commit"] {
+            for user in &users {
+                user.batch_execute(sql).await.unwrap();
+            }
         }
+        assert_eq!(database.count("postrider_broker.messages").await, 4);
+        database.delete().await;
     }
-    assert_eq!(database.count("postrider_broker.messages").await, 2);
+}
+
+#[tokio::test]
+async fn the_totals_of_a_bulk_publish_are_merged_in_steps() {
+    const ROWS: i64 = 250_000;
+    let database = Database::create().await;
+    database.transport_with(Queue::durable("q")).await.close(PATIENCE).await.unwrap();
+    let fill = format!(
+        "insert into postrider_broker.usage (queue, writer, messages, bytes, delayed)
+        select id, '3', 1, 1, 0 from postrider_broker.queues, generate_series(1, {ROWS})"
+    );
+    database.execute(&fill).await;
+    let step = "select postrider_broker.sweep(), postrider_broker.tidy_usage()";
+    let read = entries_read(&database, "usage_pkey", step).await;
+    assert!((1..ROWS / 2).contains(&read), "{read} entries");
+    assert!(database.count("postrider_broker.usage").await < ROWS);
     database.delete().await;
 }
 
