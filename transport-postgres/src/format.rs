@@ -62,7 +62,7 @@ pub(crate) fn properties(message: &Message) -> String {
         for (name, value) in texts {
             match value.as_deref() {
                 Some(value) if value.contains('\0') => {
-                    object.serialize_entry(name, &text(value))?
+                    object.serialize_entry(name, &text(value))?;
                 }
                 Some(value) => object.serialize_entry(name, value)?,
                 None => {}
