@@ -6,6 +6,7 @@
 
 pub mod echo;
 pub mod in_memory;
+pub mod postgres;
 pub mod process;
 #[cfg(feature = "live-broker")]
 pub mod rabbitmq;

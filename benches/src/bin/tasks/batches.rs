@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use postrider::{WorkQueue, core::Env};
-use postrider_benches::rounds::{Comparison, Metric, Target};
+use postrider_benches::{
+    postgres::connect,
+    rounds::{Comparison, Metric, Target},
+};
 
 use crate::{
     Result,
-    place::{Place, connect},
+    place::Place,
     worker::{BATCH_SIZE, Job, Process, Role},
 };
 

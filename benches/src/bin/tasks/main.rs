@@ -8,17 +8,16 @@ mod place;
 mod results;
 mod worker;
 
-use std::{error::Error, num::NonZero};
+use std::num::NonZero;
 
 use clap::{Parser, ValueEnum};
-use postrider_benches::{process::machine, rabbitmq::Broker};
-
-use crate::{
-    place::{Place, variable},
-    worker::Role,
+use postrider_benches::{
+    postgres::{self, Result, variable},
+    process::machine,
+    rabbitmq::Broker,
 };
 
-type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+use crate::{place::Place, worker::Role};
 
 /// Measures background jobs on the servers of scripts/brokers, in virtual hosts and databases of its own
 #[derive(Debug, Parser)]
@@ -75,7 +74,7 @@ async fn main() -> Result {
     if let Some(broker) = Broker::at(&variable("POSTRIDER_AMQP_URL")?) {
         println!("{broker}");
     }
-    println!("{}\n", place::describe_database().await?);
+    println!("{}\n", postgres::describe().await?);
     let includes = |workload| args.workloads.is_empty() || args.workloads.contains(&workload);
     let rounds = args.rounds.get();
     if includes(Workload::Results) {

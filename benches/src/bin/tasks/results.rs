@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider::{MessageId, SubmitOptions, Tasks, WorkQueue, core::Env};
-use postrider_benches::rounds::{Comparison, Metric, Target};
+use postrider_benches::{
+    postgres::variable,
+    rounds::{Comparison, Metric, Target},
+};
 use tokio::process::Command;
 
 use crate::{
     Result,
-    place::{Place, variable},
+    place::Place,
     worker::{Job, Process, Role},
 };
 

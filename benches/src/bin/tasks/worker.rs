@@ -13,7 +13,7 @@ use std::{
 
 use clap::ValueEnum;
 use postrider::{Batch, BatchLimits, HandlerError, Limit, Task, TaskWithResult, Worker};
-use postrider_benches::process::resident_kib_of;
+use postrider_benches::{postgres::connect, process::resident_kib_of};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
@@ -23,10 +23,7 @@ use tokio::{
 };
 use tokio_postgres::{Client, Statement, types::ToSql};
 
-use crate::{
-    Result,
-    place::{Place, connect},
-};
+use crate::{Result, place::Place};
 
 pub(crate) const BATCH_SIZE: usize = 100;
 pub(crate) const PER_SECOND: u32 = 10;

@@ -1,0 +1,27 @@
+//! Smoke test of the benchmark of PostgreSQL as a broker.
+
+use std::process::Command;
+
+fn printed_by(arguments: &[&str]) -> String {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_postgres"));
+    let run = program.args(["--rounds=1", "--count=200"]).args(arguments).output().expect("runs");
+    String::from_utf8_lossy(&[run.stdout, run.stderr].concat()).into_owned()
+}
+
+#[test]
+fn measures_a_backlog_and_steady_load() {
+    let backlog = printed_by(&["backlog", "--length=2000"]);
+    assert!(backlog.contains("ratio to short") && backlog.contains("peak memory"), "{backlog}");
+    let steady = printed_by(&["steady", "--period=1"]);
+    assert!(steady.contains("last quarter relative to the second"), "{steady}");
+}
+
+/// The rivals take minutes to build, so only Postrider's part runs.
+#[test]
+fn a_contest_names_the_missing_program_of_the_rivals() {
+    let printed = printed_by(&["contest", "no-such-program"]);
+    assert!(
+        printed.contains("pgmq") && printed.contains("cannot run no-such-program"),
+        "{printed}"
+    );
+}
