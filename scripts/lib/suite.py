@@ -27,6 +27,9 @@ RECORD = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "test-times.tsv"
 RESULT = re.compile(r"test (\S.*?) \.\.\. (ok|FAILED|ignored|not applicable)(?: <([\d.]+)s>)?")
 LISTED = re.compile(r"^(?:\[(.*)\] )?(.*): test$", re.MULTILINE)
 
+# The tests that `--rounds` repeats.
+REPEATED = "rabbitmq-4.3::faults::"
+
 
 class Result(NamedTuple):
     seconds: float
@@ -120,38 +123,43 @@ class Job(NamedTuple):
     executable: Executable
     selected: set[str]
     others: set[str]
+    rounds: int
 
 
 def run_jobs(jobs: list[Job]) -> None:
-    for executable, selected, others in jobs:
-        command = [str(TIMED), str(executable.path), "--include-ignored", "--exact"]
+    for executable, selected, others, rounds in jobs:
+        command = ["env", f"POSTRIDER_REPEAT={rounds}"] if rounds > 1 else []
+        command += [str(TIMED), str(executable.path), "--include-ignored", "--exact"]
         # libtest-mimic accepts only one name to run, but any number to skip.
         command += [f"--skip={test}" for test in sorted(others)]
         for test in selected - run(command, executable.name, executable.folder):
             record(Result(0, "FAILED", executable.name, f"{test} has no result"))
 
 
-def run_rest(messages: Path, without: list[str]) -> None:
+def run_rest(messages: Path, without: list[str], rounds: int) -> None:
     """Runs all tests without a result, except those with all tags of an entry of `without`."""
     done = {(each.executable, each.test) for each in recorded() if each.outcome != "ignored"}
     # Disruptive tests have their own broker, so they run beside the others. RabbitMQ 4.0 has none.
     # Some of them stop nodes of the cluster, so its other tests must be in the same lane.
+    # So are the rounds of faults, which mostly wait and would take another hour by themselves.
     lanes: dict[str, list[Job]] = {"shared": [], "spare": []}
     for executable in executables(messages):
         tests = executable.tests()
-        selected: dict[str, set[str]] = {}
+        selected: dict[tuple[str, int], set[str]] = {}
         for test, tagged in tests.items():
             if (executable.name, test) in done:
                 continue
             rule = next((rule for rule in without if set(rule.split("+")) <= tagged), None)
             if rule:
                 record(Result(0, f"tagged {rule}", executable.name, test))
+            elif rounds > 1 and test.startswith(REPEATED):
+                selected.setdefault(("spare", rounds), set()).add(test)
             else:
                 is_apart = {"disruptive", "rabbitmq_4_3"} <= tagged or "cluster" in tagged
                 lane = "spare" if is_apart else "shared"
-                selected.setdefault(lane, set()).add(test)
-        for lane, names in selected.items():
-            lanes[lane].append(Job(executable, names, set(tests) - names))
+                selected.setdefault((lane, 1), set()).add(test)
+        for (lane, times), names in selected.items():
+            lanes[lane].append(Job(executable, names, set(tests) - names, times))
     with ThreadPoolExecutor() as threads:
         list(threads.map(run_jobs, lanes.values()))
 
@@ -188,6 +196,7 @@ def main() -> int:
     rest = steps.add_parser("rest", help="run the tests that have no result yet")
     rest.add_argument("messages", type=Path, help="the JSON messages of Cargo's build")
     rest.add_argument("--without", action="append", default=[], metavar="TAG[+TAG]")
+    rest.add_argument("--rounds", type=int, default=1, help="of the faults on RabbitMQ 4.3")
     steps.add_parser("summary", help="print the totals, and fail if a test has failed")
     arguments = parser.parse_args()
     if arguments.step == "begin":
@@ -196,7 +205,7 @@ def main() -> int:
     elif arguments.step == "run":
         run_cargo(arguments.command)
     elif arguments.step == "rest":
-        run_rest(arguments.messages, arguments.without)
+        run_rest(arguments.messages, arguments.without, arguments.rounds)
     else:
         return summarize()
     return 0

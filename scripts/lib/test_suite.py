@@ -11,10 +11,10 @@ SUITE = Path(__file__).resolve().with_name("suite.py")
 
 EXECUTABLE = """#!/usr/bin/env bash
 if [[ $1 == --list ]]; then
-    printf '%s: test\\n' plain tag_slow::long '[rabbitmq-4.0 pattern] old'
+    printf '%s: test\\n' plain tag_slow::long '[rabbitmq-4.0 pattern] {old}'
     exit
 fi
-for test in plain tag_slow::long old; do
+for test in plain tag_slow::long {old}; do
     [[ " $* " == *" --skip=$test "* ]] || {report}
 done
 exit {code}
@@ -23,17 +23,17 @@ exit {code}
 PASSES = 'echo "test $test ... ok <0.5s>"'
 
 
-def run(report, code=0, without=()):
+def run(report, code=0, without=(), rounds=1, old="old"):
     """Returns the exit code and the last line of the summary."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "deps", "tests")
         path.parent.mkdir()
-        path.write_text(EXECUTABLE.format(report=report, code=code))
+        path.write_text(EXECUTABLE.format(report=report, code=code, old=old))
         path.chmod(0o755)
         built = {"executable": str(path), "manifest_path": str(path), "profile": {"test": True}}
         messages = Path(folder, "built")
         messages.write_text(json.dumps(built))
-        rest = ["rest", messages, *(f"--without={rule}" for rule in without)]
+        rest = ["rest", messages, f"--rounds={rounds}", *(f"--without={rule}" for rule in without)]
         for step in (["begin"], rest, ["summary"]):
             command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, SUITE, *step]
             process = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -58,6 +58,13 @@ class Summary(unittest.TestCase):
     def test_fails_for_a_test_without_a_result(self):
         report = f"[[ $test == old ]] || {PASSES}"
         self.assertEqual(run(report), (1, "2 passed, 1 failed, 0 skipped"))
+
+    def test_repeats_only_the_faults(self):
+        report = f"[[ $test == *faults* && $POSTRIDER_REPEAT != 10 ]] || {PASSES}"
+        report = f"[[ $test != *faults* && -v POSTRIDER_REPEAT ]] || {report}"
+        fault = "rabbitmq-4.3::faults::restart"
+        self.assertEqual(run(report, rounds=10, old=fault), (0, "3 passed, 0 failed, 0 skipped"))
+        self.assertEqual(run(report, old=fault), (1, "2 passed, 1 failed, 0 skipped"))
 
 
 if __name__ == "__main__":
