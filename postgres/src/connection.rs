@@ -13,7 +13,13 @@ use postrider_core::{Env, ErrorKind, Escaped};
 use tokio::{sync::mpsc, task::AbortHandle, time::Instant};
 use tokio_postgres::{AsyncMessage, Client, Config, Notification, Row, Statement, types::ToSql};
 
-use crate::{error::Failure, pooler::is_pooled, schema::Schema, tls::Tls, value::Value};
+use crate::{
+    error::{Failure, root_cause},
+    pooler::is_pooled,
+    schema::Schema,
+    tls::Tls,
+    value::Value,
+};
 
 /// Plans are kept as long as the session. The tables may be empty when they are made, and scans and joins of whole
 /// tables would then become slow. A scan that cannot be avoided then seems costly enough for the JIT compiler.
@@ -85,7 +91,8 @@ impl Connection {
                     Ok(AsyncMessage::Notification(notification)) => drop(notify.send(notification)),
                     Ok(_) => {}
                     Err(error) => {
-                        tracing::warn!(error = %Escaped(&error), "connection to PostgreSQL lost");
+                        let cause = root_cause(&error);
+                        tracing::warn!(error = %Escaped(&cause), "connection to PostgreSQL lost");
                         break;
                     }
                 }

@@ -69,7 +69,7 @@ fn is_minor(error: &DbError) -> bool {
     error.parsed_severity() == Some(Severity::Error) && !error.code().code().starts_with("08")
 }
 
-fn root_cause(error: &dyn error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 

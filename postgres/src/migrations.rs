@@ -30,6 +30,17 @@ fn adapt(sql: &str, schema: &Schema) -> String {
     schema.rewrite(&sql.replace(&create, &schema.adopt(CREATE_SCHEMA)))
 }
 
+/// Adds the advice if a permission is missing. A program can have two schemas, so it should name one.
+fn advise(failure: &Failure, advice: &str) -> Error {
+    let error = failure.explain("migrate");
+    match error.kind() {
+        ErrorKind::Unauthorized => {
+            Error::new(error.kind(), "migrate", format!("{}; {advice}", error.message()))
+        }
+        _ => error,
+    }
+}
+
 impl Migrations<'_> {
     /// Returns the scripts for another schema. They also accept one that exists and is empty.
     #[must_use]
@@ -43,8 +54,13 @@ impl Migrations<'_> {
     ///
     /// `Unsupported` if the tables are too new, `Unauthorized` if the user may not change them, and those of the connection.
     pub async fn apply(&self, client: &mut Client, schema: &Schema) -> Result<()> {
-        let version =
-            self.version(client, schema).await.map_err(|failure| failure.explain("migrate"))?;
+        let name = schema.name();
+        let version = self.version(client, schema).await.map_err(|failure| {
+            advise(
+                &failure,
+                &format!("grant this user the use of the schema '{name}' and of its tables"),
+            )
+        })?;
         if version.pending(self.scripts).map_err(|failure| failure.explain("migrate"))?.is_empty() {
             return Ok(());
         }
@@ -53,21 +69,19 @@ impl Migrations<'_> {
                 || failure.is_rejection(&SqlState::T_R_DEADLOCK_DETECTED)
         };
         loop {
-            let error = match self.try_apply(client, schema).await {
+            match self.try_apply(client, schema).await {
                 Ok(()) => return Ok(()),
                 Err(failure) if is_locked(&failure) => {
                     tracing::warn!("an open transaction delays the migration; retrying");
                     sleep(PAUSE).await;
-                    continue;
                 }
-                Err(failure) => failure.explain("migrate"),
-            };
-            if error.kind() != ErrorKind::Unauthorized {
-                return Err(error);
+                Err(failure) => {
+                    let advice = format!(
+                        "run `postrider migrate` as the owner of the tables in the schema '{name}'"
+                    );
+                    return Err(advise(&failure, &advice));
+                }
             }
-            let reason =
-                format!("{}; run `postrider migrate` as the owner of the tables", error.message());
-            return Err(Error::new(error.kind(), "migrate", reason));
         }
     }
 

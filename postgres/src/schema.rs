@@ -32,6 +32,10 @@ impl Schema {
         Err(Error::new(ErrorKind::Invalid, "connect", reason))
     }
 
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// The name, unless it is the default.
     #[must_use]
     pub fn custom_name(&self) -> Option<&str> {

@@ -36,6 +36,21 @@ async fn deleting_queues_during_traffic_rejects_nothing_and_leaves_no_rows() {
 }
 
 #[tokio::test]
+async fn a_missing_permission_names_the_schema_and_the_remedy() {
+    let database = Database::create().await;
+    let url = format!("{}?options=-c%20role%3Dpg_monitor", database.url);
+    let error = Postgres::connect(&url).await.unwrap_err().to_string();
+    assert!(
+        error.contains("as the owner of the tables in the schema 'postrider_broker'"),
+        "{error}"
+    );
+    database.execute(MIGRATIONS[0]).await;
+    let error = Postgres::connect(&url).await.unwrap_err().to_string();
+    assert!(error.contains("grant this user the use of the schema 'postrider_broker'"), "{error}");
+    database.delete().await;
+}
+
+#[tokio::test]
 async fn vacuums_after_many_messages() {
     let database = Database::create().await;
     let transport = database.transport_with(Queue::durable("q")).await;
