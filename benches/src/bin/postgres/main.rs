@@ -61,8 +61,10 @@ async fn main() -> Result {
         Workload::Contest { rivals } => contest::run(&rivals, count, rounds).await,
         Workload::Backlog { length } => backlog::run(length.get(), count, rounds).await,
         Workload::Steady { period } => {
-            with_database(async |url| steady::run(url, Duration::from_millis(period.get())).await)
-                .await
+            with_database(async |url| {
+                steady::run(url, Duration::from_millis(period.get()), rounds).await
+            })
+            .await
         }
     }
 }

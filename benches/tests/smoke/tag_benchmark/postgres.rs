@@ -12,8 +12,8 @@ fn printed_by(arguments: &[&str]) -> String {
 fn measures_a_backlog_and_steady_load() {
     let backlog = printed_by(&["backlog", "--length=2000"]);
     assert!(backlog.contains("ratio to short") && backlog.contains("peak memory"), "{backlog}");
-    let steady = printed_by(&["steady", "--period=1"]);
-    assert!(steady.contains("last quarter relative to the second"), "{steady}");
+    let steady = printed_by(&["steady", "--period=10"]);
+    assert!(steady.contains("ratio to new"), "{steady}");
 }
 
 /// The rivals take minutes to build, so only Postrider's part runs.
