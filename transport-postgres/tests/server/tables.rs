@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use postrider_core::{DeadLetter, Overflow, Queue, Topology, Transport, Verdict};
+use postrider_transport_postgres::{MIGRATIONS, Postgres};
 
 use crate::support::{Database, connect, consume, next, pass, send};
 
