@@ -12,7 +12,7 @@ use crate::load::{Load, SUBMITTED_AT_ONCE};
 
 const PERIODS: u32 = 20;
 
-/// The submitter waits at this length, so that the size of the tables shows only what was not freed.
+/// Limits the waiting tasks, so that the tables grow only if dead rows remain.
 const BACKLOG: u64 = 5_000;
 
 const SIZE: &str = "select sum(pg_total_relation_size(oid))::float8 / 1048576 from pg_class
