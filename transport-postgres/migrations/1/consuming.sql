@@ -30,7 +30,6 @@ language plpgsql as $$
 declare
     moment bigint := postrider_broker.clock();
     failed bigint;
-    m record;
 begin
     if delay is not null then
         failed := (select failures + 1 from postrider_broker.messages where ctid = place);
@@ -46,12 +45,7 @@ begin
         failures = coalesce(failed, failures),
         holder = case when delay > 0 then -1 else 0 end,
         rank = case when delay > 0 then moment + delay * 1000 else postrider_broker.rank_of_returned(q, priority, moment) end
-    where ctid = place returning holder, octet_length(body) as size into m;
-    if m.holder = 0 then
-        perform postrider_broker.record_usage(q, 1, m.size);
-    elsif m.holder = -1 then
-        perform postrider_broker.record_usage(q, 0, 0, 1);
-    end if;
+    where ctid = place;
 end $$;
 
 -- The successor of a single active consumer gets the returned messages in their original order.
@@ -182,17 +176,18 @@ begin
                 order by rank, id limit wanted for update skip locked
             ) head
         ) sized;
-        if places <> '{}' then
-            perform postrider_broker.record_usage(q, -cardinality(places), -bytes);
-        end if;
         foreach place in array coalesce(expired, '{}') loop
             perform postrider_broker.bury(q, place, 'expired');
         end loop;
-        return query
-        update postrider_broker.messages m set holder = c.id, rank = 0, attempts = attempts + 1, claimed = moment + n
-        from unnest(places) with ordinality as list (spot, n) where m.ctid = spot
-        returning id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
-            key::text collate "default", properties::text, headers::text, body, claimed, null::bigint, null::boolean;
+        if places <> '{}' then
+            perform postrider_broker.begin_batch();
+            return query
+            update postrider_broker.messages m set holder = c.id, rank = 0, attempts = attempts + 1, claimed = moment + n
+            from unnest(places) with ordinality as list (spot, n) where m.ctid = spot
+            returning id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
+                key::text collate "default", properties::text, headers::text, body, claimed, null::bigint, null::boolean;
+            perform postrider_broker.end_batch(q, -cardinality(places), -bytes);
+        end if;
         more_in := case when locked > cardinality(places) then 0 else (
             select greatest(rank - moment, 0) / 1000 + 1 from postrider_broker.messages where queue = q.id and holder = -1
             order by rank limit 1

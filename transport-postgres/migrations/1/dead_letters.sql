@@ -48,18 +48,12 @@ declare
     earlier jsonb;
     history jsonb;
     m record;
-    change int;
 begin
-    select holder, exchange, key, ttl, deaths, octet_length(body) as size into m
-    from postrider_broker.messages where ctid = place;
-    change := (q.dead_exchange is not null and postrider_broker.counts(q, -2))::int - postrider_broker.counts(q, m.holder)::int;
-    if change <> 0 then
-        perform postrider_broker.record_usage(q, change, change * m.size);
-    end if;
     if q.dead_exchange is null then
         delete from postrider_broker.messages where ctid = place;
         return;
     end if;
+    select exchange, key, ttl, deaths into m from postrider_broker.messages where ctid = place;
     select jsonb_agg(d) filter (where d @> death) -> 0, jsonb_agg(d order by n) filter (where not d @> death)
     into earlier, history from jsonb_array_elements(m.deaths) with ordinality as list (d, n);
     death := coalesce(earlier, death || jsonb_build_object('exchange', m.exchange, 'key', m.key, 'ttl', m.ttl))
@@ -146,9 +140,6 @@ begin
         else
             delete from postrider_broker.messages
             where queue = q.id and holder = -2 and rank = next_attempt and id = letter.id;
-            if found and postrider_broker.counts(q, -2) then
-                perform postrider_broker.record_usage(q, -1, -octet_length(letter.body));
-            end if;
         end if;
     end loop;
     return have_left;

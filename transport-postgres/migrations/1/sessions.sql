@@ -94,18 +94,23 @@ $$;
 
 -- Deletes a batch of the rows of deleted queues. Returns whether any messages were among them.
 create function postrider_broker.sweep() returns boolean language plpgsql as $$
+declare
+    has_swept boolean;
 begin
     delete from postrider_broker.usage where ctid = any(array(
         select orphan.ctid from postrider_broker.gaps(), lateral (
             select ctid from postrider_broker.usage where queue > low and queue < high limit 10000 for update skip locked
         ) orphan limit 10000
     ));
+    perform postrider_broker.begin_batch();
     delete from postrider_broker.messages where ctid = any(array(
         select orphan.ctid from postrider_broker.gaps(), lateral (
             select ctid from postrider_broker.messages where queue > low and queue < high limit 10000 for update skip locked
         ) orphan limit 10000
     ));
-    return found;
+    has_swept := found;
+    perform postrider_broker.end_batch();
+    return has_swept;
 end $$;
 
 -- Does what is due, unless another session has just done so. Returns whether more is left.

@@ -53,6 +53,7 @@ begin
         return positions;
     end if;
     moment := postrider_broker.clock();
+    perform postrider_broker.begin_batch();
     with stored as (
         insert into postrider_broker.messages
             (queue, holder, rank, failures, ttl, expires, priority, exchange, key, properties, headers, deaths, body)
@@ -73,7 +74,7 @@ begin
         returning holder, octet_length(body) as size
     )
     select count(*), coalesce(sum(size), 0) into ready, bytes from stored where holder = 0;
-    perform postrider_broker.record_usage(q, ready, bytes, cardinality(positions) - ready);
+    perform postrider_broker.end_batch(q, ready, bytes, cardinality(positions) - ready);
     return positions;
 end $$;
 
@@ -95,10 +96,11 @@ begin
         return null;
     end if;
     foreach q in array reached loop
+        perform postrider_broker.begin_batch();
         insert into postrider_broker.messages (queue, holder, rank, priority, exchange, key, properties, headers, body)
         select q.id, 0, postrider_broker.rank_of(q, priority::smallint), priority, to_exchange, to_key, p::json, h::jsonb, body
         from (select unnest(priorities), unnest(properties), unnest(headers), unnest(bodies)) list (priority, p, h, body);
-        perform postrider_broker.record_usage(q, count(*), sum(octet_length(body))) from (select unnest(bodies)) list (body);
+        perform postrider_broker.end_batch(q, count(*), sum(octet_length(body))) from (select unnest(bodies)) list (body);
     end loop;
     return reached;
 end $$;
@@ -215,6 +217,7 @@ begin
             where queue = q.id and holder = -1 and rank <= moment order by rank, id limit 1000 for update skip locked
         ) head
     ) sized;
+    perform postrider_broker.begin_batch();
     -- New rows, because a message gets its place in the queue when it is due. A retried one has had its place.
     with due as (
         delete from postrider_broker.messages where ctid = any(places) and attempts = 0 returning *
@@ -231,9 +234,7 @@ begin
         where ctid = any(places) and attempts > 0 returning 1
     )
     select promoted + count(*) into promoted from retried;
-    if promoted > 0 then
-        perform postrider_broker.record_usage(q, promoted, bytes, -promoted);
-    end if;
+    perform postrider_broker.end_batch(q, promoted, bytes, -promoted);
     expired := array(
         select ctid from (
             select ctid, expires, id from postrider_broker.messages where queue = q.id and holder = 0 and expires < moment

@@ -36,9 +36,11 @@ end $$;
 -- The clean-up removes the rest of a long queue.
 create function postrider_broker.after_queue_deleted() returns trigger language plpgsql as $$
 begin
+    perform postrider_broker.begin_batch();
     delete from postrider_broker.messages where ctid = any(array(
         select ctid from postrider_broker.messages where queue = old.id limit 10000 for update skip locked
     ));
+    perform postrider_broker.end_batch();
     perform pg_notify('postrider_broker', (-old.id)::text);
     return null;
 end $$;
@@ -228,6 +230,7 @@ begin
         perform postrider_broker.tend(q);
         newest := (select max(id) from postrider_broker.messages where queue = q.id);
     end if;
+    perform postrider_broker.begin_batch();
     with deleted as (
         delete from postrider_broker.messages where ctid = any(array(
             select ctid from postrider_broker.messages where queue = q.id and holder in (0, -2) and id <= newest
@@ -235,8 +238,6 @@ begin
         )) returning postrider_broker.counts(q, holder) as counts, octet_length(body) as size
     )
     select count(*), count(*) filter (where counts), sum(size) filter (where counts) into purged, counted, bytes from deleted;
-    if counted > 0 then
-        perform postrider_broker.record_usage(q, -counted, -bytes);
-    end if;
+    perform postrider_broker.end_batch(q, -counted, -bytes);
 end $$;
 

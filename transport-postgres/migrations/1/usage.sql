@@ -1,4 +1,4 @@
--- The running totals of queues. Whoever adds, claims, returns or removes messages records that here.
+-- The running totals of queues. Triggers keep them, so that they also follow what an operator changes by hand.
 
 create function postrider_broker.is_limited(q postrider_broker.queues) returns boolean language sql immutable as $$
     select q.max_length is not null or q.max_length_bytes is not null
@@ -62,8 +62,64 @@ begin
     perform postrider_broker.merge_usage(q.id, places, more, more_bytes, more_delayed);
 end $$;
 
--- Merges rows that have piled up, and forgets messages that were deleted by hand when their queue is empty. Only for the
--- holder of the clean-up's lock, or two would make the same correction. Returns whether more may be left.
+create function postrider_broker.record_row(queue_id bigint, holder bigint, size int, change int) returns void
+language plpgsql as $$
+declare
+    q postrider_broker.queues;
+begin
+    if holder > 0 then
+        return;
+    end if;
+    select * into q from postrider_broker.queues where id = queue_id;
+    if not found then
+        return;
+    elsif holder = -1 then
+        perform postrider_broker.record_usage(q, 0, 0, change);
+    elsif postrider_broker.counts(q, holder) then
+        perform postrider_broker.record_usage(q, change, change * size);
+    end if;
+end $$;
+
+create function postrider_broker.after_message_changed() returns trigger language plpgsql as $$
+begin
+    if tg_op in ('UPDATE', 'DELETE') then
+        perform postrider_broker.record_row(old.queue, old.holder, octet_length(old.body), -1);
+    end if;
+    if tg_op in ('UPDATE', 'INSERT') then
+        perform postrider_broker.record_row(new.queue, new.holder, octet_length(new.body), 1);
+    end if;
+    if tg_op = 'TRUNCATE' then
+        delete from postrider_broker.usage where true;
+    end if;
+    return null;
+end $$;
+create trigger changed after insert or update of queue, holder, body on postrider_broker.messages for each row
+when (current_setting('postrider_broker.in_batch', true) is distinct from 'on')
+execute function postrider_broker.after_message_changed();
+create trigger deleted after delete on postrider_broker.messages for each row
+when (old.holder <= 0 and current_setting('postrider_broker.in_batch', true) is distinct from 'on')
+execute function postrider_broker.after_message_changed();
+create trigger truncated after truncate on postrider_broker.messages
+execute function postrider_broker.after_message_changed();
+
+-- Turns the triggers off until `end_batch`, because a record for each row would cost more than the row.
+create function postrider_broker.begin_batch() returns text language sql as $$
+    select set_config('postrider_broker.in_batch', 'on', true)
+$$;
+
+-- Records what the batch has changed in its queue.
+create function postrider_broker.end_batch(
+    q postrider_broker.queues default null, more bigint default 0, more_bytes bigint default 0, more_delayed bigint default 0
+) returns void language plpgsql as $$
+begin
+    perform set_config('postrider_broker.in_batch', 'off', true);
+    if more <> 0 or more_delayed <> 0 then
+        perform postrider_broker.record_usage(q, more, more_bytes, more_delayed);
+    end if;
+end $$;
+
+-- Merges rows that have piled up, and corrects the totals of empty queues, in case the triggers were disabled. Only for
+-- the holder of the clean-up's lock, or two would make the same correction. Returns whether more may be left.
 create function postrider_broker.tidy_usage() returns boolean language plpgsql as $$
 declare
     total record;

@@ -259,11 +259,56 @@ async fn dead_letters_that_come_back_do_not_push_out_a_claim() {
 }
 
 #[tokio::test]
-async fn a_queue_that_was_emptied_by_hand_has_room_again() {
+async fn rows_that_were_deleted_by_hand_make_room_at_once() {
+    for overflow in [Overflow::RejectPublish, Overflow::DropHead] {
+        let database = Database::create().await;
+        let transport = database.transport_with(rejecting("q", 3).with_overflow(overflow)).await;
+        send(&transport, "q", 0..3).await;
+        database.execute("delete from postrider_broker.messages where body <> '0'").await;
+        assert!(send(&transport, "q", 3..5).await.iter().all(|it| it.is_accepted()));
+        let mut consumer = consume(&transport, "q").await;
+        for body in ["0", "3", "4"] {
+            assert_eq!(next(&mut consumer).await.message().body, body, "{overflow:?}");
+        }
+        database.delete().await;
+    }
+}
+
+#[tokio::test]
+async fn the_usage_follows_changes_by_hand() {
+    let database = Database::create().await;
+    let transport = database.transport_with(rejecting("q", 100)).await;
+    transport.declare(&Topology::new().queue(Queue::durable("other"))).await.unwrap();
+    transport.close(PATIENCE).await.unwrap();
+    database.execute("set search_path = postrider_broker").await;
+    for change in [
+        "select publish(to_jsonb(n), 'q', delay => n % 2 * interval '1 day') from generate_series(1, 20) n",
+        "select publish('21', 'q'); delete from messages where id in (1, 2)",
+        "update messages set queue = (select id from queues where name = 'other') where id in (3, 4)",
+        "update messages set holder = -1 - holder where id in (5, 7, 8)",
+        "update messages set holder = -2 where id in (3, 4, 9, 10)",
+        "update messages set body = 'longer' where id in (11, 12)",
+        "insert into messages (queue, holder, rank, exchange, key, properties, body)
+        select queue, holder, rank, exchange, key, properties, body from messages",
+        "with moved as (delete from messages where id > 15 returning *) select publish('0', 'other') from moved",
+        "truncate messages",
+    ] {
+        database.execute(change).await;
+        assert_eq!(database.count(MISCOUNTED).await, 0, "{change}");
+    }
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn wrong_totals_are_corrected_when_the_queue_is_empty() {
     let database = Database::create().await;
     let transport = database.transport_with(rejecting("q", 2)).await;
     send(&transport, "q", 0..2).await;
-    database.execute("delete from postrider_broker.messages").await;
+    database
+        .execute(
+            "alter table postrider_broker.messages disable trigger user; delete from postrider_broker.messages",
+        )
+        .await;
     database.wait_for_count(MISCOUNTED, 0).await;
     let accepted: Vec<_> =
         send(&transport, "q", 0..3).await.iter().map(|it| it.is_accepted()).collect();
