@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use postrider_core::{Binding, Entity, Target, Topology};
+use postrider_core::{Binding, Entity, Exchange, Target, Topology};
 
 use crate::topology::Found;
 
@@ -42,6 +42,16 @@ impl Record {
         let Topology { exchanges, queues, .. } = &self.temporary;
         exchanges.iter().any(|exchange| joins_exchange(binding, &exchange.name))
             || queues.iter().any(|queue| joins_queue(binding, &queue.name))
+    }
+
+    /// The recorded exchanges at the ends of `binding`.
+    pub(crate) fn exchanges_of(&self, binding: &Binding) -> Vec<Exchange> {
+        let exchanges = self.temporary.exchanges.iter();
+        exchanges.filter(|exchange| joins_exchange(binding, &exchange.name)).cloned().collect()
+    }
+
+    pub(crate) fn has_expiring_queues(&self) -> bool {
+        self.temporary.queues.iter().any(|queue| queue.expires.is_some())
     }
 
     pub(crate) fn remove(&mut self, removed: &Topology) {

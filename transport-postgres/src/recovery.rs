@@ -5,7 +5,13 @@ use std::{mem, sync::Arc, time::Duration};
 use postrider_core::{Entity, ErrorKind, Escaped, MissingResource, Topology, TransportEvent};
 use tokio::time::sleep;
 
-use crate::{client::Client, lock::lock, session::Session, subscription::Subscription, topology};
+use crate::{
+    client::Client,
+    lock::lock,
+    session::{Lane, Session},
+    subscription::Subscription,
+    topology,
+};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -16,6 +22,34 @@ pub(crate) async fn restore(
     session: &Arc<Session>,
     is_wanted: impl Fn(&str) -> bool,
 ) {
+    // On a busy server, a queue could expire before its bindings and its consumer follow, and seem deleted on purpose.
+    let can_expire = lock(&client.record).has_expiring_queues();
+    if can_expire {
+        suspend_expiry(session, true).await;
+    }
+    let mut missing = declare_again(client, session, is_wanted).await;
+    subscribe_again(client, session, &mut missing).await;
+    if can_expire {
+        suspend_expiry(session, false).await;
+    }
+    if !session.is_lost() {
+        report(client, &missing);
+    }
+}
+
+async fn suspend_expiry(session: &Session, is_suspended: bool) {
+    let sql = "select postrider_broker.suspend_expiry($1, $2)";
+    if session.query(Lane::Control, sql, &[&session.id, &is_suspended]).await.is_err() {
+        // That ends a suspension too, and the next session restores everything.
+        session.lose("cannot restore the queues that expire");
+    }
+}
+
+async fn declare_again(
+    client: &Client,
+    session: &Session,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Vec<MissingResource> {
     let mut missing = Vec::new();
     let entities = lock(&client.record).entities();
     for entity in entities {
@@ -29,7 +63,12 @@ pub(crate) async fn restore(
         if !is_wanted(&name) {
             continue;
         }
-        match topology::declare(session, &part).await {
+        // An auto-delete exchange may have gone again with its other bindings, such as those of an expired queue.
+        let mut whole = part.clone();
+        for binding in &part.bindings {
+            whole.exchanges.extend(lock(&client.record).exchanges_of(binding));
+        }
+        match topology::declare(session, &whole).await {
             Ok(queue_ids) => lock(&client.record).add(&part, &queue_ids),
             // Its durable end was deleted on purpose, and the binding with it.
             Err(error) if error.kind() == ErrorKind::NotFound && missing.is_empty() => {
@@ -38,6 +77,14 @@ pub(crate) async fn restore(
             Err(error) => missing.push(MissingResource::new(name, error.to_string())),
         }
     }
+    missing
+}
+
+async fn subscribe_again(
+    client: &Arc<Client>,
+    session: &Arc<Session>,
+    missing: &mut Vec<MissingResource>,
+) {
     for consumer in client.consumers() {
         if !consumer.subscription().is_some_and(|subscription| subscription.is_interrupted()) {
             continue;
@@ -58,9 +105,6 @@ pub(crate) async fn restore(
                     .push(MissingResource::new(format!("consumer of {queue}"), error.to_string()));
             }
         }
-    }
-    if !session.is_lost() {
-        report(client, &missing);
     }
 }
 

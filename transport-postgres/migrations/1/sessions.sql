@@ -83,6 +83,14 @@ begin
     perform postrider_broker.check_session(session_id);
 end $$;
 
+create function postrider_broker.suspend_expiry(session_id bigint, is_suspended boolean) returns void
+language plpgsql as $$
+begin
+    perform postrider_broker.skip_flush();
+    update postrider_broker.sessions set restoring_since = case when is_suspended then postrider_broker.clock() end
+    where id = session_id;
+end $$;
+
 -- The IDs of deleted queues lie between those of the others. Stable, so that a statement cannot see the rows of a new
 -- queue without the queue.
 create function postrider_broker.gaps() returns table (low bigint, high bigint) language sql stable as $$

@@ -25,6 +25,7 @@ begin
     return exists (
         select from postrider_broker.queues where id = q.id and used = q.used
             and not exists (select from postrider_broker.consumers where queue = q.id)
+            and not exists (select from postrider_broker.sessions where restoring_since <= q.used)
     );
 end $$;
 

@@ -29,6 +29,8 @@ create table postrider_broker.sessions (
     application text not null default current_setting('application_name'),
     started timestamptz not null default clock_timestamp(),
     lease_ends bigint not null,
+    -- While it restores its topology, the queues that were used since then do not expire.
+    restoring_since bigint,
     -- The processes of its connections. Null behind a pooler, where it holds no lock either.
     backends int[]
 );

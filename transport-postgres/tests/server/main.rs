@@ -6,6 +6,7 @@ mod lengths;
 mod limits;
 mod messages;
 mod processes;
+mod recovery;
 mod sql;
 mod support;
 mod tables;
