@@ -50,8 +50,13 @@ impl Record {
         exchanges.filter(|exchange| joins_exchange(binding, &exchange.name)).cloned().collect()
     }
 
-    pub(crate) fn has_expiring_queues(&self) -> bool {
-        self.temporary.queues.iter().any(|queue| queue.expires.is_some())
+    /// Each queue that expires, with its bindings.
+    pub(crate) fn expiring(&self) -> Vec<(String, Vec<Binding>)> {
+        let Topology { queues, bindings, .. } = &self.temporary;
+        let bound =
+            |name: &str| bindings.iter().filter(|it| joins_queue(it, name)).cloned().collect();
+        let expiring = queues.iter().filter(|queue| queue.expires.is_some());
+        expiring.map(|queue| (queue.name.to_string(), bound(&queue.name))).collect()
     }
 
     pub(crate) fn remove(&mut self, removed: &Topology) {

@@ -1,8 +1,10 @@
 //! Restores temporary queues and consumers in a new session.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
-use postrider_core::{Entity, ErrorKind, Escaped, MissingResource, Topology, TransportEvent};
+use postrider_core::{
+    Binding, Entity, ErrorKind, Escaped, MissingResource, Topology, TransportEvent,
+};
 use tokio::time::sleep;
 
 use crate::{
@@ -22,47 +24,56 @@ pub(crate) async fn restore(
     session: &Arc<Session>,
     is_wanted: impl Fn(&str) -> bool,
 ) {
+    let entities = lock(&client.record).entities();
+    let parts: Vec<_> =
+        entities.into_iter().map(named).filter(|(name, _)| is_wanted(name)).collect();
     // On a busy server, a queue could expire before its bindings and its consumer follow, and seem deleted on purpose.
-    let can_expire = lock(&client.record).has_expiring_queues();
-    if can_expire {
-        suspend_expiry(session, true).await;
-    }
-    let mut missing = declare_again(client, session, is_wanted).await;
+    let can_expire = parts.iter().flat_map(|(_, part)| &part.queues).any(|it| it.expires.is_some());
+    let is_suspended = can_expire && suspend_expiry(session, true).await;
+    let mut missing = declare_again(client, session, parts).await;
     subscribe_again(client, session, &mut missing).await;
-    if can_expire {
-        suspend_expiry(session, false).await;
+    if is_suspended && !suspend_expiry(session, false).await {
+        // The suspension ends with the session.
+        session.lose("cannot resume the expiry of queues");
     }
     if !session.is_lost() {
         report(client, &missing);
     }
 }
 
-async fn suspend_expiry(session: &Session, is_suspended: bool) {
-    let sql = "select postrider_broker.suspend_expiry($1, $2)";
-    if session.query(Lane::Control, sql, &[&session.id, &is_suspended]).await.is_err() {
-        // That ends a suspension too, and the next session restores everything.
-        session.lose("cannot restore the queues that expire");
+fn named(entity: Entity) -> (String, Topology) {
+    match entity {
+        Entity::Exchange(it) => (format!("exchange '{}'", it.name), Topology::new().exchange(it)),
+        Entity::Queue(it) => (queue_name(&it.name), Topology::new().queue(*it)),
+        Entity::Binding(it) => (binding_name(&it), Topology::new().bind(it)),
     }
+}
+
+fn queue_name(queue: &str) -> String {
+    format!("queue '{queue}'")
+}
+
+fn binding_name(binding: &Binding) -> String {
+    format!("binding {binding}")
+}
+
+fn consumer_name(queue: &str) -> String {
+    format!("consumer of queue '{queue}'")
+}
+
+/// Returns whether it has succeeded.
+async fn suspend_expiry(session: &Session, is_suspended: bool) -> bool {
+    let sql = "select postrider_broker.suspend_expiry($1, $2)";
+    session.query(Lane::Control, sql, &[&session.id, &is_suspended]).await.is_ok()
 }
 
 async fn declare_again(
     client: &Client,
     session: &Session,
-    is_wanted: impl Fn(&str) -> bool,
+    parts: Vec<(String, Topology)>,
 ) -> Vec<MissingResource> {
     let mut missing = Vec::new();
-    let entities = lock(&client.record).entities();
-    for entity in entities {
-        let (name, part) = match entity {
-            Entity::Exchange(it) => {
-                (format!("exchange '{}'", it.name), Topology::new().exchange(it))
-            }
-            Entity::Queue(it) => (format!("queue '{}'", it.name), Topology::new().queue(*it)),
-            Entity::Binding(it) => (format!("binding {it}"), Topology::new().bind(it)),
-        };
-        if !is_wanted(&name) {
-            continue;
-        }
+    for (name, part) in parts {
         // An auto-delete exchange may have gone again with its other bindings, such as those of an expired queue.
         let mut whole = part.clone();
         for binding in &part.bindings {
@@ -89,7 +100,7 @@ async fn subscribe_again(
         if !consumer.subscription().is_some_and(|subscription| subscription.is_interrupted()) {
             continue;
         }
-        let queue = format!("queue '{}'", consumer.queue);
+        let queue = queue_name(&consumer.queue);
         if missing.iter().any(|missing| missing.entity == queue) {
             continue;
         }
@@ -102,7 +113,7 @@ async fn subscribe_again(
             Err(error) if error.kind() == ErrorKind::NotFound => client.cancel(&consumer, error),
             Err(error) => {
                 missing
-                    .push(MissingResource::new(format!("consumer of {queue}"), error.to_string()));
+                    .push(MissingResource::new(consumer_name(&consumer.queue), error.to_string()));
             }
         }
     }
@@ -132,6 +143,20 @@ pub(crate) async fn keep_restoring(client: &Arc<Client>, session: &Arc<Session>)
             () = client.interrupted.notified() => {}
             () = sleep(RETRY_PAUSE), if !missing.is_empty() => {}
         }
-        restore(client, session, |name| missing.iter().any(|it| it.entity == name)).await;
+        let wanted = to_retry(client, missing);
+        restore(client, session, |name| wanted.contains(name)).await;
     }
+}
+
+/// A queue that lacks a binding or its consumer may have expired since the last attempt, with its other bindings.
+fn to_retry(client: &Client, missing: Vec<MissingResource>) -> HashSet<String> {
+    let mut wanted: HashSet<_> = missing.into_iter().map(|it| it.entity).collect();
+    for (queue, bindings) in lock(&client.record).expiring() {
+        let mut names: Vec<_> = bindings.iter().map(binding_name).collect();
+        names.extend([queue_name(&queue), consumer_name(&queue)]);
+        if names.iter().any(|name| wanted.contains(name)) {
+            wanted.extend(names);
+        }
+    }
+    wanted
 }

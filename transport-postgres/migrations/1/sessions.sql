@@ -105,11 +105,6 @@ create function postrider_broker.sweep() returns boolean language plpgsql as $$
 declare
     has_swept boolean;
 begin
-    delete from postrider_broker.usage where ctid = any(array(
-        select orphan.ctid from postrider_broker.gaps(), lateral (
-            select ctid from postrider_broker.usage where queue > low and queue < high limit 10000 for update skip locked
-        ) orphan limit 10000
-    ));
     perform postrider_broker.begin_batch();
     delete from postrider_broker.messages where ctid = any(array(
         select orphan.ctid from postrider_broker.gaps(), lateral (
@@ -118,6 +113,12 @@ begin
     ));
     has_swept := found;
     perform postrider_broker.end_batch();
+    -- In the order in which `truncate` locks the tables.
+    delete from postrider_broker.usage where ctid = any(array(
+        select orphan.ctid from postrider_broker.gaps(), lateral (
+            select ctid from postrider_broker.usage where queue > low and queue < high limit 10000 for update skip locked
+        ) orphan limit 10000
+    ));
     return has_swept;
 end $$;
 

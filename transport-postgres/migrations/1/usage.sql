@@ -80,7 +80,9 @@ begin
     end if;
 end $$;
 
-create function postrider_broker.after_message_changed() returns trigger language plpgsql as $$
+-- With the plans of a table that was small, each row of a large change would pass over the totals of all earlier ones.
+create function postrider_broker.after_message_changed() returns trigger language plpgsql
+set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 begin
     if tg_op in ('UPDATE', 'DELETE') then
         perform postrider_broker.record_row(old.queue, old.holder, octet_length(old.body), -1);

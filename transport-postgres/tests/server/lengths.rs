@@ -300,6 +300,24 @@ async fn the_usage_follows_changes_by_hand() {
 }
 
 #[tokio::test]
+async fn each_row_that_is_deleted_by_hand_costs_the_same() {
+    let database = Database::create().await;
+    let transport = database.transport_with(rejecting("q", LONG)).await;
+    send(&transport, "q", 0..LONG).await;
+    transport.close(PATIENCE).await.unwrap();
+    database.execute("vacuum analyze postrider_broker.usage").await;
+    let scans = "select pg_stat_get_xact_numscans('postrider_broker.usage'::regclass)";
+    let scans = async || database.client.query_one(scans, &[]).await.unwrap().get::<_, i64>(0);
+    database.execute("begin").await;
+    let before = scans().await;
+    database.execute("delete from postrider_broker.messages").await;
+    assert_eq!(scans().await, before);
+    database.execute("commit").await;
+    assert_eq!(database.count(MISCOUNTED).await, 0);
+    database.delete().await;
+}
+
+#[tokio::test]
 async fn wrong_totals_are_corrected_when_the_queue_is_empty() {
     let database = Database::create().await;
     let transport = database.transport_with(rejecting("q", 2)).await;

@@ -60,3 +60,45 @@ async fn an_exchange_that_goes_with_an_expired_queue_is_restored() {
     assert_eq!(next(&mut consume(&transport, "q").await).await.message().body, "1");
     database.delete().await;
 }
+
+#[tokio::test]
+async fn a_queue_that_expires_between_two_attempts_is_restored() {
+    for table in ["bindings", "consumers"] {
+        let database = Database::create().await;
+        let transport = with_bound_queue(&database, Duration::from_secs(600)).await;
+        // A queue with a consumer cannot expire.
+        let interrupted =
+            if table == "consumers" { Some(consume(&transport, "q").await) } else { None };
+        let refusal = format!(
+            "delete from postrider_broker.queues;
+            alter table postrider_broker.{table} add constraint refusal check (false)"
+        );
+        reconnect(&database, &transport, &refusal).await;
+        assert!(!transport.health().missing.is_empty());
+        let mut events = transport.events();
+        let expiry = format!(
+            "select postrider_broker.lock_topology();
+            alter table postrider_broker.{table} drop constraint refusal;
+            delete from postrider_broker.queues"
+        );
+        // An attempt that is under way has declared the queue, and suspends its expiry.
+        let between_attempts =
+            "select from postrider_broker.sessions where restoring_since is null for update";
+        database.execute("begin").await;
+        while database.client.execute(between_attempts, &[]).await.unwrap() == 0 {}
+        database.execute(&format!("{expiry}; commit")).await;
+        let restored = async {
+            while !transport.health().missing.is_empty() {
+                events.next().await;
+            }
+        };
+        timeout(PATIENCE, restored).await.unwrap();
+        database.execute(PUBLISH).await;
+        let mut consumer = match interrupted {
+            Some(consumer) => consumer,
+            None => consume(&transport, "q").await,
+        };
+        assert_eq!(next(&mut consumer).await.message().body, "1", "{table}");
+        database.delete().await;
+    }
+}
