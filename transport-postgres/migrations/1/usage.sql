@@ -80,7 +80,7 @@ begin
     end if;
 end $$;
 
--- With the plans of a table that was small, each row of a large change would pass over the totals of all earlier ones.
+-- The settings force index scans. With sequential scans of `usage`, a change of many rows would take quadratic time.
 create function postrider_broker.after_message_changed() returns trigger language plpgsql
 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 begin
