@@ -373,7 +373,9 @@ impl Connection for Amqp10Connection {
 
     async fn close(&self) {
         let was_lost = self.is_lost();
-        self.status().end();
+        if !was_lost {
+            self.state.begin_closing();
+        }
         self.sessions.clear();
         self.probing_sessions.clear();
         let _late = timeout(CONSUMERS_TIMEOUT, self.consumers_ended()).await;

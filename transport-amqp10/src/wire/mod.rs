@@ -87,6 +87,10 @@ impl AsyncWrite for Wire {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let Self { writer, outgoing, state, .. } = self.get_mut();
+        if state.is_abandoned() {
+            writer.close();
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
         ready!(writer.poll_ready(cx))?;
         writer.append(|buffer| outgoing.rewrite(bytes, buffer, state))?;
         Poll::Ready(Ok(bytes.len()))
@@ -113,5 +117,34 @@ impl Drop for Wire {
 impl fmt::Debug for Wire {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Wire").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    const HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
+
+    /// Returns what the broker receives until the socket is closed.
+    async fn write_after(end: impl FnOnce(&WireState)) -> Vec<u8> {
+        let (here, mut there) = duplex(64);
+        let state = Arc::new(WireState::new(1));
+        let mut wire = Wire::new(Box::new(here), state.clone());
+        end(&state);
+        if wire.write_all(HEADER).await.is_ok() {
+            wire.shutdown().await.unwrap();
+        }
+        let mut received = Vec::new();
+        there.read_to_end(&mut received).await.unwrap();
+        received
+    }
+
+    #[tokio::test]
+    async fn only_a_connection_that_is_closed_in_order_sends_further_frames() {
+        assert_eq!(write_after(WireState::begin_closing).await, HEADER);
+        assert_eq!(write_after(|state| state.status().end()).await, b"");
     }
 }

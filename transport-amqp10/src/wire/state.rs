@@ -31,6 +31,7 @@ pub(crate) struct WireState {
     status: ConnectionStatus,
     close_reason: OnceLock<String>,
     is_authenticated: AtomicBool,
+    is_closing: AtomicBool,
     /// Unconfirmed credits by link name.
     echoes: Mutex<HashMap<String, (u32, CancellationToken)>>,
     /// Inboxes of links that are being attached, by link name.
@@ -69,6 +70,7 @@ impl WireState {
             status: ConnectionStatus::new(epoch),
             close_reason: OnceLock::new(),
             is_authenticated: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
             echoes: Mutex::default(),
             inboxes: Mutex::default(),
             ended_channels: Mutex::default(),
@@ -78,6 +80,20 @@ impl WireState {
 
     pub(crate) const fn status(&self) -> &ConnectionStatus {
         &self.status
+    }
+
+    /// Ends the status, but still lets frames through, so that the connection can be closed in order.
+    pub(crate) fn begin_closing(&self) {
+        self.is_closing.store(true, Ordering::Release);
+        self.status.end();
+    }
+
+    /// Whether the connection was given up, and must end without further frames.
+    ///
+    /// On a node without a majority, detaching a consumer of a quorum queue blocks its session for minutes. The session
+    /// outlives the connection, and its other consumers keep taking messages.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.status.is_lost() && !self.is_closing.load(Ordering::Acquire)
     }
 
     pub(crate) fn product(&self) -> Option<&str> {
