@@ -25,6 +25,7 @@ tests! {
         survives_connection_losses_of_the_sender,
         survives_connection_losses_of_the_receiver,
         survives_connection_losses_of_both,
+        unanswered_offer_survives_a_connection_loss,
         outcome_survives_a_connection_loss,
         another_receiver_continues_after_a_crash,
         another_receiver_continues_after_a_stop,
@@ -79,6 +80,21 @@ async fn survives_connection_losses_of_both(world: &World) {
         }
     })
     .await;
+}
+
+async fn unanswered_offer_survives_a_connection_loss(world: &World) {
+    let (sending, mut offers) = (world.connect().await, Peer::offers(world).await);
+    let sender = sender_builder(&sending.transport).accept_timeout(2 * TIMEOUT);
+    let sender = sender.connect().await.unwrap();
+    let source = Cursor::new(payload(CHUNK, 1));
+    let mut transfer = sender.start(SERVICE, Outgoing::seekable(source)).unwrap();
+    offers.drop_next().await;
+    // An offer without a confirm would be repeated anyway.
+    sleep(SECOND / 2).await;
+    sending.cut().await;
+    let refusal = json!({ "code": "NO", "class": "REJECTED", "message": "no", "again": false });
+    offers.accept().await.send("stream.fail", refusal).await;
+    assert_eq!(in_time(transfer.finish()).await.unwrap_err().code(), "NO");
 }
 
 async fn outcome_survives_a_connection_loss(world: &World) {

@@ -168,6 +168,11 @@ pub(crate) struct Offers {
 }
 
 impl Offers {
+    /// Drops the next offer, as a receiver does that does not find the sender's queue.
+    pub(crate) async fn drop_next(&mut self) {
+        in_time(self.offers.recv()).await.unwrap().unwrap().ack();
+    }
+
     pub(crate) async fn accept(mut self) -> Peer {
         std::mem::swap(&mut self.peer.consumer, &mut self.offers);
         assert_eq!(self.peer.receive().await.0, "stream.open");

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{
     Outgoing, Receipt, Transfer,
+    reply_queue::ReplyQueue,
     sender_task::{SenderTask, TransferPlan},
     source::Chunks,
     transfer::{Abort, ReceivedFrame, Routes},
@@ -136,7 +137,7 @@ impl StreamSender {
             service: service.to_owned(),
             offers,
             is_cluster: transport.capabilities().cluster,
-            reply_to: reply_to.clone(),
+            replies: ReplyQueue::new(transport, reply_to.clone()),
             codec,
             open,
             window,

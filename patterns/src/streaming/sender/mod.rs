@@ -1,5 +1,6 @@
 mod client;
 mod outgoing;
+mod reply_queue;
 mod sender_task;
 mod source;
 mod transfer;

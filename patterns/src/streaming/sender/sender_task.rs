@@ -11,6 +11,7 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
+    reply_queue::ReplyQueue,
     source::{Chunks, Receipt},
     transfer::{Abort, FrameInbox, ReceivedFrame},
     window::{Source, Window},
@@ -56,7 +57,7 @@ pub(super) struct TransferPlan {
     pub(super) offers: String,
     /// Whether receivers can have a standby queue.
     pub(super) is_cluster: bool,
-    pub(super) reply_to: String,
+    pub(super) replies: ReplyQueue,
     pub(super) codec: Codec,
     pub(super) open: Open,
     pub(super) window: u32,
@@ -161,6 +162,7 @@ impl SenderTask {
                     }
                 },
                 Some((sent, verdict)) = self.verdicts.next() => self.handle_verdict(&sent, verdict)?,
+                () = self.plan.replies.lost(), if self.session.is_none() => self.offer_at = self.env.now(),
                 () = sleep_until(next_tick) => self.tick().await?,
                 chunk = self.chunks.next(), if wants_next => self.send_next(chunk?).await?,
             }
@@ -205,7 +207,7 @@ impl SenderTask {
         let mut message = frame.message(self.plan.id, self.plan.codec);
         if !matches!(frame, ToReceiver::Chunk(_)) {
             // The reply queue may have been replaced since the offer.
-            message.reply_to = Some(self.plan.reply_to.clone().into());
+            message.reply_to = Some(self.plan.replies.name().to_owned().into());
         }
         self.last_sent = self.env.now();
         self.send(queue, message, sent).await
@@ -220,11 +222,7 @@ impl SenderTask {
     ) -> Result<(), StreamError> {
         let after = self.plan.idle_timeout;
         let envelope = Envelope::new(Address::queue(queue), message);
-        let sending = timeout_at(
-            self.last_received.max(self.unserved_since) + after,
-            self.publisher.send(envelope),
-        );
-        match sending.await {
+        match timeout_at(self.idle_until(), self.publisher.send(envelope)).await {
             Ok(Ok(confirm)) => {
                 self.verdicts.push(confirm.map(move |verdict| (sent, verdict)).boxed());
                 Ok(())
@@ -235,6 +233,10 @@ impl SenderTask {
             Ok(Err(error)) => Err(error.into()),
             Err(_late) => Err(StreamError::IdleTimeout { after }),
         }
+    }
+
+    fn idle_until(&self) -> Instant {
+        self.last_received.max(self.unserved_since) + self.plan.idle_timeout
     }
 
     fn handle_verdict(&mut self, sent: &Sent, verdict: Verdict) -> Result<(), StreamError> {
@@ -471,9 +473,14 @@ impl SenderTask {
         Ok(())
     }
 
-    /// The offer expires after `ttl`.
+    /// The offer expires after `ttl`, which includes the wait for the reply queue.
     async fn offer(&mut self, ttl: Duration) -> Result<(), StreamError> {
-        let (message, now) = (self.offer_message(ttl)?, self.env.now());
+        let (begin, after) = (self.env.now(), self.plan.idle_timeout);
+        let available = timeout_at(self.idle_until(), self.plan.replies.available());
+        available.await.map_err(|_late| StreamError::IdleTimeout { after })?;
+        let now = self.env.now();
+        let ttl = ttl.saturating_sub(now - begin).max(Duration::from_millis(1));
+        let message = self.offer_message(ttl)?;
         (self.offer_at, self.offer_ends) = (now + ttl, now + ttl);
         // The broker takes seconds to reject a message to a frozen node.
         self.standby_at = self.plan.is_cluster.then(|| now + standby::LOOKUP_TIMEOUT);
@@ -483,7 +490,7 @@ impl SenderTask {
 
     fn offer_message(&self, ttl: Duration) -> Result<Message, StreamError> {
         Ok(wire::open(self.plan.id, self.plan.codec, &self.plan.open)?
-            .with_reply_to(self.plan.reply_to.clone())
+            .with_reply_to(self.plan.replies.name().to_owned())
             .with_message_id(self.env.new_id().to_string())
             .with_timestamp(self.env.timestamp())
             .with_ttl(Duration::from_millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
