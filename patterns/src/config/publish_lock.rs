@@ -24,6 +24,9 @@ const PROBES: u32 = 4;
 /// No deletion takes this long, but the broker needs up to 7 seconds for each rejection by a frozen node.
 const MAX_PROBE_TIME: Duration = Duration::from_secs(3);
 
+/// A declaration that fails within this time is repeated even after the deadline. A slower one indicates an outage.
+const QUICK_FAILURE: Duration = Duration::from_secs(5);
+
 const RELEASE_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(500), Duration::from_secs(3)];
 
@@ -45,6 +48,7 @@ impl PublishLock {
         // A second declaration on the same connection would succeed. The random length limit makes it fail.
         let length = 1 + env.random() % u64::from(u32::MAX >> 1);
         let (mut number, mut probe_at, mut is_held) = (0, env.now(), false);
+        let mut is_unsure = false;
         loop {
             let name = setting.lock_queue(number);
             let binding = setting.lock_binding(&name);
@@ -62,6 +66,7 @@ impl PublishLock {
             }
             let lock = Queue::exclusive(name).with_expires(LOCK_EXPIRY).with_max_length(length);
             let queue = Topology::new().queue(lock);
+            let soon = env.deadline(QUICK_FAILURE);
             match transport.declare(&queue).await {
                 Ok(()) => {
                     if let Err(error) = transport.declare(&Topology::new().bind(binding)).await {
@@ -70,10 +75,15 @@ impl PublishLock {
                     return Ok(Self { transport: Arc::clone(transport), queue });
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Locked | ErrorKind::Mismatch) => {
+                    is_unsure = false;
                     if env.now() >= deadline {
                         let why = "other publishers of this setting hold the lock; try again later";
                         return Err(Error::new(ErrorKind::TimedOut, "publish", why));
                     }
+                }
+                // The declaration may have taken effect, and waiting publishers would keep that lock from expiring.
+                Err(error) if error.is_retryable() && !is_unsure && env.now() < soon => {
+                    is_unsure = true;
                 }
                 Err(error) if error.is_retryable() && !is_held && env.now() < deadline => {}
                 Err(error) => return Err(error),

@@ -224,7 +224,7 @@ impl Supervisor {
 
     /// A slow broker looks like an outage, so the queue is declared after all if it answers now, or if nothing can stand by.
     async fn start_during_outage(&mut self, consumers: &mut Requests) -> Result<()> {
-        match self.open_standby().await {
+        match self.open_standby_at_start().await {
             Ok(standby) => {
                 consumers.standby = Some(standby);
                 let RequestQueue { transport, queue, .. } = &self.requests;
@@ -241,6 +241,23 @@ impl Supervisor {
             }
         }
         Ok(())
+    }
+
+    /// Retries for a while, because a standby queue that another server is creating refuses consumers.
+    async fn open_standby_at_start(&mut self) -> Result<Consumer> {
+        let mut deadline = None;
+        loop {
+            let error = match self.open_standby().await {
+                Err(error) if error.is_retryable() => error,
+                opened => return opened,
+            };
+            let now = self.requests.transport.env().now();
+            if now > *deadline.get_or_insert(now + MAX_PAUSE) || !self.requests.is_down().await {
+                return Err(error);
+            }
+            tracing::warn!(error = %Escaped(&error), "standby queue not opened; retrying");
+            sleep(CHECK_INTERVAL).await;
+        }
     }
 
     fn send(&self, change: Change) {

@@ -36,6 +36,8 @@ pub(super) struct Cluster {
     capabilities: Capabilities,
     down: Arc<Mutex<HashMap<String, Outage>>>,
     declared: Arc<Mutex<Topology>>,
+    /// The next declaration of this queue takes effect, but fails.
+    unanswered: Arc<Mutex<Option<String>>>,
     events: EventSender,
 }
 
@@ -44,8 +46,8 @@ impl Cluster {
         let inner = world.transport().await;
         let mut capabilities = inner.capabilities().clone();
         capabilities.cluster = true;
-        let (down, declared, events) = Default::default();
-        let cluster = Self { inner, capabilities, down, declared, events };
+        let (down, declared, unanswered, events) = Default::default();
+        let cluster = Self { inner, capabilities, down, declared, unanswered, events };
         (cluster.clone(), Arc::new(cluster))
     }
 
@@ -59,6 +61,10 @@ impl Cluster {
         self.down.lock().unwrap().insert(queue.to_owned(), outage);
         let (entity, cause) = (format!("queue '{queue}'"), "down".to_owned());
         self.events.send(TransportEvent::NotRestored { entity, cause });
+    }
+
+    pub(super) fn fail_declaration(&self, queue: &str) {
+        *self.unanswered.lock().unwrap() = Some(queue.to_owned());
     }
 
     pub(super) fn restore(&self) {
@@ -152,7 +158,11 @@ impl Transport for Cluster {
         }
         self.inner.declare(topology).await?;
         self.declared.lock().unwrap().bindings.extend_from_slice(&topology.bindings);
-        Ok(())
+        let is_declared = |name: &mut String| topology.queues.iter().any(|it| it.name == **name);
+        match self.unanswered.lock().unwrap().take_if(is_declared) {
+            Some(_) => Err(Error::new(ErrorKind::Unavailable, "test", "the session has ended")),
+            None => Ok(()),
+        }
     }
 
     async fn remove(&self, topology: &Topology) -> Result<()> {

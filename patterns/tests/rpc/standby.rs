@@ -31,6 +31,7 @@ tests! {
         commands_and_queries_continue_on_the_standby_queue,
         gather_counts_the_servers_of_the_standby_queue,
         a_server_and_a_client_start_during_the_outage,
+        a_new_server_retries_the_standby_queue,
         new_servers_declare_their_queue_after_slow_lookups,
         no_standby_queue_is_opened_on_a_provisioned_topology,
         waiting_calls_fail_soon_or_are_repeated,
@@ -45,6 +46,7 @@ tests! {
         offers_from_a_frozen_node_do_not_hold_up_others,
         replies_to_a_frozen_node_do_not_occupy_the_server,
         a_lock_on_a_frozen_node_delays_a_setting_by_one_rejection,
+        a_lock_whose_declaration_failed_is_not_left_behind,
         a_saga_waits_for_servers_whose_node_restarts;
 }
 
@@ -185,6 +187,15 @@ async fn a_server_and_a_client_start_during_the_outage(world: &World) {
         server.stop(SECOND).await;
         assert_eq!(consumers(&*transport, STANDBY).await, Some(0));
     }
+}
+
+async fn a_new_server_retries_the_standby_queue(world: &World) {
+    let (cluster, transport) = Cluster::start(world).await;
+    start_server(&transport).await.stop(SECOND).await;
+    cluster.fail("rpc_math", Outage::Stopped);
+    cluster.fail_declaration(STANDBY);
+    let _server = start_server(&transport).await;
+    assert_eq!(client(&transport).await.call("math", &double(2)).await.unwrap(), 4);
 }
 
 async fn new_servers_declare_their_queue_after_slow_lookups(world: &World) {
@@ -427,6 +438,22 @@ async fn a_lock_on_a_frozen_node_delays_a_setting_by_one_rejection(world: &World
     let start = Env::system().now();
     assert_eq!(publisher.publish(&2).await.unwrap(), 2);
     assert!(start.elapsed() < 10 * SECOND, "{:?}", start.elapsed());
+}
+
+async fn a_lock_whose_declaration_failed_is_not_left_behind(world: &World) {
+    let (cluster, transport) = Cluster::start(world).await;
+    let publisher = ConfigPublisher::new(&transport, "orders", "pricing").await.unwrap();
+    let name = world.naming().config_instance_queue("lock", "orders.pricing");
+    let (other, lock) =
+        (world.transport().await, Topology::new().queue(Queue::exclusive(name.clone())));
+    other.declare(&lock).await.unwrap();
+    let release = async {
+        sleep(SECOND).await;
+        cluster.fail_declaration(&name);
+        other.remove(&lock).await.unwrap();
+    };
+    assert_eq!(tokio::join!(publisher.publish(&1), release).0.unwrap(), 1);
+    assert_eq!(consumers(&*transport, &name).await, None);
 }
 
 async fn a_saga_waits_for_servers_whose_node_restarts(world: &World) {
