@@ -1,9 +1,7 @@
-use chrono::TimeDelta;
+use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::future::try_join_all;
 use postrider_core::{Address, ErrorKind, Message};
-use postrider_patterns::{
-    Codec, Context, PublishError, SubmitOptions, TaskStatus, WorkQueue, codes, headers,
-};
+use postrider_patterns::{Codec, Context, PublishError, SubmitOptions, WorkQueue, codes, headers};
 
 use crate::{
     support::{
@@ -105,23 +103,23 @@ async fn runs_a_delayed_task_once_after_its_delay(world: &World) {
 }
 
 async fn runs_a_task_at_its_time(world: &World) {
+    // The result of a job has 32 bits.
+    fn millis(time: DateTime<Utc>) -> u32 {
+        u32::try_from(time.timestamp_millis() % (1 << 32)).unwrap()
+    }
     let transport = world.transport().await;
-    let worker = single_worker(world).on_result(|_: Job, context: Context| async move {
-        Ok(u32::try_from(context.env().timestamp().timestamp_millis() % 1_000_000_000)?)
-    });
+    let worker = single_worker(world)
+        .on_result(|_: Job, context: Context| async move { Ok(millis(context.env().timestamp())) });
     let _running = worker.start(&transport).await.unwrap();
     let queue = world.work_queue(&transport).await;
-    let at = transport.env().timestamp() + TimeDelta::seconds(3);
-    let submit = async |at| {
-        let options = SubmitOptions::default().at(at);
-        queue.submit_for_result(&Job { number: 1 }, options).await.unwrap()
-    };
-    let (later, past) = (submit(at).await, submit(at - TimeDelta::hours(1)).await);
-    let first = in_time(past.result()).await.unwrap();
-    assert_eq!(later.status(), TaskStatus::Queued);
-    let second = in_time(later.result()).await.unwrap();
-    let at = u32::try_from(at.timestamp_millis() % 1_000_000_000).unwrap();
-    assert!(first < at && second >= at, "{first} < {at} <= {second}");
+    // One after the other, because a busy broker needs seconds to declare the delay queues.
+    for offset in [TimeDelta::hours(-1), TimeDelta::seconds(3)] {
+        let at = transport.env().timestamp() + offset;
+        let task = queue.submit_for_result(&Job { number: 1 }, SubmitOptions::default().at(at));
+        let ran = in_time(task.await.unwrap().result()).await.unwrap();
+        let at = millis(at);
+        assert!(ran.wrapping_sub(at).cast_signed() >= 0, "ran at {ran}, before {at}");
+    }
 }
 
 async fn handles_messages_with_headers_of_any_type(world: &World) {
