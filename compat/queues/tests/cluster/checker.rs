@@ -20,6 +20,8 @@ pub(crate) struct Limits {
     pub(crate) without_result: Duration,
     /// For each instance, also from its start.
     pub(crate) without_work: Duration,
+    /// Is added to both for [`Pattern::Configuration`].
+    pub(crate) extra_for_settings: Duration,
     pub(crate) wrong_readiness: Duration,
     pub(crate) sagas_may_fail: bool,
 }
@@ -28,9 +30,15 @@ impl Limits {
     pub(crate) const OUTAGE: Self = Self {
         without_result: Duration::from_secs(15),
         without_work: Duration::from_secs(15),
+        extra_for_settings: Duration::ZERO,
         wrong_readiness: Duration::from_secs(10),
         sagas_may_fail: true,
     };
+
+    /// Each request that reaches for a silent node can take the 7 seconds of Erlang's attempt to connect. Publishing a setting
+    /// needs several requests in a row.
+    pub(crate) const SILENCE: Self =
+        Self { extra_for_settings: Duration::from_secs(7), ..Self::OUTAGE };
 
     pub(crate) const DRAIN: Self =
         Self { without_result: Duration::from_secs(5), sagas_may_fail: false, ..Self::OUTAGE };
@@ -40,7 +48,7 @@ impl Limits {
         without_result: Duration::MAX,
         without_work: Duration::MAX,
         wrong_readiness: Duration::MAX,
-        sagas_may_fail: true,
+        ..Self::OUTAGE
     };
 }
 
@@ -94,6 +102,8 @@ impl Message {
 #[derive(Debug, Default)]
 struct Life {
     start: Duration,
+    /// When it was told to stop.
+    stop: Option<Duration>,
     readiness: Vec<(Duration, bool)>,
     disconnections: Vec<Duration>,
 }
@@ -133,6 +143,7 @@ impl<'a> History<'a> {
                 Fact::Failed(id, _) => messages.entry(id).or_default().failures += 1,
                 Fact::Handled(id, by) => messages.entry(id).or_default().handled.push((time, by)),
                 Fact::Starting(instance) => lives.entry(instance).or_default().start = time,
+                Fact::Stopping(instance) => lives.entry(instance).or_default().stop = Some(time),
                 Fact::Ready(instance, is_ready) => {
                     lives.entry(instance).or_default().readiness.push((time, is_ready));
                 }
@@ -181,16 +192,19 @@ impl<'a> History<'a> {
 
     /// Names what has no result up to `until` for a message sent after `from`, and the instances that are then not ready.
     pub(crate) fn unrecovered(&self, from: Duration, until: Duration) -> Vec<String> {
-        let has_started = |instance: &Instance| self.lives[instance].start <= until;
+        let is_alive = |instance: &Instance| {
+            let life = &self.lives[instance];
+            life.start <= until && life.end(until) == until
+        };
         let has_result = |lane| self.results(lane).any(|(sent, at)| sent >= from && at <= until);
-        let lanes = self.lanes().into_iter().filter(|lane| lane.instance.iter().all(has_started));
+        let lanes = self.lanes().into_iter().filter(|lane| lane.instance.iter().all(is_alive));
         let silent = lanes.filter(|lane| !has_result(*lane)).map(|lane| lane.to_string());
         // Any moment counts, because readiness has its own limits.
         let was_ready = |life: &Life| {
             let periods = periods(&life.readiness, until);
             periods.iter().any(|&(begin, end, is_ready)| is_ready && begin <= until && end >= from)
         };
-        let unready = self.lives.iter().filter(|(id, life)| has_started(id) && !was_ready(life));
+        let unready = self.lives.iter().filter(|(id, life)| is_alive(id) && !was_ready(life));
         silent.chain(unready.map(|(id, _)| format!("readiness of instance {id}"))).collect()
     }
 
@@ -286,7 +300,8 @@ impl<'a> History<'a> {
                 .collect::<BTreeSet<_>>()
         });
         let mut row = InstanceRow::default();
-        for (begin, end, is_ready) in periods(&self.lives[&instance].readiness, window.end) {
+        let life = &self.lives[&instance];
+        for (begin, end, is_ready) in periods(&life.readiness, life.end(window.end)) {
             if is_ready {
                 for times in &work {
                     row.wrongly_ready =
@@ -306,9 +321,14 @@ impl<'a> History<'a> {
 }
 
 impl Life {
-    /// Whether the instance had started by then, and kept its connection. Ephemeral events are only promised to those.
+    fn end(&self, at_most: Duration) -> Duration {
+        self.stop.map_or(at_most, |stop| stop.min(at_most))
+    }
+
+    /// Whether the instance had started by then, and kept its connection to the end. Ephemeral events are only promised to those.
     fn is_subscribed_at(&self, time: Duration) -> bool {
         self.disconnections.is_empty()
+            && self.stop.is_none()
             && self.readiness.iter().any(|&(since, is_ready)| is_ready && since <= time)
     }
 }
@@ -362,8 +382,10 @@ pub(crate) fn check(record: &Record, outages: &[Outage], end: Duration, limits: 
     };
 
     for lane in history.lanes() {
+        let extra = limits.extra_for_settings * u32::from(lane.pattern == Pattern::Configuration);
         let results = history.results(lane).map(|(_, at)| at).collect();
         let start = lane.instance.map_or(Duration::ZERO, |each| history.lives[&each].start);
+        let end = lane.instance.map_or(end, |each| history.lives[&each].end(end));
         let gap = window.longest_gap(&results, start, end);
         // The time until a new instance has its first result says nothing about the pattern.
         let first = results.first().copied().filter(|_| lane.instance.is_some());
@@ -371,11 +393,11 @@ pub(crate) fn check(record: &Record, outages: &[Outage], end: Duration, limits: 
             let gap = window.longest_gap(&results, first.unwrap_or(start), end);
             let row = patterns.get_mut(&lane.pattern).expect("all patterns");
             row.without_result = row.without_result.max(gap);
-            limit(format!("{lane}: no result"), gap, limits.without_result);
+            limit(format!("{lane}: no result"), gap, limits.without_result.saturating_add(extra));
         }
         if let Some(row) = lane.instance.and_then(|each| instances.get_mut(&each)) {
             row.without_work = row.without_work.max(gap);
-            limit(format!("{lane}: no work"), gap, limits.without_work);
+            limit(format!("{lane}: no work"), gap, limits.without_work.saturating_add(extra));
         }
     }
     for (instance, row) in &instances {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{
-    Store, Task, Transport,
+    HandlerError, Store, Task, Transport,
     core::{ConsumerOptions, Env},
 };
 use tokio::{
@@ -19,6 +19,19 @@ use crate::{
     messages::Plain,
     record::{Fact, Recorder},
 };
+
+type Connected = postrider::core::Result<Arc<dyn Transport>>;
+
+/// On a busy machine, the second node of a URL can overtake the first.
+async fn connect_to_first_node(url: String) -> Connected {
+    loop {
+        let transport = postrider::connect(&url).await?;
+        if transport.health().node.is_none_or(|node| url.contains(&format!("@{node},"))) {
+            return Ok(transport);
+        }
+        transport.close(Duration::from_secs(1)).await?;
+    }
+}
 
 /// Only brokers fail here, so all instances run in this process, on one clock and with a store in memory.
 pub(crate) struct Deployment {
@@ -43,11 +56,11 @@ impl Deployment {
             tasks: JoinSet::new(),
         };
         for url in &urls[..2] {
-            this.add_instance(url);
+            this.start_instance(connect_to_first_node(url.clone()));
             this.wait_for_last_instance().await;
         }
         for (number, url) in [(0, &urls[0]), (1, &urls[2])] {
-            let transport = postrider::connect(url).await.unwrap();
+            let transport = connect_to_first_node(url.clone()).await.unwrap();
             let sagas = this.instances[usize::from(number)].sagas.borrow().clone().unwrap();
             let client = Client::new(number, &transport, &this.store, sagas, &this.recorder);
             this.tasks.spawn(client.await.unwrap().run(pace, this.is_sending.subscribe()));
@@ -57,7 +70,11 @@ impl Deployment {
     }
 
     /// Starts an instance in the background.
-    pub(crate) fn add_instance(&mut self, url: &str) {
+    pub(crate) fn add_instance(&mut self, url: String) {
+        self.start_instance(async move { postrider::connect(&url).await });
+    }
+
+    fn start_instance(&mut self, connecting: impl Future<Output = Connected> + Send + 'static) {
         let instance = self.instances.len().try_into().unwrap();
         let handlers = Handlers {
             instance,
@@ -65,21 +82,35 @@ impl Deployment {
             store: Arc::clone(&self.store),
             hold: watch::Sender::new(Hold::Off),
             sagas: watch::Sender::default(),
+            is_stopping: watch::Sender::new(false),
         };
         self.instances.push(handlers.clone());
         self.recorder.add(Fact::Starting(instance));
-        let (url, recorder, transports) =
-            (url.to_owned(), self.recorder.clone(), self.transports.clone());
+        let (recorder, transports) = (self.recorder.clone(), self.transports.clone());
         self.tasks.spawn(async move {
             let run = async {
-                let transport = postrider::connect(&url).await?;
+                let transport = connecting.await?;
                 transports.send_modify(|all| all.push(Arc::clone(&transport)));
-                handlers.run(&transport).await
+                let _running = handlers.is_stopping.subscribe();
+                handlers.run(&transport).await?;
+                let _unfinished = transport.close(Duration::from_secs(1)).await;
+                Ok::<_, HandlerError>(())
             };
             if let Err(error) = run.await {
                 recorder.add(Fact::StartFailed(instance, error.to_string()));
             }
         });
+    }
+
+    pub(crate) async fn stop_last_instance(&self) {
+        let last = self.instances.last().unwrap();
+        self.recorder.add(Fact::Stopping(last.instance));
+        last.is_stopping.send_replace(true);
+        last.is_stopping.closed().await;
+    }
+
+    pub(crate) fn has_failed_to_start(&self) -> bool {
+        self.recorder.has(|fact| matches!(fact, Fact::StartFailed(..)))
     }
 
     async fn wait_for_last_instance(&self) {

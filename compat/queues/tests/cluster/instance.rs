@@ -1,10 +1,6 @@
 //! An instance of a service that handles every pattern, with default options wherever the workload allows them.
 
-use std::{
-    future::{pending, ready},
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::ready, sync::Arc, time::Duration};
 
 use futures_util::{
     StreamExt,
@@ -60,6 +56,8 @@ pub(crate) struct Handlers {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) hold: watch::Sender<Hold>,
     pub(crate) sagas: watch::Sender<Option<SagasHandle>>,
+    /// It has receivers until the instance has stopped.
+    pub(crate) is_stopping: watch::Sender<bool>,
 }
 
 /// Records the end of a handler, also if it is cancelled.
@@ -72,7 +70,7 @@ impl Drop for InHandler<'_> {
 }
 
 impl Handlers {
-    /// Serves until it is dropped, unless it cannot start.
+    /// Serves until it is stopped or dropped, unless it cannot start.
     pub(crate) async fn run(self, transport: &Arc<dyn Transport>) -> Result<(), HandlerError> {
         let output = Topology::new().queue(Queue::durable(ROUTING_OUTPUT));
         transport.declare(&output).await?;
@@ -90,15 +88,23 @@ impl Handlers {
                 delivery.ack();
             }
         };
-        tokio::join!(
-            receive_routed,
-            join_all(settings.iter().map(|setting| self.follow_setting(setting))),
-            self.follow_clients(&registry),
-            self.redrive(transport),
-            self.follow_readiness(&services),
-            self.follow_connection(transport),
-        );
-        pending().await
+        let serve = async {
+            tokio::join!(
+                receive_routed,
+                join_all(settings.iter().map(|setting| self.follow_setting(setting))),
+                self.follow_clients(&registry),
+                self.redrive(transport),
+                self.follow_readiness(&services),
+                self.follow_connection(transport),
+            )
+        };
+        let mut is_stopping = self.is_stopping.subscribe();
+        tokio::select! {
+            _ = serve => {}
+            _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
+        }
+        join_all(services.into_iter().map(RunningService::stop)).await;
+        Ok(())
     }
 
     /// A service starts its parts one by one, and each takes two seconds if the node of its request queue is down. So those parts

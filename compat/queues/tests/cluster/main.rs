@@ -93,7 +93,11 @@ async fn run(scenarios: &[Scenario], settings: &Settings) {
         }
         columns.push((scenario.name, reports));
     }
-    table::print(&columns, &settings.schemes);
+    let table = table::format(&columns, &settings.schemes);
+    print!("\n{table}");
+    if settings.is_timed {
+        record::save_text("table", &table);
+    }
     assert_eq!(violations, 0, "violations; the records are in {}", record::FOLDER);
 }
 

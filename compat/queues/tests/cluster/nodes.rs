@@ -10,17 +10,20 @@ use tokio::{process::Command, task::spawn_blocking};
 pub(crate) const HEARTBEAT_SECONDS: u64 = 3;
 pub(crate) const DISCONNECTED_TIMEOUT_SECONDS: u64 = 8;
 
-/// Only shortens the wait until the nodes detect a fault, which is not measured.
-pub(crate) const SHORT_TICK_SECONDS: u64 = 8;
+/// Shortens the wait until the nodes detect a fault, which is not measured. With 8 seconds, the detection can precede
+/// the elections, and ordered events then pause 7 seconds longer than with the default.
+pub(crate) const SHORT_TICK_SECONDS: u64 = 20;
 
 /// Erlang's default.
 pub(crate) const DEFAULT_TICK_SECONDS: u64 = 60;
 
-pub(crate) async fn brokers(arguments: &[&str]) {
+/// Returns the output.
+pub(crate) async fn brokers(arguments: &[&str]) -> String {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/brokers");
     let output = Command::new(script).args(arguments).arg("--version=cluster").output().await;
     let output = output.expect("the script runs");
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// Sets the time after which the nodes give up a silent one.
@@ -71,6 +74,17 @@ impl VirtualHost {
         let skipped = (first - 1) % hosts.len();
         hosts.rotate_left(skipped);
         format!("{}://guest:guest@{}/{}{options}", self.scheme, hosts.join(","), self.name)
+    }
+
+    /// Returns the broker's list of consumers. All nodes must be up.
+    pub(crate) async fn consumers(&self) -> String {
+        let call = format!(
+            "[io:format(\"~s ~s ~w ~w~n\", [element(4, proplists:get_value(queue_name, It)), node(Pid), Pid, \
+             rpc:call(node(Pid), erlang, is_process_alive, [Pid])]) \
+             || It <- rabbit_amqqueue:consumers_all(<<\"{}\">>), Pid <- [proplists:get_value(channel_pid, It)]], ok.",
+            self.name
+        );
+        brokers(&["ctl", "eval", &call]).await
     }
 
     pub(crate) async fn delete(self) {

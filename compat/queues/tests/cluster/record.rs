@@ -96,6 +96,7 @@ pub(crate) enum Fact {
     Left(Id, Instance),
     Starting(Instance),
     StartFailed(Instance, String),
+    Stopping(Instance),
     Ready(Instance, bool),
     Disconnected(Instance),
     /// Only for readers of the record.
@@ -122,6 +123,10 @@ impl Recorder {
         facts.push((Env::system().now() - self.start, fact));
     }
 
+    pub(crate) fn has(&self, matches: impl Fn(&Fact) -> bool) -> bool {
+        self.facts.lock().unwrap().iter().any(|(_, fact)| matches(fact))
+    }
+
     pub(crate) fn facts(&self) -> Vec<(Duration, Fact)> {
         self.facts.lock().unwrap().clone()
     }
@@ -131,7 +136,7 @@ impl Recorder {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Outage {
     pub(crate) begin: Duration,
-    /// When the broker and the clients could know of it. Time before that does not count towards the limits.
+    /// When the broker and the clients could know of it, or a drain was complete. Time before that does not count towards the limits.
     pub(crate) detected: Duration,
     /// When the node was certainly gone.
     pub(crate) complete: Duration,
@@ -147,6 +152,10 @@ pub(crate) fn save(name: &str, outages: &[Outage], record: &Record) {
     for (time, fact) in record {
         writeln!(text, "{:.2} {fact:?}", time.as_secs_f64()).unwrap();
     }
+    save_text(name, &text);
+}
+
+pub(crate) fn save_text(name: &str, text: &str) {
     fs::create_dir_all(FOLDER).unwrap();
     fs::write(format!("{FOLDER}/cluster-{name}.txt"), text).unwrap();
 }

@@ -11,7 +11,7 @@ use crate::{
     client::Pace,
     deployment::Deployment,
     nodes::{DEFAULT_TICK_SECONDS, HEARTBEAT_SECONDS, VirtualHost, brokers, set_tick_seconds},
-    record::{Fact, Outage, save},
+    record::{Fact, Outage, save, save_text},
 };
 
 /// For everything that has no limit of its own.
@@ -64,17 +64,18 @@ struct Run {
 impl Scenario {
     /// Returns a report for each protocol.
     pub(crate) async fn run(self, settings: &Settings) -> Vec<Report> {
-        let limits = match self.fault {
-            _ if !settings.is_timed => Limits::UNTIMED,
-            Fault::Drain => Limits::DRAIN,
-            _ => Limits::OUTAGE,
+        let (limits, pace) = match self.fault {
+            _ if !settings.is_timed => (Limits::UNTIMED, Pace::LIGHT),
+            Fault::Drain => (Limits::DRAIN, Pace::HALF),
+            Fault::Kill => (Limits::OUTAGE, Pace::FULL),
+            Fault::Freeze | Fault::Partition => (Limits::SILENCE, Pace::FULL),
         };
         // An outage ends when all have recovered, or when the limits have clearly passed.
         let patience = PATIENCE.min(limits.without_work.saturating_mul(2));
         if self.fault.is_silent() {
             set_tick_seconds(settings.tick_seconds).await;
         }
-        let mut run = Run::start(self.nodes[0], settings).await;
+        let mut run = Run::start(self.nodes[0], pace, settings).await;
         let unrecovered = run.recover(run.now(), PATIENCE).await;
         assert!(unrecovered.is_empty(), "no results before the first fault: {unrecovered:?}");
         if settings.plants_loss {
@@ -83,6 +84,13 @@ impl Scenario {
 
         let mut outages = Vec::new();
         for &node in self.nodes {
+            // Otherwise the last outage would measure how fast two cores reconnect five instances.
+            if !outages.is_empty() {
+                let stopping = join_all(run.deployments.iter().map(Deployment::stop_last_instance));
+                timeout(PATIENCE, stopping).await.expect("the instance stops");
+                sleep(AFTERMATH).await;
+                run.recover(run.now(), patience).await;
+            }
             outages.push(run.outage(self.fault, node, patience).await);
             sleep(AFTERMATH).await;
             run.recover(run.now(), patience).await;
@@ -91,7 +99,16 @@ impl Scenario {
         let planted = usize::from(settings.plants_loss);
         let records =
             join_all(run.deployments.iter().map(|each| each.settle(planted, PATIENCE))).await;
-        let reports = records.iter().map(|record| check(record, &outages, end, limits)).collect();
+        let reports: Vec<_> =
+            records.iter().map(|record| check(record, &outages, end, limits)).collect();
+        for (host, report) in run.hosts.iter().zip(&reports) {
+            if !report.violations.is_empty() {
+                save_text(
+                    &format!("{}-{}-consumers", self.name, host.scheme),
+                    &host.consumers().await,
+                );
+            }
+        }
         run.finish(self.name, &outages, &records).await;
         if self.fault.is_silent() {
             set_tick_seconds(DEFAULT_TICK_SECONDS).await;
@@ -108,7 +125,7 @@ impl Fault {
 }
 
 impl Run {
-    async fn start(node: usize, settings: &Settings) -> Self {
+    async fn start(node: usize, pace: Pace, settings: &Settings) -> Self {
         let start = Env::system().now();
         let options = if settings.is_timed {
             format!("?heartbeat={HEARTBEAT_SECONDS}")
@@ -117,7 +134,6 @@ impl Run {
         };
         let hosts = join_all(settings.schemes.iter().map(|each| VirtualHost::create(each))).await;
         let urls = |host: &VirtualHost| [0, 1, 2].map(|next| host.url(node + next, &options));
-        let pace = if settings.is_timed { Pace::FULL } else { Pace::LIGHT };
         let deployments =
             join_all(hosts.iter().map(|host| Deployment::start(start, urls(host), pace)));
         let deployments = timeout(PATIENCE, deployments).await.expect("the instances start");
@@ -141,10 +157,13 @@ impl Run {
             timeout(PATIENCE, holding).await.expect("instance 0 is the active consumer");
         }
         let (which, begin) = (&*format!("--node={node}"), self.now());
+        let mut detected = begin;
         match fault {
             Fault::Kill => self.command(&["kill", which]).await,
             Fault::Drain => {
+                // It returns when the queues have new leaders. After split votes, that takes the broker up to 10 seconds.
                 self.command(&["drain", which]).await;
+                detected = self.now();
                 self.command(&["stop", which]).await;
             }
             Fault::Freeze => self.command(&["freeze", which, "--until-detected"]).await,
@@ -152,9 +171,9 @@ impl Run {
         }
         let complete = self.now();
         // The heartbeat of the clients is shorter than that of the nodes.
-        let detected = if fault.is_silent() { complete } else { begin };
+        let detected = if fault.is_silent() { complete } else { detected };
         for (deployment, host) in self.deployments.iter_mut().zip(&self.hosts) {
-            deployment.add_instance(&host.url(node, &self.options));
+            deployment.add_instance(host.url(node, &self.options));
         }
         self.recover(complete, patience).await;
         let end = self.now();
@@ -176,7 +195,8 @@ impl Run {
             let of =
                 |each: &Deployment| History::new(&each.recorder.facts()).unrecovered(from, now);
             let unrecovered: Vec<_> = self.deployments.iter().flat_map(of).collect();
-            if unrecovered.is_empty() || now > deadline {
+            let is_hopeless = || self.deployments.iter().any(Deployment::has_failed_to_start);
+            if unrecovered.is_empty() || now > deadline || is_hopeless() {
                 return unrecovered;
             }
         }

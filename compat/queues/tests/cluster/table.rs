@@ -1,6 +1,6 @@
-//! Prints reports as Markdown tables.
+//! Formats reports as Markdown tables.
 
-use std::time::Duration;
+use std::{cell::RefCell, time::Duration};
 
 use crate::{
     checker::{InstanceRow, PatternRow, Report},
@@ -14,11 +14,12 @@ fn seconds(time: Duration) -> String {
     format!("{:.1}", time.as_secs_f64())
 }
 
-/// Prints the seconds without a result for each pattern, then the times of the instances, then the totals.
-pub(crate) fn print(columns: &[Column], schemes: &[String]) {
+/// Lists the seconds without a result for each pattern, then the times of the instances, then the totals.
+pub(crate) fn format(columns: &[Column], schemes: &[String]) -> String {
+    let lines = RefCell::new(Vec::new());
     let line = |name: &str, cells: Vec<String>| {
         let cells: Vec<_> = cells.iter().map(|cell| format!("{cell:>15}")).collect();
-        println!("| {name:<28} | {} |", cells.join(" | "));
+        lines.borrow_mut().push(format!("| {name:<28} | {} |\n", cells.join(" | ")));
     };
     let row = |name: &str, cell: &dyn Fn(&Report) -> String| {
         let cells =
@@ -32,7 +33,6 @@ pub(crate) fn print(columns: &[Column], schemes: &[String]) {
         row(name, &|report| report.patterns.values().map(count).sum::<usize>().to_string());
     };
 
-    println!();
     line(&schemes.join(" / "), columns.iter().map(|(name, _)| (*name).to_owned()).collect());
     line("---", vec!["---:".to_owned(); columns.len()]);
     for pattern in Pattern::ALL {
@@ -50,4 +50,5 @@ pub(crate) fn print(columns: &[Column], schemes: &[String]) {
     total("lost", |row| row.lost);
     total("reordered", |row| row.reordered);
     total("key in two handlers", |row| row.overlapping);
+    lines.take().concat()
 }

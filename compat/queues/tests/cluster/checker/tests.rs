@@ -194,3 +194,32 @@ fn fails_if_a_new_instance_never_works() {
     assert_eq!(report.instances[&2].without_work, at(40));
     assert!(report.violations.iter().any(|each| each.starts_with("readiness of instance 2")));
 }
+
+#[test]
+fn a_stopped_instance_needs_work_only_until_it_stops() {
+    for (stop, is_violated) in [(20, false), (40, true)] {
+        let mut facts = flawless();
+        facts.retain(|(time, fact)| *time <= at(20) || !matches!(fact, Fact::Handled(_, 1)));
+        let takeovers = flawless().into_iter().filter_map(|(time, fact)| match fact {
+            Fact::Handled(id, 1) if time > at(20) && !id.pattern.is_broadcast() => {
+                Some((time, Fact::Handled(id, 0)))
+            }
+            _ => None,
+        });
+        facts.extend(takeovers.chain([(at(stop), Fact::Stopping(1))]));
+        let violations = judge(facts, KILL, Limits::OUTAGE).violations;
+        assert_eq!(!violations.is_empty(), is_violated, "{violations:?}");
+    }
+}
+
+#[test]
+fn only_settings_may_pause_longer_after_a_silent_failure() {
+    for (pattern, before, is_violated) in [
+        (Pattern::Configuration, 30, false),
+        (Pattern::Configuration, 35, true),
+        (Pattern::Calls, 30, true),
+    ] {
+        let violations = judge(failing(pattern, 10, before), KILL, Limits::SILENCE).violations;
+        assert_eq!(!violations.is_empty(), is_violated, "{violations:?}");
+    }
+}
