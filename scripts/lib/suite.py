@@ -22,6 +22,9 @@ from typing import NamedTuple
 
 TIMED = Path(__file__).resolve().with_name("timed")
 RECORD = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "test-times.tsv"
+# What failed commands printed. The summary repeats it, because the end of a long log is what is kept.
+DETAILS = RECORD.with_name("test-failures.txt")
+MAX_DETAILS = 60
 
 # Not anchored, because other threads of the executable can print in front of it.
 RESULT = re.compile(r"test (\S.*?) \.\.\. (ok|FAILED|ignored|not applicable)(?: <([\d.]+)s>)?")
@@ -96,6 +99,10 @@ def run(command: list[str], name: str, folder: Path | None = None) -> set[str]:
         record(result)
     if failed:
         print("\n".join(details))
+        # Without tables, which are long and say less than the lines around them.
+        essence = [line for line in details if line.strip() and not line.startswith("|")]
+        with DETAILS.open("a") as file:
+            file.writelines(f"{line}\n" for line in essence[-MAX_DETAILS:])
     outcome = "FAILED" if failed else "ok"
     print(f"{outcome}: {name}, {len(results)} tests, {time.monotonic() - start:.0f} s", flush=True)
     return {result.test for result in results}
@@ -141,8 +148,8 @@ def run_rest(messages: Path, without: list[str], rounds: int) -> None:
     done = {(each.executable, each.test) for each in recorded() if each.outcome != "ignored"}
     # Disruptive tests have their own broker, so they run beside the others. RabbitMQ 4.0 has none.
     # Some of them stop nodes of the cluster, so its other tests must be in the same lane.
-    # So are the rounds of faults, which mostly wait and would take another hour by themselves.
-    lanes: dict[str, list[Job]] = {"shared": [], "spare": []}
+    # The other rounds of faults mostly wait, and would add half an hour to either lane.
+    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "rounds": []}
     for executable in executables(messages):
         tests = executable.tests()
         selected: dict[tuple[str, int], set[str]] = {}
@@ -152,12 +159,11 @@ def run_rest(messages: Path, without: list[str], rounds: int) -> None:
             rule = next((rule for rule in without if set(rule.split("+")) <= tagged), None)
             if rule:
                 record(Result(0, f"tagged {rule}", executable.name, test))
-            elif rounds > 1 and test.startswith(REPEATED):
-                selected.setdefault(("spare", rounds), set()).add(test)
-            else:
-                is_apart = {"disruptive", "rabbitmq_4_3"} <= tagged or "cluster" in tagged
-                lane = "spare" if is_apart else "shared"
-                selected.setdefault((lane, 1), set()).add(test)
+                continue
+            times = rounds if test.startswith(REPEATED) else 1
+            is_apart = {"disruptive", "rabbitmq_4_3"} <= tagged or "cluster" in tagged
+            lane = "spare" if is_apart else "rounds" if times > 1 else "shared"
+            selected.setdefault((lane, times), set()).add(test)
         for (lane, times), names in selected.items():
             lanes[lane].append(Job(executable, names, set(tests) - names, times))
     with ThreadPoolExecutor() as threads:
@@ -177,6 +183,7 @@ def summarize() -> int:
         print(f"{result.seconds:6.1f} s  {result.executable}  {result.test}")
     # A test that is still ignored runs in no tier.
     failures = [result for result in results if result.outcome in ("FAILED", "ignored")]
+    print(DETAILS.read_text(), end="")
     for result in failures:
         print(f"{result.outcome}: {result.executable}  {result.test}")
     skipped = Counter(result.outcome for result in results if result not in failures)
@@ -202,6 +209,7 @@ def main() -> int:
     if arguments.step == "begin":
         RECORD.parent.mkdir(parents=True, exist_ok=True)
         RECORD.write_text("")
+        DETAILS.write_text("")
     elif arguments.step == "run":
         run_cargo(arguments.command)
     elif arguments.step == "rest":

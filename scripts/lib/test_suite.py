@@ -25,6 +25,11 @@ PASSES = 'echo "test $test ... ok <0.5s>"'
 
 def run(report, code=0, without=(), rounds=1, old="old"):
     """Returns the exit code and the last line of the summary."""
+    process = summary(report, code, without, rounds, old)
+    return process.returncode, process.stdout.splitlines()[-1]
+
+
+def summary(report, code=0, without=(), rounds=1, old="old"):
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "deps", "tests")
         path.parent.mkdir()
@@ -37,7 +42,7 @@ def run(report, code=0, without=(), rounds=1, old="old"):
         for step in (["begin"], rest, ["summary"]):
             command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, SUITE, *step]
             process = subprocess.run(command, capture_output=True, text=True, check=False)
-        return process.returncode, process.stdout.splitlines()[-1]
+        return process
 
 
 class Summary(unittest.TestCase):
@@ -51,6 +56,11 @@ class Summary(unittest.TestCase):
         for outcome in ("FAILED", "ignored"):
             report = PASSES.replace("ok", outcome)
             self.assertEqual(run(report), (1, "0 passed, 3 failed, 0 skipped"))
+
+    def test_repeats_the_output_of_failures(self):
+        report = f"{{ echo the cause; {PASSES}; }}"
+        self.assertNotIn("the cause", summary(report).stdout)
+        self.assertIn("the cause", summary(report.replace("ok", "FAILED")).stdout)
 
     def test_fails_if_the_executable_fails_after_its_tests(self):
         self.assertEqual(run(PASSES, code=1), (1, "3 passed, 1 failed, 0 skipped"))
