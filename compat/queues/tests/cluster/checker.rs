@@ -36,9 +36,12 @@ impl Limits {
     };
 
     /// Each request that reaches for a silent node can take the 7 seconds of Erlang's attempt to connect. Publishing a setting
-    /// needs several requests in a row.
-    pub(crate) const SILENCE: Self =
-        Self { extra_for_settings: Duration::from_secs(7), ..Self::OUTAGE };
+    /// needs several requests in a row, and starting an instance needs dozens.
+    pub(crate) const SILENCE: Self = Self {
+        without_work: Duration::from_secs(30),
+        extra_for_settings: Duration::from_secs(7),
+        ..Self::OUTAGE
+    };
 
     pub(crate) const DRAIN: Self =
         Self { without_result: Duration::from_secs(5), sagas_may_fail: false, ..Self::OUTAGE };
