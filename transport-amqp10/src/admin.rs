@@ -203,11 +203,14 @@ impl Administration for Amqp10Connection {
         ]);
         let path = path(call, "queues", &queue.name)?;
         let turn = self.management_turn(call, QueueRequest::Declare, &queue.name).await?;
+        let before = self.exclusive_queues().count();
         let sent = self.send(Request { call, method: "PUT", path, body: Some(body) }, turn).await;
         // After an unknown outcome, a lookup must not report this connection's own queue as locked.
         let may_exist = sent.as_ref().err().is_none_or(|it| it.kind() == ErrorKind::Unavailable);
         if queue.exclusive && may_exist {
             self.exclusive_queues().insert(&queue.name);
+        } else if queue.exclusive && sent.as_ref().is_err_and(|it| it.kind() == ErrorKind::Locked) {
+            self.exclusive_queues().remove(&queue.name, before);
         }
         sent.map(drop)
     }

@@ -85,12 +85,12 @@ async fn survives_connection_losses_of_both(world: &World) {
 async fn unanswered_offer_survives_a_connection_loss(world: &World) {
     let (sending, mut offers) = (world.connect().await, Peer::offers(world).await);
     let sender = sender_builder(&sending.transport).accept_timeout(2 * TIMEOUT);
-    let sender = sender.connect().await.unwrap();
+    let sender = sender.idle_timeout(IDLE_TIMEOUT).connect().await.unwrap();
     let source = Cursor::new(payload(CHUNK, 1));
     let mut transfer = sender.start(SERVICE, Outgoing::seekable(source)).unwrap();
     offers.drop_next().await;
-    // An offer without a confirm would be repeated anyway.
-    sleep(SECOND / 2).await;
+    // The idle timeout does not apply yet.
+    sleep(IDLE_TIMEOUT + SECOND).await;
     sending.cut().await;
     let refusal = json!({ "code": "NO", "class": "REJECTED", "message": "no", "again": false });
     offers.accept().await.send("stream.fail", refusal).await;

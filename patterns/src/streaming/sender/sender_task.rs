@@ -213,16 +213,15 @@ impl SenderTask {
         self.send(queue, message, sent).await
     }
 
-    /// May wait for the connection until the idle timeout.
+    /// May wait for the connection until the [deadline](Self::deadline).
     async fn send(
         &mut self,
         queue: String,
         message: Message,
         sent: Sent,
     ) -> Result<(), StreamError> {
-        let after = self.plan.idle_timeout;
         let envelope = Envelope::new(Address::queue(queue), message);
-        match timeout_at(self.idle_until(), self.publisher.send(envelope)).await {
+        match timeout_at(self.deadline(), self.publisher.send(envelope)).await {
             Ok(Ok(confirm)) => {
                 self.verdicts.push(confirm.map(move |verdict| (sent, verdict)).boxed());
                 Ok(())
@@ -231,12 +230,25 @@ impl SenderTask {
                 self.handle_verdict(&sent, Verdict::Unroutable)
             }
             Ok(Err(error)) => Err(error.into()),
-            Err(_late) => Err(StreamError::IdleTimeout { after }),
+            Err(_late) => Err(self.timed_out()),
         }
     }
 
-    fn idle_until(&self) -> Instant {
-        self.last_received.max(self.unserved_since) + self.plan.idle_timeout
+    /// Returns when the transfer fails unless a frame arrives.
+    fn deadline(&self) -> Instant {
+        match (&self.session, self.sessions) {
+            (Some(_), _) => self.last_received + self.plan.idle_timeout,
+            (None, 0) => self.unserved_since + self.plan.accept_timeout,
+            (None, _) => self.unserved_since + self.plan.idle_timeout,
+        }
+    }
+
+    fn timed_out(&self) -> StreamError {
+        if self.session.is_some() {
+            return StreamError::IdleTimeout { after: self.plan.idle_timeout };
+        }
+        let waited = self.env.now() - self.unserved_since;
+        self.unavailable(format!("no receiver accepted it within {waited:?}"))
     }
 
     fn handle_verdict(&mut self, sent: &Sent, verdict: Verdict) -> Result<(), StreamError> {
@@ -418,37 +430,18 @@ impl SenderTask {
 
     fn next_tick(&self) -> Instant {
         let offer_at = self.standby_at.map_or(self.offer_at, |at| at.min(self.offer_at));
-        match &self.session {
-            None => offer_at.min(self.seek_until()),
-            Some(_) => (self.last_sent + KEEPALIVE)
-                .min(offer_at)
-                .min(self.last_received + self.plan.idle_timeout),
-        }
-    }
-
-    /// Returns when the transfer fails without a receiver.
-    fn seek_until(&self) -> Instant {
-        let timeout = match self.sessions {
-            0 => self.plan.accept_timeout,
-            _ => self.plan.idle_timeout,
-        };
-        self.unserved_since + timeout
+        let tick = offer_at.min(self.deadline());
+        if self.session.is_some() { tick.min(self.last_sent + KEEPALIVE) } else { tick }
     }
 
     async fn tick(&mut self) -> Result<(), StreamError> {
         let now = self.env.now();
-        if self.session.is_none() {
-            if now >= self.seek_until() {
-                let reason =
-                    format!("no receiver accepted it within {:?}", now - self.unserved_since);
-                return Err(self.unavailable(reason));
-            }
-        } else if now >= self.last_received + self.plan.idle_timeout {
-            return Err(StreamError::IdleTimeout { after: self.plan.idle_timeout });
+        if now >= self.deadline() {
+            return Err(self.timed_out());
         }
         if now >= self.offer_at {
             let ttl = match self.sessions {
-                0 => (self.seek_until() - now).max(Duration::from_millis(1)),
+                0 => (self.deadline() - now).max(Duration::from_millis(1)),
                 _ => SILENCE,
             };
             self.offer(ttl).await?;
@@ -475,9 +468,10 @@ impl SenderTask {
 
     /// The offer expires after `ttl`, which includes the wait for the reply queue.
     async fn offer(&mut self, ttl: Duration) -> Result<(), StreamError> {
-        let (begin, after) = (self.env.now(), self.plan.idle_timeout);
-        let available = timeout_at(self.idle_until(), self.plan.replies.available());
-        available.await.map_err(|_late| StreamError::IdleTimeout { after })?;
+        let begin = self.env.now();
+        if timeout_at(self.deadline(), self.plan.replies.available()).await.is_err() {
+            return Err(self.timed_out());
+        }
         let now = self.env.now();
         let ttl = ttl.saturating_sub(now - begin).max(Duration::from_millis(1));
         let message = self.offer_message(ttl)?;
