@@ -65,6 +65,7 @@ pub(crate) async fn leave_minority(client: &Client, connection: &Arc<dyn Connect
             answer = probe(&**connection, client.env(), heartbeat.saturating_add(MAX_SUSPICION)) => answer,
             () = fall_behind(client, &**connection, heartbeat / 2) => {
                 status.set_cause("the node is cut off from the majority of its cluster");
+                connection.abandon();
                 status.end();
                 break;
             }

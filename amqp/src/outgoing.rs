@@ -38,6 +38,7 @@ struct State {
     bytes: BytesMut,
     waiting: Vec<Waker>,
     is_closed: bool,
+    is_aborted: bool,
     failure: Option<io::ErrorKind>,
     /// Nothing is written any more, so writers must not wait.
     is_ended: bool,
@@ -99,13 +100,19 @@ impl OutgoingBytes {
         self.closed.notify_one();
     }
 
+    /// Closes the socket without writing the remaining bytes, or any that are appended later.
+    pub fn abort(&self) {
+        self.state().is_aborted = true;
+        self.close();
+    }
+
     /// Waits for bytes to write; `None` if the buffer is closed. Cancellation safe.
     async fn take(&self) -> Option<BytesMut> {
         let idle_since = Env::system().now();
         loop {
             {
                 let mut state = self.state();
-                if !state.bytes.is_empty() {
+                if !state.bytes.is_empty() && !state.is_aborted {
                     state.waiting.drain(..).for_each(Waker::wake);
                     return Some(state.bytes.split());
                 }
@@ -165,9 +172,28 @@ async fn write_until_closed(
 mod tests {
     use std::future::poll_fn;
 
-    use tokio::io::{duplex, split};
+    use tokio::io::{AsyncReadExt, duplex, split};
 
     use super::*;
+
+    #[tokio::test]
+    async fn closing_writes_the_remaining_bytes_and_aborting_does_not() {
+        for (aborts, expected) in [(false, &b"ab"[..]), (true, b"")] {
+            let (socket, mut other) = duplex(8);
+            let socket: Box<dyn Stream> = Box::new(socket);
+            let outgoing = OutgoingBytes::start(split(socket).1);
+            outgoing.append(|buffer| buffer.extend_from_slice(b"a"));
+            if aborts {
+                outgoing.abort()
+            } else {
+                outgoing.close()
+            }
+            outgoing.append(|buffer| buffer.extend_from_slice(b"b"));
+            let mut received = Vec::new();
+            other.read_to_end(&mut received).await.unwrap();
+            assert_eq!(received, expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn writers_do_not_wait_for_a_closed_connection() {

@@ -59,6 +59,7 @@ struct FakeConnection {
     status: ConnectionStatus,
     broker: Arc<Broker>,
     consumed: Mutex<Vec<String>>,
+    is_abandoned: AtomicBool,
 }
 
 impl FakeConnection {
@@ -99,6 +100,7 @@ impl Connector for FakeConnector {
             status: ConnectionStatus::new(epoch),
             broker: self.0.clone(),
             consumed: Mutex::default(),
+            is_abandoned: AtomicBool::new(false),
         });
         lock(&self.0.connections).push(connection.clone());
         Ok(connection)
@@ -215,6 +217,10 @@ impl Connection for FakeConnection {
 
     async fn close(&self) {
         self.status.end();
+    }
+
+    fn abandon(&self) {
+        self.is_abandoned.store(!self.status.is_lost(), Ordering::Relaxed);
     }
 }
 

@@ -426,4 +426,11 @@ impl Connection for Amqp091Connection {
     async fn close(&self) {
         self.closed.get_or_init(|| self.close_both()).await;
     }
+
+    fn abandon(&self) {
+        let wires = [&self.consuming.wire, &self.publishing.wire];
+        // Both first, because the end of one wakes the consumers.
+        wires.iter().for_each(|wire| wire.outgoing().abort());
+        wires.iter().for_each(|wire| wire.close());
+    }
 }

@@ -71,6 +71,7 @@ async fn leaves_a_minority_before_the_cluster_gives_it_up() {
         sleep(Duration::from_secs(44)).await;
         assert_eq!(cluster.open_connections(), [(next, 2)]);
         assert_eq!(cluster.nodes[next].consumed(), ["q"]);
+        assert!(lock(&cluster.nodes[0].connections)[0].is_abandoned.load(Ordering::Relaxed));
         let lost = events.next().await;
         assert!(matches!(lost, Some(TransportEvent::Lost { cause }) if cause.contains("majority")));
     }
