@@ -37,11 +37,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Needs about one core, together with the brokers.
-    pub(crate) const FULL: Self = Self { period: Duration::from_millis(500), max_pending: 100 };
-
-    /// Leaves two cores enough time to move all connections within the limit of a drain.
-    pub(crate) const HALF: Self = Self { period: Duration::from_secs(1), ..Self::FULL };
+    /// Needs about one core, together with the brokers. Reconnecting and starting need the other one.
+    pub(crate) const FULL: Self = Self { period: Duration::from_secs(1), max_pending: 100 };
 
     /// For a machine that runs other tests too.
     pub(crate) const LIGHT: Self = Self { period: Duration::from_secs(3), max_pending: 3 };

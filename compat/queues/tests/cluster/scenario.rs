@@ -64,18 +64,18 @@ struct Run {
 impl Scenario {
     /// Returns a report for each protocol.
     pub(crate) async fn run(self, settings: &Settings) -> Vec<Report> {
-        let (limits, pace) = match self.fault {
-            _ if !settings.is_timed => (Limits::UNTIMED, Pace::LIGHT),
-            Fault::Drain => (Limits::DRAIN, Pace::HALF),
-            Fault::Kill => (Limits::OUTAGE, Pace::FULL),
-            Fault::Freeze | Fault::Partition => (Limits::SILENCE, Pace::FULL),
+        let limits = match self.fault {
+            _ if !settings.is_timed => Limits::UNTIMED,
+            Fault::Drain => Limits::DRAIN,
+            Fault::Kill => Limits::OUTAGE,
+            Fault::Freeze | Fault::Partition => Limits::SILENCE,
         };
         // An outage ends when all have recovered, or when the limits have clearly passed.
         let patience = PATIENCE.min(limits.without_work.saturating_mul(2));
         if self.fault.is_silent() {
             set_tick_seconds(settings.tick_seconds).await;
         }
-        let mut run = Run::start(self.nodes[0], pace, settings).await;
+        let mut run = Run::start(self.nodes[0], settings).await;
         let unrecovered = run.recover(run.now(), PATIENCE).await;
         assert!(unrecovered.is_empty(), "no results before the first fault: {unrecovered:?}");
         if settings.plants_loss {
@@ -125,7 +125,7 @@ impl Fault {
 }
 
 impl Run {
-    async fn start(node: usize, pace: Pace, settings: &Settings) -> Self {
+    async fn start(node: usize, settings: &Settings) -> Self {
         let start = Env::system().now();
         let options = if settings.is_timed {
             format!("?heartbeat={HEARTBEAT_SECONDS}")
@@ -134,6 +134,7 @@ impl Run {
         };
         let hosts = join_all(settings.schemes.iter().map(|each| VirtualHost::create(each))).await;
         let urls = |host: &VirtualHost| [0, 1, 2].map(|next| host.url(node + next, &options));
+        let pace = if settings.is_timed { Pace::FULL } else { Pace::LIGHT };
         let deployments =
             join_all(hosts.iter().map(|host| Deployment::start(start, urls(host), pace)));
         let deployments = timeout(PATIENCE, deployments).await.expect("the instances start");
