@@ -22,6 +22,8 @@ pub(crate) struct Limits {
     pub(crate) without_work: Duration,
     /// Is added to both for [`Pattern::Configuration`].
     pub(crate) extra_for_settings: Duration,
+    /// From accepting to handling, for each message after the last outage. Consumers that a node has kept would hold some.
+    pub(crate) delay_after_return: Duration,
     pub(crate) wrong_readiness: Duration,
     pub(crate) sagas_may_fail: bool,
 }
@@ -31,6 +33,7 @@ impl Limits {
         without_result: Duration::from_secs(15),
         without_work: Duration::from_secs(15),
         extra_for_settings: Duration::ZERO,
+        delay_after_return: Duration::MAX,
         wrong_readiness: Duration::from_secs(10),
         sagas_may_fail: true,
     };
@@ -40,6 +43,7 @@ impl Limits {
     pub(crate) const SILENCE: Self = Self {
         without_work: Duration::from_secs(30),
         extra_for_settings: Duration::from_secs(7),
+        delay_after_return: Duration::from_secs(25),
         ..Self::OUTAGE
     };
 
@@ -227,6 +231,14 @@ impl<'a> History<'a> {
         lost.map(|(id, _)| *id).collect()
     }
 
+    fn longest_delay(&self, pattern: Pattern, from: Duration) -> Duration {
+        let delays = self.messages(pattern).filter_map(|(_, message)| {
+            let accepted = message.accepted.filter(|accepted| *accepted >= from)?;
+            message.first_handled(None)?.checked_sub(accepted)
+        });
+        delays.max().unwrap_or_default()
+    }
+
     fn reordered(&self, pattern: Pattern) -> usize {
         let mut sequences = BTreeMap::<_, Vec<Id>>::new();
         for (_, fact) in self.record {
@@ -402,6 +414,11 @@ pub(crate) fn check(record: &Record, outages: &[Outage], end: Duration, limits: 
             row.without_work = row.without_work.max(gap);
             limit(format!("{lane}: no work"), gap, limits.without_work.saturating_add(extra));
         }
+    }
+    let returned = outages.last().map_or(end, |last| last.end);
+    for pattern in Pattern::ALL {
+        let delay = history.longest_delay(pattern, returned);
+        limit(format!("{pattern:?}: a message waited"), delay, limits.delay_after_return);
     }
     for (instance, row) in &instances {
         let wrong = limits.wrong_readiness;

@@ -223,3 +223,13 @@ fn only_settings_may_pause_longer_after_a_silent_failure() {
         assert_eq!(!violations.is_empty(), is_violated, "{violations:?}");
     }
 }
+
+#[test]
+fn fails_if_a_message_waits_long_after_the_return_of_a_silent_node() {
+    for (number, violations) in [(45, 0), (55, 1)] {
+        let held = id(Pattern::Tasks, number);
+        let mut facts = without_handling(|handled, _| handled == held);
+        facts.push((at(90), Fact::Handled(held, 0)));
+        assert_eq!(judge(facts, KILL, Limits::SILENCE).violations.len(), violations);
+    }
+}
