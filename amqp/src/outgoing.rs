@@ -184,9 +184,9 @@ mod tests {
             let outgoing = OutgoingBytes::start(split(socket).1);
             outgoing.append(|buffer| buffer.extend_from_slice(b"a"));
             if aborts {
-                outgoing.abort()
+                outgoing.abort();
             } else {
-                outgoing.close()
+                outgoing.close();
             }
             outgoing.append(|buffer| buffer.extend_from_slice(b"b"));
             let mut received = Vec::new();
