@@ -207,7 +207,7 @@ pub trait Connection: Administration {
     /// Closes the connection, within a time limit.
     async fn close(&self);
 
-    /// Stops sending frames, just before the connection is given up because its node has no majority.
+    /// Stops sending frames. The client calls this before it leaves a node without a majority.
     ///
     /// Cancelling a consumer there blocks its channel, which outlives the connection and receives messages again after the
     /// partition. The default does nothing, for connections that send nothing once they are lost.

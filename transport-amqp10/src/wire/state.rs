@@ -88,9 +88,9 @@ impl WireState {
         self.status.end();
     }
 
-    /// Whether the connection was given up, and must end without further frames.
+    /// Whether the connection is lost, so that no more frames may be sent.
     ///
-    /// On a node without a majority, detaching a consumer of a quorum queue blocks its session for minutes. The session
+    /// On a node without a majority, detaching a consumer of a quorum queue blocks its session. The session
     /// outlives the connection, and its other consumers keep taking messages.
     pub(super) fn is_abandoned(&self) -> bool {
         self.status.is_lost() && !self.is_closing.load(Ordering::Acquire)

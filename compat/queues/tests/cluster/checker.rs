@@ -109,7 +109,7 @@ impl Message {
 #[derive(Debug, Default)]
 struct Life {
     start: Duration,
-    /// When it was told to stop.
+    /// The start of its shutdown.
     stop: Option<Duration>,
     readiness: Vec<(Duration, bool)>,
     disconnections: Vec<Duration>,

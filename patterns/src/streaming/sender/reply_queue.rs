@@ -13,8 +13,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Watches the reply queue of a sender.
 ///
-/// A receiver drops an offer whose reply queue is missing. If that queue is on a dead node, the offer instead occupies the
-/// receiver until its idle timeout.
+/// Receivers drop an offer if its reply queue is missing. If the reply queue is on a dead node, they wait for the sender
+/// until their idle timeout.
 pub(super) struct ReplyQueue {
     transport: Arc<dyn Transport>,
     name: String,
