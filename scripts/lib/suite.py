@@ -133,9 +133,11 @@ class Job(NamedTuple):
     rounds: int
 
 
-def run_jobs(jobs: list[Job]) -> None:
+def run_jobs(jobs: list[Job], hidden: list[str]) -> None:
+    """Runs jobs one after the other, without the variables in `hidden`."""
     for executable, selected, others, rounds in jobs:
-        command = ["env", f"POSTRIDER_REPEAT={rounds}"] if rounds > 1 else []
+        command = ["env", *(f"--unset={variable}" for variable in hidden)]
+        command += [f"POSTRIDER_REPEAT={rounds}"] if rounds > 1 else []
         command += [str(TIMED), str(executable.path), "--include-ignored", "--exact"]
         # libtest-mimic accepts only one name to run, but any number to skip.
         command += [f"--skip={test}" for test in sorted(others)]
@@ -148,8 +150,8 @@ def run_rest(messages: Path, without: list[str], rounds: int) -> None:
     done = {(each.executable, each.test) for each in recorded() if each.outcome != "ignored"}
     # Disruptive tests have their own broker, so they run beside the others. RabbitMQ 4.0 has none.
     # Some of them stop nodes of the cluster, so its other tests must be in the same lane.
-    # The other rounds of faults mostly wait, and would add half an hour to either lane.
-    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "rounds": []}
+    # Within a round, the other faults run while the disruptive ones wait.
+    lanes: dict[str, list[Job]] = {"shared": [], "spare": []}
     for executable in executables(messages):
         tests = executable.tests()
         selected: dict[tuple[str, int], set[str]] = {}
@@ -162,12 +164,15 @@ def run_rest(messages: Path, without: list[str], rounds: int) -> None:
                 continue
             times = rounds if test.startswith(REPEATED) else 1
             is_apart = {"disruptive", "rabbitmq_4_3"} <= tagged or "cluster" in tagged
-            lane = "spare" if is_apart else "rounds" if times > 1 else "shared"
+            lane = "spare" if is_apart or times > 1 else "shared"
             selected.setdefault((lane, times), set()).add(test)
         for (lane, times), names in selected.items():
             lanes[lane].append(Job(executable, names, set(tests) - names, times))
+    # Each round of the behaviour suite connects to all brokers that it knows, also to those without
+    # a selected test, and the shared lane stops RabbitMQ 4.0.
+    oldest = [name for name in os.environ if re.fullmatch(r"POSTRIDER_\w+_40", name)]
     with ThreadPoolExecutor() as threads:
-        list(threads.map(run_jobs, lanes.values()))
+        list(threads.map(run_jobs, [lanes["shared"], lanes["spare"]], [[], oldest]))
 
 
 def summarize() -> int:

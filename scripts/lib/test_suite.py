@@ -1,11 +1,13 @@
 """Tests that suite.py reports what has happened."""
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 SUITE = Path(__file__).resolve().with_name("suite.py")
 
@@ -75,6 +77,13 @@ class Summary(unittest.TestCase):
         fault = "rabbitmq-4.3::faults::restart"
         self.assertEqual(run(report, rounds=10, old=fault), (0, "3 passed, 0 failed, 0 skipped"))
         self.assertEqual(run(report, old=fault), (1, "2 passed, 1 failed, 0 skipped"))
+
+    @mock.patch.dict(os.environ, POSTRIDER_AMQP_URL_40="amqp://old")
+    def test_hides_the_broker_that_another_lane_stops(self):
+        fault = "rabbitmq-4.3::faults::restart"
+        report = f"[[ $test == *faults* && -v POSTRIDER_AMQP_URL_40 ]] || {PASSES}"
+        report = f"[[ $test != *faults* && ! -v POSTRIDER_AMQP_URL_40 ]] || {report}"
+        self.assertEqual(run(report, rounds=10, old=fault), (0, "3 passed, 0 failed, 0 skipped"))
 
 
 if __name__ == "__main__":
