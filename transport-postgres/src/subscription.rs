@@ -80,6 +80,8 @@ struct Progress {
     claim_at: Option<Instant>,
     timeout_at: Option<Instant>,
     leaving_some_since: Option<Instant>,
+    /// Whether it has returned messages that still wait for other consumers.
+    has_returned: bool,
     has_failed: bool,
     has_reported_cancel: bool,
 }
@@ -321,13 +323,17 @@ impl Subscription {
     ) -> Result<Option<End>, Failure> {
         let now = self.session.env.now();
         let shares = progress.leaving_some_since.is_none_or(|since| now < since + PATIENCE);
-        let rows = self.take(request, shares).await?;
+        let has_returned = progress.has_returned
+            || request.returned.iter().any(|(_, it)| !matches!(it, Settlement::Reject { .. }));
+        let rows = self.take(request, shares, has_returned).await?;
         if let Some((outlook, claimed)) = rows.split_last() {
             let now = self.session.env.now();
             self.buffer(claimed, now);
             let more_in = outlook.get::<_, Option<i64>>("more_in");
             progress.claim_at = more_in.map(|ms| now + Duration::from_millis(ms.unsigned_abs()));
-            if outlook.get("leaves_some") {
+            let leaves_some = outlook.get("leaves_some");
+            progress.has_returned = has_returned && leaves_some && claimed.is_empty();
+            if leaves_some {
                 progress.claim_at = Some(now + LOOK_AGAIN);
                 let since = progress.leaving_some_since.filter(|_| claimed.is_empty());
                 progress.leaving_some_since = since.or(Some(now));
@@ -359,7 +365,12 @@ impl Subscription {
         Ok(None)
     }
 
-    async fn take(&self, request: &Request, shares: bool) -> Result<Vec<Row>, Failure> {
+    async fn take(
+        &self,
+        request: &Request,
+        shares: bool,
+        has_returned: bool,
+    ) -> Result<Vec<Row>, Failure> {
         let (mut returned, mut delays, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
         for (id, settlement) in &request.returned {
             let (delay, reason) = match settlement {
@@ -371,7 +382,7 @@ impl Subscription {
             delays.push(delay);
             reasons.push(reason);
         }
-        let values: [&dyn Value; 10] = [
+        let values: [&dyn Value; 11] = [
             &self.session.id,
             &self.id,
             &request.acknowledged,
@@ -382,8 +393,10 @@ impl Subscription {
             &(request.wanted as i32),
             &request.is_cancelled,
             &shares,
+            &has_returned,
         ];
-        let sql = "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+        let sql =
+            "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
         self.session.query(Lane::Consuming, sql, &values).await
     }
 

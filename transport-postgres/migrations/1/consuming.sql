@@ -62,7 +62,7 @@ begin
 end $$;
 
 -- How many messages a consumer may claim, so that those with room hold about equally many of a short queue.
--- One that has just returned messages comes last, or it would keep getting what it cannot handle.
+-- One that has returned messages comes last, or it would keep getting what it cannot handle.
 create function postrider_broker.share_of(
     c postrider_broker.consumers, wanted int, has_returned boolean, out share int, out leaves_some boolean
 ) language plpgsql stable as $$
@@ -90,12 +90,13 @@ begin
 end $$;
 
 -- Settles messages and claims up to `wanted` others, whose order is `claimed`. Each of `returned` is rejected if it has a
--- reason, else retried if it has a delay, else released. `kept` is the number that the consumer holds after that.
+-- reason, else retried if it has a delay, else released. `kept` is the number that the consumer holds after that. If it
+-- `shares`, it leaves a part of a short queue to other consumers; if it also `has_returned`, all that they have room for.
 --
 -- The last row has no ID. It says in how many milliseconds more can be claimed, and whether some were left to others.
 create function postrider_broker.take(
     session_id bigint, consumer_id bigint, acknowledged bigint[], returned bigint[], delays bigint[], reasons text[],
-    kept int, wanted int, is_cancelled boolean, shares boolean
+    kept int, wanted int, is_cancelled boolean, shares boolean, has_returned boolean
 ) returns table (
     id bigint, attempts bigint, failures bigint, first_failed bigint, ttl bigint, priority smallint,
     exchange text, key text, properties text, headers text, body bytea, claimed bigint, more_in bigint, leaves_some boolean
@@ -161,8 +162,7 @@ begin
         end if;
     elsif shares and wanted > 0 then
         select * into wanted, leaves_some from postrider_broker.share_of(
-            row(c.id, c.session, c.queue, c.name, c.exclusive, c.prefetch, kept, c.cancelled), wanted,
-            array_position(reasons, null) is not null
+            row(c.id, c.session, c.queue, c.name, c.exclusive, c.prefetch, kept, c.cancelled), wanted, has_returned
         );
     end if;
     if wanted > 0 then

@@ -31,7 +31,7 @@ async fn fill(database: &Database, count: i64, holder: i64, expires: &str, bytes
 }
 
 const TAKE: &str =
-    "select postrider_broker.take(7, id, '{}', '{}', '{}', '{}', 0, 10, false, false)
+    "select postrider_broker.take(7, id, '{}', '{}', '{}', '{}', 0, 10, false, false, false)
     from postrider_broker.consumers";
 
 async fn rows_read_by_a_claim(database: &Database) -> i64 {

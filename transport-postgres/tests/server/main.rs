@@ -7,6 +7,7 @@ mod limits;
 mod messages;
 mod processes;
 mod recovery;
+mod sharing;
 mod sql;
 mod support;
 mod tables;
