@@ -150,7 +150,7 @@ def run_rest(messages: Path, without: list[str], rounds: int) -> None:
     done = {(each.executable, each.test) for each in recorded() if each.outcome != "ignored"}
     # Disruptive tests have their own broker, so they run beside the others. RabbitMQ 4.0 has none.
     # Some of them stop nodes of the cluster, so its other tests must be in the same lane.
-    # Within a round, the other faults run while the disruptive ones wait.
+    # Repeated faults also use that lane, because they run while the disruptive ones wait.
     lanes: dict[str, list[Job]] = {"shared": [], "spare": []}
     for executable in executables(messages):
         tests = executable.tests()

@@ -90,8 +90,8 @@ begin
 end $$;
 
 -- Settles messages and claims up to `wanted` others, whose order is `claimed`. Each of `returned` is rejected if it has a
--- reason, else retried if it has a delay, else released. `kept` is the number that the consumer holds after that. If it
--- `shares`, it leaves a part of a short queue to other consumers; if it also `has_returned`, all that they have room for.
+-- reason, else retried if it has a delay, else released. `kept` is the number that the consumer holds after that.
+-- With `shares`, `share_of` limits the claim, and gets `has_returned`.
 --
 -- The last row has no ID. It says in how many milliseconds more can be claimed, and whether some were left to others.
 create function postrider_broker.take(
