@@ -34,7 +34,7 @@ use crate::{
     message,
     profile::Profile,
     provisioned, publisher, replies, sasl,
-    sessions::{SessionSlot, Sessions},
+    sessions::{Role, SessionSlot, Sessions},
     uri::Uri,
     wire::{CreditEcho, Inbox, MAX_FRAME_BYTES, Wire, WireState},
 };
@@ -145,8 +145,8 @@ pub(crate) struct Amqp10Connection {
     state: Arc<WireState>,
     management: OnceLock<Management>,
     sessions: Sessions,
-    /// Sessions for links that the broker may refuse, because that can end the session.
-    probing_sessions: Sessions,
+    /// Held while a session is added, so that links that start together do not overfill their pool.
+    adding_session: Mutex<()>,
     consumers: TaskTracker,
     exclusive_queues: ExclusiveQueues,
     turns: Turns,
@@ -174,7 +174,7 @@ impl Amqp10Connection {
             state,
             management: OnceLock::new(),
             sessions: Sessions::default(),
-            probing_sessions: Sessions::default(),
+            adding_session: Mutex::default(),
             consumers: TaskTracker::new(),
             exclusive_queues: ExclusiveQueues::default(),
             turns: Turns::default(),
@@ -226,23 +226,18 @@ impl Amqp10Connection {
         self.state.inbox(link)
     }
 
-    pub(crate) async fn session_slot(&self, call: Call) -> Result<SessionSlot> {
-        self.slot_in(&self.sessions, call).await
-    }
-
-    /// Returns a separate slot for a link that the broker may refuse.
-    pub(crate) async fn probing_slot(&self, call: Call) -> Result<SessionSlot> {
-        self.slot_in(&self.probing_sessions, call).await
-    }
-
-    async fn slot_in(&self, sessions: &Sessions, call: Call) -> Result<SessionSlot> {
-        if let Some(slot) = sessions.available() {
+    pub(crate) async fn session_slot(&self, role: Role, call: Call) -> Result<SessionSlot> {
+        if let Some(slot) = self.sessions.available(role) {
+            return Ok(slot);
+        }
+        let _adding = self.wait_for(call, self.adding_session.lock()).await?;
+        if let Some(slot) = self.sessions.available(role) {
             return Ok(slot);
         }
         match self.begin(call).await {
-            Ok(session) => Ok(sessions.add(session)),
+            Ok(session) => Ok(self.sessions.add(role, session)),
             // The session limit of the broker is lower than expected.
-            Err(error) if !self.is_lost() => sessions.shared().ok_or(error),
+            Err(error) if !self.is_lost() => self.sessions.shared(role).ok_or(error),
             Err(error) => Err(error),
         }
     }
@@ -377,7 +372,6 @@ impl Connection for Amqp10Connection {
             self.state.begin_closing();
         }
         self.sessions.clear();
-        self.probing_sessions.clear();
         let _late = timeout(CONSUMERS_TIMEOUT, self.consumers_ended()).await;
         if was_lost {
             return;
@@ -396,78 +390,4 @@ impl Connection for Amqp10Connection {
 mod ended_link_tests;
 
 #[cfg(test)]
-mod tests {
-    use fe2o3_amqp_types::performatives::{Begin, Open};
-    use serde::Serialize;
-    use serde_amqp::{from_slice, to_vec};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
-
-    use super::*;
-
-    /// The size of a frame header, in bytes.
-    const HEADER: usize = 8;
-
-    /// A broker that ignores the first session; see [`BEGIN_TIMEOUT`].
-    struct IgnoringBroker(DuplexStream);
-
-    impl IgnoringBroker {
-        async fn write(&mut self, channel: u16, body: &impl Serialize) {
-            let body = to_vec(body).unwrap();
-            let size = u32::try_from(HEADER + body.len()).unwrap();
-            let [high, low] = channel.to_be_bytes();
-            let frame = [&size.to_be_bytes()[..], &[2, 0, high, low], &body].concat();
-            self.0.write_all(&frame).await.unwrap();
-        }
-
-        /// Returns the channel and the body of the next frame, without heartbeats.
-        async fn read(&mut self) -> (u16, Vec<u8>) {
-            loop {
-                let mut header = [0; HEADER];
-                self.0.read_exact(&mut header).await.unwrap();
-                let [a, b, c, d, _, _, high, low] = header;
-                let size = u32::from_be_bytes([a, b, c, d]) as usize;
-                let mut body = vec![0; size - HEADER];
-                self.0.read_exact(&mut body).await.unwrap();
-                if !body.is_empty() {
-                    return (u16::from_be_bytes([high, low]), body);
-                }
-            }
-        }
-
-        /// Returns the channels of both sessions, and itself to keep the connection open.
-        async fn serve(mut self) -> ([u16; 2], Self) {
-            let mut header = [0; HEADER];
-            self.0.read_exact(&mut header).await.unwrap();
-            self.0.write_all(&header).await.unwrap();
-            let (_, open) = self.read().await;
-            self.write(0, &from_slice::<Open>(&open).unwrap()).await;
-            let (ignored, _) = self.read().await;
-            let (channel, begin) = self.read().await;
-            let mut begin: Begin = from_slice(&begin).unwrap();
-            begin.remote_channel = Some(channel);
-            self.write(channel, &begin).await;
-            ([ignored, channel], self)
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn begins_another_session_if_the_first_is_ignored() {
-        let (here, there) = duplex(64 * 1024);
-        let broker = tokio::spawn(IgnoringBroker(there).serve());
-        let state = Arc::new(WireState::new(1));
-        state.end_session(0);
-        let wire = Wire::new(Box::new(here), state.clone());
-        let handle =
-            fe2o3_amqp::Connection::builder().container_id("client").open_with_stream(wire);
-        let handle = handle.await.unwrap();
-        let dialect = Dialect::of(&Profile::default(), &state).unwrap();
-        let env = Env::system();
-        let connection = Amqp10Connection::new(dialect, env.clone(), handle, state);
-        let begun = env.now();
-        let call = Call { operation: "test", deadline: env.deadline(10 * BEGIN_TIMEOUT) };
-        let _session = connection.begin(call).await.unwrap();
-        assert!(env.now() - begun < 2 * BEGIN_TIMEOUT);
-        let ([ignored, channel], _broker) = broker.await.unwrap();
-        assert_ne!(ignored, channel);
-    }
-}
+mod session_tests;

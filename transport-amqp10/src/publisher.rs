@@ -34,7 +34,7 @@ use crate::{
     consumer::OUTCOMES,
     error::{condition, detach_error, send_error, sender_error},
     message, provisioned,
-    sessions::SessionSlot,
+    sessions::{Role, SessionSlot},
 };
 
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -275,7 +275,7 @@ impl SenderLink {
         {
             provisioned::probe(connection, call, target).await?;
         }
-        let slot = connection.session_slot(call).await?;
+        let slot = connection.session_slot(Role::Publisher, call).await?;
         let source = Source::builder().outcomes(OUTCOMES.map(Symbol::from).to_vec()).build();
         let sender = Sender::builder()
             .name(format!("postrider {}", connection.env().new_id().simple()))

@@ -1,8 +1,12 @@
-//! Pool of sessions for the links of publishers and consumers.
+//! Pools of sessions for the links of publishers and consumers.
 //!
 //! An error of one link can end its whole session, so links share sessions only if there are many. RabbitMQ allows 64
 //! for each connection. Free sessions are reused, because a new one costs a round trip and may be ignored on the
 //! channel of an ended one.
+//!
+//! On a node without a majority, RabbitMQ blocks a session for about a minute when a link consumes from a quorum queue,
+//! leaves it, or first publishes to it. That session outlives its connection, and its consumers take messages again when
+//! the node returns. Each [`Role`] therefore has its own pool.
 
 use std::{
     fmt,
@@ -24,9 +28,6 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::error::broker_error;
-
-/// Above this, links share sessions.
-const MAX_UNSHARED: usize = 32;
 
 const MAX_WAITING: usize = 16;
 
@@ -122,8 +123,31 @@ async fn run(
     end.ended.cancel();
 }
 
+/// What a link does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Consumer,
+    /// Its queue is on the node of the connection, so it never waits for other nodes.
+    ExclusiveConsumer,
+    Publisher,
+    /// The broker may refuse it, which can end the session.
+    Probe,
+}
+
+impl Role {
+    /// Above this, links share sessions. Consumers and publishers leave 24 of 64 sessions to the management.
+    const fn max_unshared(self) -> usize {
+        match self {
+            Self::Consumer => 26,
+            Self::ExclusiveConsumer => 4,
+            Self::Publisher => 10,
+            Self::Probe => 32,
+        }
+    }
+}
+
 #[derive(Default)]
-pub(crate) struct Sessions(Mutex<Vec<Arc<Session>>>);
+pub(crate) struct Sessions(Mutex<Vec<(Role, Arc<Session>)>>);
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -132,31 +156,34 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<(Role, Arc<Session>)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns `None` if a session must be begun.
-    pub(crate) fn available(&self) -> Option<SessionSlot> {
+    pub(crate) fn available(&self, role: Role) -> Option<SessionSlot> {
         let mut sessions = self.lock();
-        sessions.retain(|session| session.is_usable());
-        let least = sessions.iter().min_by_key(|session| session.load())?;
-        let is_free = least.load() == (false, 0);
-        (is_free || sessions.len() >= MAX_UNSHARED).then(|| SessionSlot::take(least))
+        sessions.retain(|(_, session)| session.is_usable());
+        let pool = sessions.iter().filter(|(of, _)| *of == role).map(|(_, session)| session);
+        let is_full = pool.clone().count() >= role.max_unshared();
+        let least = pool.min_by_key(|session| session.load())?;
+        (is_full || least.load() == (false, 0)).then(|| SessionSlot::take(least))
     }
 
-    /// Returns a slot in the session with the fewest links.
-    pub(crate) fn shared(&self) -> Option<SessionSlot> {
+    /// Returns a slot in the session with the fewest links, in the pool of another role if its own is empty.
+    pub(crate) fn shared(&self, role: Role) -> Option<SessionSlot> {
         let mut sessions = self.lock();
-        sessions.retain(|session| session.is_usable());
-        let least = sessions.iter().min_by_key(|session| session.load())?;
+        sessions.retain(|(_, session)| session.is_usable());
+        let fitting =
+            sessions.iter().filter(|(of, _)| (*of == Role::Probe) == (role == Role::Probe));
+        let (_, least) = fitting.min_by_key(|(of, session)| (*of != role, session.load()))?;
         Some(SessionSlot::take(least))
     }
 
-    pub(crate) fn add(&self, handle: SessionHandle<()>) -> SessionSlot {
+    pub(crate) fn add(&self, role: Role, handle: SessionHandle<()>) -> SessionSlot {
         let session = Session::start(handle);
         let slot = SessionSlot::take(&session);
-        self.lock().push(session);
+        self.lock().push((role, session));
         slot
     }
 
@@ -210,6 +237,11 @@ impl SessionSlot {
             true => self.cause(operation),
             false => no_answer(operation),
         })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_shared(&self) -> bool {
+        self.0.links.load(Ordering::Acquire) > 1
     }
 
     /// Cancelled when the session ends.

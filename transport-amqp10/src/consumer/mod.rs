@@ -25,7 +25,7 @@ use crate::{
     error::receiver_error,
     provisioned,
     replies::{direct_source, reply_address},
-    sessions::SessionSlot,
+    sessions::{Role, SessionSlot},
     wire::Inbox,
 };
 
@@ -58,7 +58,9 @@ pub(crate) async fn consume(
     };
     let source = connection.status().queue_name(&queue);
     let turn = connection.turn(call, QueueRequest::Consume, &source).await.map_err(in_context)?;
-    let slot = connection.session_slot(call).await.map_err(in_context)?;
+    let is_exclusive = is_direct || connection.exclusive_queues().contains(&source);
+    let role = if is_exclusive { Role::ExclusiveConsumer } else { Role::Consumer };
+    let slot = connection.session_slot(role, call).await.map_err(in_context)?;
     let attaching = attach(&connection, consumer, &source, kind, &slot, turn);
     let attaching = connection.wait_for(call, attaching);
     let attached = attaching.await.and_then(|attached| attached);
