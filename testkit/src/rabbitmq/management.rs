@@ -1,8 +1,13 @@
+use std::{thread::sleep, time::Duration};
+
 use postrider_core::Result;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
 use super::failed;
+
+/// The pauses after status 500, with which RabbitMQ rarely answers a valid request. All requests are idempotent.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Client of RabbitMQ's management API, with administrator rights.
 ///
@@ -12,6 +17,7 @@ use super::failed;
 /// # Errors
 ///
 /// All methods return [`ErrorKind::Internal`](postrider_core::ErrorKind::Internal) if a request fails.
+/// A request that gets status 500 is sent up to three times.
 #[derive(Debug, Clone)]
 pub struct Management {
     /// Without credentials.
@@ -167,10 +173,19 @@ impl Management {
     async fn call<T: Send + 'static>(
         &self,
         path: &str,
-        call: impl FnOnce(&str, &str) -> Result<T, ureq::Error> + Send + 'static,
+        call: impl Fn(&str, &str) -> Result<T, ureq::Error> + Send + 'static,
     ) -> Result<T> {
         let (url, authorization) = (format!("{}{path}", self.url), self.authorization.clone());
-        let response = spawn_blocking(move || call(&url, &authorization)).await;
+        let response = spawn_blocking(move || {
+            for pause in RETRY_PAUSES {
+                match call(&url, &authorization) {
+                    Err(ureq::Error::StatusCode(500)) => sleep(pause),
+                    response => return response,
+                }
+            }
+            call(&url, &authorization)
+        })
+        .await;
         let response = response.map_err(|error| failed(path, error))?;
         response.map_err(|error| failed(path, error))
     }
@@ -208,7 +223,26 @@ fn base64(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use super::*;
+
+    /// Fails with each of `statuses`, and then succeeds.
+    async fn call_with(statuses: &'static [u16]) -> Result<()> {
+        let calls = AtomicUsize::new(0);
+        let answer = move |_: &str, _: &str| {
+            let status = statuses.get(calls.fetch_add(1, Ordering::Relaxed));
+            status.map_or(Ok(()), |status| Err(ureq::Error::StatusCode(*status)))
+        };
+        Management::new("http://broker").call("/api/queues", answer).await
+    }
+
+    #[tokio::test]
+    async fn repeats_a_request_only_after_an_internal_error() {
+        call_with(&[500]).await.unwrap();
+        assert!(call_with(&[401]).await.unwrap_err().to_string().contains("401"));
+        assert!(call_with(&[500; 3]).await.unwrap_err().to_string().contains("500"));
+    }
 
     #[test]
     fn encodes_credentials_and_names() {
