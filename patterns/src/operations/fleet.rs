@@ -255,7 +255,9 @@ impl Fleet {
         let mut found = self.gaps(&answers);
         let cause = match read {
             Ok(Ok(true)) => None,
-            Ok(Ok(false)) => Some("another program is reading it".to_owned()),
+            Ok(Ok(false)) => Some(
+                "another program is reading it, or the broker has paused deliveries".to_owned(),
+            ),
             Ok(Err(error)) => {
                 *slot = slot.take().filter(|_| error.kind() != ErrorKind::NotFound);
                 Some(error.to_string())
