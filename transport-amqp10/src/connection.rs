@@ -145,6 +145,8 @@ pub(crate) struct Amqp10Connection {
     state: Arc<WireState>,
     management: OnceLock<Management>,
     sessions: Sessions,
+    /// Sessions for links that the broker may refuse, because that can end the session.
+    probing_sessions: Sessions,
     /// Held while a session is added, so that links that start together do not overfill their pool.
     adding_session: Mutex<()>,
     consumers: TaskTracker,
@@ -174,6 +176,7 @@ impl Amqp10Connection {
             state,
             management: OnceLock::new(),
             sessions: Sessions::default(),
+            probing_sessions: Sessions::default(),
             adding_session: Mutex::default(),
             consumers: TaskTracker::new(),
             exclusive_queues: ExclusiveQueues::default(),
@@ -226,18 +229,31 @@ impl Amqp10Connection {
         self.state.inbox(link)
     }
 
+    pub(crate) const fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
     pub(crate) async fn session_slot(&self, role: Role, call: Call) -> Result<SessionSlot> {
-        if let Some(slot) = self.sessions.available(role) {
+        self.slot_in(&self.sessions, role, call).await
+    }
+
+    /// Returns a separate slot for a link that the broker may refuse.
+    pub(crate) async fn probing_slot(&self, call: Call) -> Result<SessionSlot> {
+        self.slot_in(&self.probing_sessions, Role::Publisher, call).await
+    }
+
+    async fn slot_in(&self, sessions: &Sessions, role: Role, call: Call) -> Result<SessionSlot> {
+        if let Some(slot) = sessions.available(role) {
             return Ok(slot);
         }
         let _adding = self.wait_for(call, self.adding_session.lock()).await?;
-        if let Some(slot) = self.sessions.available(role) {
+        if let Some(slot) = sessions.available(role) {
             return Ok(slot);
         }
         match self.begin(call).await {
-            Ok(session) => Ok(self.sessions.add(role, session)),
+            Ok(session) => Ok(sessions.add(role, session)),
             // The session limit of the broker is lower than expected.
-            Err(error) if !self.is_lost() => self.sessions.shared(role).ok_or(error),
+            Err(error) if !self.is_lost() => sessions.shared(role).ok_or(error),
             Err(error) => Err(error),
         }
     }
@@ -372,6 +388,7 @@ impl Connection for Amqp10Connection {
             self.state.begin_closing();
         }
         self.sessions.clear();
+        self.probing_sessions.clear();
         let _late = timeout(CONSUMERS_TIMEOUT, self.consumers_ended()).await;
         if was_lost {
             return;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::{
     connection::Amqp10Connection,
     error::{receiver_error, sender_error},
-    sessions::{Role, SessionSlot},
+    sessions::SessionSlot,
 };
 
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,7 +85,7 @@ pub(crate) async fn check_queue(
 pub(crate) async fn probe(connection: &Amqp10Connection, call: Call, target: &str) -> Result<()> {
     let in_context = |error: Error| error.with_context("address", target.to_owned());
     let operation = call.operation;
-    let slot = connection.session_slot(Role::Probe, call).await.map_err(in_context)?;
+    let slot = connection.probing_slot(call).await.map_err(in_context)?;
     let name = format!("postrider {}", connection.env().new_id().simple());
     let probing = async {
         if connection.dialect().drops_messages_to_missing(target) {

@@ -22,7 +22,7 @@ use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use postrider_amqp::{
     Call, Connection, PendingPublish, PublisherLink, connection_lost, exchange_in_error,
 };
-use postrider_core::{Error, ErrorKind, Result, Verdict};
+use postrider_core::{Envelope, Error, ErrorKind, HeaderValue, Result, Verdict};
 use tokio::{
     sync::mpsc,
     task::{JoinHandle, yield_now},
@@ -508,16 +508,56 @@ fn resolve(message: &PendingPublish, outcome: Result<Outcome, SendError>) -> Res
     Ok(())
 }
 
-/// Rejects the message that ended the session, if it is the only one to the exchange in the error.
+/// Rejects the message that ended the session, if it is the only one to the address in the error.
 fn reject_single(messages: &[Arc<PendingPublish>], error: &Error) {
-    let exchange = exchange_in_error(error.message());
-    let Some(exchange) = exchange.filter(|_| error.kind() == ErrorKind::Unauthorized) else {
-        return;
-    };
-    let is_candidate =
-        |message: &&Arc<PendingPublish>| message.envelope().address.exchange_name() == exchange;
-    let mut candidates = messages.iter().filter(is_candidate);
+    let mut candidates = messages.iter().filter(|message| forbids(error, message.envelope()));
     if let (Some(message), None) = (candidates.next(), candidates.next()) {
         message.resolve(Verdict::Rejected(error.message().to_owned().into()));
+    }
+}
+
+/// The error may be that of another publisher in the session, so a topic in it has to match too.
+fn forbids(error: &Error, envelope: &Envelope) -> bool {
+    let text = error.message();
+    let copies = envelope.message.headers.get("x-cc").and_then(HeaderValue::as_list);
+    let copies = copies.into_iter().flatten().filter_map(HeaderValue::as_text);
+    let mut keys = copies.chain([envelope.address.routing_key()]);
+    let has_topic = text.split_once("access to topic '").is_none_or(|(_, topic)| {
+        keys.any(|key| topic.strip_prefix(key).is_some_and(|it| it.starts_with("' in exchange")))
+    });
+    error.kind() == ErrorKind::Unauthorized
+        && exchange_in_error(text) == Some(envelope.address.exchange_name())
+        && has_topic
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::{Address, Message};
+
+    use super::*;
+
+    #[test]
+    fn a_refused_topic_does_not_reject_other_topics() {
+        let refusal = |what| {
+            let text = format!("write access to {what} in vhost '/' refused for user 'shop'");
+            Error::new(ErrorKind::Unauthorized, "publish", text)
+        };
+        let exchange = refusal("exchange 'audit'");
+        let topic = refusal("topic 'orders.paid' in exchange 'audit'");
+        for (name, key, expected) in [
+            ("audit", "orders.paid", (true, true)),
+            ("audit", "orders", (true, false)),
+            ("events", "orders.paid", (false, false)),
+        ] {
+            let envelope = Envelope::new(Address::exchange(name, key), Message::new(""));
+            assert_eq!(
+                (forbids(&exchange, &envelope), forbids(&topic, &envelope)),
+                expected,
+                "{key}"
+            );
+        }
+        let mut copied = Envelope::new(Address::exchange("audit", "orders"), Message::new(""));
+        copied.message.headers.set("x-cc", HeaderValue::List(vec!["orders.paid".into()]));
+        assert!(forbids(&topic, &copied));
     }
 }

@@ -1,4 +1,4 @@
-//! Pools of sessions for the links of publishers and consumers.
+//! Pool of sessions for the links of publishers and consumers.
 //!
 //! An error of one link can end its whole session, so links share sessions only if there are many. RabbitMQ allows 64
 //! for each connection. Free sessions are reused, because a new one costs a round trip and may be ignored on the
@@ -6,9 +6,10 @@
 //!
 //! On a node without a majority, RabbitMQ blocks a session for about a minute when a link consumes from a quorum queue,
 //! leaves it, or first publishes to it. That session outlives its connection, and its consumers take messages again when
-//! the node returns. Each [`Role`] therefore has its own pool.
+//! the node returns. Links therefore prefer to share sessions within their [`Role`].
 
 use std::{
+    collections::VecDeque,
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -28,6 +29,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::error::broker_error;
+
+/// If this many sessions have links, further links share them.
+const MAX_UNSHARED: usize = 32;
+
+/// The limit for all roles together. It leaves enough sessions for management requests.
+const MAX_SESSIONS: usize = 40;
+
+/// A consumer that ends sooner is expected to come back; see [`Role::RepeatedConsumer`].
+const SHORT_VISIT: Duration = Duration::from_secs(10);
+
+/// The number of queues that are remembered for [`Role::RepeatedConsumer`].
+const MAX_LEFT_QUEUES: usize = 32;
 
 const MAX_WAITING: usize = 16;
 
@@ -72,6 +85,10 @@ impl Session {
     /// Sessions that wait for the broker come last.
     fn load(&self) -> (bool, usize) {
         (self.attaching.load(Ordering::Acquire) > 0, self.links.load(Ordering::Acquire))
+    }
+
+    fn is_free(&self) -> bool {
+        self.load() == (false, 0)
     }
 
     fn is_usable(&self) -> bool {
@@ -127,69 +144,118 @@ async fn run(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Consumer,
-    /// Its queue is on the node of the connection, so it never waits for other nodes.
-    ExclusiveConsumer,
+    /// Consumes from a quorum queue that the connection has read briefly before, so it probably comes and goes.
+    RepeatedConsumer,
     Publisher,
-    /// The broker may refuse it, which can end the session.
-    Probe,
 }
 
 impl Role {
-    /// Above this, links share sessions. Consumers and publishers leave 24 of 64 sessions to the management.
-    const fn max_unshared(self) -> usize {
+    /// The sessions that a role can have, even if others came first.
+    const fn reserve(self) -> usize {
         match self {
-            Self::Consumer => 26,
-            Self::ExclusiveConsumer => 4,
-            Self::Publisher => 10,
-            Self::Probe => 32,
+            Self::Consumer | Self::Publisher => 6,
+            Self::RepeatedConsumer => 2,
         }
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Sessions(Mutex<Vec<(Role, Arc<Session>)>>);
+pub(crate) struct Sessions(Mutex<Pool>);
+
+#[derive(Default)]
+struct Pool {
+    sessions: Vec<(Role, Arc<Session>)>,
+    /// The latest comes last.
+    left_queues: VecDeque<Arc<str>>,
+}
+
+impl Pool {
+    fn of(&self, role: Role) -> impl Iterator<Item = &Arc<Session>> {
+        self.sessions.iter().filter(move |(of, _)| *of == role).map(|(_, session)| session)
+    }
+
+    /// Gives `role` a free session that another role has above its reserve.
+    fn take_over(&mut self, role: Role) -> Option<SessionSlot> {
+        let is_spare = |(of, session): &(Role, Arc<Session>)| {
+            session.is_free() && self.of(*of).count() > of.reserve()
+        };
+        let index = self.sessions.iter().position(is_spare)?;
+        let (of, session) = &mut self.sessions[index];
+        *of = role;
+        Some(SessionSlot::take(session))
+    }
+}
 
 impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Sessions").field(&self.lock().len()).finish()
+        f.debug_tuple("Sessions").field(&self.lock().sessions.len()).finish()
     }
 }
 
 impl Sessions {
-    fn lock(&self) -> MutexGuard<'_, Vec<(Role, Arc<Session>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Pool> {
+        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pool.sessions.retain(|(_, session)| session.is_usable());
+        pool
     }
 
     /// Returns `None` if a session must be begun.
     pub(crate) fn available(&self, role: Role) -> Option<SessionSlot> {
-        let mut sessions = self.lock();
-        sessions.retain(|(_, session)| session.is_usable());
-        let pool = sessions.iter().filter(|(of, _)| *of == role).map(|(_, session)| session);
-        let is_full = pool.clone().count() >= role.max_unshared();
-        let least = pool.min_by_key(|session| session.load())?;
-        (is_full || least.load() == (false, 0)).then(|| SessionSlot::take(least))
+        let mut pool = self.lock();
+        let free = pool.of(role).find(|session| session.is_free()).map(SessionSlot::take);
+        free.or_else(|| pool.take_over(role)).or_else(|| {
+            let used = pool.sessions.iter().filter(|(_, session)| !session.is_free()).count();
+            let is_full = pool.sessions.len() >= MAX_SESSIONS
+                || (used >= MAX_UNSHARED && pool.of(role).count() >= role.reserve());
+            if !is_full {
+                return None;
+            }
+            // Waiting behind a link of an unavailable queue is worse than sharing with another role.
+            let rank = |(of, session): &&(Role, Arc<Session>)| {
+                let (is_waiting, links) = session.load();
+                (is_waiting, *of != role, links)
+            };
+            pool.sessions.iter().min_by_key(rank).map(|(_, session)| SessionSlot::take(session))
+        })
     }
 
-    /// Returns a slot in the session with the fewest links, in the pool of another role if its own is empty.
+    /// Returns a slot in a free session, else in the least used one of `role`, else in that of another role.
     pub(crate) fn shared(&self, role: Role) -> Option<SessionSlot> {
-        let mut sessions = self.lock();
-        sessions.retain(|(_, session)| session.is_usable());
-        let fitting =
-            sessions.iter().filter(|(of, _)| (*of == Role::Probe) == (role == Role::Probe));
-        let (_, least) = fitting.min_by_key(|(of, session)| (*of != role, session.load()))?;
-        Some(SessionSlot::take(least))
+        let pool = self.lock();
+        let rank = |(of, session): &&(Role, Arc<Session>)| {
+            (!session.is_free(), *of != role, session.load())
+        };
+        pool.sessions.iter().min_by_key(rank).map(|(_, session)| SessionSlot::take(session))
     }
 
     pub(crate) fn add(&self, role: Role, handle: SessionHandle<()>) -> SessionSlot {
         let session = Session::start(handle);
         let slot = SessionSlot::take(&session);
-        self.lock().push((role, session));
+        self.lock().sessions.push((role, session));
         slot
+    }
+
+    pub(crate) fn consumer_role(&self, queue: &str) -> Role {
+        let was_left = self.lock().left_queues.iter().any(|left| **left == *queue);
+        if was_left { Role::RepeatedConsumer } else { Role::Consumer }
+    }
+
+    /// Records that the application has dropped a consumer of this quorum queue after `lifetime`.
+    pub(crate) fn leave(&self, queue: Arc<str>, lifetime: Duration) {
+        let left = &mut self.lock().left_queues;
+        left.retain(|other| *other != queue);
+        if lifetime >= SHORT_VISIT {
+            return;
+        }
+        if left.len() == MAX_LEFT_QUEUES {
+            left.pop_front();
+        }
+        left.push_back(queue);
     }
 
     /// Each session ends after its last link.
     pub(crate) fn clear(&self) {
-        self.lock().clear();
+        self.lock().sessions.clear();
     }
 }
 

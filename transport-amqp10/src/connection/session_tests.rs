@@ -67,21 +67,31 @@ async fn connect(socket: DuplexStream, state: WireState) -> (Arc<Amqp10Connectio
     (Amqp10Connection::new(dialect, env, handle, state), call)
 }
 
-/// Takes a slot for each role at once, from a broker that allows `limit` sessions.
-async fn slots(limit: u16, roles: impl IntoIterator<Item = Role>) -> Vec<SessionSlot> {
+/// Connects to a broker that allows `limit` sessions.
+async fn connect_with_limit(limit: u16) -> (Arc<Amqp10Connection>, Call) {
     let (here, there) = duplex(64 * 1024);
-    let broker = tokio::spawn(async move {
+    tokio::spawn(async move {
         let mut broker = Broker(there);
         broker.open(limit - 1).await;
-        loop {
+        for _ in 0..limit {
             broker.begin().await;
         }
+        std::future::pending::<()>().await;
     });
-    let (connection, call) = connect(here, WireState::new(1)).await;
-    let taking = roles.into_iter().map(|role| connection.session_slot(role, call));
-    let slots = try_join_all(taking).await.unwrap();
-    broker.abort();
-    slots
+    connect(here, WireState::new(1)).await
+}
+
+/// Takes the slots at once.
+async fn take(
+    (connection, call): &(Arc<Amqp10Connection>, Call),
+    role: Role,
+    count: usize,
+) -> Vec<SessionSlot> {
+    try_join_all((0..count).map(|_| connection.session_slot(role, *call))).await.unwrap()
+}
+
+fn shared(slots: &[SessionSlot]) -> usize {
+    slots.iter().filter(|slot| slot.is_shared()).count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,17 +114,61 @@ async fn begins_another_session_if_the_first_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumers_keep_their_own_sessions_among_many_other_links() {
-    let others = || [Role::Publisher, Role::ExclusiveConsumer].repeat(50);
-    let roles = [others(), vec![Role::Consumer; 26], others()].concat();
-    let slots = slots(40, roles.clone()).await;
-    for (role, slot) in roles.iter().zip(&slots) {
-        assert_eq!(slot.is_shared(), *role != Role::Consumer, "{role:?}");
+async fn up_to_32_links_share_nothing() {
+    let connection = connect_with_limit(40).await;
+    for publishers in [0, 32, 5, 20] {
+        let mut slots = take(&connection, Role::Publisher, publishers).await;
+        slots.extend(take(&connection, Role::Consumer, 32 - publishers).await);
+        assert_eq!(shared(&slots), 0, "{publishers} publishers");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn roles_share_sessions_if_the_broker_allows_few() {
-    let slots = slots(2, [Role::Consumer, Role::Consumer, Role::Publisher]).await;
-    assert_eq!(slots.iter().map(SessionSlot::is_shared).collect::<Vec<_>>(), [true, false, true]);
+async fn many_links_share_only_within_their_role() {
+    for (first, second) in [(Role::Consumer, Role::Publisher), (Role::Publisher, Role::Consumer)] {
+        let connection = connect_with_limit(40).await;
+        let many = take(&connection, first, 100).await;
+        let mut few = take(&connection, second, 6).await;
+        few.extend(take(&connection, Role::RepeatedConsumer, 2).await);
+        assert_eq!((shared(&many), shared(&few)), (100, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_that_comes_and_goes_keeps_its_own_session() {
+    let connection = connect_with_limit(40).await;
+    let sessions = connection.0.sessions();
+    assert_eq!(sessions.consumer_role("letters"), Role::Consumer);
+    sessions.leave("letters".into(), Duration::from_secs(1));
+    sessions.leave("tasks".into(), Duration::from_secs(1));
+    sessions.leave("tasks".into(), Duration::from_secs(60));
+    let mut lasting = Vec::new();
+    for _ in 0..20 {
+        lasting.extend(take(&connection, sessions.consumer_role("tasks"), 3).await);
+        lasting.extend(take(&connection, Role::Publisher, 2).await);
+        assert_eq!(shared(&take(&connection, sessions.consumer_role("letters"), 1).await), 0);
+    }
+    assert_ne!(shared(&lasting), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_does_not_wait_behind_stalled_links_of_its_role() {
+    let connection = connect_with_limit(40).await;
+    let _publishers = take(&connection, Role::Publisher, 32).await;
+    let stalled = take(&connection, Role::RepeatedConsumer, 2).await;
+    for slot in &stalled {
+        let attaching = slot.attach("test", |_| Box::pin(std::future::pending::<()>()));
+        timeout(Duration::from_millis(1), attaching).await.unwrap_err();
+    }
+    let healthy = take(&connection, Role::RepeatedConsumer, 1).await;
+    assert_eq!((shared(&stalled), shared(&healthy)), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn roles_mix_if_the_broker_allows_few_sessions() {
+    let connection = connect_with_limit(3).await;
+    drop(take(&connection, Role::Publisher, 2).await);
+    let consumers = take(&connection, Role::Consumer, 3).await;
+    assert_eq!(shared(&consumers), 0);
+    assert_eq!(shared(&take(&connection, Role::RepeatedConsumer, 1).await), 1);
 }

@@ -25,7 +25,7 @@ use crate::{
     error::receiver_error,
     provisioned,
     replies::{direct_source, reply_address},
-    sessions::{Role, SessionSlot},
+    sessions::SessionSlot,
     wire::Inbox,
 };
 
@@ -58,8 +58,7 @@ pub(crate) async fn consume(
     };
     let source = connection.status().queue_name(&queue);
     let turn = connection.turn(call, QueueRequest::Consume, &source).await.map_err(in_context)?;
-    let is_exclusive = is_direct || connection.exclusive_queues().contains(&source);
-    let role = if is_exclusive { Role::ExclusiveConsumer } else { Role::Consumer };
+    let role = connection.sessions().consumer_role(consumer.queue());
     let slot = connection.session_slot(role, call).await.map_err(in_context)?;
     let attaching = attach(&connection, consumer, &source, kind, &slot, turn);
     let attaching = connection.wait_for(call, attaching);
@@ -92,6 +91,7 @@ pub(crate) async fn consume(
         slot,
         prefetch: prefetch.into(),
         requeues_on_detach: declared.is_some_and(|queue| queue.single_active_consumer),
+        is_quorum: kind == Some(QueueKind::Quorum),
         is_stream: kind == Some(QueueKind::Stream),
         is_presettled: consumer.is_presettled(),
         broker_delays_retries: kind == Some(QueueKind::Quorum)

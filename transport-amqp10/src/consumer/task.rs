@@ -84,6 +84,7 @@ pub(super) struct ConsumerTask {
     /// Whether unread messages are returned by detaching the link, which preserves their order. Set for a single active
     /// consumer, or if no other deliveries are unsettled.
     pub(super) requeues_on_detach: bool,
+    pub(super) is_quorum: bool,
     pub(super) is_stream: bool,
     /// Whether the broker settles deliveries when it sends them, as direct replies.
     pub(super) is_presettled: bool,
@@ -114,9 +115,14 @@ pub(super) struct ConsumerTask {
 
 impl ConsumerTask {
     pub(super) async fn run(mut self) {
+        let started = self.connection.env().now();
         let outcome = self.serve().await;
         match outcome {
             Outcome::Settled => {
+                if self.is_quorum {
+                    let lifetime = self.connection.env().now() - started;
+                    self.connection.sessions().leave(self.consumer.queue().clone(), lifetime);
+                }
                 let subscription = self.subscription.clone();
                 self.detach().await;
                 subscription.lose();
