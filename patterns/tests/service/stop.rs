@@ -68,8 +68,12 @@ async fn ended_part_does_not_affect_the_others(world: &World) {
     let running = service(&transport).worker(worker).rpc(server()).start().await.unwrap();
     let monitor = running.monitor();
     remove_queue(&*world.transport().await, world.job_queue()).await;
-    let health = eventually(|| monitor.health(), |health| !health.is_live()).await;
-    assert_eq!(health.connection, ConnectionState::Connected);
+    // RabbitMQ closes the connection if the consumer resubscribes while its queue is half deleted.
+    let health = eventually(
+        || monitor.health(),
+        |health| !health.is_live() && health.connection == ConnectionState::Connected,
+    )
+    .await;
     let PartState::Ended(Some(error)) = &health.parts[0].state else { panic!("{health:?}") };
     assert!(error.to_string().contains("job"), "{error}");
     assert!(matches!(health.parts[1].state, PartState::Consuming));
