@@ -4,6 +4,7 @@ use std::{
     time::Duration,
 };
 
+use postrider_core::{Queue, Topology};
 use postrider_patterns::{ContentHash, Incoming, Outgoing, StreamError};
 use serde_json::json;
 use tokio::{
@@ -17,7 +18,7 @@ use crate::{
         CHUNK, SERVICE, limited, new_receiver, new_sender, payload, protocol::Peer, sender_builder,
         start_partially, start_reader, wait_for_bytes,
     },
-    support::{Connection, SECOND, TIMEOUT, World, in_time, tests},
+    support::{Connection, SECOND, TIMEOUT, TestTransport, World, in_time, tests},
 };
 
 tests! {
@@ -34,6 +35,10 @@ tests! {
         restarted_sender_resumes_after_waiting_for_memory,
         receiver_times_out_without_a_sender,
         sender_times_out_without_a_receiver;
+    in_memory:
+        restarted_sender_is_served_while_confirms_are_slow,
+        redelivered_offer_survives_a_failed_start,
+        another_stream_with_the_same_id_is_refused;
 }
 
 /// The minimum idle timeout.
@@ -211,6 +216,59 @@ async fn restarted_sender_resumes_after_waiting_for_memory(world: &World) {
     let receipt = timeout(20 * SECOND, second.finish()).await.unwrap().unwrap();
     assert_eq!(receipt.hash, ContentHash::of(&body));
     receiver.stop(TIMEOUT).await;
+}
+
+async fn restarted_sender_is_served_while_confirms_are_slow(world: &World) {
+    let (sending, crashing) = (world.transport().await, world.transport().await);
+    let queue = Queue::classic(world.naming().stream_queue(SERVICE)).with_expires(60 * SECOND);
+    sending.declare(&Topology::new().queue(queue)).await.unwrap();
+    let outgoing = || Outgoing::seekable(Cursor::new(payload(CHUNK, 1)));
+    let first = new_sender(&crashing).await.start(SERVICE, outgoing()).unwrap();
+    sleep(SECOND).await;
+    crashing.close(Duration::ZERO).await.unwrap_or_default();
+    let sender = new_sender(&sending).await;
+    let mut second = sender.start(SERVICE, outgoing().with_id(first.id())).unwrap();
+    sleep(SECOND).await;
+
+    // The second offer arrives before the receiver learns that the first sender is gone.
+    let receiving = world.memory_transport();
+    receiving.broker().hold_confirms();
+    let clustered = TestTransport::claiming(receiving.clone(), |it| it.cluster = true);
+    let _receiver = start_reader(&clustered).await;
+    sleep(SECOND).await;
+    receiving.broker().release_confirms();
+    assert_eq!(timeout(SECOND, second.finish()).await.unwrap().unwrap().length, CHUNK as u64);
+}
+
+async fn redelivered_offer_survives_a_failed_start(world: &World) {
+    let sender = new_sender(&world.transport().await).await;
+    // The offer comes again after the failure, or before it.
+    for fails_after in [Duration::ZERO, 5 * SECOND] {
+        let receiving = world.connect().await;
+        let failing = TestTransport::new(receiving.transport.clone());
+        let (receiver, _reads) = start_reader(&(failing.clone() as _)).await;
+        failing.fail_next_declaration(fails_after);
+        let source = Cursor::new(payload(CHUNK, 1));
+        let mut transfer = sender.start(SERVICE, Outgoing::seekable(source)).unwrap();
+        sleep(SECOND / 100).await;
+        receiving.cut().await;
+        let receipt = timeout(10 * SECOND, transfer.finish()).await.unwrap().unwrap();
+        assert_eq!(receipt.length, CHUNK as u64);
+        receiver.stop(TIMEOUT).await;
+    }
+}
+
+async fn another_stream_with_the_same_id_is_refused(world: &World) {
+    let transport = world.transport().await;
+    let _receiver = start_reader(&transport).await;
+    let (sender, body) = (new_sender(&transport).await, payload(10 * CHUNK, 1));
+    let (mut first, limit) = start_partially(&sender, &body, CHUNK, Outgoing::reader).await;
+    let other = sender_builder(&transport).chunk_size(100).connect().await.unwrap();
+    let outgoing = Outgoing::reader(&b"abc"[..]).with_id(first.id());
+    let refused = timeout(SECOND, other.send(SERVICE, outgoing)).await.unwrap().unwrap_err();
+    assert_eq!(refused.code(), StreamError::Busy(String::new()).code());
+    limit.set(u64::MAX);
+    assert_eq!(in_time(first.finish()).await.unwrap().hash, ContentHash::of(&body));
 }
 
 async fn receiver_times_out_without_a_sender(world: &World) {

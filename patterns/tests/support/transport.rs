@@ -28,6 +28,7 @@ pub(crate) struct TestTransport {
     has_fixed_timeout: bool,
     frozen: Mutex<Option<String>>,
     is_busy: Mutex<bool>,
+    fails_after: Mutex<Option<std::time::Duration>>,
 }
 
 impl TestTransport {
@@ -61,6 +62,7 @@ impl TestTransport {
             has_fixed_timeout,
             frozen: Mutex::default(),
             is_busy: Mutex::default(),
+            fails_after: Mutex::default(),
         })
     }
 
@@ -83,6 +85,10 @@ impl TestTransport {
     /// Never answers later declarations and consumers of a queue, as a frozen node.
     pub(crate) fn freeze(&self, queue: Option<&str>) {
         *self.frozen.lock().unwrap() = queue.map(str::to_owned);
+    }
+
+    pub(crate) fn fail_next_declaration(&self, after: std::time::Duration) {
+        *self.fails_after.lock().unwrap() = Some(after);
     }
 
     /// Reports queues as empty after 250 ms, as RabbitMQ does for a busy quorum queue.
@@ -169,6 +175,11 @@ impl Transport for TestTransport {
         {
             let mut declared = self.declared.lock().unwrap();
             *declared = declared.clone().and(topology.clone());
+        }
+        let fails_after = self.fails_after.lock().unwrap().take();
+        if let Some(after) = fails_after {
+            tokio::time::sleep(after).await;
+            return Err(Error::new(ErrorKind::Unavailable, "declare", "no answer"));
         }
         for queue in &topology.queues {
             self.wait_if_frozen(&queue.name).await;

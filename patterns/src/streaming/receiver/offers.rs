@@ -25,7 +25,7 @@ use super::{
 use crate::{
     codec::Codec,
     consumer::{Context, Count, Counters, State, catch_panic},
-    message::Naming,
+    message::{Naming, random_id},
     streaming::{
         Progress, StreamError,
         budget::Budget,
@@ -38,6 +38,9 @@ const MAX_HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// How long transfers may take to inform their senders of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// How many repeated offers wait for a session.
+const MAX_REOPENS: usize = 8;
 
 pub(super) type Handler =
     Arc<dyn Fn(Incoming, Context) -> BoxFuture<'static, Handled> + Send + Sync>;
@@ -80,24 +83,34 @@ pub(super) struct Reopen {
     pub(super) reply_to: String,
 }
 
+#[derive(Debug)]
+struct Entry {
+    reopens: mpsc::Sender<Reopen>,
+    /// The sender of the last offer.
+    reply_to: String,
+}
+
 #[derive(Debug, Clone, Default)]
-pub(super) struct Sessions(Arc<Mutex<HashMap<Uuid, mpsc::Sender<Reopen>>>>);
+pub(super) struct Sessions(Arc<Mutex<HashMap<Uuid, Entry>>>);
 
 impl Sessions {
-    fn table(&self) -> MutexGuard<'_, HashMap<Uuid, mpsc::Sender<Reopen>>> {
+    fn table(&self) -> MutexGuard<'_, HashMap<Uuid, Entry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns `None` after passing the offer to an existing transfer.
     fn enter(&self, id: Uuid, reopen: Reopen) -> Option<(SessionGuard, Reopen)> {
         let mut table = self.table();
-        if let Some(session) = table.get(&id) {
-            // The waiting offer has the same content.
-            let _full = session.try_send(reopen);
+        if let Some(session) = table.get_mut(&id) {
+            // The last places are kept for a restarted sender.
+            if session.reopens.capacity() > MAX_REOPENS / 2 || session.reply_to != reopen.reply_to {
+                session.reply_to.clone_from(&reopen.reply_to);
+                let _full = session.reopens.try_send(reopen);
+            }
             return None;
         }
-        let (sender, reopens) = mpsc::channel(4);
-        table.insert(id, sender);
+        let (sender, reopens) = mpsc::channel(MAX_REOPENS);
+        table.insert(id, Entry { reopens: sender, reply_to: reopen.reply_to.clone() });
         Some((SessionGuard { sessions: self.clone(), id: Some(id), reopens }, reopen))
     }
 }
@@ -114,6 +127,17 @@ impl SessionGuard {
     fn try_remove(&mut self) -> bool {
         let mut table = self.sessions.table();
         self.reopens.is_empty() && self.id.take().is_some_and(|id| table.remove(&id).is_some())
+    }
+
+    /// Removes the session. Offers that it has not read are acknowledged, so their senders are asked to repeat them.
+    async fn abandon(mut self, shared: &Shared) {
+        let Some(id) = self.id.take() else { return };
+        self.sessions.table().remove(&id);
+        while let Ok(Reopen { codec, reply_to, .. }) = self.reopens.try_recv() {
+            let error = StreamError::Interrupted("the receiver cannot take the stream".to_owned());
+            let again = ToSender::Fail(Fail::of(&error, true));
+            shared.send_to(id, codec, reply_to, None, &again).await;
+        }
     }
 }
 
@@ -198,7 +222,7 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     };
     let window = shared.budget.window(shared.settings.window, open.chunk_size);
     let share = shared.kill.run_until_cancelled(shared.budget.share(window, open.chunk_size));
-    let Some(share) = share.await else { return };
+    let Some(share) = share.await else { return session_guard.abandon(&shared).await };
     if offer.is_revoked() && session_guard.try_remove() {
         return offer.release();
     }
@@ -214,15 +238,19 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     let mut session = Session::new(Arc::clone(&shared), described, reply_to, window, reader);
     let (info, envelope) = (offer.info().clone(), Arc::clone(offer.envelope()));
     let mut offer = Some(offer);
-    let mut consumer = match begin_transfer(&shared, &mut session, &mut offer).await {
+    let begun = shared.kill.run_until_cancelled(begin_transfer(&shared, &mut session, &mut offer));
+    let stopped = || Err(Error::new(ErrorKind::Closed, "receive", "the receiver is stopping"));
+    let mut consumer = match begun.await.unwrap_or_else(stopped) {
         Ok(Some(consumer)) => Some(consumer),
         Ok(None) => {
             tracing::debug!(%id, "offer dropped; its sender no longer exists");
+            session_guard.abandon(&shared).await;
             session.remove_queue().await;
             return offer.into_iter().for_each(Delivery::ack);
         }
         Err(error) => {
             tracing::warn!(%id, error = %Escaped(&error), "offer returned; cannot start the transfer");
+            session_guard.abandon(&shared).await;
             session.remove_queue().await;
             if let Some(offer) = offer {
                 return_offer(&shared, offer, &error).await;
@@ -247,6 +275,7 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     if shared.kill.is_cancelled() {
         shared.counters.add(Count::Released);
         drop(consumer);
+        session_guard.abandon(&shared).await;
         return session.remove_queue().await;
     }
     shared.counters.add(Count::Acked);
@@ -309,7 +338,6 @@ impl Shared {
         error: &StreamError,
     ) {
         tracing::warn!(%id, error = %Escaped(&error), "stream rejected");
-        // Senders ignore frames without a reply address.
         let from = offer.info().queue.to_string();
         let refusal = ToSender::Fail(Fail::of(error, false));
         self.send_to(id, codec, reply_to, Some(from), &refusal).await;
@@ -326,7 +354,12 @@ impl Shared {
         frame: &ToSender,
     ) {
         let mut message = frame.message(id, codec);
-        message.reply_to = from.map(Into::into);
+        // Senders ignore frames without a reply address, but its queue need not exist.
+        let unused = || {
+            let name = random_id(self.transport.env()).to_string();
+            self.naming.transfer_queue(&self.service, &name)
+        };
+        message.reply_to = Some(from.unwrap_or_else(unused).into());
         let envelope = Envelope::new(Address::queue(reply_to), message);
         match self.publisher.send(envelope).await {
             Ok(confirm) => drop(confirm.await),

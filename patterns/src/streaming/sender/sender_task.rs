@@ -356,7 +356,7 @@ impl SenderTask {
                 self.offer_at = self.last_received + SILENCE;
                 return false;
             }
-            (Some(_), ToSender::Fail(fail)) if fail.again => {
+            (_, ToSender::Fail(fail)) if fail.again => {
                 self.send_farewell(from.to_owned(), &ToReceiver::Bye).await;
                 self.offer_at = self.env.now() + PAUSE;
                 return false;
