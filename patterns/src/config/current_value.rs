@@ -75,11 +75,10 @@ impl<T: DeserializeOwned> CurrentValue<T> {
         let outcome = self.apply(message);
         let stats = &mut self.state.lock().0;
         match outcome {
-            Outcome::Applied => stats.applied += 1,
-            Outcome::Rejected => stats.rejected += 1,
             Outcome::Stale => stats.stale += 1,
             Outcome::Invalid => stats.invalid += 1,
-            Outcome::Unchanged => {}
+            // Applied and rejected values are counted before anyone can see them.
+            Outcome::Applied | Outcome::Rejected | Outcome::Unchanged => {}
         }
         outcome
     }
@@ -95,14 +94,19 @@ impl<T: DeserializeOwned> CurrentValue<T> {
         self.seen = Some(version_id);
         match self.decode_and_check(message) {
             Ok(value) => {
-                self.state.lock().1 = None;
+                let mut state = self.state.lock();
+                state.0.applied += 1;
+                state.1 = None;
+                drop(state);
                 self.values.send_replace(Some(Arc::new(Versioned { version, value })));
                 Outcome::Applied
             }
             Err(reason) => {
                 let reason = shorten(&reason).to_owned();
                 tracing::warn!(version, reason, "configuration value rejected");
-                self.state.lock().1 = Some(Rejection { version, reason });
+                let mut state = self.state.lock();
+                state.0.rejected += 1;
+                state.1 = Some(Rejection { version, reason });
                 Outcome::Rejected
             }
         }
@@ -123,6 +127,12 @@ impl<T: DeserializeOwned> CurrentValue<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        pin::pin,
+        sync::OnceLock,
+        task::{Context, Wake, Waker},
+    };
+
     use super::*;
     use crate::message::headers;
 
@@ -155,6 +165,26 @@ mod tests {
         assert_eq!(value(), Some((2, 2)));
         assert_eq!(current_value.update(&message(2, "c", "4")), Outcome::Applied);
         assert_eq!(value(), Some((2, 4)));
+    }
+
+    #[test]
+    fn counts_a_value_before_it_wakes_watchers() {
+        struct Watcher(Arc<ReaderState>, OnceLock<u64>);
+
+        impl Wake for Watcher {
+            fn wake(self: Arc<Self>) {
+                self.1.get_or_init(|| self.0.lock().0.applied);
+            }
+        }
+
+        let mut current_value = current_value();
+        let mut values = current_value.values.subscribe();
+        let watcher = Arc::new(Watcher(current_value.state.clone(), OnceLock::new()));
+        let mut changed = pin!(values.changed());
+        let waker = Waker::from(watcher.clone());
+        assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        current_value.update(&message(1, "a", "1"));
+        assert_eq!(watcher.1.get(), Some(&1));
     }
 
     #[test]
