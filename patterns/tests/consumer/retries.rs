@@ -57,7 +57,7 @@ async fn dead_letter_has_error_origin_and_times(world: &World) {
     assert_eq!(dead.origin_queue(), Some(queue.clone()));
     assert_eq!(dead.origin_address(), Some(Address::queue(queue)));
     assert!(dead.published_at().unwrap() <= dead.dead_lettered_at().unwrap());
-    assert_eq!(running.stats().acked, 1);
+    eventually(|| running.stats(), |stats| stats.acked == 1).await;
 }
 
 async fn retries_messages_without_an_id(world: &World) {
@@ -122,7 +122,7 @@ async fn retries_panicking_and_hanging_handlers(world: &World) {
     assert_eq!(codes, [(Some(codes::HANDLER_TIMEOUT), Some(3)), (Some(codes::PANIC), Some(3))]);
     assert_eq!(dead[0].class(), Some(ErrorClass::DeadlineExceeded));
     assert!(dead[1].error().unwrap().ends_with("invalid number 1"), "{}", dead[1]);
-    assert_eq!((running.stats().acked, running.stats().retried), (1, 4));
+    eventually(|| running.stats(), |stats| (stats.acked, stats.retried) == (1, 4)).await;
     for token in log.items() {
         in_time(token.cancelled()).await;
     }

@@ -70,7 +70,7 @@ async fn new_registry_learns_all_instances_at_once(world: &World) {
     assert_eq!((INSTANCES, registry.stats().stale), (known, 0));
     leave(announcers).await;
     wait_until(|| registry.services().is_empty()).await;
-    assert_eq!(registry.stats().left, INSTANCES as u64);
+    wait_until(|| registry.stats().left == INSTANCES as u64).await;
 }
 
 async fn leaving_instance_is_removed_at_once(world: &World) {
@@ -129,7 +129,7 @@ async fn crashed_instance_is_removed_after_its_lease(world: &World) {
     let took = other.env().now() - start;
     assert!(took > 2 * SECOND && took < 10 * SECOND, "{took:?}");
     assert_eq!(ids(&registry, "mail"), [running.id()]);
-    assert_eq!(registry.stats().expired, 1);
+    wait_until(|| registry.stats().expired == 1).await;
     running.leave().await.unwrap();
 }
 

@@ -55,7 +55,7 @@ async fn ignores_and_counts_invalid_messages(world: &World) {
     }
     announce(world, &*one, "s", with("instance", json!("plain"))).await;
     wait_until(|| ids(&registry, "s") == ["plain"]).await;
-    let stats = registry.stats();
+    let stats = eventually(|| registry.stats(), |stats| stats.announcements >= 1).await;
     assert_eq!((stats.undecodable, stats.invalid), counts);
     assert_eq!((stats.announcements, stats.interruptions), (1, 0));
     let plain = &registry.instances("s")[0];
