@@ -6,7 +6,7 @@ use tokio::task::spawn_blocking;
 
 use super::failed;
 
-/// The pauses after status 500, with which RabbitMQ rarely answers a valid request. All requests are idempotent.
+/// Pauses before retries. RabbitMQ occasionally answers a valid request with status 500, and all requests are idempotent.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Client of RabbitMQ's management API, with administrator rights.

@@ -102,7 +102,7 @@ impl Sessions {
     fn enter(&self, id: Uuid, reopen: Reopen) -> Option<(SessionGuard, Reopen)> {
         let mut table = self.table();
         if let Some(session) = table.get_mut(&id) {
-            // The last places are kept for a restarted sender.
+            // Half of the channel is reserved for offers from a restarted sender.
             if session.reopens.capacity() > MAX_REOPENS / 2 || session.reply_to != reopen.reply_to {
                 session.reply_to.clone_from(&reopen.reply_to);
                 let _full = session.reopens.try_send(reopen);
@@ -129,7 +129,7 @@ impl SessionGuard {
         self.reopens.is_empty() && self.id.take().is_some_and(|id| table.remove(&id).is_some())
     }
 
-    /// Removes the session. Offers that it has not read are acknowledged, so their senders are asked to repeat them.
+    /// Removes the session. Its unread offers were already acknowledged, so their senders are asked to offer again.
     async fn abandon(mut self, shared: &Shared) {
         let Some(id) = self.id.take() else { return };
         self.sessions.table().remove(&id);
