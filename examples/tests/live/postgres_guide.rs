@@ -74,6 +74,9 @@ async fn the_trigger_publishes_only_if_its_transaction_commits() {
         let mut first = [next().await, next().await];
         first.sort();
         assert_eq!(first, ["customer 2 bob@example.org", "email to bob@example.org"]);
+
+        client.batch_execute(sql("select postrider_broker.publish")).await.unwrap();
+        assert_eq!(next().await, "email to eve@example.org");
         transport.close(TIMEOUT).await.unwrap();
     })
     .await;
