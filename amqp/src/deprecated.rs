@@ -1,4 +1,4 @@
-//! Names of the release 276e62b. `docs/upgrading.md` lists their replacements.
+//! Names of 0.1.0. `docs/upgrading.md` lists their replacements.
 //!
 //! The crate `postrider-rabbitmq` exports them. They are here because they need private items.
 

@@ -1,4 +1,4 @@
-//! Dead letters as 276e62b has left them in brokers.
+//! Dead letters as 0.1.0 has left them in brokers.
 
 use crate::codes;
 

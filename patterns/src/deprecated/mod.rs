@@ -1,4 +1,4 @@
-//! Names, messages and queues of the release 276e62b. `docs/upgrading.md` lists the replacements.
+//! Names, messages and queues of 0.1.0. `docs/upgrading.md` lists the replacements.
 
 #![allow(deprecated, reason = "old names refer to each other")]
 

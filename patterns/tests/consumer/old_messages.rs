@@ -1,4 +1,4 @@
-//! Queues and messages that the release 276e62b has left in a broker.
+//! Queues and messages that 0.1.0 has left in a broker.
 
 use postrider_core::{Address, Message, Queue, Transport};
 use postrider_patterns::{

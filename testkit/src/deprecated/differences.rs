@@ -1,4 +1,4 @@
-//! The list of 276e62b, unchanged. `docs/differences.md` has the current one.
+//! The list of 0.1.0, unchanged. `docs/differences.md` has the current one.
 
 #![allow(deprecated, reason = "old names refer to each other")]
 

@@ -1,4 +1,4 @@
-//! The keys of `--json` in the release 276e62b, which scripts may read.
+//! The keys of `--json` in 0.1.0, which scripts may read.
 
 use postrider::Codec;
 use serde::Serialize;

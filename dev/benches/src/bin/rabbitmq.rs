@@ -65,7 +65,7 @@ async fn main() -> ExitCode {
     let args = match Args::parse(env::args().skip(1)) {
         Ok(args) => args,
         Err(error) => {
-            eprintln!("rabbitmq: {error}; see benches/src/bin/rabbitmq.rs for usage");
+            eprintln!("rabbitmq: {error}; see dev/benches/src/bin/rabbitmq.rs for usage");
             return ExitCode::FAILURE;
         }
     };

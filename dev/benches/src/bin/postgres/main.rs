@@ -35,7 +35,7 @@ struct Args {
 enum Workload {
     /// Tasks from end to end, compared with other job queues
     Contest {
-        /// The program that benches/rivals builds
+        /// The program that dev/benches/rivals builds
         rivals: PathBuf,
     },
     /// Filling and emptying a long queue, compared with a short one

@@ -2,7 +2,7 @@
 
 use std::{fmt, process::Command};
 
-const BROKERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/brokers");
+const BROKERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/brokers");
 
 /// Includes the median time to write and sync 4 KiB, in microseconds.
 const FACTS: &str = r#"

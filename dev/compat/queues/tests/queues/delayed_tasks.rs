@@ -127,7 +127,7 @@ mod tag_shifted_clock {
     use super::*;
 
     async fn spare(command: &str, minutes_ahead: &str) {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/brokers");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../scripts/brokers");
         let mut script = tokio::process::Command::new(script);
         script.args([command, "--version=spare"]).env("POSTRIDER_MINUTES_AHEAD", minutes_ahead);
         assert!(script.status().await.unwrap().success());

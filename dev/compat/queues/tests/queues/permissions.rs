@@ -29,7 +29,7 @@ async fn a_delay_gives_no_further_access() {
             assert!(error.to_string().contains("refused"), "{error}");
         }
 
-        let guide = include_str!("../../../../docs/rabbitmq.md");
+        let guide = include_str!("../../../../../docs/rabbitmq.md");
         let pattern = guide.lines().find(|line| line.starts_with("^(postrider")).unwrap();
         let user = host.connect_with_access(pattern).await;
         let mut orders = consume(&user, Queue::durable("shop.orders")).await;

@@ -3,7 +3,7 @@
 //! Two programs use the same names in one database. Each has three instances, and a virtual host or a schema for its queues.
 
 mod checks;
-#[path = "../common/mod.rs"]
+#[path = "../../../examples/tests/common/mod.rs"]
 mod common;
 mod instance;
 mod job;

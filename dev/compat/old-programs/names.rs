@@ -1,4 +1,4 @@
-//! Each name of 276e62b that is now hidden, and so ignored by cargo-semver-checks.
+//! Each name of 0.1.0 that is now hidden, and so ignored by cargo-semver-checks.
 //! `scripts/check-old-programs` compiles this file.
 
 #![allow(unused)]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
-/// As in `benches/rivals`.
+/// As in `dev/benches/rivals`.
 pub(crate) const SUBMITTED_AT_ONCE: u64 = 1_000;
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 

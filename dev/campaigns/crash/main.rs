@@ -2,9 +2,9 @@
 //!
 //! `scripts/crash-campaign` runs it for a longer time.
 
-#[path = "../common/mod.rs"]
+#[path = "../../../examples/tests/common/mod.rs"]
 mod common;
-#[path = "../common/crashes.rs"]
+#[path = "../../../examples/tests/common/crashes.rs"]
 mod crashes;
 #[path = "../../../store-postgres/tests/support/own_server.rs"]
 mod own_server;
@@ -12,10 +12,10 @@ mod points;
 mod processes;
 mod program;
 #[allow(dead_code)]
-#[path = "../../src/bin/shop/services/mod.rs"]
+#[path = "../../../examples/src/bin/shop/services/mod.rs"]
 mod services;
 #[allow(dead_code)]
-#[path = "../../src/bin/shop/processes.rs"]
+#[path = "../../../examples/src/bin/shop/processes.rs"]
 mod shop_processes;
 
 use std::{collections::HashMap, env, sync::Arc, time::Duration};
@@ -211,7 +211,7 @@ async fn kill_servers(servers: &[&str], mut has_placed: watch::Receiver<bool>) -
     let mut kills = 0;
     while timeout(PAUSE, has_placed.wait_for(|placed| *placed)).await.is_err() {
         for command in ["kill", "start"] {
-            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/brokers");
+            let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/brokers");
             let arguments = [command, "--version", servers[kills % servers.len()]];
             let status = Command::new(script).args(arguments).status().await;
             assert!(status.expect("a script").success(), "{arguments:?}");

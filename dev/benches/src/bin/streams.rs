@@ -78,7 +78,7 @@ async fn main() -> ExitCode {
     let args = match Args::parse(arguments.into_iter()) {
         Ok(args) => args,
         Err(error) => {
-            eprintln!("streams: {error}; see the head of benches/src/bin/streams.rs");
+            eprintln!("streams: {error}; see the head of dev/benches/src/bin/streams.rs");
             return ExitCode::FAILURE;
         }
     };
