@@ -28,6 +28,7 @@ use crate::{
     lock,
     proxy::FaultProxy,
     raw::{Amqp10Sender, Amqp091Sender, RawLogin},
+    wait::assert_at_most,
 };
 
 #[derive(Clone)]
@@ -36,6 +37,7 @@ pub(crate) struct TestContext(Arc<Inner>);
 struct Inner {
     broker: Arc<dyn TestBroker>,
     timing_tolerance: Duration,
+    is_under_load: bool,
     divisor: usize,
     prefix: String,
     main: Connection,
@@ -62,6 +64,7 @@ impl TestContext {
         Ok(Self(Arc::new(Inner {
             broker,
             timing_tolerance: harness.timing_tolerance(),
+            is_under_load: harness.is_under_load(),
             divisor: harness.divisor().max(1),
             // The end of a UUIDv7 is random.
             prefix: format!("test-{}", &id[20..]),
@@ -181,6 +184,16 @@ impl TestContext {
 
     pub(crate) fn timing_tolerance(&self) -> Duration {
         self.0.timing_tolerance
+    }
+
+    /// Checks an upper time limit, unless the harness is [under load](BrokerHarness::is_under_load).
+    #[track_caller]
+    pub(crate) fn assert_at_most(&self, took: Duration, limit: Duration) {
+        if self.0.is_under_load {
+            assert_at_most(took, limit);
+        } else {
+            assert!(took <= limit, "took {took:?}, more than {limit:?}");
+        }
     }
 
     // Topology

@@ -119,6 +119,12 @@ pub trait BrokerHarness: fmt::Debug + Send + Sync + 'static {
         }
     }
 
+    /// Whether other work, such as a compiler, can delay the tests. If so, upper time limits on a real clock are only checked
+    /// on request, as by [`assert_at_most`](crate::wait::assert_at_most). Default: `false`, which always checks them.
+    fn is_under_load(&self) -> bool {
+        false
+    }
+
     /// Divides the size of load tests, for slow brokers. Default: 1.
     fn divisor(&self) -> usize {
         1

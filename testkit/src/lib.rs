@@ -4,7 +4,7 @@
 //!
 //! `Harness` (feature `patterns`) runs services in memory, and records their messages. `saga::explore` (feature
 //! `patterns`) runs a saga with every possible failure. `world` (feature `rabbitmq`) runs the same tests in memory and
-//! on RabbitMQ. Other modules cause failures:
+//! on RabbitMQ. [`wait`] waits for counters and background work. Other modules cause failures:
 //!
 //! * [`mock`]: a transport and a publisher that return any error or publish verdict.
 //! * [`proxy`]: a TCP proxy that cuts, stalls or slows connections to a real broker.
@@ -66,6 +66,7 @@ mod services;
 #[cfg(feature = "patterns")]
 pub mod store;
 mod trial;
+pub mod wait;
 #[cfg(feature = "rabbitmq")]
 pub mod world;
 

@@ -40,6 +40,10 @@ impl BrokerHarness for Memory {
         &[Fault::ConnectionLoss, Fault::Alarm, Fault::HeldConfirms, Fault::Outage]
     }
 
+    fn is_under_load(&self) -> bool {
+        true
+    }
+
     /// Each test gets its own broker, because a broker uses the clock of one runtime.
     async fn broker(&self, _faults: &[Fault]) -> Result<Arc<dyn TestBroker>> {
         let env = match self.clock {

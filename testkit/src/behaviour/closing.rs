@@ -189,7 +189,7 @@ async fn second_close_returns_immediately(ctx: TestContext) {
     let began = ctx.env().now();
     ctx.wait_for("the second close", closing.close(DEADLINE)).await.expect("closed");
     let took = ctx.env().now() - began;
-    assert!(took < DEADLINE / 3, "took {took:?}");
+    ctx.assert_at_most(took, DEADLINE / 3);
     drop(held);
     ctx.assert_messages(&queue, &["held"]).await;
 }

@@ -32,7 +32,7 @@ async fn delivers_delayed_message_on_time(ctx: TestContext) {
     assert_eq!(text(&delivery), "later");
     delivery.ack();
     assert!(now - began >= delay, "early: {:?}", now - began);
-    assert!(now - stored <= delay + ctx.timing_tolerance(), "late: {:?}", now - stored);
+    ctx.assert_at_most(now - stored, delay + ctx.timing_tolerance());
     reader.assert_no_delivery().await;
 }
 
@@ -102,7 +102,7 @@ async fn delivers_many_delayed_messages_on_time(ctx: TestContext) {
         assert!(!mem::replace(&mut seen[n], true), "message {n} was delivered twice");
         let delay = delays[n];
         assert!(now - began >= delay, "{:?} instead of {delay:?}", now - began);
-        assert!(now - stored <= delay + ctx.timing_tolerance(), "{:?} for {delay:?}", now - stored);
+        ctx.assert_at_most(now - stored, delay + ctx.timing_tolerance());
         delivery.ack();
     }
     reader.assert_no_delivery().await;

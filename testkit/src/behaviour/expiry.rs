@@ -51,7 +51,7 @@ async fn expires_after(
     assert_dead_letter(&letter, queue, "expired");
     letter.ack();
     assert!(now - began >= ttl, "early: {:?}", now - began);
-    assert!(now - stored <= ttl + ctx.timing_tolerance(), "late: {:?}", now - stored);
+    ctx.assert_at_most(now - stored, ttl + ctx.timing_tolerance());
     ctx.wait_for_ready(queue, 0).await;
 }
 

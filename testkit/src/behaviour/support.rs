@@ -90,8 +90,9 @@ impl TestContext {
     }
 
     /// Checks that something with a delay happened neither early nor too late.
+    #[track_caller]
     pub(super) fn assert_on_time(&self, took: Duration, delay: Duration) {
-        let latest = delay + self.timing_tolerance();
-        assert!(took >= delay && took <= latest, "took {took:?} instead of {delay:?}");
+        assert!(took >= delay, "took {took:?} instead of {delay:?}");
+        self.assert_at_most(took, delay + self.timing_tolerance());
     }
 }

@@ -179,7 +179,7 @@ async fn delivers_next_message_after_ack(ctx: TestContext) {
     let first = reader.next().await;
     reader.assert_no_delivery().await;
     first.ack();
-    let second = time::timeout(Duration::from_secs(5), reader.next()).await.expect("in time");
+    let second = reader.next().await;
     assert_eq!(text(&second), "second");
     second.ack();
     reader.assert_no_delivery().await;

@@ -5,6 +5,7 @@ use postrider_core::TransportEvent;
 use tokio::time;
 
 use super::TestContext;
+use crate::wait::until_ok;
 
 impl TestContext {
     /// Waits until a queue has this many ready messages, and checks that the number is stable.
@@ -48,23 +49,16 @@ impl TestContext {
     }
 
     /// Polls `condition` until it returns `Ok`.
-    pub(crate) async fn eventually<T>(
+    #[track_caller]
+    #[allow(clippy::unused_self, reason = "called like the other waits")]
+    pub(crate) fn eventually<T>(
         &self,
         what: &str,
         mut condition: impl AsyncFnMut() -> Result<T, String>,
-    ) -> T {
-        let deadline = self.env().now() + Self::TIMEOUT;
-        loop {
-            match condition().await {
-                Ok(value) => return value,
-                Err(seen) => assert!(
-                    self.env().now() < deadline,
-                    "timed out after {:?}: {what}; last seen: {seen}",
-                    Self::TIMEOUT
-                ),
-            }
-            time::sleep(Duration::from_millis(20)).await;
-        }
+    ) -> impl Future<Output = T> {
+        let attempt =
+            async move || condition().await.map_err(|seen| format!("{what}; last seen: {seen}"));
+        until_ok(Self::TIMEOUT, attempt)
     }
 
     /// Waits for `future`, up to [`TIMEOUT`](Self::TIMEOUT).

@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// Timeout for everything that a test waits for: 60 seconds.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = crate::wait::TIMEOUT;
 
 /// Broker of one test.
 pub struct World {

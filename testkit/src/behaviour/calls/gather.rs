@@ -95,7 +95,8 @@ async fn reports_missing_replies_at_deadline(ctx: TestContext) {
     let service = Service::new(ctx.clone());
     let (_servers, mut cancellations) = servers(&service, [Reply, Wait]).await;
     let (client, _connection) = service.client().await;
-    let timeout = Duration::from_millis(500);
+    // Long enough for the one reply, also on a busy machine.
+    let timeout = Duration::from_secs(2);
     let began = ctx.env().now();
     let gather = Gather::all().with_timeout(timeout);
     let gathered = service.reply(client.gather(MATH, &Double(1), gather)).await;

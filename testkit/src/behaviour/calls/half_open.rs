@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use postrider_patterns::{Context, Gather};
-use tokio::{sync::mpsc, time};
+use tokio::sync::mpsc;
 
 use super::service::{Double, MATH, Service, wait_for_cancellation, with_timeout};
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
         need::NETWORK,
         support::lost,
     },
+    wait::until_ok,
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
@@ -39,8 +40,7 @@ async fn client_calls_while_old_connection_is_half_open(ctx: TestContext) {
         call.await.map_err(|error| error.to_string())
     })
     .await;
-    let took = ctx.env().now() - detected;
-    assert!(took <= RECOVERS_WITHIN, "took {took:?}");
+    ctx.assert_at_most(ctx.env().now() - detected, RECOVERS_WITHIN);
 }
 
 /// These are the exclusive queues for broadcasts and cancellations.
@@ -59,16 +59,14 @@ async fn server_restores_queues_of_half_open_connection(ctx: TestContext) {
     let mut events = connection.transport.events();
     proxy.orphan();
     ctx.wait_for_event(&mut events, "Lost", lost).await;
-    let deadline = ctx.env().now() + UNLOCKED_WITHIN;
-    loop {
+    until_ok(UNLOCKED_WITHIN, async || {
         let gather = Gather::all().with_timeout(Duration::from_secs(2));
-        let last = match client.gather(MATH, &Double(1), gather).await {
-            Ok(gathered) if gathered.answers.len() == 1 => break,
-            other => format!("{other:?}"),
-        };
-        assert!(ctx.env().now() < deadline, "the server receives no broadcasts: {last}");
-        time::sleep(Duration::from_millis(200)).await;
-    }
+        match client.gather(MATH, &Double(1), gather).await {
+            Ok(gathered) if gathered.answers.len() == 1 => Ok(()),
+            other => Err(format!("the server receives no broadcasts: {other:?}")),
+        }
+    })
+    .await;
     ctx.eventually("the queue for cancellations is restored", async || {
         match connection.transport.health().missing {
             missing if missing.is_empty() => Ok(()),
@@ -77,14 +75,11 @@ async fn server_restores_queues_of_half_open_connection(ctx: TestContext) {
     })
     .await;
     // Until the broker closes the old connection, its consumer takes every other request.
-    loop {
-        let info = ctx.transport().queue_info(&service.queue()).await;
-        if matches!(&info, Ok(Some(info)) if info.consumers == 1) {
-            break;
-        }
-        assert!(ctx.env().now() < deadline, "the old consumer remains: {info:?}");
-        time::sleep(Duration::from_millis(200)).await;
-    }
+    until_ok(UNLOCKED_WITHIN, async || match ctx.transport().queue_info(&service.queue()).await {
+        Ok(Some(info)) if info.consumers == 1 => Ok(()),
+        other => Err(format!("the old consumer remains: {other:?}")),
+    })
+    .await;
     let call = client.call_async(MATH, &Double(0));
     assert_eq!(ctx.wait_for("the start", progress.recv()).await, Some("started"));
     drop(call);

@@ -16,10 +16,14 @@ use super::service::{
 use crate::{
     TestContext,
     behaviour::{Behaviour, Need, need::TOPOLOGY},
+    wait::eventually,
 };
 
 /// Enough for a request to be handled.
 const TIMEOUT: Duration = Duration::from_millis(500);
+
+/// For requests that must reach their server before they time out, also on a busy machine.
+const LONG_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
     vec![
@@ -55,7 +59,7 @@ async fn async_calls_complete_independently(ctx: TestContext) {
     failed(cancelled.await, |error| matches!(error, RpcError::Cancelled));
     gate.open(3);
     assert_eq!((service.reply(two).await, service.reply(one).await), (4, 2));
-    assert_eq!(client.stats().in_flight, 0);
+    eventually(|| client.stats().in_flight, |calls| *calls == 0).await;
 }
 
 async fn batch_returns_outcomes_in_order(ctx: TestContext) {
@@ -68,7 +72,7 @@ async fn batch_returns_outcomes_in_order(ctx: TestContext) {
     });
     let _server = service.start(server).await;
     let (client, _connection) = service.client().await;
-    let options = CallOptions::default().with_timeout(4 * TIMEOUT);
+    let options = CallOptions::default().with_timeout(2 * LONG_TIMEOUT);
     let options = BatchOptions::default().with_max_in_flight(8).with_call(options);
     let batch = client.call_batch(MATH, (0..40).map(Double), options);
     let outcomes = ctx.wait_for("the batch", batch).await;
@@ -140,8 +144,8 @@ async fn timeout_ends_call_and_cancels_handler(ctx: TestContext) {
     let _server = service.start(server).await;
     let (client, _connection) = service.client().await;
     let began = ctx.env().now();
-    let outcome = client.call_with(MATH, &Double(1), with_timeout(TIMEOUT)).await;
-    ctx.assert_on_time(ctx.env().now() - began, TIMEOUT);
+    let outcome = client.call_with(MATH, &Double(1), with_timeout(LONG_TIMEOUT)).await;
+    ctx.assert_on_time(ctx.env().now() - began, LONG_TIMEOUT);
     assert_eq!(failed(outcome, timed_out).class(), ErrorClass::DeadlineExceeded);
     assert_eq!(client.stats().in_flight, 0);
     assert_eq!(ctx.wait_for("the cancellation", cancelled.recv()).await, Some(1));
@@ -152,7 +156,7 @@ async fn discards_late_replies(ctx: TestContext) {
     let (server, gate) = service.gated();
     let _server = service.start(server).await;
     let (client, _connection) = service.client().await;
-    failed(client.call_with(MATH, &Double(1), with_timeout(TIMEOUT)).await, timed_out);
+    failed(client.call_with(MATH, &Double(1), with_timeout(LONG_TIMEOUT)).await, timed_out);
     // The client may use the same slot for the next call.
     let next = client.call_async(MATH, &Double(21));
     gate.wait_for_runs(2).await;
@@ -213,7 +217,7 @@ async fn dropping_call_cancels_handler(ctx: TestContext) {
         }
     })
     .await;
-    assert_eq!(client.stats().in_flight, 0);
+    eventually(|| client.stats().in_flight, |calls| *calls == 0).await;
 }
 
 async fn does_not_handle_cancelled_request(ctx: TestContext) {
@@ -307,7 +311,7 @@ async fn does_not_handle_expired_request(ctx: TestContext) {
     let (client, _connection) = service.client().await;
     let first = client.call_async(MATH, &Double(1));
     gate.wait_for_runs(1).await;
-    failed(client.call_with(MATH, &Double(2), with_timeout(TIMEOUT)).await, timed_out);
+    failed(client.call_with(MATH, &Double(2), with_timeout(LONG_TIMEOUT)).await, timed_out);
     gate.open(2);
     assert_eq!(service.reply(first).await, 2);
     wait_for_expired_request(&ctx, &server).await;

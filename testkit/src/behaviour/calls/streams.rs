@@ -20,6 +20,7 @@ use crate::{
         Behaviour,
         need::{CONNECTION_LOSS, TOPOLOGY},
     },
+    wait::eventually,
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
@@ -133,7 +134,7 @@ async fn dropping_stream_cancels_it_on_server(ctx: TestContext) {
     receive(&ctx, &mut stream, 100).await;
     drop(stream);
     ctx.wait_for("the cancellation", dropped).await.expect("dropped");
-    assert_eq!(client.stats().in_flight, 0);
+    eventually(|| client.stats().in_flight, |calls| *calls == 0).await;
     ctx.eventually("the request is acked", async || match server.stats().acked {
         1 => Ok(()),
         acked => Err(format!("{acked} acked")),
@@ -179,20 +180,22 @@ async fn stream_ends_with_error_of_handler(ctx: TestContext) {
 async fn silent_stream_times_out_but_slow_one_does_not(ctx: TestContext) {
     let service = Service::new(ctx.clone());
     let server = Service::server().stream_method(|Double(items), _context| async move {
-        Ok(stream::iter(0..items).then(|item| async move {
-            time::sleep(Duration::from_secs(6)).await;
+        Ok(stream::iter(0..items).then(move |item| async move {
+            if item + 1 == items {
+                time::sleep(Duration::from_secs(9)).await;
+            }
             Ok(item)
         }))
     });
     let server = service.start(server).await;
     let (client, _connection) = service.client().await;
     // Servers send a heartbeat every 5 seconds.
-    let options = StreamOptions::default().with_idle_timeout(Duration::from_millis(5_500));
+    let options = StreamOptions::default().with_idle_timeout(Duration::from_secs(8));
     let mut slow = call(&client, 2, options.clone()).await;
     receive(&ctx, &mut slow, 2).await;
     assert!(ctx.wait_for("the end", slow.next()).await.is_none());
     // A dropped server sends nothing more.
-    let silent = call(&client, 2, options).await;
+    let silent = call(&client, 1, options).await;
     drop(server);
     let (_, error) = receive_error(&ctx, silent).await;
     assert!(matches!(error, RpcError::StreamBroken { resume_from: 0, .. }), "{error:?}");

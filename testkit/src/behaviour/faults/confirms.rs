@@ -134,8 +134,8 @@ async fn times_out(ctx: &TestContext, publisher: &dyn Publisher, number: usize, 
     let began = ctx.env().now();
     let published = publish(publisher, number, queue).await;
     let took = ctx.env().now() - began;
-    let error = published.expect_err("no confirm was received");
-    assert!(took <= TIMEOUT + ctx.timing_tolerance(), "message {number} took {took:?}: {error}");
+    published.expect_err("no confirm was received");
+    ctx.assert_at_most(took, TIMEOUT + ctx.timing_tolerance());
 }
 
 /// The heartbeat is too long to detect the stall.

@@ -42,8 +42,7 @@ async fn publishes_while_old_connection_is_half_open(ctx: TestContext) {
     let detected = ctx.env().now();
     // Without consuming: the broker may still deliver to the old connection.
     neighbour.publish("after the loss").await;
-    let took = ctx.env().now() - detected;
-    assert!(took <= RECOVERS_WITHIN, "took {took:?}");
+    ctx.assert_at_most(ctx.env().now() - detected, RECOVERS_WITHIN);
 }
 
 async fn restores_exclusive_queues_of_half_open_connection(ctx: TestContext) {

@@ -94,7 +94,7 @@ async fn reports_unknown_verdicts(ctx: TestContext, fault: fn(&FaultProxy), may_
             assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
         }
         let took = ctx.env().now() - began;
-        assert!(took <= TIMEOUT + ctx.timing_tolerance(), "took {took:?}");
+        ctx.assert_at_most(took, TIMEOUT + ctx.timing_tolerance());
         ctx.wait_for_event(&mut events, "Lost", lost).await;
         proxy.heal();
         ctx.wait_until_ready(&victim.transport).await;
@@ -148,9 +148,8 @@ async fn close_does_not_wait_for_silent_broker(ctx: TestContext) {
             drop(delivery);
         }
         let began = ctx.env().now();
-        let closed = ctx.wait_for("close", victim.transport.close(deadline)).await;
-        let took = ctx.env().now() - began;
-        assert!(took <= max, "took {took:?}: {closed:?}");
+        let _any = ctx.wait_for("close", victim.transport.close(deadline)).await;
+        ctx.assert_at_most(ctx.env().now() - began, max);
         assert_eq!(victim.transport.health().state, ConnectionState::Closed);
         drop(reader);
         proxy.cut();

@@ -20,6 +20,7 @@ use crate::{
     context::text,
     harness::{Connection, Fault},
     raw::{Property, RawMessage, field},
+    wait::until_ok,
 };
 
 pub(super) fn behaviours() -> Vec<Behaviour> {
@@ -242,11 +243,11 @@ async fn restores_other_resources_while_node_is_down(ctx: TestContext) {
     }
     ctx.end(Fault::NodeOutage).await;
     for (queue, reader) in queues.iter().zip(&mut readers) {
-        let deadline = ctx.env().now() + RESTORED_WITHIN;
-        while is_missing(&victim, queue) {
-            assert!(ctx.env().now() < deadline, "'{queue}' is still missing");
-            time::sleep(Duration::from_millis(100)).await;
-        }
+        until_ok(RESTORED_WITHIN, async || match is_missing(&victim, queue) {
+            true => Err(format!("'{queue}' is still missing")),
+            false => Ok(()),
+        })
+        .await;
         receives_again(&ctx, queue, reader).await;
     }
 }

@@ -75,9 +75,13 @@ async fn restores_queue_that_expired_while_disconnected(ctx: TestContext) {
     let mut events = victim.transport.events();
     proxy.refuse();
     proxy.cut();
-    // Queried once, since a query counts as use.
-    time::sleep(3 * EXPIRES).await;
-    assert_eq!(ctx.transport().queue_info(&queue).await.expect("not an error"), None);
+    ctx.eventually("the queue expires", async || {
+        // Queried rarely, since a query counts as use.
+        time::sleep(3 * EXPIRES).await;
+        let info = ctx.transport().queue_info(&queue).await.expect("not an error");
+        info.map_or(Ok(()), |info| Err(format!("{info:?}")))
+    })
+    .await;
     proxy.heal();
     ctx.wait_for_restored(&mut events, 2).await;
     let address = Address::exchange(exchange, "order.created");
