@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::{
     routing::{Queues, aggregator, code, id, json, part, stop, value},
-    support::{Log, SECOND, World, eventually, tests},
+    support::{Log, SECOND, World, eventually, sorted, tests},
 };
 
 tests! {
@@ -34,10 +34,12 @@ async fn group_is_complete_by_count_or_by_a_condition(world: &World) {
     for (id, key) in [("1", "x"), ("2", "y"), ("3", "x"), ("4", "y"), ("5", "x"), ("6", "x")] {
         world.put(&*transport, "by_two", json(id, id).with_key(key)).await;
     }
-    let mut groups: Vec<_> =
-        world.take_many(&*transport, "pairs", 3).await.iter().map(value).collect();
-    groups.sort_by_key(|pair| pair[0].as_i64());
-    assert_eq!(groups, [json!([1, 3]), json!([2, 4]), json!([5, 6])]);
+    // Messages that arrive together join in any order, so any two of `x` can form a pair.
+    let numbers = |pair: &Message| sorted(serde_json::from_value::<[u32; 2]>(value(pair)).unwrap());
+    let groups: Vec<_> =
+        world.take_many(&*transport, "pairs", 3).await.iter().map(numbers).collect();
+    assert!(groups.contains(&vec![2, 4]), "{groups:?}");
+    assert_eq!(sorted(groups.concat()), [1, 2, 3, 4, 5, 6]);
     stop(pairs).await;
 
     let number = |message: &Message| value(message).as_i64().unwrap();
@@ -67,15 +69,13 @@ async fn group_is_complete_by_count_or_by_a_condition(world: &World) {
 async fn incomplete_group_can_be_published(world: &World) {
     let transport = world.transport().await;
     world.declare(&*transport, "whole").await;
-    let aggregator = aggregator(world)
-        .timeout(SECOND)
-        .incomplete(Incomplete::Publish)
-        .start(&transport)
-        .await
-        .unwrap();
+    let aggregator = || aggregator(world).timeout(SECOND).incomplete(Incomplete::Publish);
+    // Declares the queue. Both parts wait in it, so that slow publishing cannot exceed the timeout.
+    stop(aggregator().start(&transport).await.unwrap()).await;
     for number in [2, 0] {
         world.put(&*transport, "parts", part("a", number, 3)).await;
     }
+    let aggregator = aggregator().start(&transport).await.unwrap();
     let whole = world.take(&*transport, "whole").await;
     assert_eq!(value(&whole), json!([0, 2]));
     let incomplete = whole.headers.get(headers::INCOMPLETE).and_then(HeaderValue::as_bool);
@@ -88,8 +88,13 @@ async fn oldest_group_is_dead_lettered_when_the_limit_is_reached(world: &World) 
     let transport = world.transport().await;
     world.declare(&*transport, "whole").await;
     let aggregator = aggregator(world).max_parts(3).start(&transport).await.unwrap();
-    for (of, number) in [("old", 0), ("old", 1), ("young", 0), ("young", 1)] {
-        world.put(&*transport, "parts", part(of, number, 3)).await;
+    for number in [0, 0, 1, 1] {
+        world.put(&*transport, "parts", part("old", number, 3)).await;
+    }
+    // Acknowledged duplicates show that both parts have joined before the next group begins.
+    eventually(|| aggregator.stats(), |stats| stats.run.acked == 2).await;
+    for number in [0, 1] {
+        world.put(&*transport, "parts", part("young", number, 3)).await;
     }
     let mut old = Vec::new();
     for _ in 0..2 {
@@ -101,7 +106,7 @@ async fn oldest_group_is_dead_lettered_when_the_limit_is_reached(world: &World) 
     assert_eq!(old, ["old/0", "old/1"]);
     world.put(&*transport, "parts", part("young", 2, 3)).await;
     assert_eq!(value(&world.take(&*transport, "whole").await), json!([0, 1, 2]));
-    eventually(|| aggregator.stats(), |stats| stats.run.acked == 3).await;
+    eventually(|| aggregator.stats(), |stats| stats.run.acked == 5).await;
     stop(aggregator).await;
 }
 

@@ -130,15 +130,15 @@ async fn parts_can_arrive_in_several_queues(world: &World) {
 
 async fn parts_of_an_incomplete_group_are_dead_lettered_in_their_queue(world: &World) {
     let transport = world.transport().await;
-    let input = world.input("web").and_queue(world.name("shop"));
-    let aggregator = Aggregator::new(input, Completion::Parts, world.to("whole"))
-        .timeout(SECOND)
-        .start(&transport)
-        .await
-        .unwrap();
+    let input = || world.input("web").and_queue(world.name("shop"));
+    let aggregator =
+        || Aggregator::new(input(), Completion::Parts, world.to("whole")).timeout(SECOND);
+    // Declares the queues. Both parts wait in them, so that slow publishing cannot exceed the timeout.
+    stop(aggregator().start(&transport).await.unwrap()).await;
     for (queue, number) in [("web", 0), ("shop", 1)] {
         world.put(&*transport, queue, part("a", number, 3)).await;
     }
+    let aggregator = aggregator().start(&transport).await.unwrap();
     for (queue, expected) in [("web", "a/0"), ("shop", "a/1")] {
         let dead = world.dead_letter(&*transport, queue).await;
         assert_eq!((id(&dead), code(&dead)), (expected, codes::INCOMPLETE));
