@@ -13,10 +13,13 @@ use postrider_patterns::store::{
     Changes, EventRecord, Expected, ItemChange, Lane, OutboxQuery, Store, Tenant,
 };
 use postrider_store_postgres::{MIGRATIONS, PostgresStore, migration_scripts, to_json};
-use postrider_testkit::proxy::{Direction, FaultProxy};
+use postrider_testkit::{
+    proxy::{Direction, FaultProxy},
+    wait::eventually_async,
+};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use support::{TestDatabase, connect, execute, server_url};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 fn publish(key: &str, body: &'static str) -> Changes {
     Changes::new().publish(key, Envelope::new(Address::queue("q"), Message::new(body)))
@@ -100,9 +103,11 @@ async fn commits_have_an_unknown_result_if_the_connection_breaks() {
 
     proxy.stall(Direction::ToClient);
     let cut = async {
-        while direct.journal("j", 2, 1).await.unwrap().is_empty() {
-            sleep(Duration::from_millis(5)).await;
-        }
+        eventually_async(
+            async || direct.journal("j", 2, 1).await.unwrap().len(),
+            |entries| *entries > 0,
+        )
+        .await;
         proxy.cut();
     };
     let (committed, ()) = tokio::join!(store.commit(Changes::new().append("j", 2, "")), cut);
@@ -471,9 +476,8 @@ async fn a_migration_that_waits_for_a_transaction_lets_others_write() {
         let waits =
             "select from pg_locks where not granted and relation = 'postrider.outbox'::regclass
             and database = (select oid from pg_database where datname = current_database())";
-        while client.query(waits, &[]).await.unwrap().is_empty() {
-            sleep(Duration::from_millis(5)).await;
-        }
+        eventually_async(async || client.query(waits, &[]).await.unwrap().len(), |rows| *rows > 0)
+            .await;
         client
             .batch_execute("set lock_timeout = '30s'; delete from postrider.items")
             .await
@@ -548,9 +552,11 @@ async fn plans_for_empty_tables_do_not_read_a_later_backlog() {
         // A session reports its statistics when it ends.
         drop(store);
         let sessions = "select from pg_stat_activity where datname = current_database() and application_name = 'postrider'";
-        while !client.query(sessions, &[]).await.unwrap().is_empty() {
-            sleep(Duration::from_millis(5)).await;
-        }
+        eventually_async(
+            async || client.query(sessions, &[]).await.unwrap().len(),
+            |rows| *rows == 0,
+        )
+        .await;
         let read: i64 = client.query_one(READ, &[]).await.unwrap().get(0);
         assert!((40..500).contains(&read), "{read} rows were read after {prepare:?}");
         database.delete().await;

@@ -6,7 +6,7 @@ use postrider::{
     Context, ErrorKind, Event, EventBus, HandlerError, Options, RpcServer, Saga, Sagas,
     SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker, saga::SagaStatus,
 };
-use postrider_testkit::proxy::FaultProxy;
+use postrider_testkit::{proxy::FaultProxy, wait::eventually_async};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::mpsc,
@@ -152,12 +152,8 @@ async fn a_saga_continues_on_rabbitmq() {
             RpcServer::new("shipping").method_named("ship", |(): (), _| async { Ok(()) });
         let _shipping = shipping.idempotent_with(&store).start(&rabbitmq).await.unwrap();
         let sagas = start(&rabbitmq).await;
-        let completed = async {
-            while sagas.status("order-7").await.unwrap().unwrap().status != SagaStatus::Completed {
-                sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(TIMEOUT, completed).await.expect("the saga continues");
+        let status = async || sagas.status("order-7").await.unwrap().unwrap().status;
+        eventually_async(status, |status| *status == SagaStatus::Completed).await;
         rabbitmq.close(TIMEOUT).await.unwrap();
     })
     .await;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, process::Stdio, sync::Arc, time::Duration};
 
 use postrider::{DeadLetters, Task, Transport, WorkQueue, dead_letters::DeadReason};
+use postrider_testkit::wait::{assert_at_most, eventually_async};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -116,27 +117,17 @@ impl Workers {
 
     async fn dead_letter(&self) {
         let letters = self.dead_letters();
-        let coming = async {
-            while letters.count().await.expect("dead letters") == 0 {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(TIMEOUT, coming).await.expect("a dead letter");
+        eventually_async(async || letters.count().await.expect("dead letters"), |count| *count > 0)
+            .await;
     }
 
     /// Call this after all workers have ended, so that unsettled messages count as ready.
     async fn queue_is_empty(&self) {
-        let settling = async {
-            loop {
-                let info = self.transport.queue_info(Job::QUEUE).await.expect("an answer");
-                let info = info.expect("the queue");
-                if info.ready == 0 && info.consumers == 0 {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+        let info = async || {
+            let info = self.transport.queue_info(Job::QUEUE).await.expect("an answer");
+            info.expect("the queue")
         };
-        timeout(TIMEOUT, settling).await.expect("everything is settled");
+        eventually_async(info, |info| info.ready == 0 && info.consumers == 0).await;
     }
 
     async fn end(self) {
@@ -165,11 +156,12 @@ async fn finishes_running_tasks_on_sigterm(target: Target) {
     workers
         .until(|output| output.by(0).filter(|line| line.starts_with("finished")).count() >= 30)
         .await;
-    first.signal("TERM").await;
     let before = workers.transport.env().now();
+    first.signal("TERM").await;
     assert_eq!(first.ended().await, Some(0));
     let took = workers.transport.env().now() - before;
-    assert!(took < Duration::from_secs(5), "within its deadline: {took:?}");
+    // Its deadline.
+    assert_at_most(took, Duration::from_secs(5));
     workers.until(|output| output.count("finished").len() == TASKS as usize).await;
     let report = workers.output.borrow().by(0).last().expect("a report").to_owned();
     assert!(report.starts_with("stopped: ") && report.ends_with(", 0 requeued"), "{report}");
@@ -191,11 +183,12 @@ async fn requeues_a_task_that_exceeds_the_shutdown_deadline(target: Target) {
     let mut first = workers.start().await;
     workers.submit(&jobs(0..1, 3_600_000)).await;
     workers.until(|output| output.count("started").contains_key(&0)).await;
-    first.signal("TERM").await;
     let before = workers.transport.env().now();
+    first.signal("TERM").await;
     assert_eq!(first.ended().await, Some(0));
     let took = workers.transport.env().now() - before;
-    assert!(took >= Duration::from_secs(1) && took < Duration::from_secs(4), "it took {took:?}");
+    assert!(took >= Duration::from_secs(1), "it took {took:?}");
+    assert_at_most(took, Duration::from_secs(4));
     let report = workers.output.borrow().by(0).last().expect("a report").to_owned();
     assert_eq!(report, "stopped: 0 finished, 1 requeued");
     let mut second = workers.start().await;

@@ -13,13 +13,14 @@ use postrider::{
     pubsub::RawEvent,
     reexports::chrono::{DateTime, Utc},
 };
+use postrider_testkit::wait::eventually_async;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
     sync::mpsc,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use crate::common::{Protocol, TIMEOUT, VirtualHost, system, variable};
@@ -95,12 +96,7 @@ async fn take_over_a_celery_task(protocol: Protocol) {
     assert_eq!(handled, expected);
 
     let letters = DeadLetters::of(&transport, "celery");
-    in_time(async {
-        while letters.count().await.unwrap() < 3 {
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    eventually_async(async || letters.count().await.unwrap(), |count| *count >= 3).await;
     running.stop(TIMEOUT).await;
     for code in [codes::UNDECODABLE, "TRANSIENT"] {
         let filter = DeadLetterFilter::all().code(code);

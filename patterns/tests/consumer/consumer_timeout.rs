@@ -100,10 +100,10 @@ async fn cancels_and_dead_letters_a_task_that_never_ends(world: &World) {
     world.submit(&transport, [1]).await;
     let dead = wait_for_dead_letters(&world.dead_letters(&transport, &world.job_queue()), 1).await;
     assert_eq!(dead[0].code(), Some(codes::CONSUMER_TIMEOUT));
-    let revoked = running.stats().revoked;
-    assert!(revoked > 0);
     let is_cancelled = |context: &Context| context.cancellation().is_cancelled();
-    assert_eq!(contexts.items().into_iter().filter(is_cancelled).count() as u64, revoked);
+    let cancelled = || contexts.items().into_iter().filter(is_cancelled).count() as u64;
+    let counts = || (running.stats().revoked, cancelled());
+    eventually(counts, |(revoked, cancelled)| *revoked > 0 && revoked == cancelled).await;
 }
 
 async fn another_instance_takes_over_an_ordered_key(world: &World) {

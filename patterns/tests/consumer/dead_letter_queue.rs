@@ -115,7 +115,7 @@ async fn unknown_tasks_do_not_block_the_queue(world: &World) {
     let dead = wait_for_dead_letters(&dead, UNKNOWN).await;
     let failures = dead.iter().map(|dead| (dead.code(), dead.attempts()));
     assert!(failures.eq([(Some(codes::UNKNOWN_TASK), Some(1)); UNKNOWN as usize]));
-    assert_eq!(running.stats().dead_lettered, UNKNOWN);
+    eventually(|| running.stats(), |stats| stats.dead_lettered == UNKNOWN).await;
 }
 
 async fn dead_letter_of_an_undecodable_task_keeps_body_and_headers(world: &World) {

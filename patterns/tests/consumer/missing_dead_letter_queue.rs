@@ -15,8 +15,8 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use crate::support::{
-    Created, HOUR, Job, Patterns, SECOND, TestTransport, World, declare_queue, eventually, in_time,
-    ready, remove_queue, take, tests, wait_for_dead_letters,
+    Created, HOUR, Job, Patterns, SECOND, TIMEOUT, TestTransport, World, declare_queue, eventually,
+    ready, remove_queue, take, tests, until_ok, wait_for_dead_letters,
 };
 
 tests! {
@@ -84,12 +84,7 @@ async fn restores_the_queue_the_exchange_and_the_binding(world: &World) {
             |health| health.is_ready() && entity.iter().all(|it| health.vanished.contains(it)),
         )
         .await;
-        in_time(async {
-            while publisher.publish(letter.clone()).await.is_err() {
-                sleep(SECOND / 20).await;
-            }
-        })
-        .await;
+        until_ok(TIMEOUT, async || publisher.publish(letter.clone()).await).await;
     }
     running.stop().await;
 }

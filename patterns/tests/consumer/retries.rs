@@ -72,7 +72,7 @@ async fn retries_messages_without_an_id(world: &World) {
     let dead = wait_for_dead_letters(&dead, 1).await.remove(0);
     assert_eq!((dead.attempts(), dead.message().message_id.as_deref()), (Some(3), None));
     assert!(dead.message().headers.get(headers::BLOCKED_KEY).is_none());
-    assert_eq!(running.stats().retried, 2);
+    eventually(|| running.stats(), |stats| stats.retried == 2).await;
 }
 
 async fn attempts_depend_on_the_error_class(world: &World) {
@@ -190,7 +190,8 @@ async fn ignores_delivery_counts_in_headers_of_the_sender(world: &World) {
         .with_header("postrider-failures", 99);
     publish(&*transport, Address::queue(world.job_queue()), forged).await;
     let dead = wait_for_dead_letters(&world.dead_letters(&transport, &world.job_queue()), 1).await;
-    assert_eq!((dead[0].attempts(), running.stats().retried), (Some(3), 2));
+    assert_eq!(dead[0].attempts(), Some(3));
+    eventually(|| running.stats(), |stats| stats.retried == 2).await;
 }
 
 async fn message_that_crashes_its_worker_reaches_the_delivery_limit(world: &World) {

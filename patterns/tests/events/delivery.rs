@@ -6,7 +6,7 @@ use postrider_patterns::{
 use crate::{
     events::recording,
     support::{
-        Created, Log, Paid, Patterns, TIMEOUT, World, eventually, in_time, publish, tests,
+        Created, Log, Paid, Patterns, TIMEOUT, World, eventually, eventually_async, publish, tests,
         with_codec,
     },
 };
@@ -67,12 +67,8 @@ async fn durable_subscription_keeps_events_while_it_is_stopped(world: &World) {
     let queue = running.queue().to_owned();
     assert_eq!(running.stop(TIMEOUT).await.released, 0);
     // Over AMQP 0.9.1, RabbitMQ requeues events that cross the cancellation ahead of those that it has delivered.
-    in_time(async {
-        while transport.queue_info(&queue).await.unwrap().unwrap().consumers > 0 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    let info = async || transport.queue_info(&queue).await.unwrap().unwrap();
+    eventually_async(info, |info| info.consumers == 0).await;
 
     let missed = [2, 3, 4].map(|order| Created { order });
     assert_eq!(bus.publish_all(&missed).await.unwrap().len(), 3);

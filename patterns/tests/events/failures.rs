@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     events::recording,
     support::{
-        Created, HOUR, Log, Paid, Patterns, SECOND, TIMEOUT, World, eventually, int, publish,
-        sorted, take, tests, text, three_attempts, wait_for_dead_letters,
+        Created, HOUR, Log, Paid, Patterns, SECOND, TIMEOUT, World, assert_at_most, eventually,
+        int, publish, sorted, take, tests, text, three_attempts, wait_for_dead_letters,
     },
 };
 
@@ -56,8 +56,8 @@ async fn dead_letters_or_ignores_unknown_events(world: &World) {
         let dead_letters = world.dead_letters(&transport, queue);
         let dead_letters = wait_for_dead_letters(&dead_letters, dead).await;
         assert!(dead_letters.iter().all(|dead| dead.code() == Some(codes::UNKNOWN_EVENT)));
-        let stats = running.stats();
-        assert_eq!((stats.ignored, stats.dead_lettered), (1 - dead, dead));
+        eventually(|| running.stats(), |it| (it.ignored, it.dead_lettered) == (1 - dead, dead))
+            .await;
         running.stop(TIMEOUT).await;
     }
 }
@@ -112,7 +112,7 @@ async fn failing_events_do_not_affect_others(world: &World) {
     eventually(|| running.stats(), |stats| stats.acked == ORDERS - 3).await;
     let took = transport.env().now() - started;
     // The failing handlers use three of four slots for at most three times 200 ms.
-    assert!(took < 5 * SECOND, "the others waited for {took:?}");
+    assert_at_most(took, 5 * SECOND);
     let dead_letters = world.dead_letters(&transport, running.queue());
     let dead_letters = wait_for_dead_letters(&dead_letters, 3).await;
     let codes = sorted(dead_letters.iter().map(|dead| dead.code().unwrap()));

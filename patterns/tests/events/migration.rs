@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::support::{
-    HOUR, Log, Patterns, SECOND, TestTransport, World, declare_queue, eventually, publish, ready,
-    tests,
+    HOUR, Log, Patterns, SECOND, TestTransport, World, declare_queue, eventually, eventually_async,
+    publish, ready, tests,
 };
 
 tests! {
@@ -75,9 +75,8 @@ async fn keeps_events_and_their_order_over_each_change(world: &World) {
     let first = world.naming().partition_queue(&queue(world), 0);
     let last = world.naming().partition_queue(&queue(world), 1);
     for partition in [first, last] {
-        while transport.queue_info(&partition).await.unwrap().unwrap().consumers > 0 {
-            sleep(Duration::from_millis(10)).await;
-        }
+        let info = async || transport.queue_info(&partition).await.unwrap().unwrap();
+        eventually_async(info, |info| info.consumers == 0).await;
     }
     for (round, partitions) in (0..).zip([0, 2, 3]) {
         bus.publish_all(&events(100 * round..100 * (round + 1))).await.unwrap();

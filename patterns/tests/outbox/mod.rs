@@ -21,7 +21,7 @@ use store::RemoteStore;
 use tokio::time::sleep;
 
 use crate::support::{
-    Created, Job, Log, Patterns, SECOND, Test, World, eventually, in_time, tests,
+    Created, Job, Log, Patterns, SECOND, Test, World, eventually, eventually_async, in_time, tests,
 };
 
 tests! {
@@ -75,12 +75,7 @@ async fn is_empty(store: &dyn Store) -> bool {
 }
 
 async fn wait_until_empty(store: &dyn Store) {
-    in_time(async {
-        while !is_empty(store).await {
-            sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    eventually_async(async || is_empty(store).await, |is_empty| *is_empty).await;
 }
 
 async fn unpublished(store: &dyn Store) -> Vec<UnpublishedMessage> {

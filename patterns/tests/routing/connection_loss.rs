@@ -157,7 +157,7 @@ async fn aggregator_forgets_parts_that_were_redelivered_to_another(world: &World
     world.take(&*transport, "whole").await;
     eventually(|| second.stats(), |stats| stats.complete == 1 && stats.run.acked >= 3).await;
     // The group of the first would have timed out.
-    sleep(2 * GROUP_TIMEOUT).await;
+    sleep(GROUP_TIMEOUT + Duration::from_secs(1)).await;
     let stats = first.stats();
     assert_eq!((stats.incomplete, stats.run.dead_lettered), (0, 0));
     stop(first).await;

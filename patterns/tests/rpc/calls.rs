@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::{
     rpc::{client, double, slow_server, start_server},
-    support::{SECOND, World, in_time, tests, with_codec},
+    support::{SECOND, World, eventually, tests, with_codec},
 };
 
 tests! {
@@ -69,12 +69,7 @@ async fn a_hundred_thousand_concurrent_calls_lose_and_leak_nothing(world: &World
         .buffer_unordered(1_000);
     while calls.next().await.is_some() {}
     drop(calls);
-    let returning = async {
-        while client.stats().in_flight > 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    in_time(returning).await;
+    eventually(|| client.stats().in_flight, |calls| *calls == 0).await;
     server.stop(10 * SECOND).await;
     let info = calling.queue_info("rpc_math").await.unwrap().unwrap();
     assert_eq!((info.ready, info.unsettled, info.consumers), (0, Some(0), 0));

@@ -1,19 +1,21 @@
 //! The HTTP endpoint.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc};
 
-use postrider_core::{ErrorKind, Transport};
+use postrider_core::{Env, ErrorKind, Transport};
 use postrider_patterns::RunningService;
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    time::{sleep, timeout},
 };
 
 use crate::{
     server, service,
-    support::{Gate, Patterns, SECOND, World, in_time, remove_queue, tests},
+    support::{
+        Gate, Patterns, SECOND, World, assert_at_most, eventually_async, in_time, remove_queue,
+        tests,
+    },
     worker,
 };
 
@@ -48,16 +50,9 @@ pub(crate) async fn get_json(address: SocketAddr, path: &str) -> (u16, Value) {
 }
 
 async fn wait_for_status(address: SocketAddr, path: &str, expected: u16) -> Value {
-    in_time(async {
-        loop {
-            let (status, body) = get_json(address, path).await;
-            if status == expected {
-                return body;
-            }
-            sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await
+    eventually_async(async || get_json(address, path).await, |(status, _)| *status == expected)
+        .await
+        .1
 }
 
 /// Reads until the server closes the connection.
@@ -142,7 +137,7 @@ async fn dropping_the_service_closes_connections(world: &World) {
     slow.write_all(PARTIAL_REQUEST).await.unwrap();
     assert_eq!(get(address, "/health").await.unwrap().0, 200);
     drop(running);
-    assert!(timeout(5 * SECOND, read_to_end(slow)).await.unwrap().is_empty());
+    assert!(in_time(read_to_end(slow)).await.is_empty());
     in_time(async { while get(address, "/health").await.is_ok() {} }).await;
 }
 
@@ -152,9 +147,10 @@ async fn answers_while_many_connections_are_idle(world: &World) {
     for _ in 0..300 {
         idle.push(TcpStream::connect(address).await.unwrap());
     }
+    let start = Env::system().now();
+    assert_eq!(in_time(get(address, "/health")).await.unwrap().0, 200);
     // Earlier than the timeout for idle connections.
-    let response = timeout(SECOND, get(address, "/health")).await.unwrap();
-    assert_eq!(response.unwrap().0, 200);
+    assert_at_most(start.elapsed(), SECOND);
 }
 
 async fn closes_connections_of_slow_clients_and_after_one_request(world: &World) {
@@ -165,7 +161,10 @@ async fn closes_connections_of_slow_clients_and_after_one_request(world: &World)
 
     let mut kept_alive = TcpStream::connect(address).await.unwrap();
     kept_alive.write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
-    let response = timeout(5 * SECOND, read_to_end(kept_alive)).await.unwrap();
+    let start = Env::system().now();
+    let response = in_time(read_to_end(kept_alive)).await;
+    // Earlier than the timeout for responses.
+    assert_at_most(start.elapsed(), 5 * SECOND);
     assert!(response.starts_with(b"HTTP/1.1 200"));
 }
 

@@ -33,8 +33,7 @@ use postrider_patterns::{
     discovery::{Announcement, Version},
     routing::{InputQueues, Route},
 };
-use support::{Created, TIMEOUT, World};
-use tokio::time::{sleep, timeout};
+use support::{Created, World, eventually_async};
 
 /// The time within which health and snapshots show a problem.
 const VISIBLE: Duration = Duration::from_secs(15);
@@ -74,19 +73,11 @@ async fn wait_for_queue(
     queue: &str,
     is_expected: impl Fn(u64, u32) -> bool,
 ) {
-    let mut found = (0, 0);
-    let waiting = timeout(TIMEOUT, async {
-        loop {
-            let info = transport.queue_info(queue).await.unwrap();
-            found = info.map_or((0, 0), |info| (info.ready, info.consumers));
-            if is_expected(found.0, found.1) {
-                return;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    });
-    let waited = waiting.await;
-    assert!(waited.is_ok(), "'{queue}' has {found:?} messages and consumers");
+    let counts = async || {
+        let info = transport.queue_info(queue).await.unwrap();
+        info.map_or((0, 0), |info| (info.ready, info.consumers))
+    };
+    eventually_async(counts, |(ready, consumers)| is_expected(*ready, *consumers)).await;
 }
 
 fn main() -> ExitCode {

@@ -74,7 +74,7 @@ async fn metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_
     let stats = || running.monitor().health().parts.into_iter().map(|part| part.stats);
     let stats = eventually(
         || stats().collect::<Vec<_>>(),
-        |stats| stats[0].acked == 2 && stats[0].dead_lettered == 1 && stats[1].acked == 3,
+        |it| (it[0].acked, it[0].retried, it[0].dead_lettered, it[1].acked) == (2, 1, 1, 3),
     );
     let stats = stats.await;
     let address = running.admin_address().unwrap();
@@ -94,7 +94,7 @@ async fn metrics_agree_with_health_and_stats_and_contain_all_that_the_dashboard_
             assert_eq!((measured, part[field].as_u64()), (count, Some(count)), "{queue} {outcome}");
         }
     }
-    assert_eq!((stats[0].retried, stats[0].dead_lettered, stats[1].replayed), (1, 1, 1));
+    assert_eq!(stats[1].replayed, 1);
     let label = "postrider_reason=\"replayed\"";
     assert_eq!(value(&scrape, "postrider_skipped_messages_total", "rpc_measured", label), 1);
 

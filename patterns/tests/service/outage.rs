@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use crate::{
     server, service,
-    support::{Created, Job, Patterns, World, eventually, in_time, tests},
+    support::{Created, Job, Patterns, World, assert_at_most, eventually, in_time, tests},
     welcome, worker,
 };
 
@@ -43,7 +43,9 @@ async fn starting_and_publishing_fail_in_time_while_the_broker_is_unreachable(wo
             async { assert!(queue.submit(&job).await.is_err()) },
         )
     };
-    timeout(LIMIT, all).await.expect("an error in time");
+    let start = transport.env().now();
+    in_time(all).await;
+    assert_at_most(start.elapsed(), LIMIT);
     proxy.heal();
     let running = in_time(async {
         loop {

@@ -7,8 +7,8 @@ use tokio::{sync::oneshot, time::sleep};
 use crate::{
     server, service,
     support::{
-        Gate, Job, Patterns, SECOND, TIMEOUT, World, eventually, in_time, remove_queue, tests,
-        wait_for_ready,
+        Gate, Job, Patterns, SECOND, TIMEOUT, World, assert_at_most, eventually, in_time,
+        remove_queue, tests, wait_for_ready,
     },
     wait_for_queue, worker,
 };
@@ -54,7 +54,8 @@ async fn reports_and_requeues_unfinished_messages_at_the_deadline(world: &World)
     let start = transport.env().now();
     let report = running.stop().await;
     let took = transport.env().now() - start;
-    assert!(took >= SECOND && took < 4 * SECOND, "{took:?}");
+    assert!(took >= SECOND, "{took:?}");
+    assert_at_most(took, 4 * SECOND);
     let unfinished: Vec<_> = report.unfinished().collect();
     let [part] = &unfinished[..] else { panic!("{unfinished:?}") };
     assert_eq!((&*part.part, part.report.released), ("worker job", 3));

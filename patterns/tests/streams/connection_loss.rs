@@ -18,7 +18,7 @@ use crate::{
         CHUNK, SERVICE, limited, new_receiver, new_sender, payload, protocol::Peer, sender_builder,
         start_partially, start_reader, wait_for_bytes,
     },
-    support::{Connection, SECOND, TIMEOUT, TestTransport, World, in_time, tests},
+    support::{Connection, SECOND, TIMEOUT, TestTransport, World, assert_at_most, in_time, tests},
 };
 
 tests! {
@@ -213,7 +213,9 @@ async fn restarted_sender_resumes_after_waiting_for_memory(world: &World) {
     sleep(SECOND / 2).await;
     limit.set(u64::MAX);
     in_time(first.finish()).await.unwrap();
-    let receipt = timeout(20 * SECOND, second.finish()).await.unwrap().unwrap();
+    let start = sending.env().now();
+    let receipt = in_time(second.finish()).await.unwrap();
+    assert_at_most(start.elapsed(), 20 * SECOND);
     assert_eq!(receipt.hash, ContentHash::of(&body));
     receiver.stop(TIMEOUT).await;
 }

@@ -373,7 +373,7 @@ async fn receiver_without_a_queue_does_not_retry_in_a_loop(world: &World) {
     let receiver = new_receiver().on(|_, _| async { panic!("the stream was accepted") });
     let naming = world.naming().with_template(NameTemplate::TransferQueue, taken);
     let receiver = receiver.start(&world.defaults().naming(naming).on(&receiving)).await.unwrap();
-    let sender = sender_builder(&sending).accept_timeout(5 * SECOND);
+    let sender = sender_builder(&sending).accept_timeout(2 * SECOND);
     let sender = sender.connect().await.unwrap();
     // On virtual time, a loop without a pause would never end.
     let error = in_time(sender.send(SERVICE, Outgoing::seekable(Cursor::new("x")))).await;

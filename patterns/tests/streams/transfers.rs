@@ -14,7 +14,7 @@ use crate::{
         CHUNK, SERVICE, limited, new_receiver, new_sender, payload, sender_builder,
         start_partially, start_reader, wait_for_bytes,
     },
-    support::{SECOND, TIMEOUT, World, eventually, in_time, tests, with_codec},
+    support::{SECOND, TIMEOUT, World, assert_at_most, eventually, in_time, tests, with_codec},
 };
 
 tests! {
@@ -71,8 +71,7 @@ async fn same_stream_can_be_sent_repeatedly(world: &World) {
         let before = sending.env().now();
         let receipt = in_time(sender.send(SERVICE, outgoing)).await.unwrap();
         assert_eq!(receipt.hash, ContentHash::of(&body));
-        let took = sending.env().now() - before;
-        assert!(took < 20 * SECOND, "it took {took:?}");
+        assert_at_most(before.elapsed(), 20 * SECOND);
     }
 }
 
@@ -206,7 +205,7 @@ async fn send_fails_without_a_free_receiver(world: &World) {
     let before = sending.env().now();
     let none = sender.send(SERVICE, Outgoing::reader(Cursor::new("x"))).await;
     assert!(matches!(none, Err(StreamError::Unavailable { .. })), "{none:?}");
-    assert!(before.elapsed() < SECOND);
+    assert_at_most(before.elapsed(), SECOND);
 
     // The handler occupies the only slot.
     let (done, mut finished) = mpsc::channel(1);

@@ -12,7 +12,6 @@ mod transport;
 
 use std::{
     borrow::Cow,
-    fmt::Debug,
     panic::Location,
     sync::{Arc, Mutex},
     time::Duration,
@@ -29,13 +28,11 @@ use postrider_patterns::{
 pub(crate) use postrider_testkit::{
     harness::{Connection, Fault},
     tests,
+    wait::{assert_at_most, eventually, eventually_async, until_ok},
     world::{TIMEOUT, Test, World},
 };
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::Semaphore,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Semaphore, time::timeout};
 
 pub(crate) use self::{
     brokers::run,
@@ -143,27 +140,6 @@ pub(crate) fn in_time<F: Future>(future: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// Waits until `value` is as expected.
-#[track_caller]
-pub(crate) fn eventually<T: Debug>(
-    value: impl Fn() -> T,
-    is_expected: impl Fn(&T) -> bool,
-) -> impl Future<Output = T> {
-    let caller = Location::caller();
-    async move {
-        let mut last = value();
-        let waiting = async {
-            while !is_expected(&last) {
-                sleep(Duration::from_millis(10)).await;
-                last = value();
-            }
-        };
-        let result = timeout(TIMEOUT, waiting).await;
-        assert!(result.is_ok(), "timeout at {caller}, last value: {last:?}");
-        last
-    }
-}
-
 /// Waits until `condition` is true.
 #[track_caller]
 pub(crate) fn wait_until(condition: impl Fn() -> bool) -> impl Future<Output = bool> {
@@ -176,17 +152,11 @@ pub(crate) fn wait_for_dead_letters(
     dead_letters: &DeadLetters,
     count: u64,
 ) -> impl Future<Output = Vec<DeadMessage>> {
-    let caller = Location::caller();
+    // The queue may not exist yet.
+    let found = async move || dead_letters.count().await;
+    let waiting = eventually_async(found, move |found| found.as_ref().is_ok_and(|it| *it == count));
     async move {
-        let mut found = dead_letters.count().await.unwrap_or_default();
-        let waiting = async {
-            while found != count {
-                sleep(Duration::from_millis(20)).await;
-                found = dead_letters.count().await.unwrap();
-            }
-        };
-        let result = timeout(TIMEOUT, waiting).await;
-        assert!(result.is_ok(), "timeout at {caller}: {found} dead letters, not {count}");
+        waiting.await.unwrap();
         dead_letters.list(&DeadLetterFilter::all()).await.unwrap()
     }
 }
@@ -198,17 +168,10 @@ pub(crate) fn wait_for_ready(
     queue: &str,
     count: u64,
 ) -> impl Future<Output = ()> {
-    let caller = Location::caller();
+    let waiting =
+        eventually_async(async move || ready(transport, queue).await, move |it| *it == count);
     async move {
-        let mut found = ready(transport, queue).await;
-        let waiting = async {
-            while found != count {
-                sleep(Duration::from_millis(20)).await;
-                found = ready(transport, queue).await;
-            }
-        };
-        let result = timeout(TIMEOUT, waiting).await;
-        assert!(result.is_ok(), "timeout at {caller}: {found} messages in {queue}, not {count}");
+        waiting.await;
     }
 }
 

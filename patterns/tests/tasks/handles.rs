@@ -11,9 +11,9 @@ use tokio::{sync::Notify, time::sleep};
 
 use crate::{
     support::{
-        Fault, Gate, HOUR, Job, Patterns, SECOND, World, declare_queue, eventually, in_time,
-        publish, ready, remove_queue, take, tests, three_attempts, wait_for_dead_letters,
-        wait_for_ready,
+        Fault, Gate, HOUR, Job, Patterns, SECOND, World, declare_queue, eventually,
+        eventually_async, in_time, publish, ready, remove_queue, take, tests, three_attempts,
+        wait_for_dead_letters, wait_for_ready,
     },
     tasks::{single_worker, submit, wait_for_status},
 };
@@ -164,9 +164,8 @@ async fn drops_and_counts_results_without_a_receiver(world: &World) {
     submitting.close(10 * SECOND).await.unwrap();
     // RabbitMQ deletes the reply queue a little later than the connection.
     let is_queue = |left: &String| left.starts_with("queue");
-    while world.left_over(&world.name("reply_")).await.iter().any(is_queue) {
-        sleep(Duration::from_millis(20)).await;
-    }
+    let left = async || world.left_over(&world.name("reply_")).await;
+    eventually_async(left, |left| !left.iter().any(is_queue)).await;
     let worker = single_worker(world).on_result(|job: Job, _| async move { Ok(job.number) });
     let running = worker.start(&working).await.unwrap();
     let stats = eventually(|| running.stats(), |stats| stats.acked == 1).await;

@@ -8,8 +8,8 @@ use postrider_patterns::{Context, ErrorClass, HandlerError, TaskStatus};
 
 use crate::{
     support::{
-        Gate, Job, Log, Patterns, SECOND, TIMEOUT, World, eventually, in_time, receive, sorted,
-        tests,
+        Gate, Job, Log, Patterns, SECOND, TIMEOUT, World, eventually, eventually_async, in_time,
+        receive, sorted, tests,
     },
     tasks::{single_worker, submit, wait_for_status},
 };
@@ -171,10 +171,7 @@ async fn stopping_does_not_wait_for_blocked_threads(world: &World) {
     assert_eq!((report.finished, report.released, report.still_running), (0, 0, 1));
     // The handler still has the task, and acknowledges it later.
     unblock.send(()).unwrap();
-    let mut info = transport.queue_info("job").await.unwrap().unwrap();
-    while info.unsettled != Some(0) {
-        tokio::task::yield_now().await;
-        info = transport.queue_info("job").await.unwrap().unwrap();
-    }
+    let info = async || transport.queue_info("job").await.unwrap().unwrap();
+    let info = eventually_async(info, |info| info.unsettled == Some(0)).await;
     assert_eq!(info.ready, 0);
 }

@@ -10,11 +10,10 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::Duration,
 };
 
+use postrider_testkit::wait::eventually_async;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
 pub(crate) struct OwnServer {
@@ -76,12 +75,8 @@ impl OwnServer {
 
     pub(crate) async fn wait_until(&self, condition: &str) {
         let (client, sql) = (self.connect().await, format!("select where {condition}"));
-        let wait = async {
-            while client.query_opt(&sql, &[]).await.unwrap().is_none() {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(Duration::from_secs(60), wait).await.expect(condition);
+        let is_met = async || (condition, client.query_opt(&sql, &[]).await.unwrap().is_some());
+        eventually_async(is_met, |(_, is_met)| *is_met).await;
     }
 
     /// Writes a file of the data folder.

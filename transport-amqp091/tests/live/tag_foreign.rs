@@ -10,11 +10,10 @@ use postrider_patterns::{
     Context, DeadLetterFilter, DeadLetters, Defaults, HandlerError, Naming, RedriveOptions,
     SubmitOptions, Task, WorkQueue, Worker,
 };
-use postrider_testkit::rabbitmq::Management;
+use postrider_testkit::{rabbitmq::Management, wait::eventually_async};
 use postrider_transport_amqp091::Amqp091;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::{sleep, timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -40,12 +39,7 @@ async fn connect() -> (Arc<dyn Transport>, DeadLetters) {
 }
 
 async fn wait_for_count(dead_letters: &DeadLetters, count: u64) {
-    let waiting = async {
-        while dead_letters.count().await.unwrap() != count {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, waiting).await.expect("the number of dead letters");
+    eventually_async(async || dead_letters.count().await.unwrap(), |found| *found == count).await;
 }
 
 fn failing_worker() -> Worker {

@@ -11,9 +11,8 @@ use std::{
 
 use postrider_core::{Env, Transport};
 use postrider_patterns::{Service, ServiceHealth, ServiceMonitor};
-use postrider_testkit::{rabbitmq::Management, world::TIMEOUT};
+use postrider_testkit::{rabbitmq::Management, wait::eventually, world::TIMEOUT};
 use postrider_transport_amqp10::{Credentials, Options};
-use tokio::time::{sleep, timeout};
 
 use crate::hosts::{connect, node, on_both_protocols, restored};
 
@@ -29,16 +28,7 @@ async fn new_user() -> String {
 }
 
 async fn until(monitor: &ServiceMonitor, is: impl Fn(&ServiceHealth) -> bool) -> ServiceHealth {
-    let waiting = async {
-        loop {
-            let health = monitor.health();
-            if is(&health) {
-                return health;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("{:?}", monitor.health()))
+    eventually(|| monitor.health(), is).await
 }
 
 fn fails_with(cause: &str) -> impl Fn(&ServiceHealth) -> bool {

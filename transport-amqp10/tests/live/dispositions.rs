@@ -12,6 +12,7 @@ use std::{
 use postrider_core::{
     Address, ConsumerOptions, Env, Envelope, Message, PublisherOptions, Queue, Topology, Transport,
 };
+use postrider_testkit::wait::eventually_async;
 use postrider_transport_amqp10::Amqp10;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
@@ -93,16 +94,8 @@ async fn acknowledges_in_batches() {
             timeout(TIMEOUT, consumer.recv()).await.unwrap().unwrap().unwrap().ack();
         }
         drop(consumer);
-        let settled = async {
-            loop {
-                let info = transport.queue_info(&queue).await.unwrap();
-                if info.is_some_and(|info| info.ready == 0 && info.consumers == 0) {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(TIMEOUT, settled).await.unwrap();
+        let info = async || transport.queue_info(&queue).await.unwrap().unwrap();
+        eventually_async(info, |info| info.ready == 0 && info.consumers == 0).await;
         let dispositions = count.load(Ordering::Acquire) - before;
         assert!((1..=MESSAGES / 20).contains(&dispositions), "{dispositions}");
         transport.remove(&topology).await.unwrap();

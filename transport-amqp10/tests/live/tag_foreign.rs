@@ -260,7 +260,7 @@ async fn rabbitmq3_reports_missing_queues() {
     let publisher = publisher(&transport).await;
     for _ in 0..3 {
         let confirm = publisher.send(to(&missing, "lost")).await.unwrap();
-        let verdict = timeout(Duration::from_secs(5), confirm).await.unwrap();
+        let verdict = timeout(TIMEOUT, confirm).await.unwrap();
         assert_eq!(verdict, Verdict::Unroutable);
         publisher.publish(to(&queue, "found")).await.unwrap();
     }

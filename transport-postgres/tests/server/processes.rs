@@ -4,6 +4,7 @@ use std::{env, process::Stdio, time::Duration};
 
 use futures_util::StreamExt;
 use postrider_core::{Env, Queue, Transport, TransportEvent};
+use postrider_testkit::wait::assert_at_most;
 use postrider_transport_postgres::{Options, Postgres};
 use tokio::{
     process::{Child, Command},
@@ -49,23 +50,14 @@ async fn messages_of_a_killed_process_return_within_two_seconds() {
     let database = Database::create().await;
     let transport = database.transport_with(Queue::durable("q")).await;
     let (test, env) = ("messages_of_a_killed_process_return_within_two_seconds", Env::system());
-    // A busy machine can delay an attempt, but cannot speed one up.
-    for attempt in 1.. {
-        let mut child = start_holder(&database, &transport, test).await;
-        let mut consumer = consume(&transport, "q").await;
-        child.kill().await.unwrap();
-        let killed = env.now();
-        let returned = next(&mut consumer).await;
-        let took = env.now() - killed;
-        assert_eq!(returned.info().failures, 1);
-        returned.ack();
-        if took <= Duration::from_secs(2) {
-            break;
-        }
-        assert!(attempt < 10, "took {took:?}");
-        drop(consumer);
-        database.wait_for_count("postrider_broker.consumers", 0).await;
-    }
+    let mut child = start_holder(&database, &transport, test).await;
+    let mut consumer = consume(&transport, "q").await;
+    child.kill().await.unwrap();
+    let killed = env.now();
+    let returned = next(&mut consumer).await;
+    assert_at_most(killed.elapsed(), Duration::from_secs(2));
+    assert_eq!(returned.info().failures, 1);
+    returned.ack();
     database.delete().await;
 }
 

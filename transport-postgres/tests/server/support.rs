@@ -4,8 +4,9 @@ use postrider_core::{
     Address, Consumer, ConsumerOptions, Delivery, Env, Envelope, Message, PublisherOptions, Queue,
     Topology, Transport, Verdict,
 };
+use postrider_testkit::wait::eventually_async;
 use postrider_transport_postgres::Postgres;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 
 /// Only a failing test waits so long.
@@ -50,12 +51,8 @@ impl Database {
     }
 
     pub(crate) async fn wait_for_count(&self, rows: &str, expected: i64) {
-        let wait = async {
-            while self.count(rows).await != expected {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("not {expected} of {rows}"));
+        let count = async || (rows, self.count(rows).await);
+        eventually_async(count, |(_, count)| *count == expected).await;
     }
 
     pub(crate) async fn delete(self) {

@@ -25,9 +25,12 @@ async fn routing_key_stays_the_event_type_after_retries_and_a_redrive(world: &Wo
         .on(async |_: Created, _| Err(HandlerError::transient("busy")));
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
     let assert_dead_lettered = async |times| {
-        let stats =
-            eventually(|| running.stats(), |it| it.ignored + it.dead_lettered == times).await;
-        assert_eq!((stats.ignored, stats.retried), (0, 2 * times));
+        let stats = eventually(
+            || running.stats(),
+            |it| (it.ignored + it.dead_lettered, it.retried) == (times, 2 * times),
+        )
+        .await;
+        assert_eq!(stats.ignored, 0);
     };
     let address = Address::exchange(world.naming().event_exchange(), "order.created");
     publish(&*transport, address, Message::new(r#"{"data":{"order":1}}"#)).await;

@@ -4,21 +4,13 @@ pub(super) mod addresses;
 pub(super) mod properties;
 mod random;
 
-use std::time::Duration;
-
 use postrider_patterns::{DeadLetterFilter, DeadLetters, RedriveOptions};
-use tokio::time::sleep;
 
-use crate::support::in_time;
+use crate::support::eventually_async;
 
 /// Does not read the dead letters, which would hide them from the next operation for a moment.
 async fn wait_for_count(letters: &DeadLetters, count: u64) {
-    in_time(async {
-        while letters.count().await.unwrap() != count {
-            sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    eventually_async(async || letters.count().await.unwrap(), |found| *found == count).await;
 }
 
 /// Waits for `count` dead letters, and redrives them.

@@ -43,9 +43,9 @@ async fn drops_duplicates_but_retries_failed_messages(world: &World) {
     });
     let running = worker.start(&transport).await.unwrap();
     world.submit(&transport, [1, 13, 1, 2]).await;
-    let stats = eventually(|| running.stats(), |stats| stats.acked == 4).await;
+    eventually(|| running.stats(), |stats| (stats.acked, stats.retried) == (4, 1)).await;
     assert_eq!(sorted(log.items()), [(1, 1), (2, 1), (13, 1), (13, 2)]);
-    assert_eq!((deduplicate.duplicates(), stats.retried), (1, 1));
+    assert_eq!(deduplicate.duplicates(), 1);
 }
 
 async fn detects_duplicates_by_message_id_or_idempotency_key(world: &World) {

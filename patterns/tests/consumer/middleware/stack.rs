@@ -96,8 +96,9 @@ async fn middleware_can_requeue_a_message_without_a_failure(world: &World) {
     let worker = world.worker().on(|_: Job, _| async { Ok(()) }).with(Requeue(times.into()));
     let running = worker.start(&transport).await.unwrap();
     world.submit(&transport, [1]).await;
-    let stats = eventually(|| running.stats(), |stats| stats.acked == 1).await;
-    assert_eq!((stats.released, stats.retried, stats.dead_lettered), (times.into(), 0, 0));
+    let stats =
+        eventually(|| running.stats(), |it| (it.acked, it.released) == (1, times.into())).await;
+    assert_eq!((stats.retried, stats.dead_lettered), (0, 0));
 }
 
 async fn cancelled_handler_counts_as_a_failure_while_the_worker_stops(world: &World) {

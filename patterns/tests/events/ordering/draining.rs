@@ -17,7 +17,8 @@ use tokio::{
 
 use super::{Handled, booked, connect, dead_letters, drain, failing_if, ledger, stop};
 use crate::support::{
-    Connection, TIMEOUT, World, in_time, publish, receive, tests, wait_for_dead_letters,
+    Connection, TIMEOUT, World, eventually_async, in_time, publish, receive, tests,
+    wait_for_dead_letters,
 };
 
 tests! {
@@ -39,19 +40,14 @@ fn failing_while(handled: &Handled, is_failing: &Arc<AtomicBool>) -> Subscriptio
 
 /// Waits until all partitions together have `count` dead letters.
 async fn wait_for_all(partitions: &[DeadLetters], count: u64) {
-    in_time(async {
-        loop {
-            let mut found = 0;
-            for dead_letters in partitions {
-                found += dead_letters.count().await.unwrap();
-            }
-            if found == count {
-                return;
-            }
-            sleep(Duration::from_millis(20)).await;
+    let total = async || {
+        let mut found = 0;
+        for dead_letters in partitions {
+            found += dead_letters.count().await.unwrap();
         }
-    })
-    .await;
+        found
+    };
+    eventually_async(total, |found| *found == count).await;
 }
 
 async fn redriving_drains_a_full_partition(world: &World) {

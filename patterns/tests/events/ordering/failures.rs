@@ -18,7 +18,8 @@ use super::{
     failing_if, four_attempts, ledger, recording, stop, subscribe,
 };
 use crate::support::{
-    HOUR, Log, Patterns, SECOND, TIMEOUT, TestTransport, World, eventually, sorted, tests,
+    HOUR, Log, Patterns, SECOND, TIMEOUT, TestTransport, World, eventually, eventually_async,
+    sorted, tests,
 };
 
 tests! {
@@ -143,9 +144,8 @@ async fn dead_lettered_event_blocks_its_key_until_it_is_drained(world: &World) {
     drain(&bus, "blocked").await;
     handled.wait_for_account("blocked", &[0, 1]).await;
     bus.publish(&booked("blocked", 4)).await.unwrap();
-    while dead_lettered(world, &connection.transport, "blocked").await.len() != 3 {
-        sleep(Duration::from_millis(20)).await;
-    }
+    let blocked = async || dead_lettered(world, &connection.transport, "blocked").await;
+    eventually_async(blocked, |numbers| numbers.len() == 3).await;
 
     failing.store(NONE, Ordering::SeqCst);
     drain(&bus, "blocked").await;

@@ -1,12 +1,13 @@
 use postrider_core::Address;
 use postrider_patterns::config::ConfigError;
-use tokio::time::sleep;
 
 use super::{
     builder, current, pricing, replicated_queue, retained_queue, start, start_publisher,
     value_message, wait_for_report, wait_for_value,
 };
-use crate::support::{Fault, SECOND, World, in_time, publish, ready, receive, remove_queue, tests};
+use crate::support::{
+    Fault, SECOND, World, eventually_async, in_time, publish, ready, receive, remove_queue, tests,
+};
 
 tests! {
     any_broker:
@@ -102,12 +103,7 @@ async fn redelivered_old_value_is_deleted(world: &World) {
         ready(&*one, &retained_queue(world)).await == 1
             && retained.is_some_and(|retained| retained.version == 2)
     };
-    in_time(async {
-        while !is_latest().await {
-            sleep(SECOND / 100).await;
-        }
-    })
-    .await;
+    eventually_async(is_latest, |is_latest| *is_latest).await;
     assert_eq!(current(&config), Some((2, 2)));
 }
 

@@ -9,7 +9,9 @@ use postrider_patterns::{
 use super::{
     announcement, ids, leave, next, registry_builder, silent_announcement, start_registry,
 };
-use crate::support::{HOUR, SECOND, TIMEOUT, World, sorted, tests, wait_until, with_codec};
+use crate::support::{
+    HOUR, SECOND, TIMEOUT, World, assert_at_most, sorted, tests, wait_until, with_codec,
+};
 
 tests! {
     any_broker:
@@ -63,8 +65,7 @@ async fn new_registry_learns_all_instances_at_once(world: &World) {
     let registry = registry_builder(&other).start().await.unwrap();
     assert_eq!(registry.state(), RegistryState::Syncing);
     registry.current().await.unwrap();
-    let took = other.env().now() - start;
-    assert!(took < 10 * SECOND, "{took:?}");
+    assert_at_most(other.env().now() - start, 10 * SECOND);
     assert_eq!(registry.services(), ["service.0", "service.1", "service.2"]);
     let known = registry.services().iter().map(|service| registry.instances(service).len()).sum();
     assert_eq!((INSTANCES, registry.stats().stale), (known, 0));
@@ -127,7 +128,8 @@ async fn crashed_instance_is_removed_after_its_lease(world: &World) {
     assert_eq!(instance.id, crashed.id());
     // The lease and a grace period of a second, since the last heartbeat.
     let took = other.env().now() - start;
-    assert!(took > 2 * SECOND && took < 10 * SECOND, "{took:?}");
+    assert!(took > 2 * SECOND, "{took:?}");
+    assert_at_most(took, 10 * SECOND);
     assert_eq!(ids(&registry, "mail"), [running.id()]);
     wait_until(|| registry.stats().expired == 1).await;
     running.leave().await.unwrap();

@@ -4,7 +4,7 @@ pub(crate) mod pauses;
 pub(crate) mod stores;
 pub(crate) mod surveys;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use postrider_core::{Env, Transport};
 use postrider_patterns::{
@@ -13,9 +13,8 @@ use postrider_patterns::{
     service::ProblemKind,
     store::EventRecord,
 };
-use tokio::time::sleep;
 
-use crate::support::{TIMEOUT, World, in_time};
+use crate::support::{TIMEOUT, World, eventually_async};
 
 /// A fleet that waits for slow instances on a busy machine.
 async fn fleet(world: &World) -> Fleet {
@@ -23,16 +22,7 @@ async fn fleet(world: &World) -> Fleet {
 }
 
 async fn survey_until(fleet: &Fleet, is_expected: impl Fn(&Overview) -> bool) -> Overview {
-    in_time(async {
-        loop {
-            let overview = fleet.survey().await.unwrap();
-            if is_expected(&overview) {
-                return overview;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await
+    eventually_async(async || fleet.survey().await.unwrap(), is_expected).await
 }
 
 /// Waits until `count` instances of all services answer.

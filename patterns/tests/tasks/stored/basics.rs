@@ -11,7 +11,9 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use super::{DAY, Setup, stored};
-use crate::support::{Gate, HOUR, Job, Patterns, SECOND, World, in_time, jobs, tests, with_codec};
+use crate::support::{
+    Gate, HOUR, Job, Patterns, SECOND, World, eventually_async, in_time, jobs, tests, with_codec,
+};
 
 tests! {
     any_broker:
@@ -47,12 +49,8 @@ async fn status_follows_the_task(world: &World) {
     });
     let _running = setup.start(worker).await;
     assert_eq!(setup.wait_for(&id, StoredStatus::Running).await.attempt, 1);
-    in_time(async {
-        while setup.get(&id).await.progress.is_none_or(|progress| progress.message != "half") {
-            sleep(SECOND / 20).await;
-        }
-    })
-    .await;
+    let message = async || setup.get(&id).await.progress.map(|progress| progress.message);
+    eventually_async(message, |message| message.as_deref() == Some("half")).await;
     gate.open(1);
     assert_eq!(setup.result(&id).await, 7);
     let task = setup.get(&id).await;

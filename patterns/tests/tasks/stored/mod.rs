@@ -22,10 +22,9 @@ use postrider_patterns::{
     DeadLetterFilter, MessageId, RedriveOptions, Running, Store, StoredStatus, SubmitOptions,
     TaskInfo, Tasks, WorkQueue, Worker, store::InMemoryStore,
 };
-use tokio::time::sleep;
 
 use crate::support::{
-    HOUR, Job, Patterns, World, in_time,
+    HOUR, Job, Patterns, World, eventually_async, in_time,
     test_store::{Point, TestStore},
 };
 
@@ -84,15 +83,7 @@ impl<'a> Setup<'a> {
     }
 
     async fn wait_for(&self, id: &MessageId, status: StoredStatus) -> TaskInfo {
-        in_time(async {
-            loop {
-                match self.get(id).await {
-                    task if task.status == status => return task,
-                    _ => sleep(Duration::from_millis(10)).await,
-                }
-            }
-        })
-        .await
+        eventually_async(async || self.get(id).await, |task| task.status == status).await
     }
 
     /// Redrives the only dead letter.

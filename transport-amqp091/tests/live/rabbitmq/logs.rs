@@ -10,10 +10,9 @@ use postrider_patterns::{
     CallOptions, Event, EventBus, RpcClient, RpcServer, Service, Subscription, Task, WorkQueue,
     Worker,
 };
-use postrider_testkit::rabbitmq::Management;
+use postrider_testkit::{rabbitmq::Management, wait::eventually};
 use postrider_transport_amqp091::Amqp091;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
 use tracing::{
     Level, Metadata, Subscriber,
     span::{Attributes, Id, Record},
@@ -78,12 +77,8 @@ async fn blocked_runtime_is_reported_with_the_remedy() {
     set_global_default(WarningRecorder).unwrap();
     let _transport = Amqp091::connect(&url_with("guest:guest", "?heartbeat=4")).await.unwrap();
     std::thread::sleep(Duration::from_secs(2));
-    let warned = async {
-        while !WARNINGS.lock().unwrap().iter().any(|warning| warning.contains("spawn_blocking")) {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, warned).await.expect("a warning");
+    let warnings = || WARNINGS.lock().unwrap().clone();
+    eventually(warnings, |all| all.iter().any(|warning| warning.contains("spawn_blocking"))).await;
 }
 
 /// Runs a test in its own process, because other tests cause warnings.

@@ -13,8 +13,8 @@ use postrider_patterns::{
     routing::{Condition, Route, Router},
     store::InMemoryStore,
 };
+use postrider_testkit::wait::eventually;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
 
 use super::{TIMEOUT, connect, consumer, next, proton, provision, rabbitmq3, unique};
 
@@ -61,12 +61,7 @@ async fn start_worker(transport: &Arc<dyn Transport>) -> Result<RunningService, 
 }
 
 async fn wait_for(service: &RunningService, is_expected: impl Fn(&ServiceHealth) -> bool) {
-    let waiting = async {
-        while !is_expected(&service.monitor().health()) {
-            sleep(PAUSE).await;
-        }
-    };
-    assert!(timeout(TIMEOUT, waiting).await.is_ok(), "{:?}", service.monitor().health());
+    eventually(|| service.monitor().health(), is_expected).await;
 }
 
 async fn assert_has_dead_letters(url: &str, queue: &str, count: usize) {
