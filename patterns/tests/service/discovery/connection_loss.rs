@@ -6,7 +6,8 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    announce, announce_message, announcement, ids, leave, next, silent_announcement, start_registry,
+    announce, announce_message, announcement, ids, leave, next, silent_announcement,
+    start_registry, wait_for_instances,
 };
 use crate::support::{
     Fault, SECOND, World, declare_queue, eventually, in_time, publish, remove_queue, sorted, tests,
@@ -57,7 +58,7 @@ async fn registry_updates_instances_after_a_connection_loss(world: &World) {
     let (staying, leaving) = (start(&transport).await, start(&transport).await);
     let _crashed = start(&crashing).await;
     let registry = start_registry(&lossy.transport).await;
-    assert_eq!(registry.instances("stock").len(), 3);
+    wait_for_instances(&registry, 3).await;
     lossy.cut().await;
     leaving.leave().await.unwrap();
     crashing.close(SECOND).await.unwrap();
@@ -71,11 +72,13 @@ async fn instance_announces_itself_after_a_connection_loss(world: &World) {
     let (transport, lossy) = (world.transport().await, world.connect().await);
     let announcer = silent_announcement("stock").start(&lossy.transport).await.unwrap();
     let first = start_registry(&transport).await;
+    wait_for_instances(&first, 1).await;
     let before = first.stats().announcements;
     lossy.cut().await;
     eventually(|| first.stats(), |stats| stats.announcements > before).await;
     // It answers new registries.
     let second = start_registry(&transport).await;
+    wait_for_instances(&second, 1).await;
     assert_eq!(ids(&second, "stock"), [announcer.id()]);
     announcer.leave().await.unwrap();
     wait_until(|| first.services().is_empty() && second.services().is_empty()).await;
@@ -85,6 +88,7 @@ async fn registry_declares_a_deleted_queue_again(world: &World) {
     let (one, other) = (world.transport().await, world.transport().await);
     let announcer = announcement("stock", "1.0.0").start(&one).await.unwrap();
     let registry = start_registry(&other).await;
+    wait_for_instances(&registry, 1).await;
     remove_queue(&*other, other.health().consumers[0].queue.clone()).await;
     eventually(|| registry.stats(), |stats| stats.interruptions == 1).await;
     in_time(registry.current()).await.unwrap();

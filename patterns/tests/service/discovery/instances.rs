@@ -8,9 +8,10 @@ use postrider_patterns::{
 
 use super::{
     announcement, ids, leave, next, registry_builder, silent_announcement, start_registry,
+    wait_for_instances,
 };
 use crate::support::{
-    HOUR, SECOND, TIMEOUT, World, assert_at_most, sorted, tests, wait_until, with_codec,
+    HOUR, SECOND, TIMEOUT, World, assert_at_most, eventually, sorted, tests, wait_until, with_codec,
 };
 
 tests! {
@@ -65,10 +66,10 @@ async fn new_registry_learns_all_instances_at_once(world: &World) {
     let registry = registry_builder(&other).start().await.unwrap();
     assert_eq!(registry.state(), RegistryState::Syncing);
     registry.current().await.unwrap();
+    wait_for_instances(&registry, INSTANCES).await;
     assert_at_most(other.env().now() - start, 10 * SECOND);
     assert_eq!(registry.services(), ["service.0", "service.1", "service.2"]);
-    let known = registry.services().iter().map(|service| registry.instances(service).len()).sum();
-    assert_eq!((INSTANCES, registry.stats().stale), (known, 0));
+    assert_eq!(registry.stats().stale, 0);
     leave(announcers).await;
     wait_until(|| registry.services().is_empty()).await;
     wait_until(|| registry.stats().left == INSTANCES as u64).await;
@@ -160,6 +161,7 @@ async fn restarted_instance_has_a_new_id(world: &World) {
     let (one, other) = (world.transport().await, world.transport().await);
     let first = announcement("mail", "1.0.0").start(&one).await.unwrap();
     let registry = start_registry(&other).await;
+    wait_for_instances(&registry, 1).await;
     let id = first.id().to_owned();
     first.leave().await.unwrap();
     let second = announcement("mail", "1.0.1").start(&one).await.unwrap();
@@ -177,7 +179,7 @@ async fn registry_can_be_limited_to_some_services(world: &World) {
     let registry = registry_builder(&other).services(["mail", "stock"]);
     let registry = registry.start().await.unwrap();
     registry.current().await.unwrap();
-    assert_eq!(registry.services(), ["mail", "stock"]);
+    eventually(|| registry.services(), |services| *services == ["mail", "stock"]).await;
     for service in ["mail.archive", "stock"] {
         announcers.push(silent_announcement(service).start(&one).await.unwrap());
     }
@@ -193,7 +195,9 @@ async fn registry_understands_both_codecs(world: &World) {
         let announcement = announcement("mail", "1.0.0").metadata("codec", codec.to_string());
         announcers.push(announcement.start(&with_codec(&one, codec)).await.unwrap());
     }
-    let instances = start_registry(&other).await.instances("mail");
+    let registry = start_registry(&other).await;
+    wait_for_instances(&registry, 2).await;
+    let instances = registry.instances("mail");
     let codecs = instances.iter().map(|instance| instance.metadata["codec"].clone());
     assert_eq!(sorted(codecs), ["json", "msgpack"]);
     leave(announcers).await;

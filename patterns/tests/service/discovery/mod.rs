@@ -11,7 +11,7 @@ use postrider_patterns::discovery::{
 };
 use serde_json::Value;
 
-use crate::support::{HOUR, SECOND, World, in_time, publish};
+use crate::support::{HOUR, SECOND, World, eventually, in_time, publish};
 
 /// An instance with a lease of two seconds.
 fn announcement(service: &str, version: &str) -> Announcement {
@@ -34,6 +34,12 @@ async fn start_registry(transport: &Arc<dyn Transport>) -> Registry {
     let registry = registry_builder(transport).start().await.unwrap();
     in_time(registry.current()).await.unwrap();
     registry
+}
+
+/// Waits until a registry knows `count` instances. On a busy machine, their answers can arrive after it has become current.
+async fn wait_for_instances(registry: &Registry, count: usize) {
+    let known = || registry.services().iter().map(|it| registry.instances(it).len()).sum::<usize>();
+    eventually(known, |known| *known == count).await;
 }
 
 /// Publishes a message to all registries.

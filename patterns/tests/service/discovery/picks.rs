@@ -4,7 +4,7 @@ use postrider_patterns::discovery::{
     Announcer, InstanceHealth, Pick, Picked, Registry, VersionReq,
 };
 
-use super::{announcement, ids, leave, start_registry};
+use super::{announcement, ids, leave, start_registry, wait_for_instances};
 use crate::support::{World, sorted, tests, wait_until};
 
 tests! {
@@ -23,7 +23,7 @@ async fn start(world: &World, versions: &[&str]) -> (Vec<Announcer>, Registry) {
         announcers.push(announcement("stock", version).start(&one).await.unwrap());
     }
     let registry = start_registry(&other).await;
-    assert_eq!(registry.instances("stock").len(), versions.len());
+    wait_for_instances(&registry, versions.len()).await;
     (announcers, registry)
 }
 
