@@ -21,7 +21,7 @@ pub struct Migrations<'a> {
     /// The scripts, in order. Each records its number, from 1, in the table `migrations`. An additive one
     /// records the negative of its number, so that releases that do not know it still start.
     pub scripts: &'a [&'a str],
-    /// A function that the first script creates, by which the schema is recognised.
+    /// A function that the first script creates, by which the schema is recognised. Its body must name the schema.
     pub function: &'a str,
 }
 
@@ -52,16 +52,10 @@ impl Migrations<'_> {
     ///
     /// # Errors
     ///
-    /// `Unsupported` if the tables are too new, `Unauthorized` if the user may not change them, and those of the connection.
+    /// Those of [`applied`](Self::applied), and `Unauthorized` if the user may not change the tables.
     pub async fn apply(&self, client: &mut Client, schema: &Schema) -> Result<()> {
         let name = schema.name();
-        let version = self.version(client, schema).await.map_err(|failure| {
-            advise(
-                &failure,
-                &format!("grant this user the use of the schema '{name}' and of its tables"),
-            )
-        })?;
-        if version.pending(self.scripts).map_err(|failure| failure.explain("migrate"))?.is_empty() {
+        if self.applied(client, schema).await? == self.scripts.len() {
             return Ok(());
         }
         let is_locked = |failure: &Failure| {
@@ -83,6 +77,25 @@ impl Migrations<'_> {
                 }
             }
         }
+    }
+
+    /// Returns how many of the scripts the database has.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the tables are too new or their schema was renamed, `Unauthorized` if the user may not read them,
+    /// and those of the connection.
+    pub async fn applied(&self, client: &Client, schema: &Schema) -> Result<usize> {
+        let version = self.version(client, schema).await.map_err(|failure| {
+            let name = schema.name();
+            advise(
+                &failure,
+                &format!("grant this user the use of the schema '{name}' and of its tables"),
+            )
+        })?;
+        let pending =
+            version.pending(self.scripts).map_err(|failure| failure.explain("migrate"))?;
+        Ok(self.scripts.len() - pending.len())
     }
 
     async fn try_apply(&self, client: &mut Client, schema: &Schema) -> Result<(), Failure> {
@@ -116,14 +129,22 @@ impl Migrations<'_> {
     async fn version(&self, client: &Client, schema: &Schema) -> Result<Version, Failure> {
         // Not `to_regproc`, which may not notice what was created while this connection waited for the lock. Not the table
         // `migrations`, because other tools create one with this name.
-        let function = "select from pg_proc join pg_namespace on pg_namespace.oid = pronamespace
-        where nspname = 'postrider' and proname::text = $1";
-        if client
-            .query_typed(&schema.rewrite(&schema.adopt(function)), &[(&self.function, Type::TEXT)])
-            .await?
-            .is_empty()
-        {
+        let function = r#"select prosrc ~ ('[ (]"?' || nspname || '"?[.]')
+        from pg_proc join pg_namespace on pg_namespace.oid = pronamespace
+        where nspname = 'postrider' and proname::text = $1"#;
+        let function = schema.rewrite(&schema.adopt(function));
+        let names_schema = client.query_typed(&function, &[(&self.function, Type::TEXT)]).await?;
+        if names_schema.is_empty() {
             return Ok(Version::default());
+        }
+        // Renaming a schema leaves the bodies of its functions as they are, so a copy would change the original.
+        if !names_schema.iter().any(|row| row.get(0)) {
+            let reason = format!(
+                "the schema '{}' was renamed, and its functions still use the tables under the old name; rename it back, \
+                 and keep a copy in another database",
+                schema.name()
+            );
+            return Err(Failure::NotSent(ErrorKind::Unsupported, reason));
         }
         let numbers = "select coalesce(max(abs(version)), 0), coalesce(max(version), 0) from postrider.migrations";
         let rows = client.query_typed(&schema.rewrite(&schema.adopt(numbers)), &[]).await?;
@@ -172,7 +193,8 @@ mod tests {
 
     const SCRIPTS: [&str; 5] = [
         "create schema postrider; create table postrider.migrations (version int primary key);
-        create function postrider.mark() returns int return 1; insert into postrider.migrations values (1)",
+        create function postrider.mark() returns void language sql as 'delete from postrider.migrations where false';
+        insert into postrider.migrations values (1)",
         // The pause lets other instances reach the lock.
         "create table a (); select pg_sleep(0.2); insert into postrider.migrations values (-2)",
         "create table b (); insert into postrider.migrations values (-3)",

@@ -173,7 +173,7 @@ impl PostgresStore {
     /// - `Unavailable` if no host can be reached, or none of several accepts writes.
     /// - `Unauthorized` if the server rejects the login, or the user lacks a permission.
     /// - `Unsupported` if the encoding of the database is not UTF8, or a newer version of this crate has applied
-    ///   a migration that is not [additive](MIGRATIONS).
+    ///   a migration that is not [additive](MIGRATIONS), or if the schema was renamed.
     pub async fn connect(url: &str) -> Result<Self> {
         let database = Arc::new(Database::new(url)?);
         let mut connection =
