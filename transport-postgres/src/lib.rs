@@ -24,6 +24,7 @@
 mod claimed;
 mod client;
 mod consumer;
+mod copies;
 mod definition;
 mod format;
 mod lock;

@@ -1,23 +1,33 @@
-use postrider_core::Result;
-use postrider_postgres::{Migrations, Url};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
+use postrider_postgres::{Migrations, Schema, Url};
+use tokio_postgres::Client;
 
 /// The SQL that creates and updates the schema `postrider_broker`, in order. Each script records its number, from 1, in
 /// the table `postrider_broker.migrations`. Run each in a transaction of its own.
 ///
+/// An additive script records the negative of its number, and older releases, which do not know it, still start. A
+/// transport needs only the first script: if it cannot apply the others, it logs a warning and works without them.
+///
 /// If another user runs them, for example with `psql`, the user of the transport needs `usage` of the schema, and `select`,
 /// `insert`, `update` and `delete` on its tables. [`migration_scripts`] returns them for another schema.
-pub const MIGRATIONS: &[&str] = &[concat!(
-    include_str!("../migrations/1/tables.sql"),
-    include_str!("../migrations/1/routing.sql"),
-    include_str!("../migrations/1/usage.sql"),
-    include_str!("../migrations/1/limits.sql"),
-    include_str!("../migrations/1/dead_letters.sql"),
-    include_str!("../migrations/1/storing.sql"),
-    include_str!("../migrations/1/topology.sql"),
-    include_str!("../migrations/1/consuming.sql"),
-    include_str!("../migrations/1/sessions.sql"),
-    include_str!("../migrations/1/publish.sql"),
-)];
+pub const MIGRATIONS: &[&str] = &[
+    concat!(
+        include_str!("../migrations/1/tables.sql"),
+        include_str!("../migrations/1/routing.sql"),
+        include_str!("../migrations/1/usage.sql"),
+        include_str!("../migrations/1/limits.sql"),
+        include_str!("../migrations/1/dead_letters.sql"),
+        include_str!("../migrations/1/storing.sql"),
+        include_str!("../migrations/1/topology.sql"),
+        include_str!("../migrations/1/consuming.sql"),
+        include_str!("../migrations/1/sessions.sql"),
+        include_str!("../migrations/1/publish.sql"),
+    ),
+    include_str!("../migrations/2.sql"),
+];
+
+/// The number of scripts that a transport cannot work without.
+const REQUIRED: usize = 1;
 
 pub(crate) const TABLES: Migrations<'static> =
     Migrations { scripts: MIGRATIONS, function: "open_session" };
@@ -38,4 +48,28 @@ pub(crate) const TABLES: Migrations<'static> =
 /// ```
 pub fn migration_scripts(url: &str) -> Result<Vec<String>> {
     Ok(TABLES.scripts_for(&Url::parse(url)?.schema.of_broker()?))
+}
+
+/// Applies the missing scripts if that is wanted and possible. Returns the number of scripts that the tables then have.
+pub(crate) async fn prepare(client: &mut Client, schema: &Schema, migrate: bool) -> Result<usize> {
+    let mut refusal = None;
+    if migrate {
+        match TABLES.apply(client, schema).await {
+            Ok(()) => return Ok(MIGRATIONS.len()),
+            Err(error) => refusal = Some(error),
+        }
+    }
+    match (TABLES.applied(client, schema).await, refusal) {
+        (Ok(applied), refusal) if applied >= REQUIRED => {
+            if let Some(error) = refusal {
+                tracing::warn!(error = %Escaped(&error), "cannot update the tables of the broker; using them as they are");
+            }
+            Ok(applied)
+        }
+        (_, Some(error)) | (Err(error), None) => Err(error),
+        (Ok(_), None) => {
+            let why = "the tables of the broker are missing; if the URL is right, run `postrider migrate`";
+            Err(Error::new(ErrorKind::NotFound, "connect", why))
+        }
+    }
 }

@@ -13,6 +13,8 @@ pub struct Options {
     pub heartbeat: Duration,
     /// The longest pause between attempts to reconnect. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
+    /// Whether connecting creates and updates the tables. Otherwise they must exist. Default: true.
+    pub migrate: bool,
     /// How long operations other than publishing wait for a lost connection. Default: 30 seconds.
     pub operation_timeout: Duration,
 }
@@ -23,6 +25,7 @@ impl Default for Options {
             env: Env::system(),
             heartbeat: Duration::from_secs(10),
             max_reconnect_pause: Duration::from_secs(5),
+            migrate: true,
             operation_timeout: Duration::from_secs(30),
         }
     }
@@ -47,6 +50,13 @@ impl Options {
     #[must_use]
     pub const fn with_max_reconnect_pause(mut self, pause: Duration) -> Self {
         self.max_reconnect_pause = pause;
+        self
+    }
+
+    /// Sets [`migrate`](Self::migrate).
+    #[must_use]
+    pub const fn with_migrate(mut self, migrate: bool) -> Self {
+        self.migrate = migrate;
         self
     }
 

@@ -15,7 +15,14 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::{Row, error::SqlState};
 use tokio_util::sync::CancellationToken;
 
-use crate::{format::millis, lock::lock, migrations::TABLES, options::Options, signals::Signals};
+use crate::{
+    copies::{self, Scope},
+    format::millis,
+    lock::lock,
+    migrations,
+    options::Options,
+    signals::Signals,
+};
 
 /// Longer than the timeout of the server, which keeps the connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -38,6 +45,8 @@ pub(crate) struct Session {
     pub(crate) id: i64,
     pub(crate) env: Env,
     pub(crate) schema: Schema,
+    /// The number of the last migration that the tables had at the start.
+    pub(crate) migration: usize,
     pub(crate) lease: Duration,
     pub(crate) max_message_size: u64,
     pub(crate) signals: Signals,
@@ -61,11 +70,9 @@ impl Session {
     ) -> Result<Self> {
         let failed = |failure: Failure| explain(&failure, "connect");
         let unavailable = |why| Error::new(ErrorKind::Unavailable, "connect", why);
-        let mut control = hosts.connect().await.map_err(failed)?;
-        if !control.is_writable {
-            return Err(unavailable("the server is read-only"));
-        }
-        TABLES.apply(&mut control.client, schema).await?;
+        let mut control = connect_writable(hosts).await?;
+        let migration = migrations::prepare(&mut control.client, schema, options.migrate).await?;
+        copies::check_channel(&control, schema).await?;
         let others = try_join3(hosts.connect(), hosts.connect(), hosts.connect()).await;
         let (publishing, consuming, administration) = others.map_err(failed)?;
         let connections = [control, publishing, consuming, administration];
@@ -77,6 +84,7 @@ impl Session {
             id: (Env::system().random() >> 1).cast_signed(),
             env: options.env.clone(),
             schema: schema.clone(),
+            migration,
             lease: 2 * options.heartbeat,
             max_message_size: 0,
             signals: Signals::default(),
@@ -108,6 +116,7 @@ impl Session {
             let listen = self.schema.rewrite("listen postrider_broker");
             self.connection(Lane::Control).client.batch_execute(&listen).await?;
         }
+        copies::spare_original(self, Scope::All).await?;
         let sql = "select postrider_broker.open_session($1, $2, $3, nullif($4, '{}'))";
         let values: [&dyn Value; 4] = [&self.id, &previous, &lease, &backends.unwrap_or_default()];
         let rows = self.query(Lane::Control, sql, &values).await?;
@@ -188,6 +197,14 @@ impl Session {
     pub(crate) fn cause(&self) -> &str {
         self.cause.get().map_or("", String::as_str)
     }
+}
+
+pub(crate) async fn connect_writable(hosts: &Hosts) -> Result<Connection> {
+    let connection = hosts.connect().await.map_err(|failure| explain(&failure, "connect"))?;
+    if !connection.is_writable {
+        return Err(Error::new(ErrorKind::Unavailable, "connect", "the server is read-only"));
+    }
+    Ok(connection)
 }
 
 fn is_about_locks(code: &SqlState) -> bool {

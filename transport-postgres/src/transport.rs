@@ -17,7 +17,7 @@ use crate::{
     migrations::TABLES,
     options::Options,
     publisher::PostgresPublisher,
-    session::Session,
+    session::{Session, connect_writable},
     subscription::Subscription,
     supervisor::{Handle, activate},
     topology,
@@ -36,7 +36,8 @@ impl Postgres {
     /// Connects with the default [`Options`], and creates or updates the tables. Cancellation safe.
     ///
     /// The URL is that of the store, `postgres://user:password@host/database`. The tables are in the schema
-    /// `postrider_broker`, or with the parameter `schema=shop` in `shop_broker`.
+    /// `postrider_broker`, or with the parameter `schema=shop` in `shop_broker`. If the user may not update existing tables,
+    /// the transport logs a warning and uses them as they are.
     ///
     /// # Errors
     ///
@@ -44,7 +45,7 @@ impl Postgres {
     /// - `Unavailable`: no writable server answers
     /// - `Unauthorized`: the login fails, or the user may not create the tables
     /// - `NotFound`: the database does not exist
-    /// - `Unsupported`: the tables are too new for this release
+    /// - `Unsupported`: the tables are too new for this release, or their schema was renamed
     pub async fn connect(url: &str) -> Result<Self> {
         Self::connect_with(url, Options::default()).await
     }
@@ -53,7 +54,8 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// As [`connect`](Self::connect), and `Invalid` if an option is out of range.
+    /// As [`connect`](Self::connect), and `Invalid` if an option is out of range. Without
+    /// [`migrate`](Options::migrate), `NotFound` if the tables are missing.
     pub async fn connect_with(url: &str, options: Options) -> Result<Self> {
         options.check()?;
         let url = Url::parse(url)?;
@@ -70,6 +72,19 @@ impl Postgres {
         let virtual_host = url.schema.custom_name().unwrap_or("/").to_owned();
         let client = Client::new(url.redacted, options, capabilities, link.clone());
         Ok(Self { handle: Handle::spawn(client, hosts, link), virtual_host })
+    }
+
+    /// Applies the [`MIGRATIONS`](crate::MIGRATIONS) that a database lacks, and touches no queue. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](Self::connect), and `Unauthorized` if the user may not update the tables.
+    pub async fn migrate(url: &str) -> Result<()> {
+        let url = Url::parse(url)?;
+        let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
+        let apply =
+            async { TABLES.apply(&mut connect_writable(&hosts).await?.client, &schema).await };
+        apply.await.map_err(|error| error.with_context("url", &*url.redacted))
     }
 
     /// Returns the number of [`MIGRATIONS`](crate::MIGRATIONS) that a database lacks, without applying them.

@@ -7,7 +7,10 @@ use postrider_core::Escaped;
 use postrider_postgres::Failure;
 use tokio::time::{sleep, sleep_until};
 
-use crate::session::{Lane, Session, explain};
+use crate::{
+    copies::{self, Scope},
+    session::{Lane, Session, explain},
+};
 
 /// For messages that came without a notification, as from the function `publish`.
 const POLL: Duration = Duration::from_millis(250);
@@ -91,8 +94,13 @@ async fn clean_up(session: &Session) {
     let mut pause = CLEAN_UP;
     loop {
         sleep(pause).await;
-        let sql = "select postrider_broker.clean_up($1)";
-        pause = match session.query(Lane::Control, sql, &[&session.id]).await {
+        let cleaned = async {
+            copies::spare_original(session, Scope::Ended).await?;
+            session
+                .query(Lane::Control, "select postrider_broker.clean_up($1)", &[&session.id])
+                .await
+        };
+        pause = match cleaned.await {
             Ok(rows) if rows[0].get(0) => Duration::ZERO,
             Ok(_) => CLEAN_UP,
             Err(failure) => {

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod connections;
+mod copies;
 mod lengths;
 mod limits;
 mod messages;
