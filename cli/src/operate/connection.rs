@@ -1,16 +1,17 @@
 //! The options `--store` and `--broker`.
 
-use std::{error::Error, fmt, sync::Arc, time::Duration};
+use std::{error::Error, fmt, sync::Arc};
 
 use clap::Args;
 use postrider::{
-    Store, Transport, operations::explain, postgres::PostgresStore, sqlite::SqliteStore,
-    transport_postgres::Postgres,
+    Store, Transport,
+    operations::explain,
+    postgres::PostgresStore,
+    sqlite::SqliteStore,
+    transport_postgres::{Options, Postgres},
 };
 
 use crate::Result;
-
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A wrong option that clap cannot detect.
 #[derive(Debug)]
@@ -127,25 +128,20 @@ impl BrokerOption {
         self.broker.as_deref().and_then(as_postgres_url)
     }
 
-    /// Connects to a broker. As with a [store](StoreOption::open), PostgreSQL must have its tables.
+    /// Connects to a broker. As with a [store](StoreOption::open), it leaves the tables of PostgreSQL as they are.
     pub(crate) async fn connect(self) -> Result<Arc<dyn Transport>> {
-        if let Some(url) = self.postgres_url()
-            && advise(Postgres::missing_migrations(&url).await, "--broker")? > 0
-        {
-            let reason = "the tables of the broker are missing or outdated. Check its URL, use the release of the tool \
-                          that your services use, or run `postrider migrate`";
-            return Err(reason.into());
+        if let Some(url) = self.postgres_url() {
+            let options = Options::default().with_migrate(false);
+            return Ok(Arc::new(advise(Postgres::connect_with(&url, options).await, "--broker")?));
         }
-        self.connect_and_migrate().await
-    }
-
-    pub(crate) async fn migrate(self) -> Result<()> {
-        Ok(self.connect_and_migrate().await?.close(CLOSE_TIMEOUT).await?)
-    }
-
-    async fn connect_and_migrate(self) -> Result<Arc<dyn Transport>> {
         let reason = "no broker; add --broker URL, or set POSTRIDER_BROKER";
         let url = self.broker.ok_or(UsageError(reason))?;
         advise(postrider::connect(&url).await, "--broker")
+    }
+
+    /// Creates or updates the tables, if the broker has any.
+    pub(crate) async fn migrate(self) -> Result<()> {
+        let Some(url) = self.postgres_url() else { return Ok(()) };
+        advise(Postgres::migrate(&url).await, "--broker")
     }
 }

@@ -2,7 +2,11 @@
 
 use std::{env, net::TcpListener, process::Command, time::Duration};
 
-use postrider::{Context, EventBus, RpcServer, Task, Worker, core::Env};
+use postrider::{
+    Context, EventBus, RpcServer, Task, Worker,
+    core::Env,
+    transport_postgres::{MIGRATIONS, Postgres},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{sync::mpsc, task::block_in_place, time::timeout};
@@ -55,11 +59,29 @@ async fn only_migrate_creates_the_tables() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn only_migrate_updates_the_tables() {
+    in_new_database(async |url| {
+        let missing = async || Postgres::missing_migrations(url).await.unwrap();
+        execute(url, MIGRATIONS[0]).await;
+        run(&["status", "--broker", url]);
+        let reader = format!("{url}?options=-c%20role%3Dpg_read_all_data");
+        let error = fail(1, &["migrate", "--broker", &reader]);
+        assert!(error.contains("as the owner of the tables"), "{error}");
+        assert_eq!(missing().await, MIGRATIONS.len() - 1);
+        run(&["migrate", "--broker", url]);
+        assert_eq!(missing().await, 0);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn an_administrator_can_run_the_printed_migrations() {
     in_new_database(async |url| {
         let broker = format!("{url}?schema=billing");
         execute(url, &run(&["migrate", "--print", "postgres-broker", "--broker", &broker])).await;
         execute(url, "select from billing_broker.queues").await;
+        assert_eq!(Postgres::missing_migrations(&broker).await.unwrap(), 0);
         run(&["status", "--broker", &broker]);
         assert!(fail(1, &["status", "--broker", url]).contains("run `postrider migrate`"));
     })
