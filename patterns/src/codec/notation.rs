@@ -9,6 +9,11 @@ use super::{json_text::Fields, value::Value};
 
 const TAGS: [&str; 5] = ["$uuid", "$hex", "$float", "$ext", "$map"];
 
+/// Whether a map with only this key stands for another value.
+pub(crate) fn is_tag(key: &str) -> bool {
+    TAGS.contains(&key)
+}
+
 /// Returns a value that JSON can express.
 pub(super) fn write(value: Value) -> Value {
     let tagged = |tag: &str, value: Value| Value::Map(vec![(tag.into(), value)]);
@@ -35,7 +40,7 @@ pub(super) fn write(value: Value) -> Value {
 
 fn is_object(entries: &[(Value, Value)]) -> bool {
     match entries {
-        [(Value::Text(key), _)] => !TAGS.contains(&key.as_str()),
+        [(Value::Text(key), _)] => !is_tag(key),
         _ => entries.iter().all(|(key, _)| key.as_text().is_some()),
     }
 }
@@ -45,7 +50,7 @@ pub(super) fn read(raw: &RawValue) -> Result<Value, String> {
     let text = raw.get();
     match text.bytes().next() {
         Some(b'{') => match &parse::<Fields<'_>>(raw)?.0[..] {
-            [(tag, value)] if TAGS.contains(&tag.as_str()) => {
+            [(tag, value)] if is_tag(tag) => {
                 read_tagged(tag, value).map_err(|why| format!("invalid {tag}: {why}"))
             }
             fields => {

@@ -2,9 +2,9 @@ use std::{io::Read, sync::Arc};
 
 use flate2::{Compression, read::GzEncoder};
 use postrider_core::{Address, Envelope, Error, ErrorKind, Result};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 
-use super::DeadMessage;
+use super::{DeadMessage, fields};
 use crate::codec::{Codec, ReadableBody, is_gzip, json_text::Fields};
 
 /// The field that names the type, and that of the payload.
@@ -26,18 +26,70 @@ impl DeadMessage {
     ///
     /// [`ErrorKind::Invalid`] if [`Codec::encode_json`] fails, or if no codec has the content type.
     pub fn with_json_body(&self, json: &str) -> Result<Self> {
-        let invalid = |why: &dyn ToString| Error::new(ErrorKind::Invalid, "edit", why.to_string());
-        let mut message = self.message().clone();
-        let codec = Codec::of(message.content_type.as_deref(), &message.body);
-        let codec = codec.map_err(|error| invalid(&error))?;
-        let new: &RawValue = serde_json::from_str(json)
-            .map_err(|error| invalid(&format!("the body is not valid JSON: {error}")))?;
+        let (codec, new) = (self.codec()?, parse(json)?);
         let whole = match self.readable_body() {
             ReadableBody::Json(old) => in_envelope(&old, new),
             _ => None,
         };
-        let body = codec.encode_json(whole.as_deref().unwrap_or(json));
-        let body = body.map_err(|error| invalid(&error))?;
+        self.with_whole_body(codec, whole.as_deref().unwrap_or(json))
+    }
+
+    /// Returns the dead letter with the fields of the object `json` changed or added. All others keep their exact values.
+    ///
+    /// Objects are merged at any depth. Any other value, also a list or null, replaces the old one. In one of Postrider's
+    /// envelopes, `json` applies to the payload. It applies to the whole body if it has the field that holds the payload,
+    /// such as `params`, and the payload has none of that name.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if `json` or the payload is not an object, and as [`with_json_body`](Self::with_json_body).
+    pub fn with_merged_fields(&self, json: &str) -> Result<Self> {
+        let (codec, changes) = (self.codec()?, parse(json)?);
+        let Some(changed) = fields::object(changes, codec) else {
+            return Err(invalid(&r#"a merge needs an object, such as {"cents": 250}"#));
+        };
+        let no_fields = || invalid(&"the payload has no fields to merge with; replace it instead");
+        let ReadableBody::Json(old) = self.readable_body() else { return Err(no_fields()) };
+        let old = parse(&old)?;
+        let body = fields::object(old, codec).ok_or_else(no_fields)?;
+        let mut changes = changes.to_owned();
+        if let Some((_, name)) = envelope_of(&body) {
+            let payload = body.get(name).and_then(|it| fields::object(it, codec));
+            if changed.get(name).is_none()
+                || payload.as_ref().is_some_and(|it| it.get(name).is_some())
+            {
+                payload.ok_or_else(no_fields)?;
+                let wrapped = to_raw_value(&Fields(vec![(name.to_owned(), &*changes)]));
+                changes = wrapped.map_err(|error| invalid(&error))?;
+            }
+        }
+        let merged = fields::merge(old, &changes, codec).map_err(|error| invalid(&error))?;
+        self.with_whole_body(codec, merged.get())
+    }
+
+    /// Returns the paths of the fields and list items that the body of `edited` lacks, such as `params.items[2].sku`.
+    ///
+    /// A field that is dropped as a whole stands for all within it. If a body is not readable as JSON, the only path is
+    /// `(the whole body)`.
+    #[must_use]
+    pub fn dropped_fields(&self, edited: &Self) -> Vec<String> {
+        if let (ReadableBody::Json(old), ReadableBody::Json(new)) =
+            (self.readable_body(), edited.readable_body())
+            && let (Ok(old), Ok(new), Ok(codec)) = (parse(&old), parse(&new), self.codec())
+        {
+            return fields::dropped(old, new, codec);
+        }
+        Vec::from_iter((!self.message().body.is_empty()).then(|| "(the whole body)".to_owned()))
+    }
+
+    fn codec(&self) -> Result<Codec> {
+        let message = self.message();
+        Codec::of(message.content_type.as_deref(), &message.body).map_err(|error| invalid(&error))
+    }
+
+    fn with_whole_body(&self, codec: Codec, json: &str) -> Result<Self> {
+        let mut message = self.message().clone();
+        let body = codec.encode_json(json).map_err(|error| invalid(&error))?;
         // Without a content type, the first byte selects the codec.
         if Codec::of(message.content_type.as_deref(), &body).ok() != Some(codec) {
             message.content_type = Some(codec.content_type().into());
@@ -54,13 +106,26 @@ impl DeadMessage {
     }
 }
 
+fn invalid(why: &dyn ToString) -> Error {
+    Error::new(ErrorKind::Invalid, "edit", why.to_string())
+}
+
+fn parse(json: &str) -> Result<&RawValue> {
+    serde_json::from_str(json)
+        .map_err(|error| invalid(&format!("the body is not valid JSON: {error}")))
+}
+
+/// Returns the row of [`ENVELOPES`] whose fields the body has.
+fn envelope_of(body: &Fields<'_>) -> Option<(&'static str, &'static str)> {
+    let has = |name| body.get(name).is_some();
+    ENVELOPES.into_iter().find(|&(marker, payload)| has(marker) && has(payload))
+}
+
 /// Returns `old` with the payload `new`, or `None` if `new` is a whole body.
 fn in_envelope(old: &str, new: &RawValue) -> Option<String> {
     let mut envelope: Fields<'_> = serde_json::from_str(old).ok()?;
-    let (payload, old_marker, old_payload, marker) =
-        ENVELOPES.into_iter().find_map(|(marker, payload)| {
-            Some((payload, envelope.get(marker)?, envelope.get(payload)?, marker))
-        })?;
+    let (marker, payload) = envelope_of(&envelope)?;
+    let (old_marker, old_payload) = (envelope.get(marker)?, envelope.get(payload)?);
     if let Ok(fields) = serde_json::from_str::<Fields<'_>>(new.get()) {
         let own = serde_json::from_str::<Fields<'_>>(old_payload.get()).ok();
         // A payload can have fields with the names of the envelope.
@@ -111,6 +176,57 @@ mod tests {
         assert_eq!(edit(event, r#"{"data":2}"#), event.replace('1', "2"));
         assert_eq!(edit(event, &event.replace('1', "2")), event.replace('1', "2"));
         assert_eq!(edit(r#"{"plain":1}"#, "[2]"), "[2]");
+    }
+
+    fn encoded(codec: Codec, json: &str) -> DeadMessage {
+        dead(Message::new(codec.encode_json(json).unwrap()))
+    }
+
+    #[test]
+    fn a_merge_keeps_other_fields_and_their_numbers() {
+        let old = r#"{"type":"pay","params":{"z":NUMBERS,"cents":-5,"to":{"id":1,"zip":"a"}}}"#;
+        for (codec, numbers) in [
+            (Codec::Json, "[340282366920938463463374607431768211455,1.10,1e400]"),
+            (Codec::MessagePack, r#"[18446744073709551615,0.30000000000000004,{"$hex":"ff"}]"#),
+        ] {
+            let old = old.replace("NUMBERS", numbers);
+            for (changes, from, to) in [
+                (r#"{"cents":9007199254740993}"#, "-5", "9007199254740993"),
+                (r#"{"params":{"cents":5}}"#, "-5", "5"),
+                (r#"{"to":{"zip":null,"new":[]}}"#, r#""a"}"#, r#"null,"new":[]}"#),
+            ] {
+                let merged = encoded(codec, &old).with_merged_fields(changes).unwrap();
+                assert_eq!(
+                    merged.message().body,
+                    codec.encode_json(&old.replace(from, to)).unwrap()
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_merge_needs_objects() {
+        for (old, changes) in [("{}", "7"), ("[]", "{}"), (r#"{"type":"a","params":7}"#, "{}")] {
+            let error = encoded(Codec::Json, old).with_merged_fields(changes).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{old} {changes}");
+        }
+    }
+
+    #[test]
+    fn names_dropped_fields_at_any_depth() {
+        for (old, new, dropped) in [
+            (r#"{"type":"a","params":{"b":1,"c":{"d":1}}}"#, r#"{"b":2}"#, "params.c"),
+            (r#"{"a":{"b":1,"c":2},"d":{"e":1}}"#, r#"{"a":{"b":1},"d":null}"#, "a.c d.e"),
+            (r#"{"a":[{"b":1},2]}"#, r#"{"a":[{}],"new":1}"#, "a[0].b a[1]"),
+            (r#"{"a":{"$map":[[1,1],[2,2]]}}"#, r#"{"a":{"$map":[[2,3]]}}"#, "a[1]"),
+            (r#"{"a":{"$hex":"ff"}}"#, r#"{"a":1}"#, ""),
+        ] {
+            let old = encoded(Codec::MessagePack, old);
+            assert_eq!(old.dropped_fields(&old.with_json_body(new).unwrap()).join(" "), dropped);
+        }
+        let broken = dead(Message::new("{oops"));
+        let dropped = broken.dropped_fields(&broken.with_json_body("{}").unwrap());
+        assert_eq!(dropped, ["(the whole body)"]);
     }
 
     #[test]

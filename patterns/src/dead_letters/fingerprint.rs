@@ -38,6 +38,13 @@ impl DeadMessage {
         self.own_id().map_or_else(|| self.fingerprint().to_string(), str::to_owned)
     }
 
+    /// Whether `id` is the whole [ID](Self::id) or the [fingerprint](Self::fingerprint), and not only a beginning.
+    #[must_use]
+    pub fn has_id(&self, id: &str) -> bool {
+        self.own_id() == Some(id)
+            || id.parse().is_ok_and(|it: Fingerprint| it == self.fingerprint())
+    }
+
     pub(super) fn own_id(&self) -> Option<&str> {
         self.message().message_id.as_deref().filter(|id| !id.is_empty())
     }

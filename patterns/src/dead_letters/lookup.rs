@@ -24,6 +24,9 @@ impl DeadLetters {
     /// An ID is a [fingerprint](DeadMessage::fingerprint), the [ID of a dead letter](DeadMessage::id), or a unique prefix
     /// of the latter. A prefix cannot end within a counter: `order-1` never selects `order-17`.
     ///
+    /// A prefix can select another dead letter after the intended one is gone. Before a change, check
+    /// [`DeadMessage::has_id`].
+    ///
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] for an ambiguous prefix, with its candidates

@@ -48,6 +48,7 @@
 mod cause;
 mod death;
 mod edit;
+mod fields;
 mod filter;
 mod fingerprint;
 mod fixture;
@@ -55,6 +56,7 @@ mod full_count;
 mod lookup;
 mod message;
 mod negative_limit;
+mod originals;
 mod redrive;
 mod scan;
 mod search;
@@ -102,6 +104,8 @@ pub struct DeadLetters {
     queue: String,
     pub(crate) window: u16,
     is_whole_queue: bool,
+    /// Whether `queue` has the originals of edited dead letters.
+    is_originals: bool,
     progress: Progress,
 }
 
@@ -120,6 +124,7 @@ impl DeadLetters {
             queue,
             window: 1_000,
             is_whole_queue: false,
+            is_originals: false,
             progress,
         }
     }
@@ -164,7 +169,8 @@ impl DeadLetters {
     fn origin(&self, dead: &DeadMessage) -> Option<String> {
         let by_broker = dead.deaths().into_iter().next().map(|death| death.queue);
         let mut queues = by_broker.into_iter().chain(dead.origin_queue());
-        queues.find(|queue| self.naming.dead_letter_queue(queue) == self.queue)
+        let own = self.naming.dead_letter_queue(&self.source_queue);
+        queues.find(|queue| self.naming.dead_letter_queue(queue) == own)
     }
 
     /// Returns the number of dead letters that no other reader holds. Cancellation safe.
@@ -181,8 +187,11 @@ impl DeadLetters {
         match self.transport.queue_info(&self.queue).await? {
             Some(info) => Ok(info),
             None => {
-                let why =
-                    "the dead-letter queue does not exist; name the queue in which messages fail";
+                let why = if self.is_originals {
+                    "there are no originals; name a queue whose dead letters were edited"
+                } else {
+                    "the dead-letter queue does not exist; name the queue in which messages fail"
+                };
                 Err(Error::new(ErrorKind::NotFound, "dead letters", why)
                     .with_context("queue", self.queue.clone()))
             }
@@ -243,7 +252,12 @@ impl DeadLetters {
     }
 
     /// As [`redrive`](Self::redrive) for the dead letter `dead`, with [another body](DeadMessage::with_json_body). The
-    /// dead letter is removed after the broker has confirmed its copy.
+    /// dead letter is removed after the broker has confirmed its copy. [`DeadMessage::dropped_fields`] shows beforehand
+    /// what the new body lacks.
+    ///
+    /// The dead letter is first stored among the [originals](Self::originals). If that fails, nothing is sent, and it counts
+    /// as `failed`. Only if the [permissions](Self::declare_originals) forbid it, the edit continues and sets
+    /// [`original_not_kept`](DeadLetterReport::original_not_kept). Repeating a failed edit can store the original again.
     ///
     /// A dead letter that blocks a key is replaced in the dead-letter queue, and the key is drained. The edited event thus
     /// keeps its place among those of its key.
@@ -257,8 +271,30 @@ impl DeadLetters {
         json: &str,
         options: RedriveOptions,
     ) -> Result<DeadLetterReport> {
+        self.redrive_as(dead, dead.with_json_body(json)?, options).await
+    }
+
+    /// As [`redrive_edited`](Self::redrive_edited), but changes only the [fields that `json` has](DeadMessage::with_merged_fields).
+    ///
+    /// # Errors
+    ///
+    /// Those of [`redrive`](Self::redrive), and before any change those of [`DeadMessage::with_merged_fields`].
+    pub async fn redrive_merged(
+        &self,
+        dead: &DeadMessage,
+        json: &str,
+        options: RedriveOptions,
+    ) -> Result<DeadLetterReport> {
+        self.redrive_as(dead, dead.with_merged_fields(json)?, options).await
+    }
+
+    async fn redrive_as(
+        &self,
+        dead: &DeadMessage,
+        edited: DeadMessage,
+        options: RedriveOptions,
+    ) -> Result<DeadLetterReport> {
         options.check()?;
-        let edited = dead.with_json_body(json)?;
         let filter = DeadLetterFilter::all().once_each([dead.fingerprint()]);
         Redrive::start(self, options, Some(edited)).await?.run(&filter).await
     }
@@ -293,6 +329,9 @@ impl DeadLetters {
     ///
     /// Those of [`Transport::declare`] and publishing.
     pub async fn import(&self, dead: &DeadMessage) -> Result<()> {
+        if self.is_originals {
+            return self.keep_original(dead).await;
+        }
         Need::IMPORTING_DEAD_LETTERS.check(&*self.transport)?;
         let topology = dead_letter_topology(&self.naming, &self.source_queue);
         declare_quietly(&*self.transport, &self.naming, &topology).await?;

@@ -108,6 +108,8 @@ pub struct DeadLetterReport {
     pub failure: Option<Error>,
     /// How much of the queue was read.
     pub coverage: Coverage,
+    /// Why an edit continued without storing the [original](DeadLetters::originals).
+    pub original_not_kept: Option<Error>,
 }
 
 impl DeadLetterReport {
@@ -217,13 +219,12 @@ impl<'a> Redrive<'a> {
         let is_lossy = self.edited.is_some() && letter.delivery.info().malformed.is_some();
         if self.options.address.is_none()
             && !is_lossy
+            && !self.dead_letters.is_originals
             && let Some(key) = dead.blocked_key(self.dead_letters.source_queue())
         {
             if self.edited.is_none() {
                 self.scan.keep(letter);
-            } else if let Err(error) =
-                self.publisher.publish(self.dead_letters.stored_copy(dead)).await
-            {
+            } else if let Err(error) = self.store_edited(&letter.dead, dead).await {
                 self.fail(letter, error);
                 return Ok(());
             } else {
@@ -246,6 +247,10 @@ impl<'a> Redrive<'a> {
             self.fail(letter, invalid(why.to_owned()));
             return Ok(());
         };
+        if let Err(error) = self.keep_original(&letter.dead).await {
+            self.fail(letter, error);
+            return Ok(());
+        }
         self.wait_for_pace().await;
         match self.publisher.send(self.copy(dead, address)).await {
             Ok(confirm) => self.unconfirmed.push_back((confirm, letter)),
@@ -256,6 +261,28 @@ impl<'a> Redrive<'a> {
             Err(error) => self.fail(letter, error),
         }
         Ok(())
+    }
+
+    async fn store_edited(&mut self, original: &DeadMessage, edited: &DeadMessage) -> Result<()> {
+        self.keep_original(original).await?;
+        self.publisher.publish(self.dead_letters.stored_copy(edited)).await
+    }
+
+    /// Comes before the edited copy, so that a failure between the two loses nothing.
+    async fn keep_original(&mut self, original: &DeadMessage) -> Result<()> {
+        if self.edited.is_none() || self.dead_letters.is_originals {
+            return Ok(());
+        }
+        match self.dead_letters.keep_original(original).await {
+            // Programs with only the permissions for a redrive must still be able to edit.
+            Err(error) if error.kind() == ErrorKind::Unauthorized => {
+                let id = original.message().message_id.as_deref();
+                tracing::warn!(error = %Escaped(&error), id, "original of an edit not kept");
+                self.report.original_not_kept = Some(error);
+                Ok(())
+            }
+            kept => kept,
+        }
     }
 
     fn copy(&self, dead: &DeadMessage, to: Address) -> Envelope {
@@ -292,7 +319,11 @@ impl<'a> Redrive<'a> {
                     let queue = self.dead_letters.source_queue();
                     stored_task::announce_redrive(&*self.publisher, queue, letter.dead.message())
                         .await;
-                    letter.delivery.ack();
+                    if self.dead_letters.is_originals {
+                        self.scan.keep(letter);
+                    } else {
+                        letter.delivery.ack();
+                    }
                     self.report.done += 1;
                 }
                 Err(error) => self.fail(letter, error),

@@ -11,14 +11,23 @@ use super::{Naming, derived_id};
 #[must_use]
 pub fn dead_letter_topology(naming: &Naming, queue: &str) -> Topology {
     let (exchange, name) = (naming.dead_letter_exchange(), naming.dead_letter_queue(queue));
-    let dead_letter_queue = Queue::durable(name.clone())
-        .without_delivery_limit()
-        .with_max_length_bytes(naming.dead_letter_max_bytes())
-        .with_overflow(Overflow::RejectPublish);
     Topology::new()
         .exchange(Exchange::direct(exchange.clone()))
-        .queue(dead_letter_queue)
+        .queue(inspected_queue(naming, name.clone()))
         .bind(Binding::queue(exchange, name.clone(), name))
+}
+
+/// Returns the queue that keeps the dead letters of `queue` as they were before an edit. Permissions and policies for a
+/// prefix of the dead-letter queue cover it.
+pub(crate) fn originals_queue(naming: &Naming, queue: &str) -> Queue {
+    inspected_queue(naming, with_suffix(&naming.dead_letter_queue(queue), ".postrider.originals"))
+}
+
+fn inspected_queue(naming: &Naming, name: String) -> Queue {
+    Queue::durable(name)
+        .without_delivery_limit()
+        .with_max_length_bytes(naming.dead_letter_max_bytes())
+        .with_overflow(Overflow::RejectPublish)
 }
 
 /// Returns the option that makes the broker use the same dead-letter queue.
@@ -36,11 +45,15 @@ pub(crate) fn dead_lettering_queue(naming: &Naming, name: &str) -> Queue {
 /// Returns the name of the queue, and of its exchange, that receives copies of the stored tasks among the dead letters of
 /// `queue`. It is drained, so no queue of a user must have this name. Permissions for a prefix of `queue` cover it.
 pub(crate) fn status_queue(queue: &str) -> String {
-    const SUFFIX: &str = ".postrider.status";
-    if queue.len() + SUFFIX.len() <= MAX_NAME_BYTES {
-        return format!("{queue}{SUFFIX}");
+    with_suffix(queue, ".postrider.status")
+}
+
+/// Replaces the end of a name that would be too long by its hash.
+fn with_suffix(queue: &str, suffix: &str) -> String {
+    if queue.len() + suffix.len() <= MAX_NAME_BYTES {
+        return format!("{queue}{suffix}");
     }
-    let end = format!(".{}{SUFFIX}", derived_id([queue.as_bytes()]).simple());
+    let end = format!(".{}{suffix}", derived_id([queue.as_bytes()]).simple());
     format!("{}{end}", &queue[..queue.floor_char_boundary(MAX_NAME_BYTES - end.len())])
 }
 

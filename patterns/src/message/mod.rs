@@ -24,7 +24,7 @@ use postrider_core::{Delivery, Escaped};
 
 pub(crate) use self::{
     abbreviation::abbreviates,
-    dead_letter_queue::{dead_lettering_queue, status_queue},
+    dead_letter_queue::{dead_lettering_queue, originals_queue, status_queue},
     id::{derived_id, random_id},
     key_hash::key_slot,
     naming::check_name_part,

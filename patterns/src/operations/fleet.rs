@@ -46,6 +46,7 @@ pub struct Fleet {
     link: Link,
     store: Option<Arc<dyn Store>>,
     timeout: Duration,
+    needs_whole_names: bool,
     state: Arc<Mutex<State>>,
 }
 
@@ -78,8 +79,8 @@ impl Fleet {
     /// Creates a fleet with the names of the transport's [`Defaults`](crate::Defaults), without I/O.
     #[must_use]
     pub fn new(transport: &Arc<dyn Transport>) -> Self {
-        let timeout = Duration::from_secs(1);
-        Self { link: Link::new(transport), store: None, timeout, state: Arc::default() }
+        let (link, timeout) = (Link::new(transport), Duration::from_secs(1));
+        Self { link, store: None, timeout, needs_whole_names: false, state: Arc::default() }
     }
 
     /// Sets the names that the services use.
@@ -101,6 +102,14 @@ impl Fleet {
     #[must_use]
     pub const fn timeout(mut self, limit: Duration) -> Self {
         self.timeout = limit;
+        self
+    }
+
+    /// Makes [`pause`](Self::pause) and [`resume`](Self::resume) refuse a piece of a name, with
+    /// [`ErrorKind::NotFound`] and the whole name. Use it for names that a person has typed. Default: a piece is accepted.
+    #[must_use]
+    pub const fn whole_names(mut self) -> Self {
+        self.needs_whole_names = true;
         self
     }
 
@@ -131,9 +140,9 @@ impl Fleet {
 
     /// Pauses a part on all instances of a service, including those that start or reconnect later.
     ///
-    /// `part` is its name, one of its queues, or a piece of the name that fits no other part. Running handlers finish, and
-    /// other messages wait in the queue. Not cancellation safe: instances may notice the pause only when they reconnect.
-    /// Repeating the call is safe.
+    /// `part` is its name with or without its kind, or one of its queues. Without [`whole_names`](Self::whole_names), it can
+    /// also be a piece of the name that fits no other part. Running handlers finish, and other messages wait in the queue.
+    /// Not cancellation safe: instances may notice the pause only when they reconnect. Repeating the call is safe.
     ///
     /// # Errors
     ///
@@ -182,7 +191,7 @@ impl Fleet {
 
     async fn switch(&self, service: &str, part: &str, is_paused: bool) -> Result<PauseReport> {
         let overview = self.gather_afresh().await?;
-        let part = names::part(names::service(&overview, service)?, part)?;
+        let part = names::part(names::service(&overview, service)?, part, self.needs_whole_names)?;
         let marker = Topology::new().queue(self.link.pause_marker(service, &part.name));
         let transport = &self.link.transport;
         if !is_paused {

@@ -17,18 +17,30 @@ pub(super) fn service<'a>(overview: &'a Overview, name: &str) -> Result<&'a Serv
 }
 
 /// Prefers the whole name, then a queue or the name without its kind, then any piece of the name.
-pub(super) fn part<'a>(service: &'a ServiceOverview, name: &str) -> Result<&'a PartOverview> {
-    let rules: [&dyn Fn(&PartOverview) -> bool; 3] = [
-        &|part| part.name == name,
-        &|part| {
-            part.name.split_once(' ').is_some_and(|(_kind, rest)| rest == name)
-                || part.queues.iter().any(|queue| queue == name)
-        },
-        &|part| !name.is_empty() && part.name.contains(name),
-    ];
+pub(super) fn part<'a>(
+    service: &'a ServiceOverview,
+    name: &str,
+    needs_whole_name: bool,
+) -> Result<&'a PartOverview> {
+    let is_whole = |part: &PartOverview| {
+        part.name == name
+            || part.name.split_once(' ').is_some_and(|(_kind, rest)| rest == name)
+            || part.queues.iter().any(|queue| queue == name)
+    };
+    let rules: [&dyn Fn(&PartOverview) -> bool; 3] =
+        [&|part| part.name == name, &is_whole, &|part| {
+            !name.is_empty() && part.name.contains(name)
+        }];
     for rule in rules {
         match &service.parts.iter().filter(|part| rule(part)).collect::<Vec<_>>()[..] {
             [] => {}
+            [part] if needs_whole_name && !is_whole(part) => {
+                let why = format!(
+                    "the service '{}' has no part '{name}'; did you mean '{}'?",
+                    service.name, part.name
+                );
+                return Err(Error::new(ErrorKind::NotFound, "find", why));
+            }
             [part] => return Ok(part),
             several => {
                 let names = list(several.iter().map(|part| &*part.name));

@@ -237,6 +237,8 @@ impl SagaClient {
 
     /// Returns the ID of the saga that has this ID, or else of the only one whose ID begins with it. Cancellation safe.
     ///
+    /// Use it for reading. A mistyped ID can be the beginning of another one, so do not change a saga that was found this way.
+    ///
     /// # Errors
     ///
     /// - [`ErrorKind::NotFound`] if there is no such saga

@@ -24,7 +24,9 @@ tests! {
         reports_another_reader,
         a_busy_queue_does_not_seem_empty,
         a_reader_does_not_hide_blocked_keys_from_a_starting_subscription,
-        an_edited_dead_letter_stays_if_its_copy_fails;
+        an_edited_dead_letter_stays_if_its_copy_fails,
+        an_edit_is_not_sent_if_its_original_cannot_be_stored,
+        an_edit_continues_if_the_topology_has_no_place_for_originals;
 }
 
 async fn all(dead_letters: &DeadLetters) -> Vec<DeadMessage> {
@@ -111,6 +113,27 @@ async fn an_edited_dead_letter_stays_if_its_copy_fails(world: &World) {
     assert_eq!(all(&dead_letters).await[0].fingerprint(), dead.fingerprint());
 }
 
+async fn an_edit_is_not_sent_if_its_original_cannot_be_stored(world: &World) {
+    let failing = TestTransport::new(world.transport().await);
+    let transport: Arc<dyn Transport> = failing.clone();
+    let dead_letters = add_dead_letters(world, &transport, 1).await;
+    let dead = all(&dead_letters).await.remove(0);
+    failing.fail_next_declaration(SECOND);
+    let report = dead_letters.redrive_edited(&dead, "7", RedriveOptions::default()).await.unwrap();
+    assert_eq!((report.done, report.failed, dead_letters.count().await.unwrap()), (0, 1, 1));
+    assert_eq!(transport.queue_info(&world.job_queue()).await.unwrap().unwrap().ready, 0);
+}
+
+async fn an_edit_continues_if_the_topology_has_no_place_for_originals(world: &World) {
+    let transport = world.transport().await;
+    let dead = all(&add_dead_letters(world, &transport, 1).await).await.remove(0);
+    let provisioned = TestTransport::claiming(transport, |it| it.provisioned = true);
+    let dead_letters = world.dead_letters(&provisioned, &world.job_queue());
+    let report = dead_letters.redrive_edited(&dead, "7", RedriveOptions::default()).await.unwrap();
+    assert_eq!(report.done, 1);
+    assert_eq!(report.original_not_kept.unwrap().kind(), ErrorKind::Unauthorized);
+}
+
 /// Logs the orders of one key, and fails for the order 0.
 async fn subscribe(world: &World, transport: &Arc<dyn Transport>, log: &Log<u64>) -> Running {
     let log = log.clone();
@@ -146,6 +169,9 @@ async fn an_edited_event_keeps_its_place_in_its_key(world: &World) {
     let report = dead_letters.redrive_edited(&dead, r#"{"order": 1}"#, RedriveOptions::default());
     assert_eq!(report.await.unwrap().draining, 1);
     assert_eq!(eventually(|| log.items(), |orders| orders.len() == 3).await, [1, 2, 3]);
+    let originals = dead_letters.originals();
+    assert_eq!(all(&originals).await[0].original(), dead.original());
+    remove_queue(&*transport, originals.queue().to_owned()).await;
 }
 
 async fn a_reader_does_not_hide_blocked_keys_from_a_starting_subscription(world: &World) {

@@ -244,6 +244,10 @@ async fn finds_a_part_by_an_abbreviation(world: &World) {
         assert_eq!(fleet.resume("mail", name).await.unwrap().part, "subscription mail.welcome");
     }
     assert_eq!(fleet.resume("mail", "mail").await.unwrap().part, "rpc mail");
+    let strict = fleet.clone().whole_names();
+    let error = strict.pause("mail", "welc").await.unwrap_err();
+    assert!(error.message().ends_with("did you mean 'subscription mail.welcome'?"), "{error}");
+    strict.resume("mail", "mail.welcome").await.unwrap();
     let names = "'rpc mail', 'subscription mail.welcome'";
     let error = fleet.pause("mail", "ai").await.unwrap_err();
     assert_eq!(error.message(), format!("'ai' fits several parts: {names}"));
