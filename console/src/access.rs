@@ -26,7 +26,7 @@ impl Token {
     }
 
     /// Never uses the `Env` of the transport, whose numbers may follow from a seed.
-    pub(crate) fn random() -> Self {
+    fn random() -> Self {
         Self([(); 4].map(|()| format!("{:016x}", Env::system().random())).concat())
     }
 
@@ -49,7 +49,8 @@ impl fmt::Debug for Token {
 }
 
 pub(crate) struct Access {
-    is_loopback: bool,
+    /// Whether direct requests from this machine may read without the token.
+    is_open_locally: bool,
     token: Token,
     hosts: Vec<String>,
     /// Contains the port, because browsers share cookies between the ports of a host.
@@ -64,7 +65,16 @@ pub(crate) struct Rights {
 }
 
 impl Access {
-    pub(crate) fn new(address: SocketAddr, token: Token, hosts: &[String]) -> Result<Self> {
+    /// Generates a token unless one is `chosen`.
+    pub(crate) fn new(
+        address: SocketAddr,
+        chosen: Option<Token>,
+        hosts: &[String],
+    ) -> Result<Self> {
+        // Either option suggests a proxy, whose requests can look exactly like local ones.
+        let is_open_locally =
+            address.ip().to_canonical().is_loopback() && chosen.is_none() && hosts.is_empty();
+        let token = chosen.unwrap_or_else(Token::random);
         let invalid = |why: String| Err(Error::new(ErrorKind::Invalid, "console", why));
         if !(16..=512).contains(&token.0.len()) || !token.0.bytes().all(|it| it.is_ascii_graphic())
         {
@@ -76,7 +86,7 @@ impl Access {
             return invalid(format!("{host:?} is not a host name; omit the scheme and the port"));
         }
         Ok(Self {
-            is_loopback: address.ip().to_canonical().is_loopback(),
+            is_open_locally,
             token,
             hosts: hosts.to_vec(),
             cookie_name: format!("postrider_{}", address.port()),
@@ -87,7 +97,7 @@ impl Access {
     pub(crate) fn check(&self, headers: &HeaderMap, is_post: bool) -> Result<Rights, Failure> {
         let authority = header(headers, HOST.as_str()).unwrap_or_default();
         let is_local = self.check_host(authority)?
-            && self.is_loopback
+            && self.is_open_locally
             && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
 
         let bearer = header(headers, AUTHORIZATION.as_str());
@@ -115,6 +125,14 @@ impl Access {
         Ok(Rights { can_read: can_change || is_local, can_change })
     }
 
+    /// Ignores the origin, which differs behind a proxy that replaces `Host`. The form has the token, so another site
+    /// cannot forge it.
+    pub(crate) fn check_sign_in(&self, headers: &HeaderMap) -> Result<Rights, Failure> {
+        let mut headers = headers.clone();
+        headers.remove(ORIGIN);
+        self.check(&headers, false)
+    }
+
     /// Returns whether the host is this machine. Any other name could point here by DNS rebinding; an IP address cannot.
     fn check_host(&self, authority: &str) -> Result<bool, Failure> {
         let is_port = |text: &str| text.parse::<u16>().is_ok();
@@ -140,6 +158,10 @@ impl Access {
                     && self.is_token(&percent_decode_str(value).decode_utf8_lossy())
             })
         })
+    }
+
+    pub(crate) const fn token(&self) -> &Token {
+        &self.token
     }
 
     pub(crate) fn is_token(&self, guess: &str) -> bool {
@@ -175,7 +197,7 @@ mod tests {
             ("[::]:1", false),
             ("192.0.2.1:1", false),
         ] {
-            let access = Access::new(address.parse().unwrap(), Token::random(), &[]).unwrap();
+            let access = Access::new(address.parse().unwrap(), None, &[]).unwrap();
             assert_eq!(access.check(&headers, false).unwrap().can_read, can_read, "{address}");
         }
     }

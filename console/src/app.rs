@@ -81,7 +81,7 @@ impl App {
 
     pub(crate) fn fleet(&self) -> Result<Fleet, Failure> {
         let transport = self.transport()?;
-        let fleet = self.0.fleet.get_or_init(|| Fleet::new(&transport)).clone();
+        let fleet = self.0.fleet.get_or_init(|| Fleet::new(&transport).whole_names()).clone();
         Ok(self.store().into_iter().fold(fleet, Fleet::store))
     }
 

@@ -100,14 +100,15 @@ impl Console {
         self
     }
 
-    /// Sets the token: 16 to 512 printable ASCII characters without spaces. Default: 256 random bits, new at each start.
+    /// Sets the token: 16 to 512 printable ASCII characters without spaces. Every page then needs it, also on a loopback
+    /// address. Default: 256 random bits, new at each start.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(Token::new(token.into()));
         self
     }
 
-    /// Adds a host name by which browsers reach the console, such as that of a reverse proxy. Such requests always need the
-    /// token. Default: only `localhost` and IP addresses, which prevents DNS rebinding.
+    /// Adds a host name by which browsers reach the console, such as that of a reverse proxy. Every page then needs the
+    /// token, under any name. Default: only `localhost` and IP addresses, which prevents DNS rebinding.
     pub fn allow_host(mut self, name: impl Into<String>) -> Self {
         self.hosts.push(name.into());
         self
@@ -126,8 +127,8 @@ impl Console {
         };
         let listener = TcpListener::bind(self.address).await.map_err(cannot_listen)?;
         let address = listener.local_addr().map_err(cannot_listen)?;
-        let token = self.token.unwrap_or_else(Token::random);
-        let access = Access::new(address, token.clone(), &self.hosts)?;
+        let access = Access::new(address, self.token, &self.hosts)?;
+        let token = access.token().clone();
 
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();

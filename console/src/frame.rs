@@ -105,11 +105,15 @@ async fn admit(
         tracing::warn!(%client, path = %Escaped(path), reason = %Escaped(why), "request refused");
         failure
     };
-    let rights = app.access().check(request.headers(), visit.is_post);
+    let is_signing_in = visit.is_post && visit.path == SIGN_IN;
+    let rights = match is_signing_in {
+        true => app.access().check_sign_in(request.headers()),
+        false => app.access().check(request.headers(), visit.is_post),
+    };
     let rights = rights.map_err(|failure| refuse(failure, &visit.path))?;
     (visit.can_read, visit.can_change) = (rights.can_read, rights.can_change);
 
-    if visit.is_post && visit.path == SIGN_IN {
+    if is_signing_in {
         let (parts, body) = request.into_parts();
         let form = pairs(&read_form(body, MAX_SIGN_IN_BYTES).await?);
         visit.back = local(value(&form, "next").unwrap_or_default());

@@ -73,12 +73,38 @@ async fn changes_need_a_post_from_a_page_of_the_console() {
 }
 
 #[tokio::test]
-async fn only_direct_local_requests_read_without_the_token() {
+async fn a_chosen_token_or_an_allowed_host_closes_every_page() {
+    for console in [Console::new().token(TOKEN), Console::new().allow_host("console.example")] {
+        let site = Site::start_as_given(console).await;
+        // A proxy without further settings sends exactly what a local browser does.
+        for request in ["GET /", "HEAD /", "GET /dead-letters/show?queue=a", "GET /changes"] {
+            assert_eq!(site.send(request, &[], "").await.status, 401, "{request}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_that_replaces_the_host_allows_signing_in_and_reading() {
     let site = Site::start(Console::new().allow_host("console.example")).await;
+    let (origin, cookie) = ("Origin: https://console.example", site.cookie());
+    let reply = site.send("POST /sign-in", &[origin], &format!("token={TOKEN}")).await;
+    assert!(reply.header("set-cookie").is_some(), "{reply:?}");
+    assert_eq!(site.send("POST /sign-in", &[origin], "token=wrong").await.status, 401);
+    assert_eq!(site.send("GET /changes", &[&cookie], "").await.status, 200);
+    assert_eq!(
+        site.send("GET /changes", &[&cookie, "Host: Console.Example"], "").await.status,
+        200
+    );
+    assert_eq!(site.send(CHANGE, &[&cookie, origin], "").await.status, 403);
+}
+
+#[tokio::test]
+async fn only_direct_local_requests_read_without_the_token() {
+    let site = Site::start_as_given(Console::new()).await;
+    let cookie = site.cookie().replace(TOKEN, site.console.link().split_once('=').unwrap().1);
     for (header, without_token, with_token) in [
         ("Host: localhost:8000", 200, 200),
         ("Host: [::1]", 200, 200),
-        ("Host: Console.Example", 401, 200),
         ("Host: 192.0.2.1:7678", 401, 200),
         ("X-Forwarded-For: 192.0.2.1", 401, 200),
         ("Host: other.example", 403, 403),
@@ -89,7 +115,7 @@ async fn only_direct_local_requests_read_without_the_token() {
         ("Sec-Fetch-Site: cross-site\r\nSec-Fetch-Dest: document", 200, 200),
     ] {
         let anonymous = site.send("GET /changes", &[header], "").await;
-        let signed_in = site.send("GET /changes", &[header, &site.cookie()], "").await;
+        let signed_in = site.send("GET /changes", &[header, &cookie], "").await;
         assert_eq!((anonymous.status, signed_in.status), (without_token, with_token), "{header}");
     }
 }

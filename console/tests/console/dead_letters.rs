@@ -105,3 +105,21 @@ async fn explains_a_missing_queue_and_an_empty_one() {
     world.site.wait_for(QUEUE, "No dead letters").await;
     world.site.wait_for("/dead-letters", "No dead letters").await;
 }
+
+#[tokio::test]
+async fn an_edit_names_dropped_fields_merges_and_keeps_the_original() {
+    let world = World::start().await;
+    let body = r#"{"type":"pay","params":{"cents":-5,"to":{"id":7}}}"#;
+    let origin = json!({"name": "postrider-origin-queue", "text": "pay"});
+    let dead = json!({"body": {"text": body}, "message_id": "id-1", "headers": [origin]});
+    world.letters.import(&serde_json::from_value(dead).unwrap()).await.unwrap();
+    let page = world.site.wait_for(&format!("{QUEUE}&id=id-"), "id-1").await;
+    let edit = target(&page, "/show").replace("/show", "/edit");
+
+    let cents = ("body", r#"{"cents": 5}"#);
+    world.site.post(&edit, &[cents]).await.assert_has("The edit drops: params.to.");
+    world.site.confirm(&edit, &[cents, ("merge", "yes")]).await.assert_has("Redrove");
+    let mut tasks = world.transport.consumer("pay", ConsumerOptions::default()).await.unwrap();
+    assert_eq!(tasks.recv().await.unwrap().unwrap().message().body, body.replace("-5", "5"));
+    assert_eq!(world.letters.originals().peek(1).await.unwrap()[0].message().body, body);
+}

@@ -31,7 +31,12 @@ pub(crate) struct Reply {
 
 impl Site {
     pub(crate) async fn start(console: Console) -> Self {
-        Self { console: console.bind(([127, 0, 0, 1], 0)).token(TOKEN).start().await.unwrap() }
+        Self::start_as_given(console.token(TOKEN)).await
+    }
+
+    /// Starts it without a chosen token, unless `console` has one.
+    pub(crate) async fn start_as_given(console: Console) -> Self {
+        Self { console: console.bind(([127, 0, 0, 1], 0)).start().await.unwrap() }
     }
 
     pub(crate) fn cookie(&self) -> String {

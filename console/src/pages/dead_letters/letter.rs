@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Longer bodies are cut, and cannot be edited. Encoded as a form, they could exceed the limit of requests.
-const MAX_BODY_BYTES: usize = 256 * 1024;
+pub(super) const MAX_BODY_BYTES: usize = 256 * 1024;
 
 #[derive(Deserialize)]
 pub(super) struct Address {
@@ -38,8 +38,14 @@ struct Letter<'a> {
     cause: Cause,
     facts: Vec<(&'static str, String)>,
     body: ReadableBody,
-    /// The text of an edit that was refused.
-    draft: Option<&'a str>,
+    draft: Option<Draft<'a>>,
+}
+
+/// An edit that was refused.
+#[derive(Clone, Copy)]
+pub(super) struct Draft<'a> {
+    pub(super) text: &'a str,
+    pub(super) is_merge: bool,
 }
 
 impl Letter<'_> {
@@ -64,16 +70,24 @@ impl Letter<'_> {
         !self.is_cut() && Codec::of(message.content_type.as_deref(), &message.body).is_ok()
     }
 
+    fn is_merge(&self) -> bool {
+        self.draft.is_some_and(|draft| draft.is_merge)
+    }
+
     fn edited_body(&self) -> &str {
         match (self.draft, &self.body) {
-            (Some(draft), _) => draft,
+            (Some(draft), _) => draft.text,
             (None, ReadableBody::Hex(_)) => "",
             (None, body) => body.as_str(),
         }
     }
 }
 
-pub(super) fn page(queue: &str, dead: &DeadMessage, draft: Option<&str>) -> Result<Page, Failure> {
+pub(super) fn page(
+    queue: &str,
+    dead: &DeadMessage,
+    draft: Option<Draft<'_>>,
+) -> Result<Page, Failure> {
     let (message, text) = (dead.message(), |text: Option<&str>| text.map(str::to_owned));
     let facts = [
         ("ID", Some(dead.id())),

@@ -6,20 +6,22 @@ use axum::{
     Extension,
     extract::{Form, Query, State},
 };
+use postrider_core::ErrorKind;
 use postrider_patterns::{
     DeadLetters,
     dead_letters::{DeadLetterFilter, DeadLetterReport, DeadMessage, Fingerprint, RedriveOptions},
+    operations::shell_word,
 };
 use serde::Deserialize;
 
 use super::{
-    letter::{self, Address},
+    letter::{self, Address, Draft},
     reader::{Reader, Readers, Search, Selection},
 };
 use crate::{
     app::App,
     change::{Change, Done},
-    format::{link, plural},
+    format::{link, plural, short},
     page::Failure,
 };
 
@@ -38,6 +40,8 @@ pub(super) struct Target {
 #[derive(Deserialize)]
 pub(super) struct Edit {
     body: String,
+    /// Present if `body` has only the fields to change.
+    merge: Option<String>,
 }
 
 impl Target {
@@ -119,28 +123,56 @@ pub(super) async fn edit(
     Extension(readers): Extension<Arc<Readers>>,
     change: Change,
     Query(address): Query<Address>,
-    Form(Edit { body }): Form<Edit>,
+    Form(Edit { body, merge }): Form<Edit>,
 ) -> Result<Done, Failure> {
     let (reader, fingerprint) = (readers.of(&app, &address.queue)?, address.letter.parse()?);
     let dead = load(&app, &reader, fingerprint).await?;
-    if let Err(error) = dead.with_json_body(&body) {
-        return Err(Failure::from(error).with_page(letter::page(
-            &reader.queue,
-            &dead,
-            Some(&body),
-        )?));
-    }
+    let is_merge = merge.is_some();
+    let edited = if is_merge { dead.with_merged_fields(&body) } else { dead.with_json_body(&body) };
+    let edited = match edited {
+        Ok(edited) => edited,
+        Err(error) => {
+            let form = letter::page(&reader.queue, &dead, Some(Draft { text: &body, is_merge }))?;
+            return Err(Failure::from(error).with_page(form));
+        }
+    };
+    let original = match DeadLetters::of(&app.transport()?, &reader.queue).declare_originals().await
+    {
+        Ok(()) => format!(
+            "The original is kept. To read it, run: postrider dead-letters show --originals -- {} {}",
+            shell_word(&reader.queue),
+            shell_word(&dead.id())
+        ),
+        Err(error) if error.kind() == ErrorKind::Unauthorized => format!(
+            "The original is not kept, because {}. Or copy its body now: {}",
+            error.message(),
+            short(dead.readable_body().as_str(), letter::MAX_BODY_BYTES)
+        ),
+        Err(error) => return Err(error.into()),
+    };
+    let dropped = match &dead.dropped_fields(&edited)[..] {
+        [] => "The edit drops no field.".to_owned(),
+        fields => format!("The edit drops: {}.", short(&fields.join(", "), letter::MAX_BODY_BYTES)),
+    };
     let description = format!("the dead letter {} with an edited body", dead.id());
     change.confirm(
         format!("Redrive {description}?"),
-        "Its original body is not kept.",
+        format!("{dropped} {original}"),
         "Redrive",
     )?;
     let redrive = |letters: DeadLetters| async move {
-        letters.redrive_edited(&dead, &body, RedriveOptions::default()).await
+        match is_merge {
+            true => letters.redrive_merged(&dead, &body, RedriveOptions::default()).await,
+            false => letters.redrive_edited(&dead, &body, RedriveOptions::default()).await,
+        }
     };
     let selection = Selection { fingerprints: vec![fingerprint], description, blocks_keys: false };
-    conclude("Redrove", &selection, &reader, &reader.repair(&app, redrive).await?)
+    let report = reader.repair(&app, redrive).await?;
+    let mut done = conclude("Redrove", &selection, &reader, &report)?;
+    if report.original_not_kept.is_some() {
+        done.message += ". Its original is not kept";
+    }
+    Ok(done)
 }
 
 async fn load(
@@ -152,8 +184,9 @@ async fn load(
         return Ok(dead);
     }
     let id = fingerprint.to_string();
-    let find =
-        |letters: DeadLetters| async move { letters.find(&DeadLetterFilter::all(), &[&id]).await };
+    // Otherwise, the fingerprint could also be the beginning of another ID.
+    let filter = DeadLetterFilter::all().matching(move |dead| dead.fingerprint() == fingerprint);
+    let find = |letters: DeadLetters| async move { letters.find(&filter, &[&id]).await };
     let found = reader.repair(app, find).await?.pop().flatten();
     found.map(|found| found.first).ok_or_else(letter::gone)
 }
