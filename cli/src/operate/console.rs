@@ -24,10 +24,12 @@ pub(crate) struct Arguments {
     /// Address to listen on. On any but a loopback address, reading needs the token too
     #[arg(long, value_name = "IP:PORT", default_value_t = Console::DEFAULT_ADDRESS)]
     bind: SocketAddr,
-    #[arg(help = "File with the token [default: POSTRIDER_CONSOLE_TOKEN, or else a new one]")]
+    #[arg(
+        help = "File with a token that every page then needs [default: POSTRIDER_CONSOLE_TOKEN, or else a new one]"
+    )]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Host name by which browsers reach the console, besides localhost and IP addresses
+    /// Host name by which browsers reach the console, besides localhost and IP addresses. Every page then needs the token
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
 }

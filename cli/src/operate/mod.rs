@@ -1,5 +1,6 @@
 //! Commands for operators, which need a store, a broker or a running service.
 
+mod abbreviations;
 mod admin;
 mod asyncapi;
 mod call;

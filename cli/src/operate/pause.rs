@@ -2,15 +2,17 @@
 
 use clap::Args;
 
-use super::{fleet::FleetOptions, output};
+use super::{abbreviations::AbbreviationOption, fleet::FleetOptions, output};
 use crate::Result;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     /// Name of the service
     service: String,
-    /// Name of the part, its queue, or a piece of the name that fits no other part
+    /// Name of the part, with or without its kind, or its queue
     part: String,
+    #[command(flatten)]
+    names: AbbreviationOption,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -19,10 +21,13 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, is_paused: bool) -> Result<String> {
-    let Arguments { service, part, json, fleet } = arguments;
-    let report = fleet.with(async |fleet| match is_paused {
-        true => fleet.pause(&service, &part).await,
-        false => fleet.resume(&service, &part).await,
+    let Arguments { service, part, names, json, fleet } = arguments;
+    let report = fleet.with(async |fleet| {
+        let fleet = if names.abbreviated { fleet } else { fleet.whole_names() };
+        match is_paused {
+            true => fleet.pause(&service, &part).await,
+            false => fleet.resume(&service, &part).await,
+        }
     });
     let report = report.await?;
     if json {

@@ -12,17 +12,21 @@ use postrider::{
 use serde_json::{Value, json};
 
 use super::{
+    abbreviations::{AbbreviationOption, suggest},
     connection::StoreOption,
     output::{self, name, printable, short, table},
 };
 use crate::Result;
 
 const TIME: &str = "%Y-%m-%d %H:%M:%S";
+const MAX_SUGGESTIONS: usize = 10;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     store: StoreOption,
+    #[command(flatten)]
+    ids: AbbreviationOption,
     #[command(subcommand)]
     command: Command,
 }
@@ -41,19 +45,19 @@ enum Command {
     },
     /// Continue a stuck saga, after the cause of its problem was removed
     Retry {
-        /// ID of the saga, or a unique beginning of it
+        /// Whole ID of the saga
         saga: String,
     },
     /// Record that a step was undone by hand
     Skip {
-        /// ID of the saga, or a unique beginning of it
+        /// Whole ID of the saga
         saga: String,
         /// Number of the step
         step: StepId,
     },
     /// Supply the result of a step
     Answer {
-        /// ID of the saga, or a unique beginning of it
+        /// Whole ID of the saga
         saga: String,
         /// Number of the step
         step: StepId,
@@ -63,7 +67,7 @@ enum Command {
     },
     /// Send a signal, which is kept until the saga asks for it
     Signal {
-        /// ID of the saga, or a unique beginning of it
+        /// Whole ID of the saga
         saga: String,
         /// Name of the signal
         name: String,
@@ -73,7 +77,7 @@ enum Command {
     },
     /// Undo a saga
     Cancel {
-        /// ID of the saga, or a unique beginning of it
+        /// Whole ID of the saga
         saga: String,
         /// Reason, which becomes the error of the saga
         #[arg(long, default_value = "cancelled by an operator")]
@@ -114,7 +118,7 @@ fn parse_json(text: &str) -> std::result::Result<Value, String> {
     serde_json::from_str(text).map_err(advise)
 }
 
-pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
+pub(crate) async fn run(Arguments { store, ids, command }: Arguments) -> Result<String> {
     let sagas = SagaClient::new(&store.open().await?);
     let prefix = match command {
         Command::List(filter) => return list(&sagas, filter).await,
@@ -126,7 +130,10 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         | Command::Signal { ref saga, .. }
         | Command::Cancel { ref saga, .. } => saga,
     };
-    let saga = resolve(&sagas, prefix).await?;
+    let saga = match ids.abbreviated {
+        true => resolve(&sagas, prefix).await?,
+        false => check_whole_id(&sagas, prefix).await.map(|()| prefix.clone())?,
+    };
     let result = match &command {
         Command::Skip { step, .. } => sagas.skip(&saga, *step).await,
         Command::Answer { step, result, .. } => sagas.answer(&saga, *step, result).await,
@@ -178,12 +185,28 @@ async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
     Ok(text)
 }
 
+/// Fails unless a saga has exactly this ID.
+async fn check_whole_id(sagas: &SagaClient, id: &str) -> Result<()> {
+    let query = SagaQuery::new(SagaFilter::All, MAX_SUGGESTIONS).with_prefix(id);
+    let found = sagas.page(&query).await?.sagas;
+    // An ID sorts before longer ones that begin with it.
+    match found.first() {
+        Some(first) if first.id == id => Ok(()),
+        Some(_) if !id.is_empty() => {
+            let advice = suggest(found.iter().map(|info| &info.id));
+            Err(format!("there is no saga '{id}'; {advice}").into())
+        }
+        _ => Err(unknown(id).into()),
+    }
+}
+
+fn unknown(id: &str) -> String {
+    format!("there is no saga '{id}'; list the sagas with `postrider sagas list`")
+}
+
 async fn resolve(sagas: &SagaClient, prefix: &str) -> Result<String> {
     sagas.resolve(prefix).await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => {
-            format!("there is no saga '{prefix}'; list the sagas with `postrider sagas list`")
-                .into()
-        }
+        ErrorKind::NotFound => unknown(prefix).into(),
         _ => error.into(),
     })
 }

@@ -121,11 +121,21 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
 
 async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
     let id = MessageId::from(id);
-    tasks.get(&id).await?.ok_or_else(|| {
-        let causes =
-            "Use the whole ID, and check --tenant. Only stored tasks have a status, until their retention ends";
-        format!("there is no task '{id}'. {causes}").into()
-    })
+    if let Some(task) = tasks.get(&id).await? {
+        return Ok(task);
+    }
+    let mut query = TaskQuery::default().with_max(1);
+    query.after = Some(id.clone());
+    // Without a suggestion, the error is still right.
+    let next = tasks.list(&query).await.ok().and_then(|page| page.tasks.into_iter().next());
+    let is_meant =
+        |it: &TaskInfo| !id.as_str().is_empty() && it.id.as_str().starts_with(id.as_str());
+    let advice = match next.filter(is_meant) {
+        Some(task) => format!("Use the whole ID, such as '{}'", task.id),
+        None => "Use the whole ID, and check --tenant. Only stored tasks have a status, until their retention ends"
+            .to_owned(),
+    };
+    Err(format!("there is no task '{id}'. {advice}").into())
 }
 
 async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {

@@ -66,6 +66,7 @@ fn logs_changes_and_refusals_but_never_a_given_token() {
     let store = format!("sqlite:{}", folder.path().join("missing.db").display());
     let console = Console::start(&["--store", &store, "--token-file", file.to_str().unwrap()]);
     assert!(console.link.ends_with('/'), "{}", console.link);
+    assert_eq!(agent().get(&console.link).call().unwrap().status(), 401);
 
     let resume = format!("{}services/resume?service=a%0A%1B&part=b&token={token}", console.link);
     assert_eq!(agent().post(&resume).send_empty().unwrap().status(), 403);

@@ -1,9 +1,9 @@
 //! Searches and edits dead letters on RabbitMQ.
 
-use std::{env, sync::Arc};
+use std::{env, fs, process::Command, sync::Arc};
 
 use postrider::{
-    Codec, DeadLetters, Transport,
+    Codec, Transport,
     core::{
         Address, ConsumerOptions, Envelope, Message, PublisherExt, PublisherOptions, Queue,
         Topology,
@@ -60,8 +60,9 @@ impl World {
     }
 
     async fn remove(self) {
-        let dead = DeadLetters::of(&self.transport, &self.queue).queue().to_owned();
-        let queues = Topology::new().queue(Queue::durable(self.queue)).queue(Queue::durable(dead));
+        let dead = format!("dead_letter_{}", self.queue);
+        let queues = [format!("{dead}.postrider.originals"), dead, self.queue].map(Queue::durable);
+        let queues = queues.into_iter().fold(Topology::new(), Topology::queue);
         self.transport.remove(&queues).await.unwrap();
     }
 }
@@ -83,7 +84,7 @@ async fn finds_and_edits_a_dead_letter_behind_many_others() {
     let error = world.fail(&["discard", "poison", "old-"]);
     assert!(error.contains("'old-' is ambiguous") && error.contains("old-0-x"), "{error}");
     assert!(world.fail(&["redrive", "poi", "--body", "{cents: 5}"]).contains("not valid JSON"));
-    assert_eq!(world.run(&["redrive", "poi", "--body", r#"{"cents": 5}"#]), "1 redriven\n");
+    assert_eq!(world.run(&["redrive", "poison", "--body", r#"{"cents": 5}"#]), "1 redriven\n");
     let mut tasks =
         world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
     let task = tasks.recv().await.unwrap().unwrap();
@@ -106,7 +107,13 @@ async fn selects_dead_letters_without_an_id() {
     assert!(list.lines().count() == 2 && list.ends_with("order 2 is  empty\n"), "{list}");
     let id = &list.lines().nth(1).unwrap()[..12];
     assert!(world.run(&["show", id]).contains(r"order 2 is \u009bempty\u202e"));
-    assert_eq!(world.run(&["discard", id]), "1 discarded\n");
+    let whole = &list.lines().nth(1).unwrap()[..32];
+    let changes: [&[&str]; 3] =
+        [&["discard", id], &["redrive", id], &["redrive", id, "--body", "1"]];
+    for change in changes {
+        assert!(world.fail(change).ends_with(&format!("Did you mean '{whole}'?\n")), "{change:?}");
+    }
+    assert_eq!(world.run(&["discard", whole]), "1 discarded\n");
 
     let groups: Value = serde_json::from_str(&world.run(&["groups", "--json"])).unwrap();
     assert_eq!((&groups[0]["count"], &groups[1]["reason"]), (&json!(2), &json!("OLD")));
@@ -125,5 +132,51 @@ async fn fails_while_another_reader_holds_dead_letters() {
     let output = output(&world.arguments(&["list"]));
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("cut short"), "{output:?}");
+    world.remove().await;
+}
+
+const INVOICE: &str =
+    r#"{"type":"invoice","params":{"cents":-5,"to":{"id":18446744073709551615}}}"#;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn an_edit_names_dropped_fields_and_keeps_the_original() {
+    let world = World::start([letter("BUG", INVOICE).with_message_id("a")]).await;
+    let mut tasks =
+        world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
+    let mut handle = async |body: &str| {
+        let task = tasks.recv().await.unwrap().unwrap();
+        assert_eq!(task.message().body, letter("", body).body);
+        task.ack();
+    };
+    let edit = output(&world.arguments(&["redrive", "a", "--body", r#"{"cents": 5}"#]));
+    assert!(edit.status.success() && edit.stdout == b"1 redriven\n", "{edit:?}");
+    assert!(String::from_utf8_lossy(&edit.stderr).contains("drops params.to."), "{edit:?}");
+    handle(r#"{"type":"invoice","params":{"cents":5}}"#).await;
+
+    assert_eq!(world.run(&["redrive", "--all"]), "0 redriven\n");
+    fail(2, &world.arguments(&["redrive", "--originals", "--all"]));
+    world.run(&["redrive", "--originals", "a", "--merge", r#"{"cents": 5}"#]);
+    handle(&INVOICE.replace("-5", "5")).await;
+    world.run(&["redrive", "--originals", "a"]);
+    handle(INVOICE).await;
+    assert_eq!(world.run(&["discard", "--originals", "a"]), "1 discarded\n");
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn saves_an_original_that_the_broker_cannot_keep() {
+    let mut world = World::start([letter("BUG", INVOICE).with_message_id("a")]).await;
+    world.broker += if world.broker.contains('?') { "&" } else { "?" };
+    world.broker += "topology=provisioned";
+    let folder = tempfile::tempdir().unwrap();
+    let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
+    tool.current_dir(&folder).args(world.arguments(&["redrive", "a", "--body", "5"]));
+    let edit = tool.output().unwrap();
+    assert!(edit.status.success() && edit.stdout == b"1 redriven\n", "{edit:?}");
+    let file = fs::read_dir(&folder).unwrap().next().expect("a file").unwrap().path();
+    let saved: DeadMessage = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
+    assert_eq!(saved.message().body, letter("", INVOICE).body);
     world.remove().await;
 }

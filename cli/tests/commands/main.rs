@@ -22,6 +22,7 @@ use std::process::{Command, Output};
 fn output(arguments: &[&str]) -> Output {
     let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
     tool.env_remove("POSTRIDER_STORE").env_remove("POSTRIDER_BROKER");
+    tool.env_remove("POSTRIDER_ABBREVIATED");
     tool.args(arguments).output().expect("the tool runs")
 }
 

@@ -173,7 +173,24 @@ async fn an_unreadable_saga_is_listed_with_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn signals_the_saga_with_a_unique_prefix() {
+async fn changes_no_saga_by_the_beginning_of_its_id() {
+    let world = World::start().await;
+    world.sagas.start_saga("approve", "signup-anna", &7).await.unwrap();
+    let changes: [&[&str]; 5] =
+        [&["cancel"], &["retry"], &["skip", "0"], &["answer", "0", "1"], &["signal", "decision"]];
+    for change in changes {
+        let start = ["sagas", "--store", &world.store, change[0], "signup-ann"];
+        let error = fail(1, &[&start, &change[1..]].concat());
+        assert!(error.ends_with("Did you mean 'signup-anna'?\n"), "{error}");
+    }
+    assert!(world.run(&["show", "signup-ann"]).contains("signup-anna"));
+    world.run(&["signal", "signup-anna", "decision", "\"yes\""]);
+    let saga = world.wait_for("signup-anna", SagaStatus::Completed).await;
+    assert_eq!(saga.result, Some(Ok("yes".into())));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn signals_the_saga_with_a_unique_prefix_on_request() {
     let world = World::start().await;
     for id in ["order-1", "order-12", "order-2's"] {
         world.sagas.start_saga("approve", id, &7).await.unwrap();
@@ -182,11 +199,12 @@ async fn signals_the_saga_with_a_unique_prefix() {
         |arguments: &[&str]| fail(1, &[&["sagas", "--store", &world.store], arguments].concat());
     let ambiguous = refusal(&["signal", "order", "decision", "\"no\""]);
     assert!(ambiguous.contains("'order-1', 'order-12', 'order-2's'"), "{ambiguous}");
-    let advice = refusal(&["retry", "order-2"]);
+    let advice = refusal(&["retry", "order-2", "--abbreviated"]);
     assert!(advice.contains(r"`postrider sagas show 'order-2'\''s'`"), "{advice}");
 
     world.run(&["signal", "order-1", "decision", "\"exact\""]);
-    assert!(world.run(&["signal", "order-2", "decision", "\"prefix\""]).ends_with("order-2's\n"));
+    let stored = world.run(&["signal", "--abbreviated", "order-2", "decision", "\"prefix\""]);
+    assert!(stored.ends_with("order-2's\n"), "{stored}");
     for (id, result) in [("order-1", "exact"), ("order-2's", "prefix")] {
         assert_eq!(world.wait_for(id, SagaStatus::Completed).await.result, Some(Ok(result.into())));
     }

@@ -101,6 +101,8 @@ async fn prints_results_and_errors_without_control_characters() {
 async fn cancels_waiting_and_running_tasks() {
     let world = World::new().await;
     let (waiting, running) = (world.submit("a").await, world.submit("hang").await);
+    let error = fail(1, &world.with(&["cancel", &waiting[..waiting.len() - 1]]));
+    assert!(error.contains(&format!("such as '{waiting}'")), "{error}");
     assert_eq!(run(&world.with(&["cancel", &waiting])), "cancelled\n");
     assert_eq!(world.json(&["cancel", &waiting])["status"], "cancelled");
     let _worker = world.work().await;

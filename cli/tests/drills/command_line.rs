@@ -63,12 +63,14 @@ async fn poison_task(broker: Broker) {
     let status = shows_problem(&billing, &["1 dead letter", "-250 cents"]).await;
     let list = paste(&billing, &status, "postrider dead-letters list");
     let row = list.lines().find(|line| line.contains("NEGATIVE")).expect(&list);
-    let prefix = &row[..8];
-    let body = run(&billing, &["dead-letters", "show", "invoice", prefix, "--body"]);
-    let body = with_all(body, &["\"cents\": -250"]).unwrap().replace("-250", "250");
-    run(&billing, &["dead-letters", "redrive", "invoice", prefix, "--body", &body]);
+    let id = row.split(' ').next().expect("an ID");
+    let body = run(&billing, &["dead-letters", "show", "invoice", &id[..8], "--body"]);
+    let body = with_all(body, &["\"cents\": -250"]).unwrap();
+    run(&billing, &["dead-letters", "redrive", "invoice", id, "--merge", r#"{"cents": 250}"#]);
     billing.has_invoiced(250).await;
     shows_no_problem(&billing).await;
+    let original = run(&billing, &["dead-letters", "show", "invoice", id, "--originals", "--body"]);
+    assert_eq!(original, body);
     billing.remove().await;
 }
 

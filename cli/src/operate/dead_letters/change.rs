@@ -3,17 +3,20 @@
 use clap::Args;
 use postrider::{
     DeadLetters,
-    dead_letters::{DeadLetterFilter, DeadLetterReport, Found, RedriveOptions},
+    dead_letters::{DeadLetterFilter, DeadLetterReport, DeadMessage, Found, RedriveOptions},
 };
 
 use super::{filter::Filter, inspect::find_one};
-use crate::Result;
+use crate::{
+    Result,
+    operate::abbreviations::{AbbreviationOption, suggest},
+};
 
 #[derive(Args)]
 pub(super) struct Selection {
     /// Queue in which the messages failed
     pub(super) queue: String,
-    /// IDs of the messages, or unique prefixes
+    /// Whole IDs of the messages
     #[arg(required_unless_present = "all")]
     ids: Vec<String>,
     /// All dead letters of the queue, or those that the other options select
@@ -21,6 +24,8 @@ pub(super) struct Selection {
     all: bool,
     #[command(flatten)]
     filter: Filter,
+    #[command(flatten)]
+    abbreviations: AbbreviationOption,
 }
 
 /// How many dead letters the IDs of a command stand for.
@@ -31,6 +36,18 @@ struct Expected {
 }
 
 impl Selection {
+    pub(super) fn only_id(&self) -> Option<&str> {
+        if let [id] = &self.ids[..] { Some(id) } else { None }
+    }
+
+    /// Fails if different dead letters have the ID.
+    pub(super) async fn resolve_one(self, letters: &DeadLetters) -> Result<DeadMessage> {
+        let id = self.only_id().ok_or("--body and --merge need exactly one ID")?.to_owned();
+        let (dead, others) = find_one(letters, &self.filter.build(), &id).await?;
+        check_whole_id(self.abbreviations, &id, &dead)?;
+        others.map_or(Ok(dead), |others| Err(others.into()))
+    }
+
     /// Resolves all IDs before anything changes.
     async fn resolve(self, letters: &DeadLetters) -> Result<(DeadLetterFilter, Option<Expected>)> {
         let filter = self.filter.build();
@@ -39,6 +56,11 @@ impl Selection {
         }
         let ids: Vec<&str> = self.ids.iter().map(String::as_str).collect();
         let results = letters.find(&filter, &ids).await?;
+        for (id, found) in ids.iter().zip(&results) {
+            if let Some(found) = found {
+                check_whole_id(self.abbreviations, id, &found.first)?;
+            }
+        }
         let missing = results.iter().filter(|found| found.is_none()).count() as u64;
         let mut fingerprints = Vec::new();
         for Found { fingerprints: mut own, .. } in results.into_iter().flatten() {
@@ -49,6 +71,13 @@ impl Selection {
         let expected = Expected { found: fingerprints.len() as u64, missing };
         Ok((DeadLetterFilter::all().once_each(fingerprints), Some(expected)))
     }
+}
+
+fn check_whole_id(option: AbbreviationOption, id: &str, found: &DeadMessage) -> Result<()> {
+    if option.abbreviated || found.has_id(id) {
+        return Ok(());
+    }
+    Err(format!("there is no dead letter with the ID '{id}'; {}", suggest([found.id()])).into())
 }
 
 pub(super) async fn redrive(
@@ -65,19 +94,19 @@ pub(super) async fn discard(letters: &DeadLetters, selection: Selection) -> Resu
     describe(&letters.discard(&filter).await?, "discarded", expected)
 }
 
-pub(super) async fn edit(
+/// Sends one copy, although a repeated edit may have kept an original twice.
+pub(super) async fn redrive_one(
     letters: &DeadLetters,
-    Selection { ids, filter, .. }: Selection,
-    json: &str,
+    selection: Selection,
     options: RedriveOptions,
 ) -> Result<String> {
-    let [id] = &ids[..] else { return Err("--body needs exactly one ID".into()) };
-    let (dead, others) = find_one(letters, &filter.build(), id).await?;
-    if let Some(others) = others {
-        return Err(others.into());
-    }
-    let report = letters.redrive_edited(&dead, json, options).await?;
-    describe(&report, "redriven", Some(Expected { found: 1, missing: 0 }))
+    let fingerprint = selection.resolve_one(letters).await?.fingerprint();
+    let filter = DeadLetterFilter::all().once_each([fingerprint]);
+    describe_one(&letters.redrive(&filter, options).await?)
+}
+
+pub(super) fn describe_one(report: &DeadLetterReport) -> Result<String> {
+    describe(report, "redriven", Some(Expected { found: 1, missing: 0 }))
 }
 
 fn describe(report: &DeadLetterReport, verb: &str, expected: Option<Expected>) -> Result<String> {

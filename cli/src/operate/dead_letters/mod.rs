@@ -1,4 +1,5 @@
 mod change;
+mod edit;
 mod filter;
 mod inspect;
 
@@ -8,8 +9,8 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use postrider::{DeadLetters, core::Address, dead_letters::RedriveOptions};
 
-use self::{change::Selection, filter::Filter};
-use super::{connection::BrokerOption, json_input};
+use self::{change::Selection, edit::Edit, filter::Filter};
+use super::connection::{BrokerOption, UsageError};
 use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,6 +19,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Arguments {
     #[command(flatten)]
     broker: BrokerOption,
+    /// Work on the dead letters as they were before their edits. Only `discard` removes these
+    #[arg(long, global = true)]
+    originals: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -70,9 +74,8 @@ enum Command {
         /// Maximum number of messages a second
         #[arg(long, value_name = "NUMBER")]
         rate: Option<u32>,
-        /// Replace the body or the payload of one dead letter: JSON, @FILE, or - for the standard input
-        #[arg(long, value_name = "JSON", conflicts_with = "all", allow_negative_numbers = true)]
-        body: Option<String>,
+        #[command(flatten)]
+        edit: edit::Options,
     },
     /// Delete dead letters
     Discard {
@@ -84,9 +87,14 @@ enum Command {
 /// What a command has found, and the reason if that is incomplete.
 type Output = (String, Option<String>);
 
-pub(crate) async fn run(Arguments { broker, command }: Arguments) -> Result<String> {
+pub(crate) async fn run(Arguments { broker, originals, command }: Arguments) -> Result<String> {
     let edit = match &command {
-        Command::Redrive { body: Some(body), .. } => Some(json_input::read(body)?),
+        Command::Redrive { selection, .. } if originals && selection.only_id().is_none() => {
+            let why =
+                "an original has run already in its edited form; redrive it by exactly one ID";
+            return Err(UsageError(why).into());
+        }
+        Command::Redrive { edit, .. } => Edit::read(edit)?,
         _ => None,
     };
     let transport = broker.connect().await?;
@@ -96,7 +104,9 @@ pub(crate) async fn run(Arguments { broker, command }: Arguments) -> Result<Stri
     let bar = ProgressBar::no_length().with_style(style);
     let of = |queue: &str| {
         let bar = bar.clone();
-        DeadLetters::of(&transport, queue).whole_queue().with_progress(move |read, total| {
+        let letters = DeadLetters::of(&transport, queue);
+        let letters = if originals { letters.originals() } else { letters };
+        letters.whole_queue().with_progress(move |read, total| {
             bar.set_length(total);
             bar.set_position(read);
         })
@@ -118,7 +128,8 @@ pub(crate) async fn run(Arguments { broker, command }: Arguments) -> Result<Stri
             options.per_second = rate;
             let letters = of(&selection.queue);
             match edit {
-                Some(json) => change::edit(&letters, selection, json.get(), options).await,
+                Some(edit) => edit.redrive(&letters, selection, options, &bar).await,
+                None if originals => change::redrive_one(&letters, selection, options).await,
                 None => change::redrive(&letters, selection, options).await,
             }
             .map(complete)
