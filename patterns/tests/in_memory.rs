@@ -3,4 +3,5 @@
 mod event_sourcing;
 mod saga;
 mod support;
+mod takeover;
 mod wire;

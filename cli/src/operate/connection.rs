@@ -1,11 +1,11 @@
 //! The options `--store` and `--broker`.
 
-use std::{error::Error, fmt, sync::Arc};
+use std::{env, error::Error, fmt, sync::Arc};
 
 use clap::Args;
 use postrider::{
     Store, Transport,
-    operations::explain,
+    operations::{explain, shell_word},
     postgres::PostgresStore,
     sqlite::SqliteStore,
     transport_postgres::{Options, Postgres},
@@ -67,6 +67,21 @@ impl StoreOption {
 
     pub(crate) const fn is_set(&self) -> bool {
         self.store.is_some()
+    }
+
+    /// Returns the option for a suggested command, unless the environment has the URL or it may contain a password.
+    pub(crate) fn as_argument(&self) -> Option<String> {
+        let url = self.store.as_deref()?;
+        let has_password = self.postgres_url().is_some_and(|url| {
+            let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
+            // Parameters can be percent-encoded.
+            let parameters = url.split_once('?').map_or("", |(_, parameters)| parameters);
+            login.is_some_and(|(_, login)| login.contains(':'))
+                || parameters.contains('%')
+                || url.to_ascii_lowercase().contains("password")
+        });
+        let is_inherited = env::var("POSTRIDER_STORE").is_ok_and(|it| it == url);
+        (!has_password && !is_inherited).then(|| format!("--store {}", shell_word(url)))
     }
 
     /// Fails for a store that the tool can never open.

@@ -35,6 +35,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) -> Result<String> {
+    let store_option = store.as_argument();
     let (store, store_problem) = open(store).await?;
     let prefix = fleet.services.prefix.clone();
     let surveying = fleet.with(async |fleet| match store {
@@ -46,7 +47,10 @@ pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) ->
     if let Some(service) = &service {
         overview = overview.only(service)?;
     }
-    if json { output::json(&overview) } else { Ok(text(&overview, service.is_some(), &prefix)) }
+    if json {
+        return output::json(&overview);
+    }
+    Ok(text(&overview, service.is_some(), &prefix, store_option.as_deref()))
 }
 
 /// A store that cannot be opened is a problem to show, because the operator may be looking for just that.
@@ -66,11 +70,11 @@ async fn open(store: StoreOption) -> Result<(Option<Arc<dyn Store>>, Option<Flee
     Ok((None, Some(problem)))
 }
 
-fn text(overview: &Overview, has_parts: bool, prefix: &str) -> String {
+fn text(overview: &Overview, has_parts: bool, prefix: &str, store_option: Option<&str>) -> String {
     let Overview { problems, services, queues, .. } = overview;
     let mut sections = Vec::new();
     if !problems.is_empty() {
-        sections.push(problems.iter().map(|it| problem(it, prefix)).collect());
+        sections.push(problems.iter().map(|it| problem(it, prefix, store_option)).collect());
     } else if !services.is_empty() {
         sections.push("No problems.\n".to_owned());
     }
@@ -95,7 +99,7 @@ fn text(overview: &Overview, has_parts: bool, prefix: &str) -> String {
     sections.join("\n")
 }
 
-fn problem(problem: &FleetProblem, prefix: &str) -> String {
+fn problem(problem: &FleetProblem, prefix: &str, store_option: Option<&str>) -> String {
     let severity = output::name(problem.severity).to_uppercase();
     let service = problem.service.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
     let mut lines = vec![format!("{severity:<8}  {service}{}", problem.message)];
@@ -103,6 +107,12 @@ fn problem(problem: &FleetProblem, prefix: &str) -> String {
         if problem.kind == ProblemKind::Paused && !prefix.is_empty() {
             command =
                 command.replacen("resume", &format!("resume --prefix={}", shell_word(prefix)), 1);
+        }
+        if let Some(option) = store_option.filter(|_| problem.reassignment.is_some()) {
+            command = match command.strip_prefix("postrider tenants reassign -- ") {
+                Some(names) => format!("postrider tenants reassign {option} -- {names}"),
+                None => format!("{command} {option}"),
+            };
         }
         lines.push(format!("{:10}  {command}", ""));
     }

@@ -39,7 +39,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Give the sagas, messages and idempotency keys of a tenant to another one
+    /// Give the sagas, messages, schedules, tasks and idempotency keys of a tenant to another one
     Reassign {
         /// The tenant as `list` prints it, or '(none)'
         from: String,

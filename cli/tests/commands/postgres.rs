@@ -28,7 +28,7 @@ async fn execute(url: &str, sql: &str) {
     client.batch_execute(sql).await.unwrap();
 }
 
-async fn in_new_database(test: impl AsyncFnOnce(&str)) {
+pub(crate) async fn in_new_database(test: impl AsyncFnOnce(&str)) {
     let server = env::var("POSTRIDER_POSTGRES_URL").expect("POSTRIDER_POSTGRES_URL");
     let name = format!("test_{}", Env::system().new_id().simple());
     execute(&server, &format!("create database {name}")).await;

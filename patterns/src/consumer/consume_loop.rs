@@ -33,6 +33,7 @@ impl<P: Process> Runner<P> {
         queue: &str,
     ) -> Result<Running> {
         self.settings.check()?;
+        let memberships = self.join(transport, queue).await;
         let (source, options) = (Source::new(transport, queue), self.settings.options());
         let consumer = if self.pause.is_paused() {
             let opener = source.clone();
@@ -40,7 +41,7 @@ impl<P: Process> Runner<P> {
         } else {
             transport.consumer(queue, options).await?
         };
-        Ok(self.spawn(consumer, Some(source), queue))
+        Ok(self.spawn(consumer, Some(source), queue).with_memberships(memberships))
     }
 
     /// Waits for `condition` before it consumes. If that is false, the loop ends.

@@ -12,7 +12,7 @@ use crate::{
     codec::{Codec, Limits},
     io::{ExchangeWatch, PublisherMiddleware},
     message::Naming,
-    store::Tenant,
+    store::{Identity, Origin, Tenant},
 };
 
 /// Options of all patterns on a transport.
@@ -77,6 +77,8 @@ impl Defaults {
 
     /// Replaces the virtual host in the name of the [`Tenant`]. Set it to separate programs on different brokers with equal
     /// virtual hosts, or to keep the stored work of a program that moves to another virtual host. An empty name is ignored.
+    ///
+    /// A tenant with such a name neither takes over the work of in-memory tenants, nor is it taken over.
     pub fn tenant(mut self, name: impl Into<String>) -> Self {
         self.tenant = Some(name.into()).filter(|name| !name.is_empty());
         self
@@ -160,6 +162,25 @@ impl Tenant {
         let name = defaults.and_then(|defaults| defaults.tenant.clone());
         let name = name.unwrap_or_else(|| transport.virtual_host());
         Self::new(&name, defaults.map_or("", |defaults| defaults.naming.prefix()))
+    }
+}
+
+impl Identity {
+    pub(crate) fn of(transport: &dyn Transport) -> Self {
+        let (tenant, env) = (Tenant::find(transport), transport.env().clone());
+        Self { tenant, origin: Origin::of(transport), env }
+    }
+}
+
+impl Origin {
+    pub(crate) fn of(transport: &dyn Transport) -> Self {
+        if Defaults::find(transport).is_some_and(|defaults| defaults.tenant.is_some()) {
+            Self::Explicit
+        } else if transport.messaging_system() == "memory" {
+            Self::Memory
+        } else {
+            Self::Broker
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use postrider_core::{Delivery, DeliveryInfo, Envelope};
+use postrider_core::{Delivery, DeliveryInfo, Envelope, Transport};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -18,6 +18,7 @@ use super::{
 };
 use crate::{
     error::{HandlerError, codes},
+    store::{Identity, Membership, Offer, Store, Work},
     telemetry,
 };
 
@@ -31,6 +32,10 @@ pub(crate) struct Runner<P> {
     pub(crate) control: LoopControl,
     pub(crate) pause: PauseSwitch,
     pub(crate) feeder: Option<Feeder<P>>,
+    /// The stores of the process, without those of its middleware.
+    pub(crate) stores: Vec<Arc<dyn Store>>,
+    /// The name of the lane of a worker's parked tasks.
+    pub(crate) parking_lane: Option<String>,
     overruns: Overruns,
     pub(super) copies: Copies,
     pub(super) put_back: PutBack,
@@ -60,6 +65,8 @@ impl<P: Process> Runner<P> {
         Self {
             pause,
             feeder: None,
+            stores: Vec::new(),
+            parking_lane: None,
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),
@@ -71,6 +78,28 @@ impl<P: Process> Runner<P> {
             overruns: Overruns::new(settings.has_batches),
             held_failures: HeldFailures::default(),
         }
+    }
+
+    /// Makes the loop a member of its tenant in each of its stores. Call it before the first message is handled.
+    pub(crate) async fn join(
+        &self,
+        transport: &Arc<dyn Transport>,
+        queue: &str,
+    ) -> Vec<Membership> {
+        // Its name does not return after a restart.
+        if self.settings.is_temporary || self.has_temporary_queue() {
+            return Vec::new();
+        }
+        let mut stores = self.stores.clone();
+        stores.extend(self.process.middleware().into_iter().flat_map(|it| it.stores(&[])));
+        let mut memberships = Vec::new();
+        for (index, store) in stores.iter().enumerate() {
+            if !stores[..index].iter().any(|earlier| Arc::ptr_eq(earlier, store)) {
+                let offer = Offer::new(Work::Queue(self.parking_lane.clone()), [queue.to_owned()]);
+                memberships.push(Membership::join(store, Identity::of(&**transport), offer).await);
+            }
+        }
+        memberships
     }
 
     /// Whether a message has failed so often that it probably crashed its process. Failures in

@@ -5,6 +5,7 @@ use tokio::{sync::watch, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Counters, RunStats};
+use crate::store::Membership;
 
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -19,6 +20,7 @@ pub struct Running {
     stop: CancellationToken,
     abort: CancellationToken,
     task: Option<JoinHandle<()>>,
+    memberships: Vec<Membership>,
 }
 
 /// The live status of a consume loop.
@@ -117,7 +119,14 @@ impl Running {
             stop: control.stop.clone(),
             abort: control.abort.clone(),
             task: Some(tokio::spawn(consume_loop)),
+            memberships: Vec::new(),
         }
+    }
+
+    /// Keeps these until the loop is stopped.
+    pub(crate) fn with_memberships(mut self, memberships: Vec<Membership>) -> Self {
+        self.memberships = memberships;
+        self
     }
 
     pub(crate) fn gauge(&self) -> Gauge {
@@ -186,6 +195,9 @@ impl Running {
             at_deadline = Some(self.stats());
             self.abort.cancel();
             let _ended = timeout(ABORT_TIMEOUT, task).await;
+        }
+        for membership in &self.memberships {
+            hurry.run_until_cancelled(membership.leave()).await;
         }
         StopReport::new(&self.gauge.counters, before, at_deadline)
     }

@@ -130,7 +130,7 @@ impl Fleet {
         };
         let in_store = async {
             let Some(store) = &self.store else { return Ok(Vec::new()) };
-            Ok(store_problems::read(store, self.timeout.saturating_mul(2)).await)
+            Ok(store_problems::read(store, &self.link, self.timeout.saturating_mul(2)).await)
         };
         let ((mut overview, mut found), stored) = tokio::try_join!(in_broker, in_store)?;
         found.extend(store_problems::unreported(stored, &overview));

@@ -52,5 +52,5 @@ pub use self::{
     explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
-    repairs::shell_word,
 };
+pub use crate::service::command_line::shell_word;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::names;
 use crate::service::{
-    LastError, Problem, ProblemKind, Route, RouteKind, ServiceSnapshot, Severity,
+    LastError, Problem, ProblemKind, Reassignment, Route, RouteKind, ServiceSnapshot, Severity,
 };
 
 /// All services on a broker. [`Fleet::survey`](super::Fleet::survey) returns it.
@@ -77,6 +77,9 @@ pub struct FleetProblem {
     pub subject: Option<String>,
     /// A sentence with the cause.
     pub message: String,
+    /// For work that waits for an absent tenant: the move that repairs the problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reassignment: Option<Reassignment>,
 }
 
 impl FleetProblem {
@@ -85,9 +88,18 @@ impl FleetProblem {
     }
 
     pub(super) fn of(service: &str, problem: Problem) -> Self {
-        let Problem { severity, kind, part, subject, message } = problem;
+        let Problem { severity, kind, part, subject, message, reassignment } = problem;
         let service = Some(service.to_owned());
-        Self { service, instances: Vec::new(), severity, kind, part, subject, message }
+        Self {
+            service,
+            instances: Vec::new(),
+            severity,
+            kind,
+            part,
+            subject,
+            message,
+            reassignment,
+        }
     }
 }
 

@@ -1,9 +1,7 @@
 //! Suggests the commands that inspect and repair a problem.
 
-use std::borrow::Cow;
-
 use super::FleetProblem;
-use crate::service::ProblemKind;
+use crate::service::{ProblemKind, command_line::command_line};
 
 impl FleetProblem {
     /// Returns the commands of the tool `postrider` that inspect and repair the problem, without the options for broker,
@@ -12,6 +10,9 @@ impl FleetProblem {
     /// Names are quoted for a POSIX shell. A command is left out if one of its names has a control character.
     #[must_use]
     pub fn commands(&self) -> Vec<String> {
+        if let Some(reassignment) = &self.reassignment {
+            return reassignment.command().into_iter().collect();
+        }
         let (service, part) = (self.service.as_deref(), self.part.as_deref());
         let subject = self.subject.as_deref();
         let commands: &[(&str, &[Option<&str>])] = match self.kind {
@@ -32,31 +33,6 @@ impl FleetProblem {
         };
         commands.iter().filter_map(|(command, names)| command_line(command, names)).collect()
     }
-}
-
-fn command_line(command: &str, names: &[Option<&str>]) -> Option<String> {
-    let names: Vec<_> = names.iter().copied().collect::<Option<_>>()?;
-    let mut line = format!("postrider {command}");
-    if names.iter().any(|name| name.starts_with('-')) {
-        line.push_str(" --");
-    }
-    for name in names {
-        if name.contains(char::is_control) {
-            return None;
-        }
-        line = format!("{line} {}", shell_word(name));
-    }
-    Some(line)
-}
-
-/// Returns a text as one word of a POSIX shell, in quotes if it needs them.
-#[must_use]
-pub fn shell_word(text: &str) -> Cow<'_, str> {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-.:/@".contains(it);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return Cow::Borrowed(text);
-    }
-    Cow::Owned(format!("'{}'", text.replace('\'', r"'\''")))
 }
 
 #[cfg(test)]

@@ -7,22 +7,35 @@ use tokio::time::timeout;
 
 use super::{FleetProblem, Overview, problems::count};
 use crate::{
-    consumer::brief,
+    consumer::{Defaults, brief},
     event_sourcing::Projection,
     outbox::OutboxStatus,
     saga::SagaClient,
-    service::{ProblemKind, Severity},
-    store::Store,
+    service::{Problem, ProblemKind, Severity, remote::wire::Link},
+    store::{Store, Tenant, Tenants, stranded},
 };
 
 /// Sagas that are listed one by one.
 const MAX_SAGAS: usize = 10;
 
 /// Only reads the store. Cancellation safe.
-pub(super) async fn read(store: &Arc<dyn Store>, limit: Duration) -> Vec<FleetProblem> {
-    let reading = async { tokio::try_join!(sagas(store), projections(store), outbox(store)) };
+pub(super) async fn read(
+    store: &Arc<dyn Store>,
+    link: &Link,
+    limit: Duration,
+) -> Vec<FleetProblem> {
+    let reading = async {
+        tokio::try_join!(
+            sagas(store),
+            projections(store),
+            outbox(store),
+            absent_tenants(store, link)
+        )
+    };
     let (severity, message) = match timeout(limit, reading).await {
-        Ok(Ok((sagas, projections, outbox))) => return [sagas, projections, outbox].concat(),
+        Ok(Ok((sagas, projections, outbox, tenants))) => {
+            return [sagas, projections, outbox, tenants].concat();
+        }
         Ok(Err(error)) => (Severity::Down, format!("the store is unavailable: {}", brief(error))),
         Err(_elapsed) => (Severity::Degraded, format!("the store did not answer within {limit:?}")),
     };
@@ -34,8 +47,12 @@ pub(super) fn unreported(mut found: Vec<FleetProblem>, overview: &Overview) -> V
     let instances = overview.services.iter().flat_map(|service| &service.instances);
     let reported: Vec<_> = instances.flat_map(|instance| &instance.problems).collect();
     found.retain(|own| {
+        if let Some(own) = &own.reassignment {
+            return !reported.iter().flat_map(|it| &it.reassignment).any(|it| it.from == own.from);
+        }
         let is_like = |severity| own.kind != ProblemKind::Outbox || severity == own.severity;
-        let mut of_kind = reported.iter().filter(|it| it.kind == own.kind);
+        let mut of_kind =
+            reported.iter().filter(|it| it.kind == own.kind && it.reassignment.is_none());
         !of_kind.any(|it| it.subject == own.subject && is_like(it.severity))
     });
     for problem in &mut found {
@@ -77,6 +94,22 @@ async fn projections(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
         Some(degraded(ProblemKind::Projection, &part, Some(&status.name), message))
     });
     Ok(failing.collect())
+}
+
+async fn absent_tenants(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<FleetProblem>> {
+    let Link { transport, naming } = link;
+    let mut own = Tenant::of(&Defaults::of(transport).naming(naming.clone()).on(transport));
+    let env = transport.env();
+    let listed = Tenants::new(store).with_env(env.clone()).list().await?;
+    // The in-memory broker of a tool is never that of a program.
+    let running: Vec<_> = listed.iter().filter(|it| it.is_running).collect();
+    if let ([only], "memory://") = (&running[..], transport.url()) {
+        own = only.tenant.clone();
+    }
+    let absent = stranded(&**store, listed, &own, env.timestamp()).await?;
+    let problem =
+        |it| FleetProblem { service: None, ..FleetProblem::of("", Problem::stranded(it, &own)) };
+    Ok(absent.iter().map(problem).collect())
 }
 
 async fn outbox(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {

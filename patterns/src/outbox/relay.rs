@@ -7,7 +7,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Hold, batch::Outlet, leader::Leader, session::Link};
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
-    store::{Lane, OutboxQuery, Store, Tenant, Tenants, kinds::OUTBOX, needs_polling},
+    store::{
+        Identity, Lane, Membership, Offer, OutboxQuery, Store, Tenant, Tenants, Work,
+        kinds::OUTBOX, needs_polling,
+    },
 };
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
@@ -106,10 +109,15 @@ impl OutboxRelay {
     ///
     /// [`ErrorKind::Invalid`] if the lease is too short, and the errors of [`Transport::publisher`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
-        self.start_after(transport, Hold::new(Duration::ZERO)).await
+        self.check()?;
+        let offer = Offer { lease: self.lease, ..Offer::new(Work::Outbox, []) };
+        let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
+        let running = self.start_after(transport, Hold::new(Duration::ZERO)).await?;
+        Ok(running.with_memberships(vec![membership]))
     }
 
-    /// As [`start`](Self::start), but if messages are waiting, nothing is published before the hold ends.
+    /// As [`start`](Self::start), but if messages are waiting, nothing is published before the hold ends. The caller
+    /// needs a [`Membership`].
     pub(crate) async fn start_after(
         self,
         transport: &Arc<dyn Transport>,

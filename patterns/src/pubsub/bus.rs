@@ -496,7 +496,8 @@ impl Inner {
             key: Box::new(move |envelope| partitions::key_of(envelope, &decoding, limits)),
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };
-        Ok(run_in_order(runner, consumer, losses, order, &queue))
+        let memberships = runner.join(&self.transport, &queue).await;
+        Ok(run_in_order(runner, consumer, losses, order, &queue).with_memberships(memberships))
     }
 
     fn dead_letter_writer(&self, queue: &str, counters: &Arc<Counters>) -> DeadLetterWriter {

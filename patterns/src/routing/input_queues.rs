@@ -193,7 +193,12 @@ impl InputQueues {
                 self.settings.on_queue((&declared, name), &self.retry, transport.capabilities());
             let runner = Runner::shared(&process, &active_loops, dead_letters, settings);
             running.push(match &begin {
-                Some(begin) => runner.start_after(begin.clone(), transport, name)?,
+                Some(begin) => {
+                    let memberships = runner.join(transport, name).await;
+                    runner
+                        .start_after(begin.clone(), transport, name)?
+                        .with_memberships(memberships)
+                }
                 None => runner.start(transport, name).await?,
             });
         }

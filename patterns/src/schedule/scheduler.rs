@@ -10,14 +10,15 @@ use super::{
     client::Schedules,
     entry::{Entry, Shared, Trouble},
     instance::Instance,
+    record::Record,
 };
 use crate::{
     consumer::{
         ConsumerPlan, Counters, Defaults, Gauge, LoopControl, RunStats, Running, Settings, State,
         StopReport,
     },
-    outbox::OutboxRelay,
-    store::{Store, Tenant},
+    outbox::{Hold, OutboxRelay},
+    store::{Identity, Membership, Offer, Store, Tenant, Work},
 };
 
 /// A store that takes longer does not delay the start.
@@ -90,7 +91,11 @@ impl Scheduler {
             started.map_err(|error| error.with_context("schedule", schedule.name.clone()))?;
             entries.push(Entry::new(schedule, &tenant));
         }
-        let relay = OutboxRelay::new(&self.store).resting().start(transport).await?;
+        let names = entries.iter().map(|entry| entry.schedule.name.clone());
+        let offer = Offer::new(Work::Schedules(Record::merge), names);
+        let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
+        let relay = OutboxRelay::new(&self.store).resting();
+        let relay = relay.start_after(transport, Hold::new(Duration::ZERO)).await?;
         let (env, counters) = (transport.env().clone(), Arc::new(Counters::new("schedules")));
         let schedules = Schedules::new(&self.store, tenant.clone()).with_env(&env);
         let shared = Shared { clients, tenant, env, counters: Arc::clone(&counters) };
@@ -108,7 +113,7 @@ impl Scheduler {
             instance.leave().await;
         };
         let ticks = Running::spawn("schedules", counters, None, &control, task);
-        Ok(RunningScheduler { ticks, relay, schedules, troubles })
+        Ok(RunningScheduler { ticks, relay, membership, schedules, troubles })
     }
 }
 
@@ -118,6 +123,7 @@ impl Scheduler {
 pub struct RunningScheduler {
     ticks: Running,
     relay: Running,
+    membership: Membership,
     schedules: Schedules,
     troubles: watch::Receiver<Vec<(String, Trouble)>>,
 }
@@ -145,7 +151,9 @@ impl RunningScheduler {
     pub(crate) async fn stop_or(self, deadline: Duration, hurry: &CancellationToken) -> StopReport {
         let (ticks, relay) =
             (self.ticks.stop_or(deadline, hurry), self.relay.stop_or(deadline, hurry));
-        tokio::join!(ticks, relay).0
+        let report = tokio::join!(ticks, relay).0;
+        hurry.run_until_cancelled(self.membership.leave()).await;
+        report
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {

@@ -93,15 +93,17 @@ fn health_of(service: &ServiceHealth) -> InstanceHealth {
         |state: &PartState| matches!(state, PartState::Held | PartState::Paused { .. });
     let find = |is: fn(&PartState) -> bool| service.parts.iter().find(|part| is(&part.state));
     // The reasons are fixed, because each change is broadcast, and errors can quote messages.
-    let stuck_work =
-        service.problems.iter().filter(|it| it.severity == Severity::Degraded).find_map(|it| {
-            match it.kind {
-                ProblemKind::Projection => Some("a projection makes no progress"),
-                ProblemKind::Saga => Some("a saga makes no progress"),
-                ProblemKind::Schedule => Some("a schedule fails"),
-                ProblemKind::Outbox => Some("messages stay in the outbox"),
-                _ => None,
-            }
+    let stuck_work = service
+        .problems
+        .iter()
+        .filter(|it| it.severity == Severity::Degraded)
+        .find_map(|it| match it.kind {
+            _ if it.reassignment.is_some() => Some("work waits for a tenant that is not running"),
+            ProblemKind::Projection => Some("a projection makes no progress"),
+            ProblemKind::Saga => Some("a saga makes no progress"),
+            ProblemKind::Schedule => Some("a schedule fails"),
+            ProblemKind::Outbox => Some("messages stay in the outbox"),
+            _ => None,
         });
     if let Some(part) = find(is_bad) {
         let how = match part.state {

@@ -46,6 +46,7 @@
 mod admin;
 mod asyncapi;
 mod background;
+pub(crate) mod command_line;
 mod definitions;
 mod describe;
 mod health;
@@ -61,6 +62,7 @@ mod running;
 mod sampling;
 mod signals;
 mod snapshot;
+mod stranded;
 mod validation;
 
 pub use crate::message::{Route, RouteKind};
@@ -74,3 +76,4 @@ pub use snapshot::{
     LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, ServiceSnapshot,
     Severity,
 };
+pub use stranded::Reassignment;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
+use super::Reassignment;
 use crate::message::Route;
 
 /// What one instance of a service does, and how it is doing. [`ServiceMonitor::snapshot`](super::ServiceMonitor::snapshot)
@@ -142,11 +143,14 @@ pub struct Problem {
     pub subject: Option<String>,
     /// A sentence with the cause. It can contain text of messages.
     pub message: String,
+    /// For work that waits for an absent tenant: the move that repairs the problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reassignment: Option<Reassignment>,
 }
 
 impl Problem {
     pub(crate) const fn new(severity: Severity, kind: ProblemKind, message: String) -> Self {
-        Self { severity, kind, part: None, subject: None, message }
+        Self { severity, kind, part: None, subject: None, message, reassignment: None }
     }
 
     pub(crate) fn of_part(mut self, part: &str) -> Self {

@@ -70,7 +70,10 @@ pub(crate) const TENANT_RELAY: &str = "postrider.relay/";
 /// When an instance last offered to run the work of a lane.
 pub(crate) const PRESENCE: &str = "postrider.presence";
 
-/// The tenant that has taken over the work of another, by the name of that one.
+/// A part of an in-memory tenant, by its tenant and ID, or the mark of any other tenant. It is due when its lease ends.
+pub(crate) const MEMBER: &str = "postrider.member";
+
+/// The tenant that has taken over the work of another, by the name of that one. It has an owner unless an operator did that.
 pub(crate) const SUCCESSOR: &str = "postrider.successor";
 
 /// Written regularly to check that the store accepts changes, by the name of the service.

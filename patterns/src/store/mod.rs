@@ -39,9 +39,12 @@ mod in_memory;
 mod item;
 pub(crate) mod kinds;
 mod lease;
+mod members;
 mod message;
 pub(crate) mod nulls;
 mod saga_group;
+mod stranded;
+mod takeover;
 mod tenant;
 mod tenants;
 
@@ -68,6 +71,8 @@ pub use self::{
 pub(crate) use self::{
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
+    stranded::stranded,
+    takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
 };
 

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 /// Its name is the virtual host, such as `/` or `billing`, followed by `:` and the prefix if there is one. The host of the
 /// broker is no part of it, because it differs between the nodes of a cluster.
 ///
+/// A program takes over the work that it has left under an in-memory broker of another name; see `docs/tenants.md`.
+///
 /// [`Tenant::of`] returns the tenant of a transport. The default is [no tenant](Self::is_none).
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
@@ -48,6 +50,10 @@ impl Tenant {
     pub(crate) fn split_item_key(key: &str) -> (Self, &str) {
         let (tenant, name) = key.split_once('/').unwrap_or(("", key));
         (tenant.replace("%2F", "/").replace("%25", "%").into(), name)
+    }
+
+    pub(super) fn prefix(&self) -> &str {
+        self.0.split_once(':').map_or("", |(_, prefix)| prefix)
     }
 
     /// Whether the addresses of both tenants mean the same queues and exchanges.

@@ -4,11 +4,14 @@ use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
+use uuid::Uuid;
 
 use super::{
     Backlog, Changes, Expected, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
     encode,
-    kinds::{OUTBOX, PARKED_TASK, PRESENCE, SAGA, SCHEDULE, SUCCESSOR},
+    kinds::{MEMBER, OUTBOX, PARKED_TASK, PRESENCE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR},
+    members::{Member, Members, has_unknown_parts},
+    stranded::{is_defined_schedule, with_schedulers},
 };
 
 /// How often an instance records its presence.
@@ -58,9 +61,11 @@ pub struct TenantInfo {
     pub sagas: u64,
     /// The number of tasks that wait for a [limit](crate::Limit).
     pub parked_tasks: u64,
-    /// When a relay or the sagas of this tenant last ran, to 20 seconds. `None` if they never have.
+    /// The number of schedules.
+    pub schedules: u64,
+    /// When a relay, the sagas or a worker with limits of this tenant last ran, to 20 seconds. `None` if they never have.
     pub last_seen: Option<DateTime<Utc>>,
-    /// Whether that was within the last minute.
+    /// Whether the tenant has run within the last minute. One on an in-memory broker stops running with its last part.
     pub is_running: bool,
 }
 
@@ -72,6 +77,9 @@ pub(crate) struct Presence {
     pub(crate) lane: Lane,
     pub(crate) first_seen: DateTime<Utc>,
     pub(crate) last_seen: DateTime<Utc>,
+    /// Whether all of these instances were [members](super::members). Earlier releases drop the field.
+    #[serde(default)]
+    pub(crate) has_members: bool,
 }
 
 impl Presence {
@@ -116,10 +124,26 @@ impl Tenants {
         for Backlog { lane, count } in self.store.backlog(PARKED_TASK).await? {
             tenants.entry(lane.tenant).or_default().parked_tasks += count;
         }
-        for presence in self.presences().await? {
+        let schedules = self.store.items(&ItemQuery::new(SCHEDULE, usize::MAX)).await?;
+        for schedule in schedules.iter().filter(|item| is_defined_schedule(item)) {
+            tenants.entry(Tenant::split_item_key(&schedule.key).0).or_default().schedules += 1;
+        }
+        let (presences, now) = (self.presences().await?, self.env.timestamp());
+        for presence in &presences {
             let info = tenants.entry(presence.lane.tenant.clone()).or_default();
             info.last_seen = info.last_seen.max(Some(presence.last_seen));
-            info.is_running |= presence.is_recent(self.env.timestamp());
+            info.is_running |= presence.is_recent(now);
+        }
+        if tenants.values().any(|info| info.schedules > 0 && !info.is_running) {
+            for tenant in with_schedulers(&*self.store, now).await? {
+                tenants.entry(tenant).or_default().is_running = true;
+            }
+        }
+        for (tenant, members) in Members::read_all(&*self.store).await? {
+            let Some(info) = tenants.get_mut(&tenant) else { continue };
+            let is_known = members.is_in_memory() && !has_unknown_parts(&tenant, &presences);
+            info.is_running &= !(is_known && members.0.iter().all(Member::has_stopped));
+            info.is_running |= members.0.iter().any(|member| member.is_running(now));
         }
         Ok(tenants.into_iter().map(|(tenant, info)| TenantInfo { tenant, ..info }).collect())
     }
@@ -142,22 +166,53 @@ impl Tenants {
             return Err(Error::new(ErrorKind::Invalid, "reassign", reason));
         }
         // First, so that the moved work finds the idempotency keys of `from`.
+        let mut changes = self.succeed(from, to, None, Expected::Any).await?;
+        for member in Members::read(&*self.store, from).await?.0 {
+            changes = changes.item(ItemChange::delete(MEMBER, member.item.key));
+        }
+        self.store.commit(changes.and(self.forget(from, to).await?)).await?;
+        self.store.reassign(from, to).await
+    }
+
+    /// Returns the changes that let `to` see the idempotency keys and stored tasks of `from`, and of its predecessors.
+    ///
+    /// `member` is the part that takes them over, unless an operator does. `expected` applies to the successor of `from`.
+    pub(super) async fn succeed(
+        &self,
+        from: &Tenant,
+        to: &Tenant,
+        member: Option<Uuid>,
+        expected: Expected,
+    ) -> Result<Changes> {
+        let put = |old: &str, owner| ItemChange {
+            owner,
+            ..ItemChange::put(SUCCESSOR, old, to.to_string())
+        };
         let mut changes = Changes::new().item(ItemChange::delete(SUCCESSOR, to.as_str()));
         if !from.is_none() {
-            changes = changes.item(ItemChange::put(SUCCESSOR, from.as_str(), to.to_string()));
+            changes = changes.item(put(from.as_str(), member).expect(expected));
         }
         for earlier in self.store.items(&ItemQuery::new(SUCCESSOR, usize::MAX)).await? {
             if earlier.data == from.as_str() && earlier.key != to.as_str() {
-                changes = changes.item(ItemChange::put(SUCCESSOR, earlier.key, to.to_string()));
+                changes = changes.item(put(&earlier.key, earlier.owner));
             }
         }
+        Ok(changes)
+    }
+
+    /// Returns the changes that delete the presences of `from`, and give its schedules to `to`.
+    pub(super) async fn forget(&self, from: &Tenant, to: &Tenant) -> Result<Changes> {
+        let mut changes = Changes::new();
         for presence in self.presences().await? {
             if presence.lane.tenant == *from {
                 changes = changes.item(ItemChange::delete(PRESENCE, presence.key()));
             }
         }
-        self.store.commit(changes.and(self.move_schedules(from, to).await?)).await?;
-        self.store.reassign(from, to).await
+        let schedulers = ItemQuery::new(SCHEDULER, usize::MAX).with_prefix(from.item_key(""));
+        for scheduler in self.store.items(&schedulers).await? {
+            changes = changes.item(ItemChange::delete(SCHEDULER, scheduler.key));
+        }
+        Ok(changes.and(self.move_schedules(from, to).await?))
     }
 
     /// The tenant of a schedule is a part of its key, which [`Store::reassign`] does not change.
@@ -206,8 +261,9 @@ impl Tenants {
         for lane in lanes {
             let earlier = known.iter().find(|known| known.kind == kind && known.lane == *lane);
             let first_seen = earlier.map_or(now, |earlier| earlier.first_seen);
-            let presence =
-                Presence { kind: kind.to_owned(), lane: lane.clone(), first_seen, last_seen: now };
+            let has_members = earlier.is_none_or(|earlier| earlier.has_members);
+            let (kind, lane) = (kind.to_owned(), lane.clone());
+            let presence = Presence { kind, lane, first_seen, last_seen: now, has_members };
             changes = changes.item(ItemChange::put(PRESENCE, presence.key(), encode(&presence)?));
         }
         self.store.commit(changes).await

@@ -363,6 +363,7 @@ impl Worker {
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
         let own_queue = (&*self.queue, self.queue_limits);
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
+        let stores = self.store.clone().into_iter().chain(self.idempotency_store.backing_store());
         let process = TaskProcessor {
             handlers: self.handlers,
             decoding: self.decoding,
@@ -388,6 +389,7 @@ impl Worker {
         let limiter = limiting.as_ref().map(|(limiter, _)| Arc::clone(limiter));
         let process = Limited { inner: process, limiter };
         let mut runner = Runner::new(process, dead_letters, self.settings);
+        (runner.stores, runner.parking_lane) = (stores.collect(), Some(self.queue));
         if let Some(limiting) = limiting {
             runner.feeder = Some(Box::new(|intake| Box::pin(limit::feed(limiting, intake))));
         }

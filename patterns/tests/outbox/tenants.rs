@@ -49,7 +49,10 @@ impl Program {
         let test = Env::system().new_id();
         hosts.map(|host| {
             let url = format!("memory://{host}-{test}");
-            let transport = Arc::new(InMemory::connect_with(&url, env.clone()).unwrap());
+            let transport: Arc<dyn Transport> =
+                Arc::new(InMemory::connect_with(&url, env.clone()).unwrap());
+            // As on a real broker, no other tenant takes its work over.
+            let transport = Defaults::new().tenant(transport.virtual_host()).on(&transport);
             Self { transport, store: Arc::clone(&store) }
         })
     }

@@ -239,9 +239,11 @@ async fn reports_the_work_of_an_absent_tenant(world: &World) {
     store.commit(to_invoices().for_tenant(&old)).await.unwrap();
     let running = service(&transport).outbox(OutboxRelay::new(&store)).start().await.unwrap();
     sleep(30 * SECOND).await;
-    let problem = problem(&running, Severity::Notice, ProblemKind::Outbox);
-    assert!(problem.message.contains("waits for tenant 'old'"), "{problem:?}");
+    let problem = problem(&running, Severity::Degraded, ProblemKind::Outbox);
+    for part in ["1 message in the outbox waits for tenant 'old'", "tenants reassign old /"] {
+        assert!(problem.message.contains(part), "{problem:?}");
+    }
     Tenants::new(&store).reassign(&old, &Tenant::of(&transport)).await.unwrap();
-    sleep(30 * SECOND).await;
+    sleep(VISIBLE).await;
     assert_eq!(running.monitor().health().problems, []);
 }

@@ -63,6 +63,7 @@ impl Row {
         let subject = problem.subject.as_deref().unwrap_or_default();
         let service = problem.service.as_deref().map(|name| ("Open service", service_link(name)));
         let (title, repair) = match problem.kind {
+            _ if problem.reassignment.is_some() => ("Absent tenant", service),
             ProblemKind::DeadLetters => {
                 ("Dead letters", Some(("Open dead letters", dead_letters_link(subject))))
             }

@@ -393,7 +393,7 @@ impl RpcServer {
         };
         let idempotency_store =
             self.idempotency_store.clone().unwrap_or_else(|| self.keys_in_memory());
-        let queue = self.queue(naming);
+        let (queue, store) = (self.queue(naming), idempotency_store.backing_store());
         let id = transport.env().new_id().to_string();
         match self.bus {
             Some(_) => {
@@ -457,8 +457,11 @@ impl RpcServer {
             middleware: self.middleware.inside(middleware).on(transport),
             _control: control,
         };
-        let runner = Runner::new(process, dead_letters, self.settings);
-        Ok(runner.run(Consumer::new(stream::select(requests, broadcast)), &queue))
+        let mut runner = Runner::new(process, dead_letters, self.settings);
+        runner.stores.extend(store);
+        let memberships = runner.join(transport, &queue).await;
+        let running = runner.run(Consumer::new(stream::select(requests, broadcast)), &queue);
+        Ok(running.with_memberships(memberships))
     }
 
     fn durable_keys(&self, transport: &Arc<dyn Transport>) -> Option<DurableIdempotencyStore> {

@@ -313,6 +313,7 @@ impl SagaClient {
         let mut lane = store.lane(UNFINISHED, saga_id).await?;
         let instance = self.instance.upgrade();
         if let Some(instance) = &instance {
+            lane = instance.membership.wait_for_saga(saga_id, lane).await?;
             instance.lanes.check_tenant("command", saga_id, &lane)?;
         }
         let mut info = SagaInfo::from_item(&item)?;

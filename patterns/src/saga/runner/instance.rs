@@ -27,7 +27,7 @@ use crate::{
     consumer::{Count, Counters},
     pubsub::EventBus,
     saga::{JournalEntry, SagaFunction, patches, steps::Report},
-    store::{Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store},
+    store::{Changes, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Store},
 };
 
 /// How often an instance with active sagas looks for changes by other processes.
@@ -57,6 +57,7 @@ pub(super) struct Instance {
     pub(super) owner: Uuid,
     pub(super) functions: BTreeMap<String, SagaFunction>,
     pub(super) lanes: Lanes,
+    pub(super) membership: Membership,
     pub(super) options: Options,
     pub(super) steps: StepRunner,
     pub(super) bus: EventBus,

@@ -64,6 +64,12 @@ pub(super) fn patched_function(lane: &Lane) -> Option<&str> {
     Some(lane.name.strip_prefix(PATCH)?.split_once('/')?.1)
 }
 
+/// Returns the name of the lane of the function that the sagas in any lane need.
+pub(super) fn function_of(lane: &Lane) -> String {
+    let lane = unparked(lane);
+    patched_function(&lane).unwrap_or(&lane.name).to_owned()
+}
+
 /// The lanes of one instance.
 #[derive(Debug)]
 pub(super) struct Lanes {

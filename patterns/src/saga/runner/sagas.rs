@@ -6,8 +6,15 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    alarms::Alarms, info::SagaInfo, instance::Instance, lanes::Lanes, requests,
-    running::RunningSagas, sagas_handle::SagasHandle, steps::StepRunner, verify::verify,
+    alarms::Alarms,
+    info::SagaInfo,
+    instance::Instance,
+    lanes::{Lanes, function_of},
+    requests,
+    running::RunningSagas,
+    sagas_handle::SagasHandle,
+    steps::StepRunner,
+    verify::verify,
 };
 use crate::{
     codec::Codec,
@@ -19,7 +26,7 @@ use crate::{
     pubsub::EventBus,
     rpc::RpcClient,
     saga::{Saga, SagaFunction, steps::StepSaga},
-    store::{Store, Tenant},
+    store::{Identity, Lane, Membership, Offer, Store, Tenant, Work},
 };
 
 /// The scope of the idempotency keys. It must be the same in all instances.
@@ -170,7 +177,8 @@ impl Sagas {
         verify(&self.transport, &self.store, &self.functions).await
     }
 
-    /// Starts to execute sagas, including those of instances that have crashed. Also starts an [`OutboxRelay`], unless
+    /// Starts to execute sagas, including those of instances that have crashed and of absent in-memory
+    /// [tenants](Tenant). Also starts an [`OutboxRelay`], unless
     /// [no events](Self::publish_events) are published and no [requests](Self::accept_requests) are accepted.
     ///
     /// Cancellation safe.
@@ -192,7 +200,12 @@ impl Sagas {
         let bus = EventBus::new(&transport).await?;
         let accepts_requests = options.accepts_requests;
         let (mut tasks, hold) = (Vec::new(), Hold::new(outbox_grace));
-        if options.publishes_events || accepts_requests {
+        let lanes = Lanes::new(Tenant::of(&transport), functions.keys());
+        let has_relay = options.publishes_events || accepts_requests;
+        // Before the relay, whose hold also covers the messages that are taken over.
+        let offer = Offer { has_relay, lease: options.lease, ..offer(&lanes) };
+        let membership = Membership::join(&store, Identity::of(&*transport), offer).await;
+        if has_relay {
             tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
         }
         let env = transport.env().clone();
@@ -201,7 +214,8 @@ impl Sagas {
         let instance = Arc::new(Instance {
             store,
             owner: env.new_id(),
-            lanes: Lanes::new(Tenant::of(&transport), functions.keys()),
+            lanes,
+            membership,
             functions,
             options,
             steps: StepRunner::new(client, env.clone(), counters.last_failure.clone()),
@@ -234,6 +248,13 @@ impl Sagas {
         };
         Err(Error::new(ErrorKind::Invalid, "start", reason))
     }
+}
+
+fn offer(lanes: &Lanes) -> Offer {
+    let functions = lanes.functions.clone();
+    let runs = move |lane: &Lane| functions.contains(&function_of(lane));
+    let names = lanes.functions.iter().filter(|name| *name != StepSaga::NAME).cloned();
+    Offer::new(Work::Sagas(Box::new(runs)), names)
 }
 
 impl From<&Sagas> for SagasHandle {

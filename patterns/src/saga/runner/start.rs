@@ -165,6 +165,7 @@ impl Instance {
         let Some((item, lane)) = self.client().find_with_lane(saga_id).await? else {
             return Ok(false);
         };
+        let lane = self.membership.wait_for_saga(saga_id, lane).await?;
         self.lanes.check_tenant("start", saga_id, &lane)?;
         let info = SagaInfo::from_item(&item)?;
         let first = self.store.journal(&journal_name(saga_id), 1, 1).await?;

@@ -1,6 +1,6 @@
 //! Finds messages that stay in an outbox, and the work of tenants that are not running.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use tokio::time::{Instant, sleep, timeout};
@@ -13,7 +13,7 @@ use crate::{
         problems::counted,
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
-    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, TenantInfo, Tenants},
+    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants, stranded},
 };
 
 /// A message that is the oldest for this time is not being published.
@@ -78,24 +78,33 @@ impl Sampler {
     pub(in crate::service) fn absent_tenants(&mut self, store: &Arc<dyn Store>) -> Sample<()> {
         let (env, own) = (self.transport.env().clone(), Tenant::of(&self.transport));
         let tenants = Tenants::new(store).with_env(env.clone());
-        let has_tenants = store.supports(StoreFeature::Tenants);
+        let (has_tenants, store) = (store.supports(StoreFeature::Tenants), Arc::clone(store));
         self.add(|output| async move {
             if !has_tenants {
                 return;
             }
-            let mut earlier = BTreeSet::new();
+            let (mut first_seen, mut work) = (BTreeMap::new(), 0);
             loop {
                 let start = env.now();
+                let reading = async {
+                    let listed = tenants.list().await?;
+                    work = listed.iter().map(|it| it.messages + it.sagas + it.parked_tasks).sum();
+                    stranded(&*store, listed, &own, env.timestamp()).await
+                };
                 // The probe reports errors of the store.
-                let listed = timeout(TIMEOUT, tenants.list()).await.ok().and_then(Result::ok);
-                let mut listed = listed.unwrap_or_default();
-                let work = listed.iter().map(|it| it.messages + it.sagas).sum();
-                listed.retain(|it| !it.is_running && !it.tenant.is_none() && it.tenant != own);
+                let absent = timeout(TIMEOUT, reading).await.ok().and_then(Result::ok);
+                let mut absent = absent.unwrap_or_default();
+                first_seen.retain(|tenant, _| absent.iter().any(|it| it.tenant == *tenant));
                 // After its start or an outage, a tenant needs some time to record its presence.
-                let absent = listed.iter().filter(|it| earlier.contains(&it.tenant));
-                output.send_replace(Reading::new((), absent.flat_map(|it| work_of(it, &own))));
-                earlier = listed.into_iter().map(|it| it.tenant).collect();
-                sleep(pause(PRESENCE_INTERVAL, work, env.now() - start)).await;
+                absent.retain(|it| {
+                    start - *first_seen.entry(it.tenant.clone()).or_insert(start)
+                        >= PRESENCE_INTERVAL
+                });
+                let problems = absent.iter().map(|it| Problem::stranded(it, &own));
+                output.send_replace(Reading::new((), problems));
+                // A repair should show soon.
+                let usual = if absent.is_empty() { PRESENCE_INTERVAL } else { INTERVAL };
+                sleep(pause(usual, work, env.now() - start)).await;
             }
         })
     }
@@ -112,27 +121,4 @@ fn cause(status: &OutboxStatus, relay: Option<&Gauge>, now: DateTime<Utc>) -> St
     let failure = relay.and_then(|relay| relay.counters.last_failure.get());
     let failure = failure.filter(|(at, _)| since(*at, now) < RELEVANT_ERROR);
     failure.map(|(_, error)| format!(": {error}")).unwrap_or_default()
-}
-
-fn work_of(absent: &TenantInfo, own: &Tenant) -> impl Iterator<Item = Problem> {
-    let TenantInfo { tenant, sagas, last_seen, .. } = absent;
-    // A relay on the same virtual host publishes for a tenant that never had one.
-    let is_adopted = last_seen.is_none() && tenant.shares_virtual_host(own);
-    let messages = if is_adopted { 0 } else { absent.messages };
-    let work = [
-        (ProblemKind::Saga, *sagas, "saga waits", "sagas wait"),
-        (
-            ProblemKind::Outbox,
-            messages,
-            "message in the outbox waits",
-            "messages in the outbox wait",
-        ),
-    ];
-    work.into_iter().filter(|(_, count, ..)| *count > 0).map(move |(kind, count, one, several)| {
-        let message = format!(
-            "{} for tenant '{tenant}', which is not running; start it, or use `postrider tenants reassign`",
-            counted(count, one, several)
-        );
-        Problem::new(Severity::Notice, kind, message)
-    })
 }

@@ -2,6 +2,7 @@
 
 use std::{
     convert::Infallible,
+    future::pending,
     slice,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -15,8 +16,9 @@ use super::{Limited, Limiter, drain::Drain, gates, lines::NewLines, resumed};
 use crate::{
     consumer::Intake,
     store::{
-        Item,
+        Item, Tenants,
         kinds::{LIMIT_GATE, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
+        needs_polling,
     },
 };
 
@@ -63,11 +65,22 @@ pub(in crate::work_queue) async fn feed(
         never = claim_lines(&limiter, &intake) => match never {},
         never = recover_tasks(&limiter) => match never {},
         never = delete_gates(&limiter) => match never {},
+        never = stay_present(&limiter) => match never {},
         never = count(&limiter, &intake, &has_lines) => match never {},
     }
     drop(new_lines);
     tasks.close();
     tasks.wait().await;
+}
+
+/// Shows that the parked tasks of this tenant have a worker, also while it is paused or busy.
+async fn stay_present(limiter: &Limiter) -> Infallible {
+    let store = &limiter.gates.store;
+    if limiter.rules.is_empty() || !needs_polling(&**store) {
+        return pending().await;
+    }
+    let tenants = Tenants::new(store).with_env(limiter.gates.env.clone());
+    tenants.stay_present(PARKED_TASK, slice::from_ref(&limiter.parking.lane)).await
 }
 
 /// Claims items. If there are none, it waits for at least `pause`, and with `may_idle` until there may be some.

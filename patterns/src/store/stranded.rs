@@ -1,0 +1,81 @@
+//! Finds the work that waits for a tenant which is not running.
+
+use std::collections::BTreeSet;
+
+use chrono::{DateTime, Utc};
+use postrider_core::Result;
+use serde::{Deserialize, de::IgnoredAny};
+
+use super::{
+    ABSENT_AFTER, Item, ItemQuery, Store, Tenant, TenantInfo,
+    kinds::{LIMIT_LINE, SCHEDULER},
+};
+
+const PAGE: usize = 1_000;
+
+/// The tenant of a line costs a query, so only this many of each page are looked up. Their order is that of hashes.
+const SAMPLES: usize = 20;
+
+/// Returns the absent tenants other than `own`, with only the work that nothing runs.
+pub(crate) async fn stranded(
+    store: &dyn Store,
+    mut listed: Vec<TenantInfo>,
+    own: &Tenant,
+    now: DateTime<Utc>,
+) -> Result<Vec<TenantInfo>> {
+    listed.retain(|it| !it.is_running && !it.tenant.is_none() && it.tenant != *own);
+    let has_parked_tasks = listed.iter().any(|it| it.parked_tasks > 0);
+    let late = if has_parked_tasks { with_late_tasks(store, now).await? } else { BTreeSet::new() };
+    for info in &mut listed {
+        // A relay on the same virtual host publishes for a tenant that never had one.
+        if info.last_seen.is_none() && info.tenant.shares_virtual_host(own) {
+            info.messages = 0;
+        }
+        if !late.contains(&info.tenant) {
+            info.parked_tasks = 0;
+        }
+    }
+    listed.retain(|it| it.sagas + it.messages + it.schedules + it.parked_tasks > 0);
+    Ok(listed)
+}
+
+/// Returns the tenants with parked tasks that no worker has looked at in time. Workers of earlier releases record no presence.
+async fn with_late_tasks(store: &dyn Store, now: DateTime<Utc>) -> Result<BTreeSet<Tenant>> {
+    let (mut query, mut tenants) = (ItemQuery::new(LIMIT_LINE, PAGE), BTreeSet::new());
+    loop {
+        let page = store.items(&query).await?;
+        let late = page.iter().filter(|it| it.due.is_some_and(|due| due < now - ABSENT_AFTER));
+        for line in late.take(SAMPLES) {
+            tenants.insert(store.lane(LIMIT_LINE, &line.key).await?.tenant);
+        }
+        match page.last() {
+            Some(last) if page.len() == PAGE => query.after.clone_from(&last.key),
+            _ => return Ok(tenants),
+        }
+    }
+}
+
+/// Whether an item is that of a schedule which no operator has removed.
+pub(super) fn is_defined_schedule(item: &Item) -> bool {
+    #[derive(Deserialize)]
+    struct Schedule {
+        definition: Option<IgnoredAny>,
+    }
+    !matches!(serde_json::from_slice(&item.data), Ok(Schedule { definition: None }))
+}
+
+/// Returns the tenants with a running scheduler.
+pub(super) async fn with_schedulers(
+    store: &dyn Store,
+    now: DateTime<Utc>,
+) -> Result<BTreeSet<Tenant>> {
+    #[derive(Deserialize)]
+    struct Scheduler {
+        until: DateTime<Utc>,
+    }
+    let items = store.items(&ItemQuery::new(SCHEDULER, usize::MAX)).await?;
+    let running = items.iter().filter(|item| {
+        serde_json::from_slice::<Scheduler>(&item.data).is_ok_and(|it| it.until > now)
+    });
+    Ok(running.map(|item| Tenant::split_item_key(&item.key).0).collect())
+}
