@@ -8,6 +8,7 @@ mod messages;
 mod new;
 mod postgres;
 mod projections;
+mod released;
 mod sagas;
 mod schedules;
 mod sending;

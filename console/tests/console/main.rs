@@ -4,5 +4,6 @@ mod access;
 mod dead_letters;
 mod jobs;
 mod overview;
+mod released_routes;
 mod stored;
 mod support;

@@ -1,4 +1,4 @@
-//! A worker and a submitter, which `scripts/old-program queues` also builds with the released code.
+//! A worker and a submitter, which `scripts/old-program` also builds with the released code.
 
 use std::{env, error::Error, io, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The program that `scripts/old-program stores` builds with the released code.
+//! The program that `scripts/old-program` builds with the released code.
 
 use std::{env, process::ExitCode};
 

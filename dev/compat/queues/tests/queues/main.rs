@@ -1,10 +1,13 @@
-//! Tests on RabbitMQ, each in a virtual host of its own and over both protocols.
+//! Tests on RabbitMQ, each in a virtual host of its own and over both protocols. Those with two versions also run on
+//! PostgreSQL.
 
 mod delayed_tasks;
 mod destinations;
-mod last_release;
+mod instances;
+mod jobs_beside_a_release;
 mod operations;
 mod permissions;
 mod policies;
 mod support;
 mod virtual_host;
+mod workers_beside_a_release;

@@ -1,10 +1,14 @@
+use std::fs;
+
 /// A database for one test.
 pub(crate) trait Database: Sized {
     /// The beginning of the names of the store's tables.
     const PREFIX: &str;
     const MIGRATIONS: &[&str];
-    /// The dump of a database that the released code has written.
-    const FIXTURE: &str;
+    /// The number of scripts in the last release.
+    const RELEASED_MIGRATIONS: usize;
+    /// The end of the names of its fixtures.
+    const NAME: &str;
     /// Ten years, in the unit of the column `due`.
     const DECADE: &str;
 
@@ -14,13 +18,26 @@ pub(crate) trait Database: Sized {
     async fn missing_migrations(&self) -> usize;
     async fn delete(self);
 
-    /// Loads the fixture. All its leases and retention times have ended, so that the date does not affect a test.
-    async fn released() -> Self {
+    /// Loads the dump of a database that a release has written.
+    async fn load(version: &str, fixture: &str) -> Self {
+        let folder = env!("CARGO_MANIFEST_DIR");
+        let path = format!("{folder}/fixtures/{version}/{fixture}-{}.sql", Self::NAME);
         let database = Self::create().await;
-        database.execute(Self::FIXTURE).await;
-        let age = format!("update {}items set due = due - {}", Self::PREFIX, Self::DECADE);
-        database.execute(&age).await;
+        database.execute(&fs::read_to_string(&path).expect(&path)).await;
         database
+    }
+
+    /// Loads the fixture of a store, and [ages](Self::age) it, so that the date does not affect a test.
+    async fn released(version: &str, fixture: &str) -> Self {
+        let database = Self::load(version, fixture).await;
+        database.age().await;
+        database
+    }
+
+    /// Ends all leases, and all retention times below ten years.
+    async fn age(&self) {
+        let sql = format!("update {}items set due = due - {}", Self::PREFIX, Self::DECADE);
+        self.execute(&sql).await;
     }
 
     /// Applies an additive migration as the next release could have it.

@@ -5,10 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use postrider::saga::{JournalEntry, SagaInfo};
-use postrider_compat_stores::write;
 use serde::{Deserialize, de::IgnoredAny};
 
-use crate::{database::Database, sqlite::Sqlite};
+use crate::{
+    database::Database,
+    releases::{WITH_JOBS, WITH_STORES},
+    sqlite::Sqlite,
+};
 
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
@@ -72,20 +75,31 @@ impl Paths {
     }
 }
 
-#[tokio::test]
-async fn every_released_field_is_still_written() {
-    let released = Paths::of(&Sqlite::released().await);
+async fn assert_still_written(versions: &[&str], fixture: &str, write: impl AsyncFnOnce(&str)) {
     let database = Sqlite::create().await;
     write(&database.url()).await;
     let today = Paths::of(&database);
-    let missing: Vec<_> = released.fields.difference(&today.fields).collect();
-    assert!(missing.is_empty(), "stored fields were renamed or removed: {missing:#?}");
+    for version in versions {
+        let released = Paths::of(&Sqlite::released(version, fixture).await);
+        let missing: Vec<_> = released.fields.difference(&today.fields).collect();
+        assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
+    }
+}
+
+#[tokio::test]
+async fn every_released_field_is_still_written() {
+    assert_still_written(WITH_STORES, "stores", postrider_compat_stores::write).await;
+}
+
+#[tokio::test]
+async fn every_released_field_of_schedules_tasks_and_limits_is_still_written() {
+    assert_still_written(WITH_JOBS, "jobs", postrider_compat_jobs::store::write).await;
 }
 
 /// Finds a new field or variant even if no test stores it, and shows that the fixture contains all released ones.
 #[tokio::test]
 async fn saga_records_have_only_released_fields_and_variants() {
-    let Paths { fields, texts } = Paths::of(&Sqlite::released().await);
+    let Paths { fields, texts } = Paths::of(&Sqlite::released(WITH_STORES[0], "stores").await);
     let is_released = |path: &str| fields.contains(path) || texts.contains(path);
     let info = |json| serde_json::from_str::<SagaInfo>(json).unwrap_err();
     let entry = |json| serde_json::from_str::<JournalEntry>(json).unwrap_err();

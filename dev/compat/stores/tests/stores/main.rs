@@ -1,9 +1,11 @@
 //! Today's code and the released code use each other's databases. See `docs/store_format.md`.
 
+mod broker;
 mod database;
 mod fields;
 mod migrations;
 mod postgres;
+mod releases;
 mod rollback;
 mod sqlite;
 mod upgrade;

@@ -1,24 +1,28 @@
 //! The rules for migration scripts.
 
-use postrider::{postgres, sqlite};
+use postrider::{postgres, sqlite, transport_postgres};
 
-// The BLAKE3 hashes of the scripts. Only append: databases that have applied a script never receive an edit.
-const SQLITE: &[&str] = &[
+// The BLAKE3 hashes of the released scripts. Only append: databases that have applied a script never receive an edit.
+pub(crate) const SQLITE: &[&str] = &[
     "fe4e73f9bd006d654c03eae2ac19b39aeaf9995bbbe158afbe87c393847112ff",
     "200d6f2ccf9d223d72d96a1bdbbbd0f556a1f473904e96b91e79ddbe18fb4001",
     "55afac75655724ec1a5a17666dc9072788850a92ee43aa44b8b2c74f277836b1",
 ];
-const POSTGRES: &[&str] = &[
+pub(crate) const POSTGRES: &[&str] = &[
     "8f3f31d83cf433595dbd074ee002cdc92271522a369bc38d16025f311110e9d9",
     "17655ee901b27dc6464160caf153ade69b31f4616306637e10e9807712c4f238",
 ];
+pub(crate) const BROKER: &[&str] = &["BROKERHASH"];
 
 #[track_caller]
 fn assert_unchanged(scripts: &[&str], checksums: &[&str]) {
     // Git may convert the line ends on Windows.
     let hash = |sql: &&str| blake3::hash(sql.replace("\r\n", "\n").as_bytes()).to_string();
     let actual: Vec<_> = scripts.iter().map(hash).collect();
-    assert_eq!(actual, checksums, "never edit a migration; add one, and append its checksum");
+    assert!(
+        actual.iter().take(checksums.len()).eq(checksums),
+        "never edit a released migration; add one. The scripts now have the checksums {actual:#?}"
+    );
 }
 
 #[test]
@@ -29,6 +33,19 @@ fn sqlite_scripts_are_unchanged() {
 #[test]
 fn postgres_scripts_are_unchanged() {
     assert_unchanged(postgres::MIGRATIONS, POSTGRES);
+}
+
+#[test]
+fn broker_scripts_are_unchanged() {
+    assert_unchanged(transport_postgres::MIGRATIONS, BROKER);
+}
+
+#[test]
+fn broker_scripts_after_the_first_are_recorded_as_additive() {
+    for (sql, number) in transport_postgres::MIGRATIONS.iter().zip(1..).skip(1) {
+        let record = format!("values (-{number});");
+        assert!(sql.contains(&record), "script {number} must record itself with: {record}");
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use postrider::{
 };
 use tokio_postgres::NoTls;
 
-use crate::database::Database;
+use crate::{database::Database, migrations};
 
 pub(crate) struct Postgres {
     server: String,
@@ -16,7 +16,8 @@ pub(crate) struct Postgres {
 impl Database for Postgres {
     const PREFIX: &str = "postrider.";
     const MIGRATIONS: &[&str] = postgres::MIGRATIONS;
-    const FIXTURE: &str = include_str!("../../fixtures/postgres.sql");
+    const RELEASED_MIGRATIONS: usize = migrations::POSTGRES.len();
+    const NAME: &str = "postgres";
     const DECADE: &str = "interval '10 years'";
 
     async fn create() -> Self {

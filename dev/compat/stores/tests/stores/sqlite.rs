@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use postrider::sqlite::{self, SqliteStore, rusqlite::Connection};
 use tempfile::TempDir;
 
-use crate::database::Database;
+use crate::{database::Database, migrations};
 
 pub(crate) struct Sqlite(TempDir);
 
@@ -20,7 +20,8 @@ impl Sqlite {
 impl Database for Sqlite {
     const PREFIX: &str = "postrider_";
     const MIGRATIONS: &[&str] = sqlite::MIGRATIONS;
-    const FIXTURE: &str = include_str!("../../fixtures/sqlite.sql");
+    const RELEASED_MIGRATIONS: usize = migrations::SQLITE.len();
+    const NAME: &str = "sqlite";
     const DECADE: &str = "3650 * 86400 * 1000000";
 
     async fn create() -> Self {

@@ -1,4 +1,4 @@
-//! Workers of the last release and of this version on the same queues.
+//! Workers of 0.1.1 and of this version on the same queues.
 
 use std::{collections::HashSet, env, process::Stdio};
 
@@ -17,8 +17,7 @@ use crate::{
 const NEW: &str = env!("CARGO_BIN_EXE_old-queues");
 
 fn old() -> String {
-    env::var("POSTRIDER_OLD_QUEUES")
-        .expect("POSTRIDER_OLD_QUEUES, the output of `scripts/old-program queues`")
+    env::var("POSTRIDER_OLD_QUEUES_0_1_1").expect("the exports of `scripts/old-program env`")
 }
 
 async fn start_worker(program: &str, host: &VirtualHost) -> (Child, Lines<BufReader<ChildStdout>>) {
@@ -67,17 +66,17 @@ async fn share_queues(first: &str, second: &str, host: &VirtualHost) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shares_the_queues_of_the_last_release() {
+async fn shares_the_queues_of_the_release() {
     on_both(async |host| share_queues(&old(), NEW, host).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_release_shares_these_queues() {
+async fn the_release_shares_these_queues() {
     on_both(async |host| share_queues(NEW, &old(), host).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_the_stored_tasks_of_a_worker_of_the_last_release() {
+async fn records_the_stored_tasks_of_a_worker_of_the_release() {
     on_both(async |host| {
         let _worker = start_worker(&old(), host).await;
         let (transport, store) = (host.connect().await, postrider::store("memory:").await.unwrap());

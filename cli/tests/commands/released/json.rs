@@ -1,0 +1,130 @@
+//! The JSON of the tool and of the admin endpoint. A key is only found if the shop causes it to be printed.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    sync::Arc,
+};
+
+use postrider::{
+    Changes, DeadLetters, EventBus, Transport,
+    core::{Address, Envelope, Message},
+    dead_letters::DeadMessage,
+};
+use serde_json::Value;
+
+use super::{
+    keys::Keys,
+    released,
+    shop::{Paid, Shop, full_message, until},
+};
+use crate::{postgres::in_new_database, run};
+
+/// Runs a command such as `sagas show --json`, and adds its keys under that name.
+#[track_caller]
+fn add(keys: &mut Keys, command: &str, arguments: &[&str]) -> Value {
+    keys.add(command, &run(&[&Vec::from_iter(command.split(' ')), arguments].concat()))
+}
+
+fn add_admin_routes(keys: &mut Keys, address: &str) {
+    for route in released("admin_routes.txt") {
+        let path = route.strip_prefix("GET ").unwrap();
+        let request = ureq::get(format!("http://{address}{path}"));
+        let mut response = request.config().http_status_as_error(false).build().call().unwrap();
+        assert!([200, 503].contains(&response.status().as_u16()), "the released {route} is gone");
+        let text = response.body_mut().read_to_string().unwrap();
+        match path {
+            "/asyncapi" => add_outline(keys, &route, &text),
+            _ if text.starts_with('{') => drop(keys.add(&route, &text)),
+            _ => {}
+        }
+    }
+}
+
+/// The specification of AsyncAPI defines the rest, and other tests validate it.
+fn add_outline(keys: &mut Keys, source: &str, document: &str) {
+    let mut document: Value = serde_json::from_str(document).unwrap();
+    document.as_object_mut().unwrap().values_mut().for_each(|value| *value = Value::Null);
+    keys.add(source, &document.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
+    let transport = postrider::connect("memory://").await.unwrap();
+    let Shop { service, store, store_url, tasks, folder: _folder } = Shop::start(&transport).await;
+    let (mut keys, address) = (Keys::default(), service.admin_address().unwrap().to_string());
+    add_admin_routes(&mut keys, &address);
+    add_outline(&mut keys, "asyncapi", &run(&["asyncapi", &address]));
+    add(&mut keys, "topology export", &[&address]);
+
+    let mut add = |command: &str, arguments: &[&str]| {
+        add(&mut keys, command, &[arguments, &["--store", &store_url]].concat())
+    };
+    for list in ["messages", "projections", "sagas", "schedules", "tasks", "tenants"] {
+        add(&format!("{list} list --json"), &[]);
+    }
+    for saga in ["declined", "failing"] {
+        add("sagas show --json", &[saga]);
+        add("sagas export", &[saga]);
+    }
+    for task in &tasks {
+        add("tasks status --json", &[task]);
+    }
+    add("tasks cancel --json", &[&tasks[3]]);
+    for change in ["pause", "resume", "run"] {
+        add(&format!("schedules {change} --json"), &["reports"]);
+    }
+
+    // Without a relay, messages stay in the outbox.
+    service.stop().await;
+    let waiting = |message| Envelope::new(Address::queue("invoices"), message);
+    let changes = Changes::new().publish("8", waiting(full_message(&transport)));
+    store.commit(changes.publish("9", waiting(Message::new(vec![255])))).await.unwrap();
+    for message in add("messages list --waiting --json", &[]).as_array().unwrap() {
+        add("messages show", &[&message["id"].to_string()]);
+    }
+    keys.assert_include("json_keys.txt");
+}
+
+async fn tail(transport: &Arc<dyn Transport>, broker: &str) -> String {
+    let bus = EventBus::new(transport).await.unwrap();
+    let mut tail = Command::new(env!("CARGO_BIN_EXE_postrider"));
+    tail.args(["tail", "order.paid", "--max", "1", "--broker", broker]);
+    let mut tail = tail.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notes = BufReader::new(tail.stderr.take().unwrap());
+    // It says when it is ready.
+    notes.read_line(&mut String::new()).unwrap();
+    bus.publish(&Paid).await.unwrap();
+    String::from_utf8(tail.wait_with_output().unwrap().stdout).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn commands_with_a_broker_print_every_released_key() {
+    in_new_database(async |broker| {
+        let transport = postrider::connect(broker).await.unwrap();
+        let shop = Shop::start(&transport).await;
+        let letters = DeadLetters::of(&transport, "print");
+        for message in [full_message(&transport), Message::new(vec![255])] {
+            let envelope = Envelope::new(Address::queue("print"), message);
+            letters.import(&DeadMessage::new(Arc::new(envelope))).await.unwrap();
+        }
+        until("all dead letters have arrived", async || letters.count().await.unwrap() == 3).await;
+
+        let mut keys = Keys::default();
+        keys.add("tail", &tail(&transport, broker).await);
+        let mut add = |command: &str, arguments: &[&str]| {
+            add(&mut keys, command, &[arguments, &["--broker", broker]].concat())
+        };
+        add("dead-letters list --json", &["print"]);
+        add("dead-letters groups --json", &["print"]);
+        add("dead-letters show --json", &["print", "full"]);
+        add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
+        for change in ["pause --json", "resume --json"] {
+            add(change, &["shop", "rpc", "--wait", "60000"]);
+        }
+        keys.assert_include("json_keys_with_broker.txt");
+        shop.service.stop().await;
+    })
+    .await;
+}

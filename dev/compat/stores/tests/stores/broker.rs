@@ -1,0 +1,53 @@
+//! Today's code and the released code continue each other's work in the tables of the PostgreSQL broker.
+
+use postrider::transport_postgres::{self, MIGRATIONS};
+use postrider_compat_jobs::broker::{resume, write};
+
+use crate::{
+    database::Database,
+    migrations,
+    postgres::Postgres,
+    releases::{LAST, WITH_JOBS, run},
+};
+
+/// Makes the delayed messages due, by ten years in microseconds, whatever the date is.
+const END_DELAYS: &str = "update postrider_broker.messages set rank = rank - 3650 * 86400 * 1000000::bigint where holder = -1";
+
+async fn missing_migrations(database: &Postgres) -> usize {
+    transport_postgres::Postgres::missing_migrations(&database.url()).await.unwrap()
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn delivers_released_messages() {
+    for &version in WITH_JOBS {
+        let database = Postgres::load(version, "broker").await;
+        if version == LAST {
+            let applied = MIGRATIONS.len() - missing_migrations(&database).await;
+            assert_eq!(applied, migrations::BROKER.len(), "each released script needs a checksum");
+        }
+        database.execute(END_DELAYS).await;
+        resume(&database.url()).await;
+        assert_eq!(missing_migrations(&database).await, 0);
+        database.delete().await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
+async fn release_delivers_todays_messages() {
+    let unknown_addition = format!(
+        "create table postrider_broker.added (id integer primary key);
+        alter table postrider_broker.messages add column added text;
+        insert into postrider_broker.migrations (version) values (-{});",
+        MIGRATIONS.len() + 1
+    );
+    for version in WITH_JOBS {
+        let database = Postgres::create().await;
+        write(&database.url()).await;
+        database.execute(END_DELAYS).await;
+        database.execute(&unknown_addition).await;
+        run(version, "jobs", ["resume-broker", &database.url()]).await;
+        database.delete().await;
+    }
+}
