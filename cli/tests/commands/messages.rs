@@ -63,7 +63,7 @@ fn reminder(order: &'static str) -> Envelope {
     Envelope::new(Address::queue("reminders"), Message::new(order))
 }
 
-fn refusing_transport() -> Arc<dyn Transport> {
+pub(crate) fn refusing_transport() -> Arc<dyn Transport> {
     let (mut transport, mut publisher) = (MockTransport::new(), MockPublisher::new());
     let refuse = |_| Err(Error::new(ErrorKind::Invalid, "publish", "the body is too large"));
     publisher.expect_send().returning(refuse);

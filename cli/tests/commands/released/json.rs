@@ -121,7 +121,7 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("dead-letters show --json", &["print", "full"]);
         add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
         for change in ["pause --json", "resume --json"] {
-            add(change, &["shop", "rpc", "--wait", "60000"]);
+            add(change, &["shop", "scheduler", "--wait", "60000"]);
         }
         keys.assert_include("json_keys_with_broker.txt");
         shop.service.stop().await;

@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
+use crate::messages::refusing_transport;
+
 #[derive(Serialize, Deserialize)]
 struct Print(String);
 
@@ -59,7 +61,7 @@ pub(super) async fn until(what: &str, is_true: impl AsyncFn() -> bool) {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(timeout(Duration::from_secs(90), poll).await.is_ok(), "timed out waiting until {what}");
+    assert!(timeout(Duration::from_secs(60), poll).await.is_ok(), "timed out waiting until {what}");
 }
 
 fn refusal() -> HandlerError {
@@ -152,10 +154,7 @@ impl Shop {
         let mut order = Entity::<Order>::new("7");
         order.record(Paid);
         Repository::new(&store).save(&mut order).await.unwrap();
-        // No broker accepts this name, so the relay sets the message aside.
-        let refused = Envelope::new(Address::queue("q".repeat(300)), full_message(transport));
-        let refused = Changes::new().publish("7", refused).for_tenant(&Tenant::of(transport));
-        store.commit(refused).await.unwrap();
+        set_aside(&store, full_message(transport)).await;
 
         let sagas = sagas(transport, &store).start().await.unwrap();
         let project = |_: Vec<Recorded<Paid>>, _: Changes| async { Err(refusal()) };
@@ -199,10 +198,6 @@ impl Shop {
             listed.iter().any(|it| it.last_run.is_some() && it.last_skip.is_some())
         })
         .await;
-        until("the message is set aside", async || {
-            !UnpublishedMessage::list(&**store, 0, 1).await.unwrap().is_empty()
-        })
-        .await;
     }
 
     async fn wait_for_the_snapshot(&self) {
@@ -215,6 +210,17 @@ impl Shop {
         until("the service has sent", async || !monitor.snapshot().sends.is_empty()).await;
         until("the service has a problem", async || !monitor.health().problems.is_empty()).await;
     }
+}
+
+async fn set_aside(store: &Arc<dyn Store>, message: Message) {
+    let envelope = Envelope::new(Address::queue("invoices"), message);
+    store.commit(Changes::new().publish("7", envelope)).await.unwrap();
+    let relay = OutboxRelay::new(store).start(&refusing_transport()).await.unwrap();
+    until("the message is set aside", async || {
+        !UnpublishedMessage::list(&**store, 0, 1).await.unwrap().is_empty()
+    })
+    .await;
+    relay.stop(Duration::from_secs(60)).await;
 }
 
 async fn submit(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Vec<String> {

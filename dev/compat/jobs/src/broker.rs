@@ -104,7 +104,8 @@ pub async fn resume(url: &str) {
     let letters = DeadLetters::of(&transport, "parcel");
     let dead = letters.list(&DeadLetterFilter::default()).await.unwrap();
     assert!(dead.iter().map(|dead| dead.code()).eq([Some("NO_ADDRESS")]), "{dead:?}");
-    letters.redrive(&DeadLetterFilter::default(), RedriveOptions::default()).await.unwrap();
+    let _report =
+        letters.redrive(&DeadLetterFilter::default(), RedriveOptions::default()).await.unwrap();
     // Before the subscription starts, so that only the stored binding can route it.
     let bus = EventBus::new(&transport).await.unwrap();
     bus.publish(&Parcel("later event".to_owned())).await.unwrap();

@@ -4,8 +4,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider::{
-    Batch, BatchLimits, Context, HandlerError, Limit, RetryPolicy, Schedule, Scheduler, Store,
-    SubmitOptions, Task, WorkQueue, Worker, schedule::Missed,
+    Batch, BatchLimits, Context, Defaults, HandlerError, Limit, Naming, RetryPolicy, Schedule,
+    Scheduler, Store, SubmitOptions, Task, Transport, WorkQueue, Worker, schedule::Missed,
 };
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -47,14 +47,13 @@ pub enum Queue {
 
 impl Queue {
     /// Returns its name in the broker.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Postponing => "postponing",
-            Self::Slots => "slots",
-            Self::Rate => "rate",
-            Self::Batches => "batches",
-            Self::Ticks => Job::TYPE,
-        }
+    pub fn name(self) -> String {
+        format!("{self:?}.{}", Job::QUEUE)
+    }
+
+    /// A type of task has one queue, so each worker has a prefix.
+    fn on(self, transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
+        Defaults::new().naming(Naming::default().prefixed(&format!("{self:?}."))).on(transport)
     }
 }
 
@@ -158,7 +157,7 @@ impl Handler {
 
     fn into_worker(self, store: &Arc<dyn Store>) -> Worker {
         let retry = RetryPolicy::never().with_delayed(1).with_delay(PAUSE, 1.0, PAUSE);
-        let worker = Worker::new(self.queue.name()).store(store).retry(retry);
+        let worker = Worker::new(Job::QUEUE).store(store).retry(retry);
         let worker = match self.queue {
             // No pause of the machine ends this lease.
             Queue::Slots => worker.limit(Limit::at_once(LIMIT).by(|_: &Job| "anna").lease(DAY)),
@@ -196,7 +195,11 @@ pub async fn serve(
 ) {
     let transport = postrider::connect(broker).await.unwrap();
     let store = postrider::store(store).await.unwrap();
-    let submitter = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    let mut submitters = HashMap::new();
+    for queue in [Queue::Postponing, Queue::Slots, Queue::Rate, Queue::Batches] {
+        let submitter = WorkQueue::builder(&queue.on(&transport)).store(&store);
+        submitters.insert(queue, submitter.connect().await.unwrap());
+    }
     let (report, unblock) = (Arc::new(report), watch::Sender::new(false));
     let (mut workers, mut stopping, mut scheduler) = (HashMap::new(), JoinSet::new(), None);
     report(Report::Ready);
@@ -205,7 +208,7 @@ pub async fn serve(
             Command::Start(queue) => {
                 let (is_unblocked, report) = (unblock.subscribe(), Arc::clone(&report));
                 let worker = Handler { version, queue, is_unblocked, report }.into_worker(&store);
-                workers.insert(queue, worker.start(&transport).await.unwrap());
+                workers.insert(queue, worker.start(&queue.on(&transport)).await.unwrap());
             }
             Command::Stop(queue) => {
                 stopping.spawn(workers.remove(&queue).unwrap().stop(TIMEOUT));
@@ -213,14 +216,14 @@ pub async fn serve(
             Command::Submit(queue, number) => {
                 let (job, options) =
                     (Job { number, submitter: version }, SubmitOptions::default().stored());
-                submitter.submit_named(queue.name(), Job::TYPE, &job, options).await.unwrap();
+                submitters[&queue].submit_with(&job, options).await.unwrap();
             }
             Command::Unblock => {
                 unblock.send_replace(true);
             }
             Command::StartScheduler => {
                 let starting = Scheduler::new(&store).schedule(schedule(version));
-                scheduler = Some(starting.start(&transport).await.unwrap());
+                scheduler = Some(starting.start(&Queue::Ticks.on(&transport)).await.unwrap());
             }
             Command::StopScheduler => {
                 scheduler.take().unwrap().stop(TIMEOUT).await;

@@ -7,14 +7,15 @@ use std::{
 };
 
 use postrider::{
-    CallOptions, CommandBus, Context, HandlerError, Request, RpcClient, RpcError, RpcServer, Store,
-    SubmitOptions, Task, TaskWithResult, Transport, WorkQueue, Worker,
+    CallOptions, Changes, CommandBus, Context, HandlerError, Request, RpcClient, RpcError,
+    RpcServer, Store, SubmitOptions, Task, TaskWithResult, Transport, WorkQueue, Worker,
     core::{Env, PublisherExt, PublisherOptions},
     idempotency::{
         Claim, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore, Withdrawal,
     },
     inmemory::InMemory,
     middleware::Deduplicate,
+    store::ItemChange,
     work_queue::TaskError,
 };
 use serde::{Deserialize, Serialize};
@@ -140,16 +141,26 @@ async fn is_duplicate_message(store: &Arc<dyn Store>) -> bool {
     deduplicate.duplicates() == 1
 }
 
+/// The name of the broker is the tenant of a unique key. So each database keeps its own, also in a dump.
+async fn broker_name(store: &Arc<dyn Store>, store_url: &str) -> String {
+    if let Some(item) = store.item("setting", "broker").await.unwrap() {
+        return String::from_utf8(item.data.into()).unwrap();
+    }
+    let mut hasher = DefaultHasher::new();
+    store_url.hash(&mut hasher);
+    let name = hasher.finish().to_string();
+    let setting = ItemChange::put("setting", "broker", name.clone());
+    store.commit(Changes::new().item(setting)).await.unwrap();
+    name
+}
+
 /// Runs a task that was submitted long ago, before any other with its key was completed. The seed determines its ID.
 async fn run_unique_task(
     store: &Arc<dyn Store>,
     store_url: &str,
     seed: u64,
 ) -> Result<u64, TaskError> {
-    // The name of the broker is the tenant of the key, so each database keeps its name.
-    let mut name = DefaultHasher::new();
-    store_url.hash(&mut name);
-    let url = format!("memory://{}", name.finish());
+    let url = format!("memory://{}", broker_name(store, store_url).await);
     let [present, past] = [Env::system(), Env::simulated(seed)]
         .map(|env| Arc::new(InMemory::connect_with(&url, env).unwrap()) as Arc<dyn Transport>);
     let keys = Arc::new(DurableIdempotencyStore::new(store));

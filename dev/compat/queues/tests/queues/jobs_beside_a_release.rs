@@ -56,7 +56,7 @@ impl Pair {
 
     async fn stop_first(&self, queue: Queue) {
         self.first.send(Stop(queue)).await;
-        let info = async || self.transport.queue_info(queue.name()).await.unwrap().unwrap();
+        let info = async || self.transport.queue_info(&queue.name()).await.unwrap().unwrap();
         until("the worker takes no more jobs", async || info().await.consumers == 0).await;
     }
 
@@ -107,7 +107,8 @@ impl Pair {
         }
         self.first.send(Submit(Slots, 2)).await;
         self.parked(1, Slots, 2).await;
-        self.stop_first(Slots).await;
+        // It keeps its slots while it stops. RabbitMQ counts its consumer until then.
+        self.first.send(Stop(Slots)).await;
         self.second.send(Start(Slots)).await;
         self.second.send(Submit(Slots, 3)).await;
         self.parked(2, Slots, 2).await;
