@@ -13,8 +13,10 @@ fn accepts(line: &str) -> bool {
     let contains = |text: Vec<u8>, part: &str| String::from_utf8(text).unwrap().contains(part);
     if let Some(variable) = last.strip_prefix('$') {
         contains(help(&[]).stdout, &format!("[env: {variable}"))
-    } else if let Some(flag) = last.strip_suffix('=') {
-        contains(help(&[flag]).stderr, "a value is required")
+    } else if last.ends_with('=') {
+        // A flag that is unknown, or takes no value, is "unexpected" instead.
+        let output = help(&[&format!("{last}1")]);
+        output.status.success() || contains(output.stderr, "invalid value '1'")
     } else {
         help(&[last]).status.success()
     }
