@@ -77,10 +77,12 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
 
     // Without a relay, messages stay in the outbox.
     service.stop().await;
+    // The manual run may still be there.
+    let after = store.messages(0, 100).await.unwrap().last().map_or(0, |it| it.id).to_string();
     let waiting = |message| Envelope::new(Address::queue("invoices"), message);
     let changes = Changes::new().publish("8", waiting(full_message(&transport)));
     store.commit(changes.publish("9", waiting(Message::new(vec![255])))).await.unwrap();
-    for message in add("messages list --waiting --json", &[]).as_array().unwrap() {
+    for message in add("messages list --waiting --json", &["--after", &after]).as_array().unwrap() {
         add("messages show", &[&message["id"].to_string()]);
     }
     keys.assert_include("json_keys.txt");
