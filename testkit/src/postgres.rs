@@ -93,6 +93,10 @@ impl BrokerHarness for Postgres {
     fn time_limit(&self) -> Duration {
         Duration::from_secs(300)
     }
+
+    fn is_under_load(&self) -> bool {
+        true
+    }
 }
 
 struct Broker {

@@ -313,6 +313,10 @@ impl BrokerHarness for RabbitMq {
     fn time_limit(&self) -> Duration {
         Duration::from_secs(300)
     }
+
+    fn is_under_load(&self) -> bool {
+        true
+    }
 }
 
 struct Broker {

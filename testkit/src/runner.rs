@@ -1,14 +1,13 @@
 //! Runs each behaviour as a test with its own thread, runtime and timeout.
 
 use std::{
-    any::Any,
     collections::BTreeMap,
     env,
     ffi::OsString,
     fs, mem,
     panic::AssertUnwindSafe,
     process::ExitCode,
-    sync::{Arc, Mutex, PoisonError, RwLock, mpsc},
+    sync::{Arc, Mutex, PoisonError, RwLock},
     thread,
     time::Duration,
 };
@@ -25,7 +24,8 @@ use crate::{
     behaviour::{Behaviour, Exceptions, behaviours},
     context::TestContext,
     harness::{BrokerHarness, Clock, Fault},
-    lock, trial,
+    lock,
+    trial::{self, panic_text},
 };
 
 /// Variable with the number of rounds. The run ends after the first failed round.
@@ -184,39 +184,26 @@ async fn capabilities(harness: &dyn BrokerHarness) -> Result<Capabilities> {
     Ok(capabilities)
 }
 
-/// Runs a behaviour on its own thread, so that the timeout also ends tests that block their runtime
-/// or wait forever on a virtual clock.
+/// Runs a behaviour within the time limit of its harness, and adds the tasks that outlive it to `leaks`.
 fn run_with_timeout(
     harness: &Arc<dyn BrokerHarness>,
     behaviour: Behaviour,
     leaks: &Leaks,
 ) -> Result<(), Failed> {
     let (name, limit) = (behaviour.name().to_owned(), harness.time_limit());
-    let (sender, receiver) = mpsc::channel();
     let (harness, leaks) = (harness.clone(), leaks.clone());
-    let thread = thread::Builder::new().name(name.clone()).spawn(move || {
+    trial::with_timeout(&name, limit, move |outcome| {
         let runtime = runtime(harness.clock());
-        let behaviour_name = behaviour.name().to_owned();
-        let outcome = runtime.block_on(run(&*harness, behaviour));
-        let passed = outcome.is_ok();
-        // Fails after a timeout.
-        let _ = sender.send(outcome);
+        let name = behaviour.name().to_owned();
+        let result = runtime.block_on(run(&*harness, behaviour));
+        let passed = result.is_ok();
+        outcome.send(result.map_err(Failed::from));
         let alive = runtime.block_on(wait_for_tasks());
         if passed && alive > 0 {
-            lock(&leaks).push(format!("{alive} tasks of '{}::{behaviour_name}'", harness.name()));
+            lock(&leaks).push(format!("{alive} tasks of '{}::{name}'", harness.name()));
         }
         runtime.shutdown_timeout(RUNTIME_TIMEOUT);
-    })?;
-    match receiver.recv_timeout(limit) {
-        Ok(outcome) => outcome.map_err(Failed::from),
-        Err(mpsc::RecvTimeoutError::Timeout) => {
-            Err(Failed::from(format!("'{name}' timed out after {limit:?}")))
-        }
-        Err(mpsc::RecvTimeoutError::Disconnected) => Err(Failed::from(match thread.join() {
-            Ok(()) => format!("'{name}' ended without an outcome"),
-            Err(panic) => panic_text(&*panic),
-        })),
-    }
+    })
 }
 
 fn runtime(clock: Clock) -> Runtime {
@@ -258,14 +245,6 @@ async fn wait_for_tasks() -> usize {
         }
         time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-fn panic_text(panic: &(dyn Any + Send)) -> String {
-    panic
-        .downcast_ref::<String>()
-        .cloned()
-        .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-        .unwrap_or_else(|| "panic without a message".to_owned())
 }
 
 #[cfg(test)]

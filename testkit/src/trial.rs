@@ -1,6 +1,12 @@
-//! Tags and durations of tests, for all suites with `harness = false`.
+//! Tags, timeouts and durations of tests, for all suites with `harness = false`.
 
-use std::{env, time::Duration};
+use std::{
+    any::Any,
+    env,
+    sync::mpsc::{self, RecvTimeoutError},
+    thread,
+    time::Duration,
+};
 
 use libtest_mimic::{Arguments, Completion, Failed, FormatSetting, Trial};
 use postrider_core::Env;
@@ -43,13 +49,51 @@ pub(crate) fn not_applicable(name: String, tags: &[&str], mut missing: String) -
     skipped(name, tags, missing)
 }
 
-/// As [`not_applicable`], with any reason.
+/// As [`not_applicable`], with any reason. Both add the tag `not_applicable`.
 pub(crate) fn skipped(name: String, tags: &[&str], reason: String) -> Trial {
     let trial = Trial::ignorable_test(name.clone(), move || {
         let _report = Report::new(name, "not applicable");
         Ok(Completion::ignored_with(format!("not applicable: {reason}")))
     });
-    trial.with_kind(tags.join(" "))
+    trial.with_kind([tags, &["not_applicable"]].concat().join(" "))
+}
+
+/// Runs a test on its own thread, and fails after `limit` of real time.
+///
+/// Tokio's timeouts would not end a test that blocks its runtime, or that keeps a virtual clock from advancing.
+/// The thread of such a test is abandoned.
+pub(crate) fn with_timeout<F>(name: &str, limit: Duration, run: F) -> Result<(), Failed>
+where
+    F: FnOnce(Outcome) + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel();
+    let thread = thread::Builder::new().name(name.to_owned()).spawn(|| run(Outcome(sender)))?;
+    match receiver.recv_timeout(limit) {
+        Ok(outcome) => outcome,
+        Err(RecvTimeoutError::Timeout) => Err(format!("'{name}' timed out after {limit:?}").into()),
+        Err(RecvTimeoutError::Disconnected) => Err(Failed::from(match thread.join() {
+            Ok(()) => format!("'{name}' ended without an outcome"),
+            Err(panic) => panic_text(&*panic),
+        })),
+    }
+}
+
+/// Ends a test of [`with_timeout`]. Its thread can go on to clean up, without delaying the next test.
+pub(crate) struct Outcome(mpsc::Sender<Result<(), Failed>>);
+
+impl Outcome {
+    pub(crate) fn send(self, outcome: Result<(), Failed>) {
+        // Fails after a timeout.
+        let _ = self.0.send(outcome);
+    }
+}
+
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
+    panic
+        .downcast_ref::<String>()
+        .cloned()
+        .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
+        .unwrap_or_else(|| "panic without a message".to_owned())
 }
 
 /// Prints the outcome and duration of a test when dropped, so also after a panic.

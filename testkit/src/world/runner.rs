@@ -24,6 +24,10 @@ use crate::{
 /// Timeout of a test on virtual time, which passes at once while nothing happens.
 const VIRTUAL_TIMEOUT: Duration = Duration::from_secs(1_000 * 3_600);
 
+/// Real time after which a test in memory is abandoned. A test on a server gets this beyond the limit of its harness,
+/// to clean up.
+const REAL_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// Function of a test.
 pub type Run = for<'a> fn(&'a World) -> LocalBoxFuture<'a, ()>;
 
@@ -89,19 +93,28 @@ impl Test {
         name.join("::")
     }
 
-    fn trial<F>(self, broker: &str, run: F) -> Trial
+    fn trial<F>(self, broker: &str, limit: Duration, run: F) -> Trial
     where
         F: FnOnce(Run) -> Result<(), Failed> + Send + 'static,
     {
         let tags: Vec<_> = broker.split("::").chain(["pattern"]).collect();
-        trial::test(self.title(broker), &tags, move |_| run(self.run))
+        let title = self.title(broker);
+        trial::test(title.clone(), &tags, move |_| {
+            trial::with_timeout(&title, limit, move |outcome| outcome.send(run(self.run)))
+        })
+    }
+
+    fn trial_on(self, broker: &str, harness: &Arc<dyn BrokerHarness>) -> Trial {
+        let limit = harness.time_limit().saturating_add(REAL_TIMEOUT);
+        let harness = Arc::clone(harness);
+        self.trial(broker, limit, move |run| run_on_harness(&*harness, run))
     }
 
     fn memory_trial(self) -> Option<Trial> {
         match self.brokers {
             Brokers::RabbitMq | Brokers::Servers => None,
-            Brokers::MemoryInRealTime => Some(self.trial("memory", run_in_real_time)),
-            _ => Some(self.trial("memory", run_on_virtual_time)),
+            Brokers::MemoryInRealTime => Some(self.trial("memory", REAL_TIMEOUT, run_in_real_time)),
+            _ => Some(self.trial("memory", REAL_TIMEOUT, run_on_virtual_time)),
         }
     }
 
@@ -112,9 +125,7 @@ impl Test {
             Brokers::AllButRabbitMq40 => broker != "rabbitmq-4.0",
             Brokers::Memory | Brokers::MemoryInRealTime => false,
         };
-        let harness = Arc::clone(harness);
-        let trial = |broker: &str| self.trial(broker, move |run| run_on_harness(&*harness, run));
-        runs.then(|| trial(&format!("{protocol}::{broker}")))
+        runs.then(|| self.trial_on(&format!("{protocol}::{broker}"), harness))
     }
 
     fn harness_trial(
@@ -128,12 +139,11 @@ impl Test {
             Brokers::Servers if !harness.faults().contains(&Fault::Network) => Some("a network"),
             _ => exceptions.need_of(self.module, self.name),
         };
-        let harness = Arc::clone(harness);
         Some(match missing {
             Some(need) => {
                 trial::not_applicable(self.title(broker), &[broker, "pattern"], need.to_owned())
             }
-            None => self.trial(broker, move |run| run_on_harness(&*harness, run)),
+            None => self.trial_on(broker, harness),
         })
     }
 }
