@@ -23,7 +23,7 @@ use crate::{postgres::in_new_database, run};
 /// Runs a command such as `sagas show --json`, and adds its keys under that name.
 #[track_caller]
 fn add(keys: &mut Keys, command: &str, arguments: &[&str]) -> Value {
-    keys.add(command, &run(&[&Vec::from_iter(command.split(' ')), arguments].concat()))
+    keys.add(command, &run(&[&command.split(' ').collect::<Vec<_>>(), arguments].concat()))
 }
 
 fn add_admin_routes(keys: &mut Keys, address: &str) {

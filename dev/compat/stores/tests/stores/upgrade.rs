@@ -16,7 +16,11 @@ async fn resumes_released_data<D: Database>() {
         match version {
             "0.1.1" => assert_eq!(applied, 1),
             LAST => {
-                assert_eq!(applied, D::RELEASED_MIGRATIONS, "each released script needs a checksum")
+                assert_eq!(
+                    applied,
+                    D::RELEASED_MIGRATIONS,
+                    "each released script needs a checksum"
+                );
             }
             _ => {}
         }
