@@ -57,7 +57,7 @@ services:
       - >-
         bash /usr/local/lib/certificates /etc/postgresql/tls &&
         install --owner=postgres --mode=600 /etc/postgresql/tls/server.key /etc/postgresql/server.key &&
-        exec docker-entrypoint.sh postgres -c max_connections=300
+        exec docker-entrypoint.sh postgres -c max_connections=500
         -c ssl=on -c ssl_cert_file=/etc/postgresql/tls/server.pem -c ssl_key_file=/etc/postgresql/server.key
     environment:
       POSTGRES_HOST_AUTH_METHOD: trust

@@ -63,7 +63,7 @@ postgres_start() {
     (
         cd /
         enter_postgres postgres -c listen_addresses=127.0.0.1 -c port="$amqp_port" \
-            -c unix_socket_directories= -c max_connections=300 \
+            -c unix_socket_directories= -c max_connections=500 \
             -c ssl=on -c ssl_cert_file=server.pem -c ssl_key_file=server.key
     ) </dev/null >>"$(log_of postgres)" 2>&1 9>&- &
     process=$!

@@ -1,7 +1,5 @@
 """Runs tests by their tags, and records the outcome and duration of each; see scripts/test.
 
-The tags of a test are the words in brackets before its name, its modules `tag_…`, and the
-end `_tag_…` of the name of its target.
 cargo-nextest does not fit: it starts a process for each test, whereas the behaviour suite locks
 its broker and looks for leaked threads within one process.
 """
@@ -20,15 +18,27 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import watchdog
+from selection import Choice, Test
+
 TIMED = Path(__file__).resolve().with_name("timed")
 RECORD = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "test-times.tsv"
 # What failed commands printed. The summary repeats it, because the end of a long log is what is kept.
 DETAILS = RECORD.with_name("test-failures.txt")
 MAX_DETAILS = 60
+# When each step of scripts/test began.
+STEPS = RECORD.with_name("step-times.tsv")
+
+# By default above the timeouts of the testkit's suites, which name the test and let the others go on.
+TEST_TIMEOUT = float(os.environ.get("POSTRIDER_TEST_TIMEOUT", "500"))
+TIMEOUTS = watchdog.Timeouts(between_results=TEST_TIMEOUT, total=3 * TEST_TIMEOUT)
 
 # Not anchored, because other threads of the executable can print in front of it.
 RESULT = re.compile(r"test (\S.*?) \.\.\. (ok|FAILED|ignored|not applicable)(?: <([\d.]+)s>)?")
 LISTED = re.compile(r"^(?:\[(.*)\] )?(.*): test$", re.MULTILINE)
+
+README_COMMAND = ["cargo", "test", "--workspace"]
+SERVER_VARIABLES = r"POSTRIDER_(AMQP|POSTGRES|PGBOUNCER|PROTON|OLD).*"
 
 # The tests that `--rounds` repeats.
 REPEATED = "rabbitmq-4.3::faults::"
@@ -50,17 +60,11 @@ class Executable(NamedTuple):
         """As `timed` prints it. Builds with other features have another hash in their name."""
         return f"{self.folder.name}/{self.path.name}"
 
-    def tests(self) -> dict[str, set[str]]:
-        """Returns the tags of each test."""
-        command = [str(self.path), "--list", "--include-ignored"]
-        listed = LISTED.findall(subprocess.check_output(command, cwd=self.folder, text=True))
-        of_target = set(re.findall(r"_tag_(\w+)-", self.path.name))
-        return {test: tags(brackets, test) | of_target for brackets, test in listed}
-
-
-def tags(brackets: str, test: str) -> set[str]:
-    words = brackets.split() + re.findall(r"\btag_(\w+)::", test)
-    return {re.sub(r"\W", "_", word) for word in words}
+    def tests(self, *options: str) -> list[Test]:
+        command = [str(self.path), "--list", *options]
+        printed = subprocess.check_output(command, cwd=self.folder, text=True, timeout=TEST_TIMEOUT)
+        target = re.sub(r"-[0-9a-f]+$", "", self.name)
+        return [Test.listed(target, *listed) for listed in LISTED.findall(printed)]
 
 
 def record(result: Result) -> None:
@@ -75,12 +79,9 @@ def recorded() -> list[Result]:
 
 def run(command: list[str], name: str, folder: Path | None = None) -> set[str]:
     """Records the tests of a command and returns their names. Prints its output if it fails."""
-    start = time.monotonic()
-    process = subprocess.run(
-        command, cwd=folder, stdout=subprocess.PIPE, text=True, errors="replace", check=False
-    )
+    process = watchdog.run(command, folder, lambda line: bool(RESULT.search(line)), TIMEOUTS)
     executable, results, details = "", [], []
-    for line in process.stdout.splitlines():
+    for line in process.lines:
         match = RESULT.search(line)
         if line.startswith("executable "):
             executable = line.removeprefix("executable ")
@@ -91,29 +92,35 @@ def run(command: list[str], name: str, folder: Path | None = None) -> set[str]:
         if not match or match[2] == "FAILED":
             details.append(line)
     failed = any(result.outcome == "FAILED" for result in results)
-    if not failed and (process.returncode != 0 or not results):
+    if process.is_killed or (not failed and (process.failure or not results)):
         failed = True
-        reason = f"exit code {process.returncode} after {len(results)} tests"
+        reason = f"{process.failure or 'ended'} after {len(results)} tests"
         results.append(Result(0, "FAILED", name, reason))
     for result in results:
         record(result)
     if failed:
-        print("\n".join(details))
+        print("\n".join(details), flush=True)
         # Without tables, which are long and say less than the lines around them.
         essence = [line for line in details if line.strip() and not line.startswith("|")]
         with DETAILS.open("a") as file:
             file.writelines(f"{line}\n" for line in essence[-MAX_DETAILS:])
     outcome = "FAILED" if failed else "ok"
-    print(f"{outcome}: {name}, {len(results)} tests, {time.monotonic() - start:.0f} s", flush=True)
+    times = f"{process.seconds:.0f} s, {process.cpu_seconds:.0f} s of CPU"
+    print(f"{outcome}: {name}, {len(results)} tests, {times}", flush=True)
     return {result.test for result in results}
 
 
-def run_cargo(command: list[str]) -> None:
+def hiding(variables: str) -> list[str]:
+    """Returns the beginning of a command that runs without the matching variables."""
+    return ["env", *(f"--unset={name}" for name in os.environ if re.fullmatch(variables, name))]
+
+
+def run_cargo(command: list[str], hidden: str = "") -> None:
     host = subprocess.check_output(["rustc", "--print", "host-tuple"], text=True).strip()
-    # Cargo splits the variable at spaces, which the path could have.
-    os.environ["PATH"] = f"{TIMED.parent}{os.pathsep}{os.environ['PATH']}"
-    os.environ[f"CARGO_TARGET_{host.upper().replace('-', '_')}_RUNNER"] = TIMED.name
-    run(command, " ".join(command))
+    # Cargo splits the variable of the runner at spaces, which the path could have.
+    path = f"PATH={TIMED.parent}{os.pathsep}{os.environ['PATH']}"
+    runner = f"CARGO_TARGET_{host.upper().replace('-', '_')}_RUNNER={TIMED.name}"
+    run([*hiding(hidden), path, runner, *command], " ".join(command))
 
 
 def executables(messages: Path) -> list[Executable]:
@@ -130,58 +137,93 @@ class Job(NamedTuple):
     executable: Executable
     selected: set[str]
     others: set[str]
-    rounds: int
+    rounds: int = 1
 
-
-def run_jobs(jobs: list[Job], hidden: list[str]) -> None:
-    """Runs jobs one after the other, without the variables in `hidden`."""
-    for executable, selected, others, rounds in jobs:
-        command = ["env", *(f"--unset={variable}" for variable in hidden)]
-        command += [f"POSTRIDER_REPEAT={rounds}"] if rounds > 1 else []
-        command += [str(TIMED), str(executable.path), "--include-ignored", "--exact"]
+    def run(self, hidden: str = "", *options: str) -> None:
+        command = hiding(hidden) + ([f"POSTRIDER_REPEAT={self.rounds}"] if self.rounds > 1 else [])
+        command += [str(TIMED), str(self.executable.path), "--include-ignored", "--exact", *options]
         # libtest-mimic accepts only one name to run, but any number to skip.
-        command += [f"--skip={test}" for test in sorted(others)]
-        for test in selected - run(command, executable.name, executable.folder):
-            record(Result(0, "FAILED", executable.name, f"{test} has no result"))
+        command += [f"--skip={test}" for test in sorted(self.others)]
+        for test in self.selected - run(command, self.executable.name, self.executable.folder):
+            record(Result(0, "FAILED", self.executable.name, f"{test} has no result"))
 
 
-def run_rest(messages: Path, without: list[str], rounds: int) -> None:
-    """Runs all tests without a result, except those with all tags of an entry of `without`."""
-    done = {(each.executable, each.test) for each in recorded() if each.outcome != "ignored"}
-    # Disruptive tests have their own broker, so they run beside the others. RabbitMQ 4.0 has none.
-    # Some of them stop nodes of the cluster, so its other tests must be in the same lane.
-    # Repeated faults also use that lane, because they run while the disruptive ones wait.
-    lanes: dict[str, list[Job]] = {"shared": [], "spare": []}
-    for executable in executables(messages):
-        tests = executable.tests()
+def run_tests(built: list[Executable], plain: list[Executable], choice: Choice, rounds: int) -> None:
+    """Runs the chosen tests. The README's command runs those of `plain` that are not ignored."""
+    listed = {executable: executable.tests("--include-ignored") for executable in {*built, *plain}}
+    in_readme = {each: set(each.tests()) - set(each.tests("--ignored")) for each in plain}
+    rest = {each: set(tests) - in_readme.get(each, set()) for each, tests in listed.items()}
+    reasons = choice.reasons_to_skip(list({test for tests in rest.values() for test in tests}))
+    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "third": []}
+    for executable, tests in sorted(rest.items()):
         selected: dict[tuple[str, int], set[str]] = {}
-        for test, tagged in tests.items():
-            if (executable.name, test) in done:
+        for test in sorted(tests):
+            if test in reasons:
+                record(Result(0, reasons[test], executable.name, test.name))
                 continue
-            rule = next((rule for rule in without if set(rule.split("+")) <= tagged), None)
-            if rule:
-                record(Result(0, f"tagged {rule}", executable.name, test))
-                continue
-            times = rounds if test.startswith(REPEATED) else 1
-            is_apart = {"disruptive", "rabbitmq_4_3"} <= tagged or "cluster" in tagged
-            lane = "spare" if is_apart or times > 1 else "shared"
-            selected.setdefault((lane, times), set()).add(test)
+            times = rounds if test.name.startswith(REPEATED) else 1
+            # Repeated faults run while the disruptive ones wait.
+            selected.setdefault(("spare" if times > 1 else test.lane, times), set()).add(test.name)
         for (lane, times), names in selected.items():
-            lanes[lane].append(Job(executable, names, set(tests) - names, times))
-    # Each round of the behaviour suite connects to all brokers that it knows, also to those without
-    # a selected test, and the shared lane stops RabbitMQ 4.0.
-    oldest = [name for name in os.environ if re.fullmatch(r"POSTRIDER_\w+_40", name)]
+            others = {test.name for test in listed[executable]} - names
+            lanes[lane].append(Job(executable, names, others, times))
+
+    def run_lane(lane: str) -> None:
+        if lane == "third" and plain and "suites" in choice.parts:
+            run_cargo(README_COMMAND, SERVER_VARIABLES)
+        for job in lanes[lane]:
+            # Each round of the behaviour suite connects to all brokers that it knows, also to those
+            # without a selected test, and the shared lane stops RabbitMQ 4.0.
+            job.run("" if lane == "shared" else r"POSTRIDER_\w+_40")
+
     with ThreadPoolExecutor() as threads:
-        list(threads.map(run_jobs, [lanes["shared"], lanes["spare"]], [[], oldest]))
+        list(threads.map(run_lane, lanes))
+
+
+def run_alone(built: list[Executable], patterns: Path, choice: Choice) -> None:
+    """Runs the tests that a line of `patterns` matches, one at a time."""
+    lines = [line for line in patterns.read_text().splitlines() if line and line[0] != "#"]
+    unused = set(lines)
+    for executable in built:
+        tests = executable.tests("--include-ignored")
+        skipped, selected = choice.reasons_to_skip(tests), set()
+        for test in tests:
+            matching = {line for line in lines if re.search(line, test.name)}
+            unused -= matching
+            if matching and test not in skipped:
+                selected.add(test.name)
+        if selected:
+            others = {test.name for test in tests} - selected
+            Job(executable, selected, others).run("", "--test-threads=1")
+    for line in sorted(unused):
+        record(Result(0, "FAILED", patterns.name, f"no test matches {line}"))
+
+
+def step_times() -> list[tuple[float, str]]:
+    rows = (line.split("\t") for line in STEPS.read_text().splitlines())
+    return [(float(start), name) for start, name in rows]
+
+
+def begin_step(name: str) -> None:
+    with STEPS.open("a") as file:
+        file.write(f"{time.time()}\t{name}\n")
+    steps = step_times()
+    print(f"\n== {name} (after {steps[-1][0] - steps[0][0]:.0f} s)")
+
+
+def print_steps() -> None:
+    steps = step_times()
+    for index, (start, name) in enumerate(steps[:-1]):
+        print(f"{(steps[index + 1][0] - start) / 60:6.1f} min  {name}")
 
 
 def summarize() -> int:
-    latest: dict[tuple[str, str], Result] = {}
-    for result in recorded():
-        key = (result.executable, result.test)
-        # A later round must not hide a failure.
-        if key not in latest or latest[key].outcome != "FAILED":
-            latest[key] = result
+    # The README's command ignores tests that run elsewhere, and a later round must not hide a failure.
+    def rank(result: Result) -> int:
+        return {"ignored": 0, "ok": 2, "FAILED": 3}.get(result.outcome, 1)
+
+    latest = {(each.executable, each.test): each for each in sorted(recorded(), key=rank)}
+    print_steps()
     results = sorted(latest.values(), reverse=True)
     print(f"slowest tests; {RECORD} has all:")
     for result in results[:10]:
@@ -205,20 +247,38 @@ def main() -> int:
     steps.add_parser("begin", help="forget earlier results")
     cargo = steps.add_parser("run", help="record the tests of a Cargo command")
     cargo.add_argument("command", nargs=argparse.REMAINDER)
-    rest = steps.add_parser("rest", help="run the tests that have no result yet")
-    rest.add_argument("messages", type=Path, help="the JSON messages of Cargo's build")
-    rest.add_argument("--without", action="append", default=[], metavar="TAG[+TAG]")
-    rest.add_argument("--rounds", type=int, default=1, help="of the faults on RabbitMQ 4.3")
+    steps.add_parser("step", help="record the beginning of a step").add_argument("name")
+    steps.add_parser("steps", help="print the duration of each step")
+    tests = steps.add_parser("tests", help="run the tests of a tier")
+    alone = steps.add_parser("alone", help="run some of them, one at a time")
+    for each in (tests, alone):
+        each.add_argument("messages", type=Path, help="the JSON messages of Cargo's build")
+        each.add_argument("--without", action="append", default=[], metavar="TAG[+TAG]")
+        each.add_argument("--part", action="append", required=True)
+        each.add_argument("--turn", type=int, help="gives tests one of their transports")
+    tests.add_argument("--plain", type=Path, help="those of the build for the README's command")
+    tests.add_argument("--rounds", type=int, default=1, help="of the faults on RabbitMQ 4.3")
+    alone.add_argument("patterns", type=Path, help="a regular expression for names on each line")
     steps.add_parser("summary", help="print the totals, and fail if a test has failed")
     arguments = parser.parse_args()
     if arguments.step == "begin":
         RECORD.parent.mkdir(parents=True, exist_ok=True)
-        RECORD.write_text("")
-        DETAILS.write_text("")
+        for file in (RECORD, DETAILS, STEPS):
+            file.write_text("")
+    elif arguments.step == "step":
+        begin_step(arguments.name)
+    elif arguments.step == "steps":
+        print_steps()
     elif arguments.step == "run":
         run_cargo(arguments.command)
-    elif arguments.step == "rest":
-        run_rest(arguments.messages, arguments.without, arguments.rounds)
+    elif arguments.step in ("tests", "alone"):
+        built = executables(arguments.messages)
+        choice = Choice(arguments.without, arguments.part, arguments.turn)
+        if arguments.step == "alone":
+            run_alone(built, arguments.patterns, choice)
+        else:
+            plain = executables(arguments.plain) if arguments.plain else []
+            run_tests(built, plain, choice, arguments.rounds)
     else:
         return summarize()
     return 0

@@ -40,9 +40,10 @@ def summary(report, code=0, without=(), rounds=1, old="old"):
         built = {"executable": str(path), "manifest_path": str(path), "profile": {"test": True}}
         messages = Path(folder, "built")
         messages.write_text(json.dumps(built))
-        rest = ["rest", messages, f"--rounds={rounds}", *(f"--without={rule}" for rule in without)]
+        rest = ["tests", messages, f"--rounds={rounds}", "--part=suites", "--part=faults"]
+        rest += [f"--without={rule}" for rule in without]
         for step in (["begin"], rest, ["summary"]):
-            command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, SUITE, *step]
+            command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, "-B", SUITE, *step]
             process = subprocess.run(command, capture_output=True, text=True, check=False)
         return process
 
@@ -70,6 +71,12 @@ class Summary(unittest.TestCase):
     def test_fails_for_a_test_without_a_result(self):
         report = f"[[ $test == old ]] || {PASSES}"
         self.assertEqual(run(report), (1, "2 passed, 1 failed, 0 skipped"))
+
+    @mock.patch.dict(os.environ, POSTRIDER_TEST_TIMEOUT="3")
+    def test_kills_a_test_that_hangs_and_names_it(self):
+        printed = summary(f"{{ [[ $test != old ]] || sleep 600; {PASSES}; }}").stdout
+        self.assertIn("killed, because no test ended for 3 s", printed)
+        self.assertIn("old has no result", printed)
 
     def test_repeats_only_the_faults(self):
         report = f"[[ $test == *faults* && $POSTRIDER_REPEAT != 10 ]] || {PASSES}"

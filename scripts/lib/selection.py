@@ -1,0 +1,100 @@
+"""Decides which tests a run includes, and which of them run side by side.
+
+The tags of a test are the words in brackets before its name, its modules `tag_…`, and the
+end `_tag_…` of the name of its target.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections import defaultdict
+from typing import NamedTuple
+
+# The tags of the part `faults`. All other tests are in the part `suites`.
+FAULTS = {"disruptive", "campaign", "cluster", "foreign", "pgbouncer", "own_postgres", "browser"}
+
+# What distinguishes the names of one test on several transports or stores.
+PATTERN_SERVER = re.compile(r"^(amqp091::rabbitmq-4\.3|amqp10::rabbitmq-4\.3|postgres)::")
+PROGRAM_SERVER = re.compile(r"_(over_amqp10|on_postgres|on_sqlite|with_postgres_alone)$")
+
+# These tests start whole programs.
+PROGRAMS = {"examples/live", "campaigns/crash_campaign"}
+
+
+class Test(NamedTuple):
+    # The folder of the package and the name of the target, as in `patterns/messaging`.
+    target: str
+    name: str
+    tags: frozenset[str]
+
+    @staticmethod
+    def listed(target: str, brackets: str, name: str) -> Test:
+        words = brackets.split() + re.findall(r"\btag_(\w+)::", name)
+        words += re.findall(r"_tag_(\w+)$", target)
+        return Test(target, name, frozenset(re.sub(r"\W", "_", word) for word in words))
+
+    @property
+    def part(self) -> str:
+        return "faults" if self.tags & FAULTS else "suites"
+
+    @property
+    def disrupts_rabbitmq(self) -> bool:
+        return {"disruptive", "rabbitmq_4_3"} <= self.tags
+
+    @property
+    def lane(self) -> str:
+        """The tests of a lane run one executable after the other, beside the other lanes."""
+        # Disruptive tests have their own broker; RabbitMQ 4.0 has none. Some of them stop nodes of
+        # the cluster, so its other tests must be in the same lane.
+        if self.disrupts_rabbitmq or "cluster" in self.tags:
+            return "spare"
+        if self.target.split("/")[0].endswith("postgres") or "campaign" in self.tags:
+            return "third"
+        return "shared"
+
+    @property
+    def group(self) -> str | None:
+        """What the tests have in common that take turns with this one."""
+        if "not_applicable" in self.tags:
+            return None
+        if "pattern" in self.tags and PATTERN_SERVER.match(self.name):
+            return f"{self.target} {PATTERN_SERVER.sub('', self.name)}"
+        if self.target in PROGRAMS:
+            return f"{self.target} {PROGRAM_SERVER.sub('', self.name)}"
+        return self.name if self.disrupts_rabbitmq else None
+
+
+def out_of_turn(tests: list[Test], turn: int) -> set[Test]:
+    """Returns all tests of each group but one.
+
+    Consecutive turns go through a whole group. Within a turn, each transport has its share.
+    """
+    groups: dict[str, list[Test]] = defaultdict(list)
+    for test in sorted(tests):
+        if group := test.group:
+            groups[group].append(test)
+    for group, members in groups.items():
+        del members[(zlib.crc32(group.encode()) + turn) % len(members)]
+    return {test for members in groups.values() for test in members}
+
+
+class Choice(NamedTuple):
+    # Tags of the tests to skip. `a+b` means tests with both.
+    without: list[str]
+    parts: list[str]
+    # Without a turn, each test runs on all its transports.
+    turn: int | None
+
+    def reasons_to_skip(self, tests: list[Test]) -> dict[Test, str]:
+        reasons = {}
+        for test in tests:
+            rules = [rule for rule in self.without if set(rule.split("+")) <= test.tags]
+            if rules:
+                reasons[test] = f"tagged {rules[0]}"
+            elif test.part not in self.parts:
+                reasons[test] = f"in the part {test.part}"
+        if self.turn is not None:
+            waiting = out_of_turn([test for test in tests if test not in reasons], self.turn)
+            reasons |= dict.fromkeys(waiting, "on another transport in this turn")
+        return reasons
