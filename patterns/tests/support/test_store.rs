@@ -12,6 +12,8 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 /// A store that calls a function before and after each commit, and before each other operation.
+///
+/// As in a database, claims and renewals go on when their futures are dropped.
 pub(crate) struct TestStore<F> {
     pub(crate) inner: Arc<InMemoryStore>,
     pub(crate) hook: F,
@@ -66,13 +68,21 @@ where
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
-        (self.hook)(Point::Read).await?;
-        self.inner.claim(kind, owner, lease, max).await
+        let (hook, inner, kind) = ((self.hook)(Point::Read), self.inner.clone(), kind.to_owned());
+        let claim = async move {
+            hook.await?;
+            inner.claim(&kind, owner, lease, max).await
+        };
+        tokio::spawn(claim).await.unwrap()
     }
 
     async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        (self.hook)(Point::Read).await?;
-        self.inner.renew(kind, owner, lease).await
+        let (hook, inner, kind) = ((self.hook)(Point::Read), self.inner.clone(), kind.to_owned());
+        let renewal = async move {
+            hook.await?;
+            inner.renew(&kind, owner, lease).await
+        };
+        tokio::spawn(renewal).await.unwrap()
     }
 
     async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {

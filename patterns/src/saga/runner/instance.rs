@@ -229,9 +229,11 @@ impl Instance {
 
     /// Returns whether more sagas may be due.
     async fn claim(self: &Arc<Self>, lanes: &mut watch::Receiver<lanes::State>) -> Result<bool> {
+        // A stop must wait: a database completes a dropped claim, possibly after the sagas were handed over.
+        let _claiming = self.tasks.token();
         loop {
             let max = self.options.max_active.saturating_sub(self.slots.count()).min(MAX_CLAIMS);
-            if max == 0 {
+            if max == 0 || self.stop.is_cancelled() {
                 return Ok(true);
             }
             let (lease, lanes) =
@@ -256,8 +258,12 @@ impl Instance {
         loop {
             self.wait_for_sagas().await;
             sleep(self.options.lease / 3).await;
-            let lease = self.options.lease;
-            if let Err(error) = self.store.renew(UNFINISHED, self.owner, lease).await {
+            // As for a claim.
+            let _renewing = self.tasks.token();
+            if self.slots.count() > 0
+                && let Err(error) =
+                    self.store.renew(UNFINISHED, self.owner, self.options.lease).await
+            {
                 tracing::warn!(error = %Escaped(&error), "leases of sagas not renewed; retrying");
             }
         }

@@ -278,6 +278,38 @@ async fn a_stopped_instance_hands_over_its_sagas_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_claim_or_renewal_does_not_undo_the_handover() {
+    // The store slows down before the claim of a saga, or after it.
+    for (is_claimed, running_time) in [(false, SECOND / 2), (true, LEASE / 3)] {
+        let world = World::new().await;
+        world.services.set("create", || async {
+            sleep(DAY).await;
+            Ok("created".to_owned())
+        });
+        let is_slow = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_slow);
+        let hook = move |point| {
+            let is_slow = point == Point::Read && flag.load(Relaxed);
+            sleep(2 * SECOND * u32::from(is_slow)).map(Ok).boxed()
+        };
+        let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+        let sagas = world.sagas_with(&store).start().await.unwrap();
+        let changes = sagas.prepare_start("take_order", "7", &7_u64).await.unwrap();
+        sleep(SECOND).await;
+        is_slow.store(!is_claimed, Relaxed);
+        world.store.commit(changes).await.unwrap();
+        sleep(SECOND / 4).await;
+        is_slow.store(true, Relaxed);
+        sleep(running_time).await;
+        is_slow.store(false, Relaxed);
+        sagas.stop(LEASE).await;
+        sleep(2 * SECOND).await;
+        let item = world.store.item("saga", "7").await.unwrap().unwrap();
+        assert!(item.due.unwrap() <= world.env.timestamp(), "claimed: {is_claimed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stop_does_not_wait_for_services() {
     let world = World::new().await;
     world.services.set("create", || async {
