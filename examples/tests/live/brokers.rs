@@ -64,9 +64,15 @@ impl Shop {
         shipped.expect("the shop goes on").expect("the subscription goes on");
     }
 
-    async fn ends(self) -> Output {
-        let output =
-            timeout(TIMEOUT, self.ended).await.expect("the shop ends").expect("its output");
+    /// Waits for as long as orders are shipped, which on a busy machine exceeds the timeout.
+    async fn ends(mut self) -> Output {
+        let output = loop {
+            let shipped = *self.shipped.borrow();
+            if let Ok(output) = timeout(TIMEOUT, &mut self.ended).await {
+                break output.expect("its output");
+            }
+            assert!(*self.shipped.borrow() > shipped, "the shop hangs after {shipped} orders");
+        };
         self.listening.stop(TIMEOUT).await;
         self.transport.close(TIMEOUT).await.expect("closing");
         output

@@ -26,7 +26,16 @@ async fn prints_the_same(program: &str, options: &[&str], stable: fn(&str) -> Ve
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saga() {
-    prints_the_same(env!("CARGO_BIN_EXE_saga"), &["--broker"], lines).await;
+    /// The charge can fail before the reservation is made, which then needs no release.
+    fn without_undone_reservation(output: &str) -> Vec<&str> {
+        let mut lines = lines(output);
+        let undone = ["inventory: reserve 8", "inventory: release 8"];
+        if undone.iter().all(|line| lines.contains(line)) {
+            lines.retain(|line| !undone.contains(line));
+        }
+        lines
+    }
+    prints_the_same(env!("CARGO_BIN_EXE_saga"), &["--broker"], without_undone_reservation).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
