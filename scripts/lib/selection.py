@@ -16,10 +16,12 @@ FAULTS = {"disruptive", "campaign", "cluster", "foreign", "pgbouncer", "own_post
 
 # What distinguishes the names of one test on several transports or stores.
 PATTERN_SERVER = re.compile(r"^(amqp091::rabbitmq-4\.3|amqp10::rabbitmq-4\.3|postgres)::")
-PROGRAM_SERVER = re.compile(r"_(over_amqp10|on_postgres|on_sqlite|with_postgres_alone)$")
+PROGRAM_SERVER = re.compile(r"_(over_amqp091|over_amqp10|on_postgres|on_sqlite|with_postgres_alone)$")
 
 # These tests start whole programs.
-PROGRAMS = {"examples/live", "campaigns/crash_campaign"}
+PROGRAMS = {"examples/live", "campaigns/crash_campaign", "queues/queues"}
+
+BEHAVIOURS = {"transport-amqp091/behaviour", "transport-amqp10/behaviour"}
 
 
 class Test(NamedTuple):
@@ -45,9 +47,11 @@ class Test(NamedTuple):
     @property
     def lane(self) -> str:
         """The tests of a lane run one executable after the other, beside the other lanes."""
-        # Disruptive tests have their own broker; RabbitMQ 4.0 has none. Some of them stop nodes of
-        # the cluster, so its other tests must be in the same lane.
-        if self.disrupts_rabbitmq or "cluster" in self.tags:
+        # This lane follows the others: beside them, the nodes answer too late for an instance to start.
+        if "cluster" in self.tags and not self.disrupts_rabbitmq:
+            return "last"
+        # Disruptive tests have their own broker; RabbitMQ 4.0 has none.
+        if self.disrupts_rabbitmq:
             return "spare"
         if self.target.split("/")[0].endswith("postgres") or "campaign" in self.tags:
             return "third"
@@ -62,7 +66,10 @@ class Test(NamedTuple):
             return f"{self.target} {PATTERN_SERVER.sub('', self.name)}"
         if self.target in PROGRAMS:
             return f"{self.target} {PROGRAM_SERVER.sub('', self.name)}"
-        return self.name if self.disrupts_rabbitmq else None
+        # Each protocol has its own list of exceptions.
+        if self.target in BEHAVIOURS and not self.name.endswith("matches_list_of_exceptions"):
+            return self.name
+        return None
 
 
 def out_of_turn(tests: list[Test], turn: int) -> set[Test]:

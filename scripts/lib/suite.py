@@ -154,7 +154,7 @@ def run_tests(built: list[Executable], plain: list[Executable], choice: Choice, 
     in_readme = {each: set(each.tests()) - set(each.tests("--ignored")) for each in plain}
     rest = {each: set(tests) - in_readme.get(each, set()) for each, tests in listed.items()}
     reasons = choice.reasons_to_skip(list({test for tests in rest.values() for test in tests}))
-    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "third": []}
+    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "third": [], "last": []}
     for executable, tests in sorted(rest.items()):
         selected: dict[tuple[str, int], set[str]] = {}
         for test in sorted(tests):
@@ -177,7 +177,8 @@ def run_tests(built: list[Executable], plain: list[Executable], choice: Choice, 
             job.run("" if lane == "shared" else r"POSTRIDER_\w+_40")
 
     with ThreadPoolExecutor() as threads:
-        list(threads.map(run_lane, lanes))
+        list(threads.map(run_lane, ["shared", "spare", "third"]))
+    run_lane("last")
 
 
 def run_alone(built: list[Executable], patterns: Path, choice: Choice) -> None:

@@ -41,6 +41,11 @@ class Selection(unittest.TestCase):
         for turn in range(3):
             self.assertIn(tests[0], chosen(tests, turn, without=["slow"]))
 
+    def test_the_cluster_campaign_has_the_machine_for_itself(self):
+        campaign = Test.listed("campaigns/cluster", "", "tag_cluster::a")
+        self.assertEqual(campaign.lane, "last")
+        self.assertNotIn("last", {test.lane for test in PATTERNS + OUTAGES})
+
     def test_the_parts_divide_a_turn(self):
         tests = PATTERNS + OUTAGES
         suites, faults = (chosen(tests, 5, [part]) for part in BOTH)
