@@ -205,10 +205,17 @@ fn unknown(id: &str) -> String {
 }
 
 async fn resolve(sagas: &SagaClient, prefix: &str) -> Result<String> {
-    sagas.resolve(prefix).await.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => unknown(prefix).into(),
-        _ => error.into(),
-    })
+    let error = match sagas.resolve(prefix).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => unknown(prefix),
+        resolved => return Ok(resolved?),
+    };
+    // The prefix may end within a number.
+    let found = sagas.page(&SagaQuery::new(SagaFilter::All, 1).with_prefix(prefix)).await?.sagas;
+    Err(match found.first().filter(|_| !prefix.is_empty()) {
+        Some(SagaInfo { id, .. }) => format!("there is no saga '{prefix}'. Did you mean '{id}'?"),
+        None => error,
+    }
+    .into())
 }
 
 async fn find(sagas: &SagaClient, prefix: &str) -> Result<SagaDetails> {

@@ -184,6 +184,9 @@ async fn changes_no_saga_by_the_beginning_of_its_id() {
         assert!(error.ends_with("Did you mean 'signup-anna'?\n"), "{error}");
     }
     assert!(world.run(&["show", "signup-ann"]).contains("signup-anna"));
+    world.sagas.start_saga("approve", "order-12", &7).await.unwrap();
+    let error = fail(1, &["sagas", "--store", &world.store, "show", "order-1"]);
+    assert!(error.ends_with("Did you mean 'order-12'?\n"), "{error}");
     world.run(&["signal", "signup-anna", "decision", "\"yes\""]);
     let saga = world.wait_for("signup-anna", SagaStatus::Completed).await;
     assert_eq!(saga.result, Some(Ok("yes".into())));
