@@ -12,6 +12,7 @@ pub use self::traces::Traces;
 
 /// The option `--broker`.
 #[derive(Debug, Clone, clap::Args)]
+#[command(about = None, long_about = None)]
 pub struct BrokerArgs {
     /// URL of the broker: amqp://… or postgres://…; memory:// runs one inside this process
     #[arg(long = "broker", value_name = "URL", default_value = "memory://", global = true)]
