@@ -1,7 +1,7 @@
 //! Messaging patterns for microservices, over RabbitMQ, over PostgreSQL or in memory.
 //!
 //! Postrider has remote calls, events, work queues, large payloads, routing, sagas, event sourcing and a transactional
-//! outbox. [`connect`] chooses the broker by its URL. All patterns run on RabbitMQ 4, on PostgreSQL and in memory. Other
+//! outbox. [`connect()`] chooses the broker by its URL. All patterns run on RabbitMQ 4, on PostgreSQL and in memory. Other
 //! AMQP 1.0 brokers support no replies, and patterns that need to manage queues do not start there.
 //!
 //! The types that most programs need are at the root of this crate, the others in their modules, for example

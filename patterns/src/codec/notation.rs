@@ -45,7 +45,7 @@ fn is_object(entries: &[(Value, Value)]) -> bool {
     }
 }
 
-/// Reverses [`write`]. The caller limits the depth of `raw`.
+/// Reverses [`write()`]. The caller limits the depth of `raw`.
 pub(super) fn read(raw: &RawValue) -> Result<Value, String> {
     let text = raw.get();
     match text.bytes().next() {

@@ -40,7 +40,7 @@ struct Inner {
     reply_format: Option<Format>,
     key_source: OnceLock<KeySource>,
     task_result: Option<TaskResult>,
-    /// Whether this run of the handler has a [`Completion`](crate::Completion).
+    /// Whether this run of the handler has a [`Completion`](crate::rpc::Completion).
     is_committing: AtomicBool,
     /// Whether the reply to a query comes from a cache.
     is_cached: AtomicBool,

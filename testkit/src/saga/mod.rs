@@ -4,7 +4,7 @@
 //! timeouts, crashes, cancellations, and steps that finish in another order. After each run, the services must be
 //! consistent: every completed step was done exactly once, and everything else was undone.
 //!
-//! [`replay`] runs a saga with the results that it received in production.
+//! [`replay()`] runs a saga with the results that it received in production.
 //!
 //! # Example
 //!
