@@ -22,7 +22,7 @@ node_source() { echo "127.86.94.$1"; }
 node_erlang_arguments() {
     local source
     source=$(node_source "$1")
-    echo "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=$distribution_on_loopback" \
+    echo "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=$distribution_on_loopback $schedulers" \
         "-kernel inet_dist_connect_options [{ip,{${source//./,}}}]"
 }
 

@@ -42,6 +42,7 @@ packages_check_release() {
 # --- Running
 
 distribution_on_loopback='-kernel inet_dist_use_interface {127,0,0,1}'
+schedulers=${POSTRIDER_BROKER_THREADS:++S $POSTRIDER_BROKER_THREADS +SDcpu $POSTRIDER_BROKER_THREADS}
 
 # Replaces this shell by a command in the chroot, as user rabbitmq.
 enter_chroot() {
@@ -60,8 +61,8 @@ enter_chroot() {
         RABBITMQ_NODENAME="pr${version/./}@localhost" \
         RABBITMQ_NODE_PORT="$amqp_port" \
         RABBITMQ_DIST_PORT="$distribution_port" \
-        RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="$distribution_on_loopback" \
-        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback" \
+        RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="$distribution_on_loopback $schedulers" \
+        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback $schedulers" \
         ERL_CRASH_DUMP_SECONDS=0 \
         ERL_EPMD_PORT="$epmd_port" \
         ERL_EPMD_ADDRESS=127.0.0.1 \

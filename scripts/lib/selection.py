@@ -16,12 +16,21 @@ FAULTS = {"disruptive", "campaign", "cluster", "foreign", "pgbouncer", "own_post
 
 # What distinguishes the names of one test on several transports or stores.
 PATTERN_SERVER = re.compile(r"^(amqp091::rabbitmq-4\.3|amqp10::rabbitmq-4\.3|postgres)::")
+BEHAVIOUR_SERVER = re.compile(r"^(rabbitmq-4\.3|postgres)::")
 PROGRAM_SERVER = re.compile(r"_(over_amqp091|over_amqp10|on_postgres|on_sqlite|with_postgres_alone)$")
 
 # These tests start whole programs.
 PROGRAMS = {"examples/live", "campaigns/crash_campaign", "queues/queues"}
 
-BEHAVIOURS = {"transport-amqp091/behaviour", "transport-amqp10/behaviour"}
+BEHAVIOURS = {
+    "transport-amqp091/behaviour",
+    "transport-amqp10/behaviour",
+    "transport-postgres/postgres_behaviour",
+}
+
+# These tests, and those of the part `faults`, run only in one of so many turns.
+LONG = {"examples/live", "cli/drills"}
+PERIOD_OF_LONG_TESTS = 3
 
 
 class Test(NamedTuple):
@@ -47,8 +56,10 @@ class Test(NamedTuple):
     @property
     def lane(self) -> str:
         """The tests of a lane run one executable after the other, beside the other lanes."""
-        # This lane follows the others: beside them, the nodes answer too late for an instance to start.
-        if "cluster" in self.tags and not self.disrupts_rabbitmq:
+        # This lane follows the others. Beside them, the nodes of the cluster answer too late for an
+        # instance to start. The crash test kills the PostgreSQL that they use.
+        is_campaign = "cluster" in self.tags and not self.disrupts_rabbitmq
+        if is_campaign or self.target == "store-postgres/crash":
             return "last"
         # Disruptive tests have their own broker; RabbitMQ 4.0 has none.
         if self.disrupts_rabbitmq:
@@ -66,23 +77,29 @@ class Test(NamedTuple):
             return f"{self.target} {PATTERN_SERVER.sub('', self.name)}"
         if self.target in PROGRAMS:
             return f"{self.target} {PROGRAM_SERVER.sub('', self.name)}"
-        # Each protocol has its own list of exceptions.
+        # Each transport has its own list of exceptions.
         if self.target in BEHAVIOURS and not self.name.endswith("matches_list_of_exceptions"):
-            return self.name
+            return f"{self.part} {BEHAVIOUR_SERVER.sub('', self.name)}"
         return None
+
+    @property
+    def period(self) -> int:
+        """The test, or one of its group, runs in one of so many consecutive turns."""
+        return PERIOD_OF_LONG_TESTS if self.part == "faults" or self.target in LONG else 1
 
 
 def out_of_turn(tests: list[Test], turn: int) -> set[Test]:
-    """Returns all tests of each group but one.
+    """Returns the tests that wait for another turn. Of each group, at most one runs.
 
     Consecutive turns go through a whole group. Within a turn, each transport has its share.
     """
-    groups: dict[str, list[Test]] = defaultdict(list)
+    groups: dict[tuple[str, int], list[Test]] = defaultdict(list)
     for test in sorted(tests):
-        if group := test.group:
-            groups[group].append(test)
-    for group, members in groups.items():
-        del members[(zlib.crc32(group.encode()) + turn) % len(members)]
+        groups[test.group or f"{test.target} alone {test.name}", test.period].append(test)
+    for (group, period), members in groups.items():
+        cycle, place = divmod(zlib.crc32(group.encode()) + turn, period)
+        if place == 0:
+            del members[cycle % len(members)]
     return {test for members in groups.values() for test in members}
 
 
@@ -103,5 +120,5 @@ class Choice(NamedTuple):
                 reasons[test] = f"in the part {test.part}"
         if self.turn is not None:
             waiting = out_of_turn([test for test in tests if test not in reasons], self.turn)
-            reasons |= dict.fromkeys(waiting, "on another transport in this turn")
+            reasons |= dict.fromkeys(waiting, "in another turn")
         return reasons

@@ -28,9 +28,26 @@ class Selection(unittest.TestCase):
             self.assertEqual((len(names), len({name for _, name in names})), (30, 30))
             self.assertEqual({server for server, _ in names}, set(SERVERS))
 
-    def test_three_turns_run_everything(self):
-        tests = PATTERNS + OUTAGES
-        self.assertEqual(set().union(*(chosen(tests, turn) for turn in (7, 8, 9))), set(tests))
+    def test_three_turns_run_all_pattern_tests(self):
+        self.assertEqual(set().union(*(chosen(PATTERNS, turn) for turn in (7, 8, 9))), set(PATTERNS))
+
+    def test_any_nine_turns_run_everything(self):
+        shops = [
+            Test.listed("examples/live", "", f"shop{end}")
+            for end in ("", "_over_amqp10", "_on_postgres")
+        ]
+        tests = PATTERNS + OUTAGES + shops + [Test.listed("cli/drills", "", "tag_browser::a")]
+        for first in range(9):
+            turns = range(first, first + 9)
+            self.assertEqual(set().union(*(chosen(tests, turn) for turn in turns)), set(tests))
+
+    def test_an_outage_runs_in_one_of_three_turns(self):
+        self.assertEqual(sorted(len(chosen(OUTAGES, turn)) for turn in range(3)), [0, 0, 1])
+
+    def test_a_short_test_of_one_transport_always_runs(self):
+        tests = [Test.listed("store-postgres/server", "", "a")]
+        for turn in range(3):
+            self.assertEqual(chosen(tests, turn), set(tests))
 
     def test_no_turn_goes_to_a_test_that_would_not_run(self):
         tags = ["", "slow", "not_applicable"]
@@ -41,13 +58,13 @@ class Selection(unittest.TestCase):
         for turn in range(3):
             self.assertIn(tests[0], chosen(tests, turn, without=["slow"]))
 
-    def test_the_cluster_campaign_has_the_machine_for_itself(self):
-        campaign = Test.listed("campaigns/cluster", "", "tag_cluster::a")
-        self.assertEqual(campaign.lane, "last")
+    def test_what_disturbs_other_lanes_runs_after_them(self):
+        self.assertEqual(Test.listed("campaigns/cluster", "", "tag_cluster::a").lane, "last")
+        self.assertEqual(Test.listed("store-postgres/crash", "", "a").lane, "last")
         self.assertNotIn("last", {test.lane for test in PATTERNS + OUTAGES})
 
     def test_the_parts_divide_a_turn(self):
         tests = PATTERNS + OUTAGES
-        suites, faults = (chosen(tests, 5, [part]) for part in BOTH)
-        self.assertEqual((suites | faults, suites & faults), (chosen(tests, 5), set()))
-        self.assertEqual(len(faults), 1)
+        for turn in range(3):
+            suites, faults = (chosen(tests, turn, [part]) for part in BOTH)
+            self.assertEqual((suites | faults, suites & faults), (chosen(tests, turn), set()))
