@@ -20,7 +20,10 @@ use futures_util::{
 };
 use postrider_amqp::OutgoingBytes;
 use tokio_util::sync::CancellationToken;
-use tracing::dispatcher::{DefaultGuard, Dispatch, set_default};
+use tracing::{
+    dispatcher::{DefaultGuard, Dispatch, set_default},
+    instrument::WithSubscriber,
+};
 
 use crate::codec::FrameHeader;
 
@@ -197,7 +200,8 @@ impl Executor for LapinRuntime {
         &self,
         future: F,
     ) -> Task<Self::Task<T>> {
-        self.0.spawn(future)
+        // As on its thread. It would log an error if a channel opens while the connection closes.
+        self.0.spawn(future.with_subscriber(Dispatch::none()))
     }
 
     fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(

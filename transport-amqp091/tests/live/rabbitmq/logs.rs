@@ -70,6 +70,27 @@ async fn healthy_start_logs_no_warnings() {
 }
 
 #[tokio::test]
+async fn closing_while_a_channel_opens_logs_no_error() {
+    if env::var_os(IS_CHILD).is_none() {
+        return run_alone("rabbitmq::logs::closing_while_a_channel_opens_logs_no_error");
+    }
+    set_global_default(WarningRecorder).unwrap();
+    // The broker's answer must arrive after the close has begun.
+    for yields in 0..20 {
+        let transport = Amqp091::connect(&url_with("guest:guest", "")).await.unwrap();
+        let close = async {
+            for _ in 0..yields {
+                tokio::task::yield_now().await;
+            }
+            transport.close(TIMEOUT).await.unwrap();
+        };
+        let (_any_result, ()) = tokio::join!(transport.queue_info("missing"), close);
+    }
+    let warnings = WARNINGS.lock().unwrap_or_else(PoisonError::into_inner);
+    assert!(warnings.is_empty(), "{warnings:#?}");
+}
+
+#[tokio::test]
 async fn blocked_runtime_is_reported_with_the_remedy() {
     if env::var_os(IS_CHILD).is_none() {
         return run_alone("rabbitmq::logs::blocked_runtime_is_reported_with_the_remedy");
