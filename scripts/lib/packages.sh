@@ -62,7 +62,7 @@ enter_chroot() {
         RABBITMQ_NODE_PORT="$amqp_port" \
         RABBITMQ_DIST_PORT="$distribution_port" \
         RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="$distribution_on_loopback $schedulers" \
-        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback $schedulers" \
+        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback" \
         ERL_CRASH_DUMP_SECONDS=0 \
         ERL_EPMD_PORT="$epmd_port" \
         ERL_EPMD_ADDRESS=127.0.0.1 \

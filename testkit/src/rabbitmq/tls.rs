@@ -17,6 +17,7 @@ use rustls::{
 use tokio::time::timeout;
 
 use super::Management;
+use crate::wait::eventually_async;
 
 /// Errors other than timeouts must occur sooner.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -313,6 +314,9 @@ impl TlsClient {
             let url = broker.url(&format!("{user}:{user}"));
             let transport = broker.connect(url, broker.tls()).await;
             let mut events = transport.events();
+            // RabbitMQ closes only the connections that it has registered, which happens after their handshake.
+            let listed = async || management.connections(&user).await.unwrap();
+            eventually_async(listed, |connections| !connections.is_empty()).await;
             management.close_all(&user).await.unwrap();
             let restored = async {
                 while !matches!(events.next().await.unwrap(), TransportEvent::Restored { .. }) {}

@@ -45,7 +45,9 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
 /// Publishes in the background, since brokers only then report the alarm.
 async fn blocked_publish(ctx: &TestContext, envelope: Envelope) -> JoinHandle<Verdict> {
     let mut events = ctx.transport().events();
-    let publisher = ctx.publisher_with(PublisherOptions::default()).await;
+    // The send must outlast the alarm. On a busy machine, `rabbitmqctl` can take longer to end it than the default timeout.
+    let options = PublisherOptions::default().with_timeout(Duration::from_secs(300));
+    let publisher = ctx.publisher_with(options).await;
     ctx.begin(Fault::Alarm).await;
     let publishing =
         tokio::spawn(async move { publisher.send(envelope).await.expect("sent").await });
