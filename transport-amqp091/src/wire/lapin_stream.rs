@@ -200,7 +200,7 @@ impl Executor for LapinRuntime {
         &self,
         future: F,
     ) -> Task<Self::Task<T>> {
-        // As on its thread. It would log an error if a channel opens while the connection closes.
+        // `disable_logs` does not cover lapin's tasks, which log an error if a channel opens while the connection closes.
         self.0.spawn(future.with_subscriber(Dispatch::none()))
     }
 

@@ -229,7 +229,7 @@ impl Instance {
 
     /// Returns whether more sagas may be due.
     async fn claim(self: &Arc<Self>, lanes: &mut watch::Receiver<lanes::State>) -> Result<bool> {
-        // A stop must wait: a database completes a dropped claim, possibly after the sagas were handed over.
+        // A stop waits for this token. If it dropped the future, the database could still complete the claim after the handover.
         let _claiming = self.tasks.token();
         loop {
             let max = self.options.max_active.saturating_sub(self.slots.count()).min(MAX_CLAIMS);
@@ -258,7 +258,7 @@ impl Instance {
         loop {
             self.wait_for_sagas().await;
             sleep(self.options.lease / 3).await;
-            // As for a claim.
+            // A stop waits for this token, because a late renewal would undo the handover.
             let _renewing = self.tasks.token();
             if self.slots.count() > 0
                 && let Err(error) =
