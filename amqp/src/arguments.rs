@@ -62,7 +62,10 @@ pub fn queue_arguments(queue: &Queue, version: Version) -> Vec<(&'static str, Ar
     if let Some(bytes) = queue.max_length_bytes {
         arguments.push(("x-max-length-bytes", number(bytes)));
     }
-    if queue.overflow != Overflow::default() {
+    // A policy replaces the default, but not the argument of a classic queue. Only an exclusive queue can state it:
+    // RabbitMQ would refuse other programs that declare the same queue without it.
+    let is_limited = queue.max_length.is_some() || queue.max_length_bytes.is_some();
+    if queue.overflow != Overflow::default() || (is_limited && queue.exclusive) {
         arguments.push(("x-overflow", text(queue.overflow.to_string())));
     }
     if let Some(dead_letter) = &queue.dead_letter {

@@ -1,7 +1,6 @@
-//! Warns if the runtime runs no tasks for so long that heartbeats are missed.
+//! Warns if the runtime runs no tasks for a long time. A timer that fires late shows this, at no cost for messages.
 //!
-//! A timer that fires late shows this, at no cost for messages. Sockets on a thread of their own would keep the
-//! connection, but each message would then pass between two threads.
+//! The connection stays open meanwhile, but no message is received, published or settled, and no lease is renewed.
 
 use std::{future::pending, time::Duration};
 
@@ -25,8 +24,8 @@ pub(crate) async fn warn_if_blocked(
             url,
             ?blocked_for,
             ?heartbeat,
-            "the tokio runtime was blocked, or the process was paused; without heartbeats, the broker \
-             closes the connection and redelivers its messages. Move blocking calls and long \
+            "the tokio runtime was blocked, or the process was paused; no messages were received or \
+             settled, and no leases renewed. Move blocking calls and long \
              computations to `tokio::task::spawn_blocking`"
         );
         start = env.now();

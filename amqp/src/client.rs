@@ -122,6 +122,7 @@ impl Client {
     ) -> Arc<Self> {
         let mut capabilities = connection.capabilities();
         capabilities.provisioned = options.provisioned && capabilities.topology;
+        capabilities.max_message_size = options.max_message_size.or(capabilities.max_message_size);
         let history = Mutex::new(ConnectHistory::new(connection.status().node()));
         let state = State { phase: Phase::Connected(connection), blocked: None };
         Arc::new(Self {
@@ -449,7 +450,9 @@ impl Client {
             resource.is_replaceable = self.is_replaceable(&resource.entity);
             resource
         });
-        Health::new(connection, consumers).with_missing(missing.collect())
+        let mut health = Health::new(connection, consumers).with_missing(missing.collect());
+        health.vanished = self.delay_queues.vanished(self.env().now());
+        health
     }
 
     /// Whether a missing resource is a replaceable queue, the lease of such queues, or a consumer of either.

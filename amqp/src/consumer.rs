@@ -21,6 +21,7 @@ struct Unread {
     subscription: Arc<Subscription>,
     tag: u64,
     delivered: Delivered,
+    arrival: Instant,
 }
 
 #[derive(Debug)]
@@ -200,12 +201,14 @@ impl ConsumerState {
         deliveries: &mut Vec<(u64, Delivered)>,
     ) {
         subscription.add(deliveries);
+        let arrival = subscription.client().env().now();
         let mut inner = self.inner();
         if matches!(&inner.phase, Phase::Attached(own) if Arc::ptr_eq(own, subscription)) {
             inner.buffer.extend(deliveries.drain(..).map(|(tag, delivered)| Unread {
                 subscription: subscription.clone(),
                 tag,
                 delivered,
+                arrival,
             }));
             wake(inner);
         } else {
@@ -407,8 +410,9 @@ impl Stream for Deliveries {
         budget.made_progress();
         self.has_ended = !matches!(unread, Some(Ok(_)));
         Poll::Ready(unread.map(|unread| {
-            unread.map(|Unread { subscription, tag, delivered }| {
+            unread.map(|Unread { subscription, tag, delivered, arrival }| {
                 Delivery::new(delivered.envelope, delivered.info, tag, subscription)
+                    .with_arrival(Some(arrival))
             })
         }))
     }

@@ -130,6 +130,12 @@ impl Endpoint {
         })
     }
 
+    /// Returns [`Options::max_message_size`].
+    #[must_use]
+    pub const fn max_message_size(&self) -> Option<u64> {
+        self.options.max_message_size
+    }
+
     /// Opens a socket to the first node that accepts one, encrypted if the URL selects TLS.
     ///
     /// # Errors

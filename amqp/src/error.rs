@@ -37,6 +37,20 @@ pub fn is_about_unavailable_queue(text: &str) -> bool {
         || (text.starts_with("queue '") && ENDS.iter().any(|end| text.ends_with(end)))
 }
 
+/// Whether an error text of RabbitMQ reports a limit of a user, a virtual host, a node or the cluster. The request can
+/// succeed after others have freed their resources, or the operator has raised the limit.
+#[must_use]
+pub fn is_about_limit(text: &str) -> bool {
+    let text =
+        text.split_once(" - ").filter(|(code, _)| !code.contains(' ')).map_or(text, |it| it.1);
+    // AMQP 0.9.1 replaces the end of a long text by three dots.
+    let is_declaration = text.starts_with("cannot declare ") && text.ends_with("...");
+    is_declaration
+        || (text.contains(" limit ") && text.ends_with(" is reached"))
+        || text.starts_with("number of channels opened ")
+        || text.starts_with("reached maximum (")
+}
+
 /// Returns the exchange that an error text of RabbitMQ names. The name of the default exchange is
 /// empty.
 #[must_use]
@@ -72,6 +86,22 @@ mod tests {
         ] {
             assert!(!is_about_unavailable_queue(text), "{text}");
         }
+    }
+
+    #[test]
+    fn recognises_limits() {
+        for text in [
+            "PRECONDITION_FAILED - cannot declare queue 'q': queue limit in vhost '/' (9) is reached",
+            "cannot declare queue 'a - b': queue limit in cluster (9) is reached",
+            "PRECONDITION_FAILED - cannot declare queue 'a long na...",
+            "cannot declare exchange 'x' in vhost '/': exchange limit of 9 is reached",
+            "NOT_ALLOWED - connection refused: node connection limit (9) is reached",
+            "NOT_ALLOWED - number of channels opened for user 'u' has reached the maximum allowed user limit of (9)",
+            "NOT_ALLOWED - reached maximum (9) of consumers per channel",
+        ] {
+            assert!(is_about_limit(text), "{text}");
+        }
+        assert!(!is_about_limit("NOT_FOUND - no queue 'the limit is reached' in vhost '/'"));
     }
 
     #[test]

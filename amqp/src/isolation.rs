@@ -12,16 +12,15 @@ use tokio::time::sleep;
 
 use crate::{
     Client, Connection, ConsumerState,
+    backoff::Backoff,
     consumer::missing_consumer,
     recovery::{STABLE_AFTER, attach, missing_queue},
 };
 
-const PAUSE: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 
 /// Usually the message is dead-lettered earlier, at the default delivery limit of 20.
 const FAILURES_BEFORE_BACKOFF: u32 = 25;
-
-const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 struct CloseOnDrop(Arc<dyn Connection>);
 
@@ -60,8 +59,7 @@ pub(crate) async fn run_isolated(client: &Client, consumer: &Arc<ConsumerState>)
         failures += 1;
         let error = Error::new(ErrorKind::Unavailable, "consume", connection.status().cause());
         client.set_missing(&missing_consumer(consumer.queue()), &error);
-        let growth = 1 << failures.saturating_sub(FAILURES_BEFORE_BACKOFF).min(16);
-        sleep(PAUSE.saturating_mul(growth).min(MAX_PAUSE)).await;
+        sleep(BACKOFF.after(failures.saturating_sub(FAILURES_BEFORE_BACKOFF))).await;
     }
     Ok(())
 }

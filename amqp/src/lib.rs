@@ -18,6 +18,7 @@
 
 mod admin;
 mod arguments;
+mod backoff;
 mod blocked_runtime;
 mod client;
 mod connect_history;
@@ -63,6 +64,7 @@ mod url;
 mod version;
 mod wait;
 mod weak_list;
+mod writer;
 
 pub use arguments::{Argument, difference, exchange_arguments, queue_arguments};
 pub use client::{Client, ClientHandle};
@@ -73,8 +75,8 @@ pub use delay::retry::{queue_retry_delay, retry_later};
 pub use encryption::Encryption;
 pub use endpoint::{Endpoint, Node};
 pub use error::{
-    closed, connection_lost, exchange_in_error, is_about_unavailable_queue, no_answer,
-    undeletable_queue,
+    closed, connection_lost, exchange_in_error, is_about_limit, is_about_unavailable_queue,
+    no_answer, undeletable_queue,
 };
 pub use lock::lock;
 pub use options::Options;

@@ -40,6 +40,9 @@ pub struct Options {
     /// See [`Capabilities::provisioned`](postrider_core::Capabilities::provisioned). Default: false. In the URL:
     /// `topology=provisioned`.
     pub provisioned: bool,
+    /// The broker's setting `max_message_size`, in bytes. Clients cannot read it. A larger message is refused without
+    /// being sent. Default: RabbitMQ's default of 16 MiB. In the URL: `max_message_size`.
+    pub max_message_size: Option<u64>,
     pub(crate) profile: Option<Arc<dyn AnyProfile>>,
 }
 
@@ -58,6 +61,7 @@ impl Default for Options {
             operation_timeout: Duration::from_secs(30),
             max_reconnect_pause: Duration::from_secs(5),
             provisioned: false,
+            max_message_size: None,
             profile: None,
         }
     }
@@ -167,6 +171,13 @@ impl Options {
     #[must_use]
     pub const fn with_provisioned_topology(mut self) -> Self {
         self.provisioned = true;
+        self
+    }
+
+    /// Sets [`max_message_size`](Self::max_message_size).
+    #[must_use]
+    pub const fn with_max_message_size(mut self, bytes: u64) -> Self {
+        self.max_message_size = Some(bytes);
         self
     }
 

@@ -1,6 +1,7 @@
 use std::{
+    future::poll_fn,
     io,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -8,13 +9,16 @@ use std::{
 use bytes::BytesMut;
 use postrider_core::Env;
 use tokio::{
-    io::{AsyncWriteExt, WriteHalf},
+    io::WriteHalf,
     sync::Notify,
     task::yield_now,
     time::{sleep, timeout},
 };
 
-use crate::{Stream, lock};
+use crate::{
+    Stream, lock,
+    writer::{Writer, send_heartbeats},
+};
 
 /// The buffer size in bytes above which writers should wait.
 const MAX_WAITING: usize = 512 * 1024;
@@ -31,6 +35,8 @@ pub struct OutgoingBytes {
     state: Mutex<State>,
     changed: Notify,
     closed: Notify,
+    /// The socket ends with the task that writes to it.
+    writer: Weak<Mutex<Writer>>,
 }
 
 #[derive(Debug, Default)]
@@ -48,9 +54,32 @@ impl OutgoingBytes {
     /// Starts the task that writes to `socket`.
     #[must_use]
     pub fn start(socket: WriteHalf<Box<dyn Stream>>) -> Arc<Self> {
-        let outgoing = Arc::new(Self::default());
-        tokio::spawn(write(socket, outgoing.clone()));
+        let writer = Writer::new(socket);
+        let outgoing = Arc::new(Self { writer: Arc::downgrade(&writer), ..Self::default() });
+        tokio::spawn(write(writer, outgoing.clone()));
         outgoing
+    }
+
+    /// Starts a thread that writes `frame` after each `interval` until the buffer is closed, even while the runtime is
+    /// blocked. It calls `on_beat` each time.
+    ///
+    /// # Errors
+    ///
+    /// If the thread cannot be started.
+    pub fn send_heartbeats(
+        self: &Arc<Self>,
+        frame: &'static [u8],
+        interval: Duration,
+        on_beat: impl Fn() + Send + 'static,
+    ) -> io::Result<()> {
+        let Some(writer) = self.writer.upgrade().filter(|_| !interval.is_zero()) else {
+            return Ok(());
+        };
+        let outgoing = Arc::clone(self);
+        send_heartbeats(&writer, frame, interval, move || {
+            on_beat();
+            !outgoing.state().is_closed
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -136,29 +165,23 @@ impl OutgoingBytes {
     }
 }
 
-async fn write(mut socket: WriteHalf<Box<dyn Stream>>, outgoing: Arc<OutgoingBytes>) {
-    let result = write_until_closed(&mut socket, &outgoing).await;
+async fn write(writer: Arc<Mutex<Writer>>, outgoing: Arc<OutgoingBytes>) {
+    let result = write_until_closed(&writer, &outgoing).await;
     let is_ok = result.is_ok();
     outgoing.end(result);
     if is_ok {
-        let _closed = timeout(CLOSE_TIMEOUT, socket.shutdown()).await;
+        let _closed = timeout(CLOSE_TIMEOUT, poll_fn(|cx| lock(&writer).poll_shutdown(cx))).await;
     }
 }
 
-async fn write_until_closed(
-    socket: &mut WriteHalf<Box<dyn Stream>>,
-    outgoing: &OutgoingBytes,
-) -> io::Result<()> {
+async fn write_until_closed(writer: &Mutex<Writer>, outgoing: &OutgoingBytes) -> io::Result<()> {
     let mut deadline = Box::pin(async {
         outgoing.closed.notified().await;
         sleep(CLOSE_TIMEOUT).await;
     });
     while let Some(bytes) = outgoing.take().await {
-        let writing = async {
-            socket.write_all(&bytes).await?;
-            // Encrypted streams buffer data.
-            socket.flush().await
-        };
+        lock(writer).push(bytes);
+        let writing = poll_fn(|cx| lock(writer).poll_flush(cx));
         tokio::select! {
             biased;
             written = writing => written?,
@@ -170,8 +193,6 @@ async fn write_until_closed(
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
     use tokio::io::{AsyncReadExt, duplex, split};
 
     use super::*;
@@ -193,6 +214,29 @@ mod tests {
             other.read_to_end(&mut received).await.unwrap();
             assert_eq!(received, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn heartbeats_need_no_runtime_and_never_split_a_frame() {
+        let (socket, mut other) = duplex(4);
+        let socket: Box<dyn Stream> = Box::new(socket);
+        let outgoing = OutgoingBytes::start(split(socket).1);
+        outgoing.append(|buffer| buffer.extend_from_slice(b"abcdef"));
+        yield_now().await;
+        let (beat, beats) = std::sync::mpsc::channel();
+        let on_beat = move || beat.send(()).unwrap_or_default();
+        outgoing.send_heartbeats(b"-", Duration::from_millis(1), on_beat).unwrap();
+        // This blocks the only thread of the runtime.
+        let mut received = Vec::new();
+        for () in beats {
+            let _is_read = futures_util::FutureExt::now_or_never(tokio::task::unconstrained(
+                other.read_buf(&mut received),
+            ));
+            if received.len() >= 8 {
+                break;
+            }
+        }
+        assert_eq!(received[..8], *b"abcdef--");
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,13 +10,14 @@ use futures_util::{
     future::{BoxFuture, join, join_all},
 };
 use postrider_core::{
-    Binding, Env, Error, ErrorKind, Escaped, Exchange, Queue, ReplyMode, Result, Target,
+    Binding, Error, ErrorKind, Escaped, Exchange, Queue, ReplyMode, Result, Target,
 };
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use crate::{
     Client, Connection, ConsumerState,
     admin::Admin,
+    backoff::{Backoff, jittered},
     consumer::missing_consumer,
     isolation::run_isolated,
     no_answer,
@@ -54,11 +55,6 @@ const UNBIND_TIME: Duration = Duration::from_millis(100);
 
 /// A crashed queue does not exist until it is restarted.
 const QUEUE_RESTART_TIME: Duration = Duration::from_millis(500);
-
-/// Reduces a pause by up to half, so that clients do not retry simultaneously.
-pub(crate) fn jittered(env: &Env, pause: Duration) -> Duration {
-    pause.mul_f64(0.5 + env.random_unit() / 2.0)
-}
 
 /// Drop the future when the connection is lost.
 pub(crate) async fn restore(client: &Arc<Client>, connection: &Arc<dyn Connection>) {
@@ -143,8 +139,8 @@ async fn retry<'a>(
     entity: &str,
     attempt: impl Fn() -> BoxFuture<'a, Result<()>> + Send,
 ) {
-    let mut pause = FIRST_PAUSE;
-    loop {
+    for pauses in 0..=u32::MAX {
+        let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).after(pauses);
         let (started, declared) = (client.env().now(), client.declared().notified());
         let Err(error) = attempt().await else { return };
         tracing::debug!(entity, error = %Escaped(&error), "not restored yet; retrying");
@@ -153,7 +149,6 @@ async fn retry<'a>(
         // may also have replaced the queue.
         let _paused = timeout_at(started + jittered(client.env(), pause), declared).await;
         sleep_until(started + FIRST_PAUSE / 2).await;
-        pause = (pause * 2).min(MAX_PAUSE);
     }
 }
 
@@ -406,7 +401,7 @@ async fn resubscribe(
     quick_ends: u32,
 ) {
     let queue = consumer.queue();
-    let pause = FIRST_PAUSE.saturating_mul(1 << quick_ends.min(16)).min(MAX_CONSUMER_PAUSE);
+    let pause = Backoff::new(FIRST_PAUSE, MAX_CONSUMER_PAUSE).after(quick_ends);
     // RabbitMQ 4.0 cancels the consumers of a quorum queue shortly before it deletes the queue.
     sleep(jittered(client.env(), pause)).await;
     // Attaching declares the queue of a reply consumer again.

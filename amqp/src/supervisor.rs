@@ -5,8 +5,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Client, Connection,
+    backoff::{Backoff, jittered},
     majority::leave_minority,
-    recovery::{FIRST_PAUSE, STABLE_AFTER, jittered, restore},
+    recovery::{FIRST_PAUSE, STABLE_AFTER, restore},
     replaceable::lease,
 };
 
@@ -78,13 +79,13 @@ async fn watch(client: &Arc<Client>, connection: &Arc<dyn Connection>) {
 
 /// Returns `None` if the client is closed. A running attempt is not cancelled, so that its connection can be closed.
 async fn reconnect(client: &Client, epoch: u64, unstable: u32) -> Option<Arc<dyn Connection>> {
-    let max_pause = client.options().max_reconnect_pause.max(FIRST_PAUSE);
-    let mut pause = FIRST_PAUSE;
-    if let Some(excess) = u32::checked_sub(unstable, MAX_UNSTABLE) {
-        pause = FIRST_PAUSE.saturating_mul(1 << excess.min(16)).min(max_pause);
-        wait(client, pause).await?;
+    let backoff = Backoff::new(FIRST_PAUSE, client.options().max_reconnect_pause);
+    let mut pauses = unstable.saturating_sub(MAX_UNSTABLE);
+    if unstable >= MAX_UNSTABLE {
+        wait(client, backoff.after(pauses)).await?;
     }
     loop {
+        let pause = backoff.after(pauses);
         match client.connector().connect(epoch).await {
             Ok(connection) => {
                 let changed = client.history().connected(connection.status().node());
@@ -96,7 +97,7 @@ async fn reconnect(client: &Client, epoch: u64, unstable: u32) -> Option<Arc<dyn
             Err(error) => report_failure(client, &error, pause),
         }
         wait(client, pause).await?;
-        pause = (pause * 2).min(max_pause);
+        pauses = pauses.saturating_add(1);
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     Client, ClientHandle, Connection, Connector, ConsumerState, Options,
     admin::{Admin, prune_record},
+    backoff::{Backoff, jittered},
     blocked_runtime::warn_if_blocked,
     consumer::{ChangingReplies, Deliveries},
     existing, lost_exchange,
@@ -19,7 +20,7 @@ use crate::{
     protocol::Call,
     provisioned,
     publisher::AmqpPublisher,
-    recovery::{FIRST_PAUSE, attach, jittered},
+    recovery::{FIRST_PAUSE, attach},
     rotation::may_pass,
     supervisor::supervise,
 };
@@ -43,7 +44,8 @@ async fn connect_first(
 ) -> Result<Arc<dyn Connection>> {
     let env = &options.env;
     let deadline = env.deadline(options.wait_for_broker);
-    let (mut resets, mut pause) = (0, FIRST_PAUSE);
+    let backoff = Backoff::new(FIRST_PAUSE, options.max_reconnect_pause);
+    let (mut resets, mut pauses) = (0, 0_u32);
     loop {
         match connector.connect(1).await {
             Err(error) if resets < MAX_RESETS && is_reset(&error) => {
@@ -51,10 +53,11 @@ async fn connect_first(
                 sleep(RESET_PAUSE.mul_f64(1.0 + env.random_unit())).await;
             }
             Err(error) if may_pass(&error) && env.now() < deadline => {
+                let pause = backoff.after(pauses);
                 tracing::warn!(error = %Escaped(&error), ?pause, url, "cannot connect; retrying");
                 sleep(jittered(env, pause).min(deadline.saturating_duration_since(env.now())))
                     .await;
-                pause = (pause * 2).min(options.max_reconnect_pause.max(FIRST_PAUSE));
+                pauses = pauses.saturating_add(1);
             }
             connection => return connection,
         }

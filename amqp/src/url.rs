@@ -102,6 +102,10 @@ pub fn set_option(
         "topology" if value == "provisioned" => options.provisioned = true,
         "topology" => return Err(invalid("topology must be provisioned or omitted".to_owned())),
         "refusal_timeout" => options.refusal_timeout = Duration::from_secs(number("seconds")?),
+        "max_message_size" => match number("bytes")? {
+            0 => return Err(invalid(format!("{name} in the URL must be a number above zero"))),
+            bytes => options.max_message_size = Some(bytes),
+        },
         "user_file" => options.user_file = Some(value.into()),
         "password_file" => options.password_file = Some(value.into()),
         "ca_certificate" | "client_certificate" | "client_key" if !url.is_encrypted => {
@@ -120,7 +124,7 @@ pub fn set_option(
             return Err(invalid(format!(
                 "the URL has the unknown option '{name}'; valid are connection_name, connection_timeout, wait_for_broker, \
                  refusal_timeout, user_file, password_file, ca_certificate, client_certificate, client_key, \
-                 topology, {others}"
+                 max_message_size, topology, {others}"
             )));
         }
     }

@@ -1,6 +1,7 @@
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
+use tokio::time::Instant;
 
 use crate::{Address, Envelope, MAX_DELAY, Message, Revocation};
 
@@ -115,6 +116,7 @@ impl DeliveryInfo {
 pub struct Delivery {
     envelope: Arc<Envelope>,
     info: DeliveryInfo,
+    arrival: Option<Instant>,
     settle: Settle,
 }
 
@@ -145,7 +147,20 @@ impl Delivery {
         sink: Arc<dyn SettlementSink>,
     ) -> Self {
         let envelope = crate::original_address::restored(envelope);
-        Self { envelope, info, settle: Settle { tag, sink: Some(sink) } }
+        Self { envelope, info, arrival: None, settle: Settle { tag, sink: Some(sink) } }
+    }
+
+    /// Sets the [`arrival`](Self::arrival). For transports.
+    pub const fn with_arrival(mut self, time: Option<Instant>) -> Self {
+        self.arrival = time;
+        self
+    }
+
+    /// When the message left its queue for this consumer, in whose prefetch it may have waited since. A transport should
+    /// report it for each message that can expire. Default: `None`.
+    #[must_use]
+    pub const fn arrival(&self) -> Option<Instant> {
+        self.arrival
     }
 
     /// The message.
@@ -216,7 +231,7 @@ impl Delivery {
 
     /// Settles the delivery.
     pub fn settle(self, settlement: Settlement) {
-        let Self { envelope, info, settle } = self;
+        let Self { envelope, info, settle, .. } = self;
         let settlement = match settlement {
             Settlement::Retry { after } => Settlement::Retry { after: after.min(MAX_DELAY) },
             other => other,

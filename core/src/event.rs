@@ -178,6 +178,8 @@ pub struct Health {
     pub consumers: Vec<ConsumerHealth>,
     /// The resources that are not restored yet.
     pub missing: Vec<MissingResource>,
+    /// The queues of the transport that have [vanished](TransportEvent::QueueVanished) within the last hour.
+    pub vanished: Vec<String>,
 }
 
 impl Health {
@@ -191,6 +193,7 @@ impl Health {
             is_refused: false,
             consumers,
             missing: Vec::new(),
+            vanished: Vec::new(),
         }
     }
 

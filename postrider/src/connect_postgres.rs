@@ -46,6 +46,8 @@ fn unsupported(options: &Options) -> Option<(&'static str, &'static str)> {
         ("name", "set `application_name` in the URL")
     } else if options.connect_timeout != default.connect_timeout {
         ("connect_timeout", "set it in the URL, in seconds")
+    } else if options.max_message_size.is_some() {
+        ("max_message_size", "change that setting in the database")
     } else if options.refusal_timeout != default.refusal_timeout {
         ("refusal_timeout", "remove it")
     } else if options.provisioned {

@@ -21,7 +21,8 @@ use futures_util::{
 use lapin::{Channel, ConnectionProperties, tcp::AsyncTcpStream, uri::AMQPUri};
 use postrider_amqp::{
     Administration, Call, Client, Connection, ConnectionStatus, Connector, ConsumerState, Endpoint,
-    Node, PublisherLink, QueueRequest, Turns, Version, connection_lost, no_answer, wait_for_answer,
+    Node, PublisherLink, QueueRequest, Turns, Version, connect_error, connection_lost, no_answer,
+    wait_for_answer,
 };
 use postrider_core::{Capabilities, Env, Envelope, Error, ErrorKind, ReplyMode, Result};
 use tokio::{
@@ -103,6 +104,8 @@ impl Amqp091Connector {
         match opening {
             Ok(lapin) => {
                 end_after_error(&lapin, status.clone());
+                let timeout = Duration::from_secs(lapin.configuration().heartbeat().into());
+                wire.send_heartbeats(timeout).map_err(connect_error)?;
                 Ok(BrokerConnection { lapin, wire })
             }
             Err(error) => Err(handshake_error(&wire, status, translate("connect", error))),

@@ -1,5 +1,5 @@
 use lapin::ErrorKind as LapinErrorKind;
-use postrider_amqp::{ConnectionStatus, connect_error, is_about_unavailable_queue};
+use postrider_amqp::{ConnectionStatus, connect_error, is_about_limit, is_about_unavailable_queue};
 use postrider_core::{Error, ErrorKind};
 
 use crate::wire::{Greeting, Wire};
@@ -57,6 +57,7 @@ pub(crate) fn is_consumer_timeout(text: &str) -> bool {
 
 fn kind_of(code: u16, text: &str) -> ErrorKind {
     match code {
+        406 | 530 if is_about_limit(text) => ErrorKind::Unavailable,
         311 => ErrorKind::Invalid,
         403 if text.contains("exclusive use") => ErrorKind::Locked,
         403 => ErrorKind::Unauthorized,
@@ -69,6 +70,7 @@ fn kind_of(code: u16, text: &str) -> ErrorKind {
         406 => ErrorKind::Invalid,
         // Opening a virtual host.
         530 if text.contains("not found") => ErrorKind::NotFound,
+        // A long text has lost its end.
         530 if text.contains("connection limit") => ErrorKind::Unavailable,
         530 => ErrorKind::Unauthorized,
         540 => ErrorKind::Unsupported,

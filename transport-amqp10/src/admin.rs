@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use postrider_amqp::{
     Administration, Argument, Call, FoundQueue, QueueProperties, QueueRequest, Turn,
-    exchange_arguments, is_about_unavailable_queue, undeletable_queue,
+    exchange_arguments, is_about_limit, is_about_unavailable_queue, undeletable_queue,
 };
 use postrider_core::{
     Address, Binding, Error, ErrorKind, Exchange, HeaderValue, Headers, Queue, QueueInfo,
@@ -57,7 +57,7 @@ fn path(call: Call, kind: &'static str, name: &str) -> Result<String> {
 
 fn kind_of(status: u16, why: &str) -> ErrorKind {
     match status {
-        _ if is_about_unavailable_queue(why) => ErrorKind::Unavailable,
+        _ if is_about_unavailable_queue(why) || is_about_limit(why) => ErrorKind::Unavailable,
         404 => ErrorKind::NotFound,
         403 => ErrorKind::Unauthorized,
         _ if why.contains("locked queue") || why.contains("exclusive access") => ErrorKind::Locked,

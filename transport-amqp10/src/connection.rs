@@ -14,7 +14,8 @@ use fe2o3_amqp::{
 };
 use postrider_amqp::{
     Call, Client, Connection, ConnectionStatus, Connector, ConsumerState, Endpoint, Node,
-    PublisherLink, QueueRequest, Turn, Turns, Version, connection_lost, no_answer, wait_for_answer,
+    PublisherLink, QueueRequest, Turn, Turns, Version, connect_error, connection_lost, no_answer,
+    wait_for_answer,
 };
 use postrider_core::{
     Address, Capabilities, Env, Envelope, Error, ErrorKind, Plan, ReplyMode, Result, Topology,
@@ -36,7 +37,7 @@ use crate::{
     provisioned, publisher, replies, sasl,
     sessions::{Role, SessionSlot, Sessions},
     uri::Uri,
-    wire::{CreditEcho, Inbox, MAX_FRAME_BYTES, Wire, WireState},
+    wire::{CreditEcho, EMPTY_FRAME, Inbox, MAX_FRAME_BYTES, Wire, WireState},
 };
 
 /// The broker may ignore a session if it has just ended one on the same channel.
@@ -89,6 +90,7 @@ impl Amqp10Connector {
         sasl::authenticate(&mut stream, &login).await?;
         let state = Arc::new(WireState::new(epoch));
         let wire = Wire::new(stream, state.clone());
+        let writer = wire.writer();
         let hostname = match &*self.uri.url.virtual_host {
             "/" => node.host().to_owned(),
             name => format!("vhost:{name}"),
@@ -106,8 +108,12 @@ impl Amqp10Connector {
         match opened {
             Ok(handle) => {
                 let dialect = Dialect::of(&self.profile, &state)?;
+                writer
+                    .send_heartbeats(&EMPTY_FRAME, state.idle_timeout() / 2, || ())
+                    .map_err(connect_error)?;
                 let env = self.endpoint.env.clone();
                 let connection = Amqp10Connection::new(dialect, env, handle, state);
+                connection.max_message_size.get_or_init(|| self.endpoint.max_message_size());
                 let _first =
                     connection.management.set(Management::start(&connection, self.overflow()));
                 Ok(connection)
@@ -143,6 +149,7 @@ pub(crate) struct Amqp10Connection {
     env: Env,
     handle: Arc<Mutex<ConnectionHandle<()>>>,
     state: Arc<WireState>,
+    max_message_size: OnceLock<Option<u64>>,
     management: OnceLock<Management>,
     sessions: Sessions,
     /// Sessions for links that the broker may refuse, because that can end the session.
@@ -174,6 +181,7 @@ impl Amqp10Connection {
             env,
             handle: Arc::new(Mutex::new(handle)),
             state,
+            max_message_size: OnceLock::new(),
             management: OnceLock::new(),
             sessions: Sessions::default(),
             probing_sessions: Sessions::default(),
@@ -337,7 +345,8 @@ impl Connection for Amqp10Connection {
     }
 
     fn check_envelope(&self, operation: &'static str, envelope: &Envelope) -> Result<()> {
-        if let Some(max) = self.capabilities().max_message_size {
+        let stated = self.max_message_size.get().copied().flatten();
+        if let Some(max) = stated.or_else(|| self.capabilities().max_message_size) {
             message::check_size(operation, envelope, max)?;
         }
         self.dialect.check(operation, &envelope.address)

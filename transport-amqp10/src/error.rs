@@ -8,7 +8,7 @@ use fe2o3_amqp::{
     },
 };
 use fe2o3_amqp_types::definitions;
-use postrider_amqp::{connection_lost, is_about_unavailable_queue};
+use postrider_amqp::{connection_lost, is_about_limit, is_about_unavailable_queue};
 use postrider_core::{Error, ErrorKind};
 
 /// Returns an error condition such as `amqp:not-found`.
@@ -30,7 +30,7 @@ pub(crate) fn broker_error(operation: &'static str, error: &definitions::Error) 
 
 fn kind_of(condition: &str, text: &str) -> ErrorKind {
     match condition {
-        _ if is_about_unavailable_queue(text) => ErrorKind::Unavailable,
+        _ if is_about_unavailable_queue(text) || is_about_limit(text) => ErrorKind::Unavailable,
         "amqp:not-found" | "amqp:resource-deleted" => ErrorKind::NotFound,
         "amqp:unauthorized-access" => ErrorKind::Unauthorized,
         "amqp:resource-locked" => ErrorKind::Locked,

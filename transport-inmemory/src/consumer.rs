@@ -284,7 +284,10 @@ impl Deliveries {
         info.failures = delivered.failures;
         info.first_failed = delivered.first_failed;
         info.redelivered = delivered.attempt > 1;
-        Some(Delivery::new(delivered.envelope, info, tag, subscription.clone()))
+        Some(
+            Delivery::new(delivered.envelope, info, tag, subscription.clone())
+                .with_arrival(delivered.arrival),
+        )
     }
 
     /// Fills the buffer, or registers the waker if no messages are ready.

@@ -157,7 +157,8 @@ impl Subscription {
                 }
                 if let Some(Claimed { id, envelope, info }) = state.buffer.pop_front() {
                     state.unsettled += 1;
-                    return Some(Delivery::new(envelope, info, id.cast_unsigned(), self.clone()));
+                    let delivery = Delivery::new(envelope, info, id.cast_unsigned(), self.clone());
+                    return Some(delivery.with_arrival(state.claimed_at.get(&id).copied()));
                 }
             }
             changed.await;

@@ -19,11 +19,14 @@ use super::{
     levels::{Destination, Levels, STRATEGY, Stage, stages},
 };
 use crate::{
-    Client, Connection, admin::Admin, closed, lock, no_answer, permission::with_advice,
-    protocol::Call, publisher::MessageSender, queue_arguments,
+    Client, Connection, admin::Admin, closed, is_about_limit, lock, no_answer,
+    permission::with_advice, protocol::Call, publisher::MessageSender, queue_arguments,
 };
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long the health lists a queue that has vanished.
+const REPORT_TIME: Duration = Duration::from_secs(3_600);
 
 /// A longer time for declaring queues is deducted from the delay. Always deducting it would need further levels.
 const MAX_SETUP_TIME: Duration = Duration::from_millis(400);
@@ -38,6 +41,8 @@ pub(crate) struct DelayQueues {
     watched: Mutex<HashMap<Levels, Watched>>,
     /// The number of messages whose delay queue was missing.
     unroutable: AtomicU64,
+    /// With the end of their report.
+    vanished: Mutex<BTreeMap<String, Instant>>,
     /// Dropped on closing, because it refers to the client.
     sender: Mutex<Option<Arc<MessageSender>>>,
 }
@@ -76,6 +81,8 @@ impl Declared {
                     "a delay queue has vanished with its messages; declaring it again. Exempt \
                      postrider.delay.* from policies with `expires`"
                 );
+                let end = client.env().deadline(REPORT_TIME);
+                lock(&client.delay_queues().vanished).insert(queue.clone(), end);
                 client.events().send(TransportEvent::QueueVanished { queue });
             }
         }
@@ -162,7 +169,7 @@ impl DelayQueues {
                 declared.queues.entry(*stage).or_default();
             }
             if let Err(error) = declared.complete(&*connection, call, &levels).await {
-                if error.kind() == ErrorKind::Unauthorized {
+                if error.kind() == ErrorKind::Unauthorized || is_about_limit(error.message()) {
                     // Shorter delays may have all their queues.
                     declared.queues.retain(|stage, exists| *exists || !stages.contains(stage));
                 }
@@ -175,6 +182,13 @@ impl DelayQueues {
             }
             delay = remaining;
         }
+    }
+
+    /// Returns the queues that have recently vanished.
+    pub(crate) fn vanished(&self, now: Instant) -> Vec<String> {
+        let mut vanished = lock(&self.vanished);
+        vanished.retain(|_, end| now < *end);
+        vanished.keys().cloned().collect()
     }
 
     /// Makes the next delayed message check its queues, if `address` is that of a delay queue.

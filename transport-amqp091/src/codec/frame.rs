@@ -64,10 +64,6 @@ pub(crate) enum Method<'a> {
     ConnectionStart {
         server_properties: &'a [u8],
     },
-    ConnectionTune {
-        /// In seconds; 0 for none.
-        heartbeat: u16,
-    },
     ConnectionClose {
         code: u16,
         text: &'a [u8],
@@ -112,10 +108,6 @@ impl<'a> Method<'a> {
                 Self::ConnectionStart { server_properties: reader.long()? }
             }
             (10, 50) => Self::ConnectionClose { code: reader.u16()?, text: reader.short()? },
-            (10, 30) => {
-                let (_channel_max, _frame_max) = (reader.u16()?, reader.u32()?);
-                Self::ConnectionTune { heartbeat: reader.u16()? }
-            }
             (10, 60) => Self::ConnectionBlocked { reason: reader.short()? },
             (10, 61) => Self::ConnectionUnblocked,
             (20, 11) => Self::ChannelOpenOk,

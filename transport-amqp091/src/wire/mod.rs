@@ -25,8 +25,11 @@ use postrider_core::{Env, Message};
 use tokio::io::split;
 use tokio_util::sync::CancellationToken;
 
+use lapin_stream::Incoming;
 pub(crate) use lapin_stream::{LapinRuntime, LapinStream, disable_logs};
 use refusals::{Refusal, Refusals};
+
+use crate::codec::HEARTBEAT;
 
 #[derive(Debug)]
 pub(crate) struct RawDelivery {
@@ -101,6 +104,7 @@ pub(crate) struct Wire {
     /// The error of a socket that failed before the greeting.
     failure: Arc<Mutex<Option<io::Error>>>,
     closing: CancellationToken,
+    lapin: Arc<Incoming>,
 }
 
 impl fmt::Debug for Wire {
@@ -119,18 +123,27 @@ impl Wire {
     ) -> (Arc<Self>, LapinStream) {
         let (read, write) = split(socket);
         let outgoing = OutgoingBytes::start(write);
+        let closing = CancellationToken::new();
+        let stream = LapinStream::new(outgoing.clone(), closing.clone());
         let wire = Arc::new(Self {
             refusals: Refusals::new(outgoing.clone()),
             outgoing,
             channels: Arc::default(),
             greeting: Arc::default(),
             failure: Arc::default(),
-            closing: CancellationToken::new(),
+            closing,
+            lapin: stream.incoming().clone(),
         });
-        let stream = LapinStream::new(wire.outgoing.clone(), wire.closing.clone());
         let reader = reader::Reader::new(&wire, status, stream.incoming().clone(), env);
         tokio::spawn(reader.run(read, timeout, wire.closing.clone()));
         (wire, stream)
+    }
+
+    /// Sends two heartbeats in each `timeout` that was agreed with the broker.
+    pub(crate) fn send_heartbeats(&self, timeout: Duration) -> io::Result<()> {
+        // The reader notices a silent broker. lapin would take a blocked reader for one.
+        let lapin = self.lapin.clone();
+        self.outgoing.send_heartbeats(&HEARTBEAT, timeout / 2, move || lapin.push(&HEARTBEAT))
     }
 
     /// Takes the error of a socket that failed before the greeting, for example after a rejected client certificate.

@@ -12,16 +12,14 @@ use postrider_amqp::{ConnectionStatus, Stream, Version};
 use postrider_core::{Env, HeaderValue};
 use tokio::{
     io::{AsyncReadExt, ReadHalf},
-    time::{Instant, timeout_at},
+    time::timeout_at,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     ChannelHandler, Channels, Greeting, RawDelivery, Refusals, Wire, lapin_stream::Incoming,
 };
-use crate::codec::{
-    Content, FRAME_END, FrameHeader, HEARTBEAT, METHOD, Method, read_content, read_table,
-};
+use crate::codec::{Content, FRAME_END, FrameHeader, METHOD, Method, read_content, read_table};
 
 const READ_SIZE: usize = 64 * 1024;
 
@@ -73,9 +71,6 @@ pub(super) struct Reader {
     /// The handler to flush, with its channel.
     current: Option<(u16, Arc<dyn ChannelHandler>)>,
     env: Env,
-    last_lapin_frame: Instant,
-    /// lapin ends the connection after this time without a frame.
-    lapin_timeout: Duration,
 }
 
 impl Reader {
@@ -96,9 +91,7 @@ impl Reader {
             refusals: wire.refusals.clone(),
             reopening: HashSet::new(),
             current: None,
-            last_lapin_frame: env.now(),
             env,
-            lapin_timeout: Duration::MAX,
         }
     }
 
@@ -109,7 +102,6 @@ impl Reader {
         timeout: Option<Duration>,
         closing: CancellationToken,
     ) {
-        self.lapin_timeout = timeout.unwrap_or(Duration::MAX);
         let cause = tokio::select! {
             cause = self.read(&mut socket, timeout) => cause,
             () = closing.cancelled() => "the connection was closed".to_owned(),
@@ -156,16 +148,7 @@ impl Reader {
                 return format!("the broker sent an invalid frame: {error}");
             }
             self.flush();
-            // Messages do not reset the heartbeat timeout of lapin.
-            if self.last_lapin_frame.elapsed() > self.lapin_timeout / 4 {
-                self.forward_to_lapin(&HEARTBEAT);
-            }
         }
-    }
-
-    fn forward_to_lapin(&mut self, frame: &[u8]) {
-        self.lapin.push(frame);
-        self.last_lapin_frame = self.env.now();
     }
 
     fn flush(&mut self) {
@@ -211,13 +194,13 @@ impl Reader {
         if header.is_method() {
             let method = Method::read(&payload).ok_or_else(|| invalid("it is truncated"))?;
             if !self.handle_method(channel, method)? {
-                self.forward_to_lapin(frame);
+                self.lapin.push(frame);
             }
             return Ok(());
         }
         let Some(partial) = self.partial.get_mut(&channel) else {
             // A heartbeat.
-            self.forward_to_lapin(frame);
+            self.lapin.push(frame);
             return Ok(());
         };
         if header.is_content_header() {
@@ -253,11 +236,6 @@ impl Reader {
         match method {
             Method::ConnectionStart { server_properties } => {
                 let _again = self.greeting.set(Greeting::Amqp091(version_of(server_properties)));
-            }
-            Method::ConnectionTune { heartbeat } if heartbeat > 0 => {
-                // lapin uses the lower of both proposals.
-                let heartbeat = Duration::from_secs(heartbeat.into());
-                self.lapin_timeout = self.lapin_timeout.min(heartbeat);
             }
             Method::ConnectionClose { code, text: why } => {
                 if code == INTERNAL_ERROR {
@@ -319,7 +297,7 @@ impl Reader {
                 }
                 return Ok(true);
             }
-            Method::ConnectionTune { .. } | Method::Other => {}
+            Method::Other => {}
         }
         Ok(false)
     }

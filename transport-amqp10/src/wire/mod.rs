@@ -28,6 +28,9 @@ pub(crate) use self::{
     state::{CreditEcho, WireState},
 };
 
+/// A frame without a body, which is a heartbeat: part 2, section 2.4.5.
+pub(crate) const EMPTY_FRAME: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
+
 const READ_SIZE: usize = 64 * 1024;
 
 /// The stream that the client library uses as its socket.
@@ -55,6 +58,10 @@ impl Wire {
             writer: OutgoingBytes::start(writer),
             state,
         }
+    }
+
+    pub(crate) fn writer(&self) -> Arc<OutgoingBytes> {
+        self.writer.clone()
     }
 }
 

@@ -6,6 +6,7 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use fe2o3_amqp_types::{
@@ -28,6 +29,8 @@ pub(crate) struct WireState {
     product: OnceLock<String>,
     version: OnceLock<Option<Version>>,
     has_anonymous_relay: OnceLock<bool>,
+    /// In milliseconds.
+    idle_timeout: OnceLock<u32>,
     status: ConnectionStatus,
     close_reason: OnceLock<String>,
     is_authenticated: AtomicBool,
@@ -67,6 +70,7 @@ impl WireState {
             product: OnceLock::new(),
             version: OnceLock::new(),
             has_anonymous_relay: OnceLock::new(),
+            idle_timeout: OnceLock::new(),
             status: ConnectionStatus::new(epoch),
             close_reason: OnceLock::new(),
             is_authenticated: AtomicBool::new(false),
@@ -171,6 +175,11 @@ impl WireState {
         self.is_authenticated.store(true, Ordering::Release);
     }
 
+    /// The time within which the broker expects a frame; zero if it has no limit.
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        Duration::from_millis(self.idle_timeout.get().copied().unwrap_or(0).into())
+    }
+
     pub(crate) fn set_open(&self, open: &Open) {
         let property = |name: &str| {
             let properties = open.properties.as_ref()?;
@@ -184,6 +193,7 @@ impl WireState {
             offered.0.iter().any(|capability| capability.0 == ANONYMOUS_RELAY)
         });
         let _again = self.has_anonymous_relay.set(has_anonymous_relay);
+        let _again = self.idle_timeout.set(open.idle_time_out.unwrap_or(0));
         if let Some(product) = property("product") {
             let version = property("version").filter(|_| product == "RabbitMQ");
             let _again = self.version.set(version.and_then(|text| Version::parse(&text)));

@@ -12,6 +12,8 @@ pub(crate) struct Delivered {
     pub(crate) attempt: u32,
     pub(crate) failures: u32,
     pub(crate) first_failed: Option<DateTime<Utc>>,
+    /// Set if it can expire.
+    pub(crate) arrival: Option<Instant>,
 }
 
 /// A consumer with its credit and unsettled messages.
@@ -27,6 +29,8 @@ pub(crate) struct QueueConsumer {
     prefetch: usize,
     /// Messages by tag, starting at `first_tag`; `None` if settled.
     unsettled: VecDeque<Option<Entry>>,
+    /// When the messages were assigned that can expire, and that the stream has not taken.
+    arrivals: VecDeque<Instant>,
     first_tag: u64,
     /// The next tag for the stream.
     next_taken: u64,
@@ -49,6 +53,7 @@ impl QueueConsumer {
             cancelled: false,
             prefetch: usize::from(prefetch),
             unsettled: VecDeque::new(),
+            arrivals: VecDeque::new(),
             first_tag: 0,
             next_taken: 0,
             outstanding: 0,
@@ -97,6 +102,7 @@ impl QueueConsumer {
         if let Some(timeout) = &mut self.timeout {
             timeout.start(self.first_tag + self.unsettled.len() as u64, env.now());
         }
+        self.arrivals.extend(entry.expires.map(|_| env.now()));
         self.unsettled.push_back(Some(entry));
         self.outstanding += 1;
         self.waker.take()
@@ -119,6 +125,7 @@ impl QueueConsumer {
             attempt: entry.attempts,
             failures: entry.failures,
             first_failed: entry.first_failed,
+            arrival: entry.expires.and_then(|_| self.arrivals.pop_front()),
         }));
         self.next_taken += into.len() as u64;
         if into.is_empty() && !self.waker.as_ref().is_some_and(|stored| stored.will_wake(waker)) {

@@ -7,12 +7,10 @@ use std::path::Path;
 use bytes::BufMut;
 use futures_util::AsyncReadExt as _;
 use postrider_testkit::corpus::{Sample, fuzz, samples};
-use tokio::{
-    io::{AsyncWriteExt, duplex},
-    time::sleep,
-};
+use tokio::io::{AsyncWriteExt, duplex};
 
 use super::*;
+use crate::codec::HEARTBEAT;
 
 const CHANNEL: u16 = 1;
 
@@ -78,9 +76,7 @@ fn reader(received: &Arc<Received>) -> Reader {
         refusals: Arc::default(),
         reopening: HashSet::new(),
         current: None,
-        last_lapin_frame: Env::system().now(),
         env: Env::system(),
-        lapin_timeout: Duration::MAX,
     }
 }
 
@@ -127,26 +123,16 @@ fn decodes_random_mutations_of_the_corpus() {
     });
 }
 
-/// The heartbeat is one second, and the broker only sends confirms.
-#[tokio::test(start_paused = true)]
-async fn sends_heartbeats_to_lapin_while_only_confirms_arrive() {
+/// Messages and confirms do not reach lapin, which would take that for a silent broker.
+#[tokio::test]
+async fn sends_heartbeats_to_lapin_and_to_the_broker() {
     let (socket, mut broker) = duplex(1_024);
-    let limit = Some(Duration::from_secs(30));
     let (wire, mut lapin) =
-        Wire::start(Box::new(socket), Arc::new(ConnectionStatus::new(1)), limit, Env::system());
-    wire.set_handler(CHANNEL, Arc::new(Received::default()));
-    let mut tune = Vec::new();
-    frame(&mut tune, 1, 0, &[0, 10, 0, 30, 0, 0, 0, 0, 0, 0, 0, 1]);
-    broker.write_all(&tune).await.unwrap();
-    let mut forwarded = vec![0; tune.len()];
-    lapin.read_exact(&mut forwarded).await.unwrap();
-    let mut confirm = Vec::new();
-    frame(&mut confirm, 1, CHANNEL, b"\0\x3c\0\x50\0\0\0\0\0\0\0\x01\0");
-    for _ in 0..10 {
-        broker.write_all(&confirm).await.unwrap();
-        sleep(Duration::from_millis(100)).await;
-    }
-    let mut heartbeat = HEARTBEAT;
+        Wire::start(Box::new(socket), Arc::new(ConnectionStatus::new(1)), None, Env::system());
+    wire.send_heartbeats(Duration::from_millis(10)).unwrap();
+    let mut heartbeat = [0; HEARTBEAT.len()];
+    broker.read_exact(&mut heartbeat).await.unwrap();
+    assert_eq!(heartbeat, HEARTBEAT);
     lapin.read_exact(&mut heartbeat).await.unwrap();
     assert_eq!(heartbeat, HEARTBEAT);
 }
