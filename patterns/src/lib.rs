@@ -62,6 +62,7 @@
 //! # }
 //! ```
 
+mod background;
 pub mod codec;
 pub mod config;
 pub mod consumer;

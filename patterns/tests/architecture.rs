@@ -3,7 +3,8 @@
 use std::{fs, path::Path};
 
 /// The modules of the crate, from the lowest layer to the highest.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: [&[&str]; 10] = [
+    &["background"],
     &["codec", "message", "store"],
     &["error", "io", "telemetry"],
     &["consumer", "idempotency"],

@@ -1,10 +1,13 @@
 //! Reads the retained value without removing it from its queue.
 //!
-//! The value is stored in a queue, because not every broker has streams.
+//! The value is stored in a queue, because not every broker has streams. A new value pushes the old one out, unless a
+//! policy makes the queue reject messages when it is full. Then the old one is [taken out](take_all) first.
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{ConsumerOptions, Envelope, Error, ErrorKind, Escaped, Result, Transport};
+use postrider_core::{
+    ConsumerOptions, Delivery, Envelope, Error, ErrorKind, Escaped, Result, Transport,
+};
 use tokio::time::timeout;
 
 use super::wire::Version;
@@ -14,6 +17,12 @@ use super::wire::Version;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A queue has several values only under a policy, and rarely more than two.
+const MAX_VALUES: u16 = 16;
+
+/// No more values are expected after this time.
+const QUIET_TIME: Duration = Duration::from_millis(200);
 
 /// What a queue retains.
 #[derive(Debug)]
@@ -50,6 +59,10 @@ impl Peeked {
 ///
 /// Cancellation safe: if the future is dropped, the value returns to the queue.
 pub(super) async fn peek(transport: &Arc<dyn Transport>, retained_queue: &str) -> Result<Peeked> {
+    let info = transport.queue_info(retained_queue).await;
+    if info.is_ok_and(|info| info.is_some_and(|info| info.ready > 1)) {
+        remove_outdated(transport, retained_queue).await?;
+    }
     let deadline = transport.env().deadline(READ_TIMEOUT);
     let options = ConsumerOptions::default().with_prefetch(1);
     let mut consumer = match transport.consumer(retained_queue, options).await {
@@ -91,4 +104,28 @@ pub(super) async fn peek(transport: &Arc<dyn Transport>, retained_queue: &str) -
             }
         }
     }
+}
+
+/// Takes the values of a queue, which then do not count toward its length. They return unless they are acknowledged.
+pub(super) async fn take_all(transport: &Arc<dyn Transport>, queue: &str) -> Result<Vec<Delivery>> {
+    let options = ConsumerOptions::default().with_prefetch(MAX_VALUES);
+    let mut consumer = match transport.consumer(queue, options).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => opened?,
+    };
+    let mut values = Vec::new();
+    while let Ok(Some(delivery)) = timeout(QUIET_TIME, consumer.recv()).await {
+        values.push(delivery?);
+    }
+    Ok(values)
+}
+
+/// Leaves only the highest version.
+async fn remove_outdated(transport: &Arc<dyn Transport>, queue: &str) -> Result<()> {
+    let mut values = take_all(transport, queue).await?;
+    values.sort_by_key(|value| Version::of(value.message()));
+    let latest = values.pop();
+    values.into_iter().for_each(Delivery::ack);
+    latest.into_iter().for_each(Delivery::release);
+    Ok(())
 }

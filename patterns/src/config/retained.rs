@@ -9,12 +9,13 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use postrider_core::{
-    Envelope, Error, ErrorKind, Escaped, Publisher, PublisherOptions, Result, Transport,
+    Delivery, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, PublisherOptions,
+    Result, Transport,
 };
 use tokio::time::{sleep, timeout};
 
 use super::{
-    peek::{Peeked, peek},
+    peek::{Peeked, peek, take_all},
     publish_lock::PublishLock,
     wire::{Setting, Version},
 };
@@ -172,7 +173,7 @@ impl Retained {
         contents: &Contents,
     ) -> Result<()> {
         let version = Version::of(&value.message);
-        let confirm = publisher.send(value).await?;
+        let confirm = publisher.send(value.clone()).await?;
         let mut stored = pin!(async {
             loop {
                 sleep(STORE_PAUSE).await;
@@ -190,7 +191,17 @@ impl Retained {
             verdict = confirm => verdict,
             () = &mut stored, if matches!(contents.classic, Peeked::Unavailable(_)) => return Ok(()),
         };
-        match verdict.into_result() {
+        let mut published = verdict.into_result();
+        if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Rejected)
+            && contents.classic.is_known()
+            && contents.replicated.is_known()
+            // The queue of a reader may have rejected it instead.
+            && self.classic().await.is_ok_and(|classic| classic.version() != version)
+            && let Ok(Ok(())) = timeout(STORE_TIMEOUT, self.replace(publisher, &value)).await
+        {
+            published = Ok(());
+        }
+        match published {
             Err(error) if error.is_retryable() => {
                 timeout(STORE_TIMEOUT, stored).await.or(Err(error))
             }
@@ -220,6 +231,25 @@ impl Retained {
         lock.release().await;
         copied
             .unwrap_or_else(|_| Err(Error::new(ErrorKind::TimedOut, "config", "copying timed out")))
+    }
+
+    /// Stores a value in queues that a policy makes reject messages when they are full.
+    async fn replace(&self, publisher: &dyn Publisher, value: &Envelope) -> Result<()> {
+        let (classic, replicated) =
+            (self.setting.retained_queue(), self.setting.replicated_queue());
+        let mut old = Vec::new();
+        loop {
+            let taken = tokio::try_join!(
+                take_all(&self.transport, &classic),
+                take_all(&self.transport, &replicated)
+            )?;
+            old.extend(taken.0.into_iter().chain(taken.1));
+            match publisher.publish(value.clone()).await {
+                // A reader had the old value, or the queue has not yet told its publishers that it has room.
+                Err(error) if error.kind() == ErrorKind::Rejected => {}
+                published => return published.map(|()| old.into_iter().for_each(Delivery::ack)),
+            }
+        }
     }
 }
 

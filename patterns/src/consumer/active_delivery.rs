@@ -1,16 +1,12 @@
-//! Handles one delivery, and settles it.
+//! Settles a delivery of an unordered queue after its attempts.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc};
 
-use postrider_core::{Delivery, DeliveryInfo, Envelope, Escaped};
-use tokio::time::sleep;
+use postrider_core::{Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped};
 
 use super::{
-    Count, Disposition, MAX_HOLD, MIN_HOLD, Outcome, Process, Runner, Scope,
+    Attempts, Ending, FromStore, Outcome, Process, Runner, Scope, carried::Carried,
     dead_letter_writer::is_refused,
-    overruns::noting_waits,
-    put_back::take_postponed_until,
-    requeue::{Requeue, add_failures, take_failures},
 };
 use crate::error::HandlerError;
 
@@ -18,194 +14,83 @@ use crate::error::HandlerError;
 pub(super) struct ActiveDelivery<P: Process> {
     runner: Arc<Runner<P>>,
     delivery: Option<Delivery>,
-    requeue: Requeue,
-}
-
-/// Where a postponed message has waited.
-enum Waited {
-    /// It is still waiting, as a copy.
-    InBroker,
-    InProcess,
-    /// The loop stops.
-    NotAtAll,
 }
 
 impl<P: Process> ActiveDelivery<P> {
     pub(super) fn new(runner: &Arc<Runner<P>>, delivery: Delivery) -> Self {
-        let requeue = runner.settings.requeue;
-        Self { runner: Arc::clone(runner), delivery: Some(delivery), requeue }
+        Self { runner: Arc::clone(runner), delivery: Some(delivery) }
     }
 
-    /// For a delivery that no queue holds, so that none can count its failures.
-    pub(super) fn uncounted(mut self) -> Self {
-        if self.requeue == Requeue::Counted {
-            self.requeue = Requeue::Copied;
-        }
-        self
-    }
-
-    pub(super) async fn handle(self, scope: &Scope) {
+    /// Keeps `slot` while the message needs a handler.
+    pub(super) async fn handle(self, scope: &Scope, stored: Option<&FromStore>, slot: impl Send) {
         let Some(delivery) = &self.delivery else { return };
         let (mut envelope, mut info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
         let runner = &*self.runner;
-        let mut held = runner.held_failures.get(&envelope, &info);
-        take_failures(&mut envelope, &mut info);
-        add_failures(&mut info, held);
-        let mut early_by = self.early_by(&mut envelope);
-        let disposition = loop {
-            let decided = {
-                let deciding = pin!(self.decide(scope, &envelope, &info, early_by.take()));
-                scope.run(deciding).await
-            };
-            // The waits are boxed, because this future is part of that of each delivery.
-            match decided {
-                Some(Disposition::Retry(delay)) if self.requeue != Requeue::Counted => {
-                    let copied = {
-                        let mut copying =
-                            Box::pin(self.copy_or_wait(&envelope, &info, delay, held));
-                        scope.run(copying.as_mut()).await
-                    };
-                    match copied {
-                        Some(true) => return self.settle(Outcome::Retried, Delivery::ack),
-                        Some(false) => add_failures(&mut info, 1),
-                        None => return runner.process.revoked(),
-                    }
-                    held = held.saturating_add(1);
-                }
-                Some(Disposition::Postpone { delay, retries }) => {
-                    add_failures(&mut info, retries);
-                    let waited = {
-                        let mut waiting = Box::pin(self.postpone(&envelope, &info, delay));
-                        scope.run(waiting.as_mut()).await
-                    };
-                    match waited {
-                        Some(Waited::InBroker) => break Disposition::Postpone { delay, retries },
-                        Some(Waited::InProcess) => {}
-                        Some(Waited::NotAtAll) => break Disposition::Release,
-                        None => return runner.process.revoked(),
-                    }
-                }
-                Some(disposition) => break disposition,
-                None => return runner.process.revoked(),
-            }
+        let mut carried = Carried::take(&mut envelope, runner.env());
+        carried.expires = match stored {
+            Some(stored) => stored.expires,
+            None => runner.process.expiry(delivery).into_iter().chain(carried.expires).min(),
         };
-        if held > 0 && !matches!(disposition, Disposition::Release) {
-            runner.held_failures.set(&envelope, 0);
-        }
-        match disposition {
-            Disposition::Ack => self.settle(Outcome::Acked, Delivery::ack),
-            Disposition::Retry(delay) => {
-                self.settle(Outcome::Retried, |delivery| delivery.retry(delay));
-            }
-            Disposition::Release => drop(self),
-            Disposition::Postpone { .. } | Disposition::Parked => {
-                self.settle(Outcome::Postponed, Delivery::ack);
-            }
-            Disposition::DeadLetter(error) => self.dead_letter(&envelope, &info, &error).await,
-        }
-    }
-
-    /// Returns the rest of the delay of a postponed message, for brokers that cannot delay it.
-    fn early_by(&self, envelope: &mut Arc<Envelope>) -> Option<Duration> {
         // Requests are never postponed.
-        self.runner.process.handler_runner()?;
-        let until = take_postponed_until(envelope)?;
-        (until - self.runner.dead_letters.env().timestamp()).to_std().ok()
+        carried.early_by.take_if(|_| runner.process.handler_runner().is_none());
+        let ending = {
+            let mut attempts =
+                Attempts::new((runner, scope), (&envelope, &mut info), carried, stored);
+            scope.run(pin!(attempts.run())).await
+        };
+        match ending {
+            None => runner.process.revoked(),
+            Some(Ending::Ack(outcome)) => self.settle(outcome, Delivery::ack),
+            Some(Ending::Retry(delay)) => self.settle(Outcome::Retried, |it| it.retry(delay)),
+            Some(Ending::Release) => drop(self),
+            Some(Ending::DeadLetter(error)) => {
+                let may_reject = runner.settings.has_dead_letter_route && stored.is_none();
+                // Boxed, because this future is part of that of each delivery.
+                Box::pin(self.dead_letter((&envelope, &info), &error, may_reject, (scope, slot)))
+                    .await;
+            }
+        }
     }
 
-    async fn decide(
-        &self,
-        scope: &Scope,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        early_by: Option<Duration>,
-    ) -> Disposition {
-        let runner = &*self.runner;
-        let malformed = info.malformed.as_deref().map(HandlerError::malformed);
-        let refusal = malformed.or_else(|| runner.take_exhausted(envelope, info));
-        if let Some(error) = refusal.or_else(|| runner.last_delivery(info)) {
-            return runner.process.refuse(envelope, error).await;
-        }
-        match early_by {
-            Some(delay) if delay > MAX_HOLD => return Disposition::Postpone { delay, retries: 0 },
-            Some(delay) => sleep(delay).await,
-            None => {}
-        }
-        noting_waits(async {
-            let _handling = runner.start_handling(scope, envelope, info);
-            runner.process.process(envelope, info, &scope.abort).await
-        })
-        .await
-    }
-
-    /// Stores a copy for the next attempt and returns true, or else waits for the delay. `held` is the number of
-    /// earlier failures that only this process knows.
-    async fn copy_or_wait(
-        &self,
-        envelope: &Envelope,
-        info: &DeliveryInfo,
-        delay: Duration,
-        held: u32,
-    ) -> bool {
-        let runner = &*self.runner;
-        let is_copied =
-            self.requeue == Requeue::Copied && runner.copies.store(envelope, info, delay).await;
-        if is_copied && held > 0 {
-            runner.held_failures.set(envelope, 0);
-        }
-        if !is_copied {
-            runner.held_failures.set(envelope, held.saturating_add(1));
-            // An error can ask for a longer delay, which would block a handler slot.
-            sleep(runner.process.retry_policy().map_or(delay, |it| delay.min(it.max_delay))).await;
-        }
-        is_copied
-    }
-
-    /// Stores a delayed copy, or else waits for the delay.
-    async fn postpone(&self, envelope: &Envelope, info: &DeliveryInfo, delay: Duration) -> Waited {
-        let runner = &*self.runner;
-        if self.requeue != Requeue::Held
-            && !runner.has_temporary_queue()
-            && runner.put_back.postpone(envelope, info, delay).await
-        {
-            return Waited::InBroker;
-        }
-        let stop = &runner.control.stop;
-        if stop.run_until_cancelled(sleep(delay.max(MIN_HOLD))).await.is_none()
-            || stop.run_until_cancelled(runner.pause.opened()).await.is_none()
-        {
-            return Waited::NotAtAll;
-        }
-        runner.counters.add(Count::Received);
-        runner.record(envelope, info, Outcome::Postponed);
-        Waited::InProcess
-    }
-
+    /// With `may_reject`, the broker can move the message to the dead-letter queue itself.
     async fn dead_letter(
         self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
+        (envelope, info): (&Arc<Envelope>, &DeliveryInfo),
         error: &HandlerError,
+        may_reject: bool,
+        (scope, slot): (&Scope, impl Send),
     ) {
-        let runner = &*self.runner;
-        match runner.dead_letters.store(envelope, info, error).await {
-            Ok(()) => {
-                tracing::error!(
-                    queue = %info.queue, error = %Escaped(&error),
-                    "message dead-lettered"
-                );
-                runner.process.dead_lettered(envelope, info, error).await;
-                self.settle(Outcome::DeadLettered, Delivery::ack);
+        let (runner, queue) = (&*self.runner, &info.queue);
+        let (writer, mut is_rejected) = (&runner.dead_letters, false);
+        match writer.try_store(envelope, info, error).await {
+            Ok(()) => {}
+            Err(refused) if is_refused(refused.kind()) && writer.drops_refused() => {
+                tracing::error!(%queue, error = %Escaped(&error), refused = %Escaped(&refused), "message dropped");
+                return self.settle(Outcome::Acked, Delivery::ack);
             }
-            Err(refused) if is_refused(refused.kind()) => {
-                tracing::error!(
-                    queue = %info.queue, error = %Escaped(&error), refused = %Escaped(&refused),
-                    "message dropped"
+            Err(closed) if closed.kind() != ErrorKind::Invalid => return,
+            // The broker has accepted the message once, and does not measure it again.
+            Err(too_large) if may_reject && writer.has_queue().await => {
+                tracing::warn!(
+                    %queue, refused = %Escaped(&too_large),
+                    "the broker dead-letters a message without its error, for which it is too large"
                 );
-                self.settle(Outcome::Acked, Delivery::ack);
+                is_rejected = true;
             }
-            Err(_closed) => drop(self),
+            Err(_too_large) => {
+                drop(slot);
+                let writer = writer.until(&runner.control.stop);
+                let storing = pin!(writer.store(envelope, info, error));
+                let Some(Ok(())) = scope.run(storing).await else { return };
+            }
         }
+        let id = envelope.message.message_id.as_deref().unwrap_or_default();
+        tracing::error!(%queue, id = %Escaped(&id), error = %Escaped(&error), "message dead-lettered");
+        runner.process.dead_lettered(envelope, info, error).await;
+        self.settle(Outcome::DeadLettered, |delivery| match is_rejected {
+            true => delivery.reject(super::brief(error)),
+            false => delivery.ack(),
+        });
     }
 
     fn settle(mut self, outcome: Outcome, settle: impl FnOnce(Delivery)) {

@@ -14,7 +14,7 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    Intake, PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
+    Inlet, PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
     active_delivery::ActiveDelivery,
 };
 
@@ -80,9 +80,9 @@ impl<P: Process> Runner<P> {
         let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
         counters.consumes([self.dead_letters.consumed(queue)]);
-        let feeder = self.feeder.take();
+        let store_source = self.store_source.take();
         let consume_loop = ConsumeLoop {
-            is_fed: feeder.is_some(),
+            shares_slots: store_source.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: JoinSet::new(),
             consumer,
@@ -92,12 +92,12 @@ impl<P: Process> Runner<P> {
             scopes: Scopes::default(),
             runner: Arc::new(self),
         };
-        let feeding = feeder.map(|feeder| {
+        let from_store = store_source.map(|source| {
             let (runner, slots) =
                 (Arc::clone(&consume_loop.runner), Arc::clone(&consume_loop.slots));
-            feeder(Intake { runner, slots, queue: queue.into() })
+            source(Inlet { runner, slots, queue: queue.into() })
         });
-        Running::spawn(queue, counters, capacity, &control, consume_loop.run(feeding))
+        Running::spawn(queue, counters, capacity, &control, consume_loop.run(from_store))
     }
 }
 
@@ -143,13 +143,13 @@ struct ConsumeLoop<P: Process> {
     scopes: Scopes,
     handlers: JoinSet<()>,
     slots: Arc<Semaphore>,
-    /// Whether an [`Intake`] shares the slots.
-    is_fed: bool,
+    /// Whether an [`Inlet`] shares the slots.
+    shares_slots: bool,
 }
 
 impl<P: Process> ConsumeLoop<P> {
-    async fn run(mut self, feeding: Option<BoxFuture<'static, ()>>) {
-        let feeding: JoinSet<()> = feeding.into_iter().collect();
+    async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>) {
+        let from_store: JoinSet<()> = from_store.into_iter().collect();
         let error = self.receive().await;
         let Self { runner, consumer, mut handlers, .. } = self;
         runner.stop_process();
@@ -159,7 +159,7 @@ impl<P: Process> ConsumeLoop<P> {
         let _finished = runner.control.abort.run_until_cancelled(join_all(&mut handlers)).await;
         handlers.shutdown().await;
         // An abort ends its handlers, too. It then still returns their messages.
-        feeding.join_all().await;
+        from_store.join_all().await;
     }
 
     /// Returns the error that ended the consumer.
@@ -228,9 +228,9 @@ impl<P: Process> ConsumeLoop<P> {
 
     /// Waits for a free handler and a message, which it leaves in `received`. Cancellation safe.
     async fn next(&mut self, received: &mut Option<Delivery>) -> Next {
-        // A slot that waits for a message would be lost to an intake.
+        // A slot that waits for a message would be lost to an inlet.
         let mut slot = None;
-        if !self.is_fed {
+        if !self.shares_slots {
             slot = Arc::clone(&self.slots).acquire_owned().await.ok();
         }
         match self.consumer.recv().await {
@@ -241,7 +241,7 @@ impl<P: Process> ConsumeLoop<P> {
             }
             None => return Next::Ended(None),
         }
-        if self.is_fed {
+        if self.shares_slots {
             slot = Arc::clone(&self.slots).acquire_owned().await.ok();
         }
         // Prefetched messages wait here until the dead letter before them is stored.
@@ -263,7 +263,7 @@ impl<P: Process> ConsumeLoop<P> {
             pause.is_paused_after_prefetch() && self.source.as_ref().is_some_and(is_counted);
         let mut received = Vec::from_iter(received);
         // One limit for all, or a steady flow would add messages that were published after the pause.
-        let until = runner.dead_letters.env().deadline(QUIET_TIME);
+        let until = runner.env().deadline(QUIET_TIME);
         while finishes
             && received.len() < self.prefetch.into()
             && let Ok(Some(Ok(delivery))) = timeout_at(until, self.consumer.recv()).await
@@ -288,10 +288,7 @@ impl<P: Process> ConsumeLoop<P> {
         self.runner.record_received(&delivery);
         let span = self.runner.span(&delivery);
         let active = ActiveDelivery::new(&self.runner, delivery);
-        let handling = async move {
-            active.handle(&scope).await;
-            drop(slot);
-        };
+        let handling = async move { active.handle(&scope, None, slot).await };
         self.handlers.spawn(handling.instrument(span));
     }
 

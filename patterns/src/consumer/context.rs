@@ -9,12 +9,14 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Address, DeliveryInfo, Env, Envelope, HeaderValue, Message};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Format, KeySource, TaskResult, store_wait::Pauses};
+use super::{Format, KeySource, Received, TaskResult, store_wait::Pauses};
 use crate::{
     deprecated::TraceSlot,
+    error::HandlerError,
     message::{derived_id, headers},
     telemetry::forward_trace,
 };
@@ -31,6 +33,10 @@ struct Inner {
     env: Env,
     deadline: Option<DateTime<Utc>>,
     idempotency_key: Option<Uuid>,
+    /// The end of the time to live of a task.
+    expires: Option<Instant>,
+    /// Whether it may have crashed its process, although no broker has counted that.
+    is_suspect: bool,
     /// Shared by all handlers.
     abort: CancellationToken,
     /// A child of `abort`, created on first use.
@@ -95,6 +101,8 @@ impl Context {
         Self(Arc::new(Inner {
             deadline: envelope.message.deadline,
             idempotency_key: None,
+            expires: None,
+            is_suspect: false,
             envelope,
             info,
             env,
@@ -111,14 +119,25 @@ impl Context {
         }))
     }
 
-    /// Adds retries in this process, which the broker does not count. Has no effect on a clone.
-    pub(super) fn after_retries(mut self, retries: u32) -> Self {
-        if retries > 0
-            && let Some(inner) = Arc::get_mut(&mut self.0)
-        {
-            inner.info.attempt = inner.info.attempt.saturating_add(retries);
+    /// Has no effect on a clone.
+    pub(super) fn of_delivery(mut self, received: &Received<'_>) -> Self {
+        if let Some(inner) = Arc::get_mut(&mut self.0) {
+            inner.expires = received.expires;
+            inner.is_suspect = received.stored.is_some_and(|stored| stored.is_suspect);
         }
         self
+    }
+
+    /// Call it right before the handler, which middleware and batches can delay.
+    pub(crate) fn check_expiry(&self) -> Result<(), HandlerError> {
+        match self.0.expires {
+            Some(expires) if self.0.env.now() >= expires => Err(HandlerError::expired()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.0.is_suspect
     }
 
     /// Has no effect on a clone.

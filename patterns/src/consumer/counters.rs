@@ -39,7 +39,8 @@ pub struct RunStats {
     /// Handlers that were cancelled because the broker took their message back after its consumer timeout. These
     /// messages also count as released.
     pub revoked: u64,
-    /// Messages that were [postponed](crate::HandlerError::postpone), and tasks that a limit has parked.
+    /// Messages that were [postponed](crate::HandlerError::postpone), that wait for their time or another consumer,
+    /// and tasks that a limit has parked.
     pub postponed: u64,
 }
 

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use postrider_core::{Address, Capability, ErrorKind, Escaped, Result, Topology, Transport};
 use tokio::{sync::Mutex, time::sleep};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::{Counters, Defaults};
 use crate::{
+    background::{self, Failures},
     io::declare_quietly,
     message::{Naming, dead_letter_topology},
 };
@@ -64,24 +65,23 @@ impl DeadLetterTarget {
     pub(super) fn watch(self: Arc<Self>) -> DropGuard {
         let interval = Defaults::of(&self.transport).check_interval();
         let mut deletions = self.transport.deletions();
-        let watching = async move {
+        let (failures, failure) =
+            (Failures::default(), format!("queue '{}' not checked", self.queue));
+        background::spawn(async move {
             loop {
                 sleep(interval).await;
-                match (self.check().await, &mut deletions) {
-                    // Polling would make a month of virtual time take seconds.
-                    (Ok(()), Some(deletions)) => deletions.next().await.unwrap_or_default(),
-                    (Ok(()), None) => {}
-                    (Err(error), _) if error.kind() == ErrorKind::Closed => return,
-                    (Err(error), _) => {
-                        let queue = &*self.queue;
-                        tracing::debug!(queue, error = %Escaped(&error), "check of a dead-letter queue failed");
-                    }
+                let checked = self.check().await;
+                if checked.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed) {
+                    return;
+                }
+                // Polling would make a month of virtual time take seconds.
+                if let Some(((), deletions)) =
+                    failures.check(&failure, checked).zip(deletions.as_mut())
+                {
+                    deletions.next().await.unwrap_or_default();
                 }
             }
-        };
-        let ended = CancellationToken::new();
-        tokio::spawn(ended.clone().run_until_cancelled_owned(watching));
-        ended.drop_guard()
+        })
     }
 
     /// Reports and declares what is missing. Fails unless the topology is known to be complete afterwards.

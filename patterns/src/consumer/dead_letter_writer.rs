@@ -2,26 +2,26 @@
 //!
 //! A dead letter has the reason in its headers, because not all brokers store the reason of a
 //! rejected message. If it cannot be stored, the queue is paused. A retry of the message would run
-//! its handler again.
+//! its handler again. One that is too large concerns only its own message, so it pauses nothing.
 
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, Capabilities, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers,
-    Publisher, PublisherExt, Result, Transport,
+    Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher,
+    PublisherExt, Result, Transport,
 };
-use tokio_util::sync::DropGuard;
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    ConsumedQueue, Counters, PutBack,
+    ConsumedQueue, Counters, Obstacle,
     dead_letter_target::DeadLetterTarget,
     paused::{PauseGuard, PausedQueue},
-    requeue::Copies,
 };
 use crate::{
+    background::Backoff,
     deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER},
     error::{HandlerError, truncate},
-    io::Backoff,
     message::{Naming, format_time, headers},
 };
 
@@ -39,6 +39,8 @@ pub(crate) struct DeadLetterWriter {
     watching: Option<Arc<DropGuard>>,
     counters: Arc<Counters>,
     may_drop: bool,
+    /// Ends the wait of a dead letter that is too large.
+    halt: CancellationToken,
 }
 
 impl DeadLetterWriter {
@@ -59,6 +61,7 @@ impl DeadLetterWriter {
             target,
             counters: Arc::clone(counters),
             may_drop: false,
+            halt: CancellationToken::new(),
         }
     }
 
@@ -67,6 +70,11 @@ impl DeadLetterWriter {
     pub(crate) fn may_drop(mut self) -> Self {
         self.may_drop = true;
         self
+    }
+
+    /// Returns a writer that gives up a dead letter that is too large at `halt`, with [`ErrorKind::Invalid`].
+    pub(crate) fn until(&self, halt: &CancellationToken) -> Self {
+        Self { halt: halt.clone(), ..self.clone() }
     }
 
     /// For a dead-letter queue that is not meant to exist.
@@ -84,17 +92,18 @@ impl DeadLetterWriter {
         ConsumedQueue { source, ..ConsumedQueue::new(queue, Some(self.target.queue.clone())) }
     }
 
-    pub(super) fn put_back(&self) -> PutBack {
-        PutBack::new(&self.transport, &self.publisher)
+    /// Copies share the publisher.
+    pub(super) const fn broker(&self) -> (&Arc<dyn Transport>, &Arc<dyn Publisher>) {
+        (&self.transport, &self.publisher)
     }
 
-    pub(super) fn capabilities(&self) -> &Capabilities {
-        self.transport.capabilities()
+    pub(super) const fn drops_refused(&self) -> bool {
+        self.may_drop
     }
 
-    /// Retries share the publisher.
-    pub(super) fn copies(&self) -> Copies {
-        Copies::new(&self.transport, &self.publisher)
+    /// Whether the dead-letter queue exists and is bound.
+    pub(super) async fn has_queue(&self) -> bool {
+        self.check_target().await.is_ok()
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -108,6 +117,17 @@ impl DeadLetterWriter {
     /// - [`ErrorKind::Closed`] if the transport was closed
     /// - [`ErrorKind::Rejected`] if the message [may be dropped](Self::may_drop)
     pub(crate) async fn store(
+        &self,
+        envelope: &Envelope,
+        info: &DeliveryInfo,
+        error: &HandlerError,
+    ) -> Result<()> {
+        self.send_when_it_fits(self.dead_letter(envelope, info, error, Headers::new()), info, error)
+            .await
+    }
+
+    /// As [`store`](Self::store), but returns [`ErrorKind::Invalid`] if the dead letter is too large.
+    pub(super) async fn try_store(
         &self,
         envelope: &Envelope,
         info: &DeliveryInfo,
@@ -129,7 +149,32 @@ impl DeadLetterWriter {
         let mut letter = self.dead_letter(envelope, info, error, block);
         // An `x-death` of the partition marks dead letters of the broker, which block no key.
         letter.message.headers.remove("x-death");
-        self.send(letter, info, error).await
+        self.send_when_it_fits(letter, info, error).await
+    }
+
+    /// An operator can raise the size limit of the broker. Until then, the message is a problem in the health.
+    async fn send_when_it_fits(
+        &self,
+        letter: Envelope,
+        info: &DeliveryInfo,
+        error: &HandlerError,
+    ) -> Result<()> {
+        let mut obstacle = None;
+        loop {
+            let refused = match self.send(letter.clone(), info, error).await {
+                Err(refused) if refused.kind() == ErrorKind::Invalid => refused,
+                sent => return sent,
+            };
+            obstacle.get_or_insert_with(|| {
+                let id = letter.message.message_id.as_deref().unwrap_or_default();
+                let reason = format!(
+                    "the message '{id}' has failed, and stays in its queue because the broker refuses its dead letter: {refused}"
+                );
+                tracing::error!(queue = %info.queue, error = %Escaped(&error), reason = %Escaped(&reason), "dead letter not stored");
+                self.counters.obstacles.add(Obstacle { queue: info.queue.to_string(), reason })
+            });
+            self.halt.run_until_cancelled(sleep(MAX_BACKOFF)).await.ok_or(refused)?;
+        }
     }
 
     async fn send(
@@ -144,8 +189,10 @@ impl DeadLetterWriter {
         let mut was_refused = false;
         loop {
             let failed = match self.publish(letter.clone()).await {
-                Err(failed) if failed.kind() != ErrorKind::Closed => failed,
-                stored_or_closed => return stored_or_closed,
+                Err(failed) if !matches!(failed.kind(), ErrorKind::Closed | ErrorKind::Invalid) => {
+                    failed
+                }
+                ended => return ended,
             };
             if self.may_drop && is_refused(failed.kind()) {
                 if was_refused {

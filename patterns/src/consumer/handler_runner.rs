@@ -1,15 +1,15 @@
 use std::{any::Any, panic::AssertUnwindSafe, pin::pin, sync::OnceLock, time::Duration};
 
 use futures_util::FutureExt;
-use postrider_core::{Capabilities, DeliveryInfo, Env, Escaped, Result};
-use tokio::time::{sleep, timeout};
+use postrider_core::{Capabilities, Env, Escaped, Result};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{Attempt, Context, Decision, Disposition, LastFailure, MiddlewareStack, RetryPolicy};
-use crate::{
-    error::{ErrorClass, HandlerError},
-    telemetry,
+use super::{
+    AttemptTimer, Context, Decision, Disposition, LastFailure, MiddlewareStack, Received,
+    RetryPolicy,
 };
+use crate::error::{ErrorClass, HandlerError};
 
 /// Limits the wake-ups of a handler that waits for a store shortly before its timeout.
 const MIN_EXTENSION: Duration = Duration::from_millis(10);
@@ -27,7 +27,7 @@ pub(crate) struct HandlerRunner {
 /// Where a message is held until its next attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryMode {
-    /// The caller decides, after [`Disposition::Retry`].
+    /// In the broker, if its queue allows that.
     ByCaller,
     /// In this process, because the queue does not count failures.
     InProcess,
@@ -75,112 +75,72 @@ impl HandlerRunner {
         &self.policy
     }
 
-    /// Durable queues have their retries in the process only if the broker counts no failures.
-    pub(super) fn has_temporary_queue(&self, capabilities: &Capabilities) -> bool {
-        self.mode != RetryMode::of_durable_queue(capabilities) && self.mode == RetryMode::InProcess
+    pub(super) const fn mode(&self) -> RetryMode {
+        self.mode
     }
 
-    /// `context` creates the context of each attempt.
+    /// Makes one attempt. The timeout does not include time spent in middleware.
     pub(crate) async fn run<F>(
         &self,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
+        received: &Received<'_>,
         middleware: &MiddlewareStack,
-        context: impl Fn(&CancellationToken) -> Context,
-        handler: impl Fn(Context) -> F,
+        context: impl FnOnce(&CancellationToken) -> Context,
+        handler: impl FnOnce(Context) -> F,
     ) -> Disposition
     where
         F: Future<Output = Result<(), HandlerError>> + Send,
     {
-        let (context, handler, mut attempts) = (&context, &handler, 0);
-        let attempt = move || {
-            let retries = attempts;
-            attempts += 1;
-            self.attempt(retries, abort, middleware, context, handler)
-        };
-        self.retry(info, abort, attempt).await
-    }
-
-    /// Makes one attempt, or all of them with [`RetryMode::InProcess`].
-    pub(crate) async fn retry<F>(
-        &self,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
-        mut attempt: impl FnMut() -> F,
-    ) -> Disposition
-    where
-        F: Future<Output = Result<(), HandlerError>>,
-    {
-        let earlier = match self.mode {
-            RetryMode::ByCaller => info.failures,
-            // Those before the message was postponed.
-            RetryMode::InProcess => info.header_failures,
-        };
-        let mut failures = earlier;
-        loop {
-            let Err(error) = attempt().await else {
-                if self.mode == RetryMode::InProcess && failures > 0 {
-                    telemetry::record_recovery();
-                }
-                return Disposition::Ack;
-            };
-            if let Some(delay) = error.postponed() {
-                tracing::debug!(queue = %info.queue, ?delay, "message postponed");
-                return Disposition::Postpone { delay, retries: failures - earlier };
-            }
-            let is_aborted = error.class() == ErrorClass::Cancelled && abort.is_cancelled();
-            if is_aborted || error.is_released() {
-                return Disposition::Release;
-            }
-            if let Some(last_failure) = self.last_failure.get() {
-                last_failure.set(self.env.timestamp(), &error);
-            }
-            let decision = self.policy.decide(&error, failures, self.env.random_unit());
-            tracing::warn!(
-                queue = %info.queue, error = %Escaped(&error), failures, ?decision,
-                "handler failed"
-            );
-            let delay = match decision {
-                Decision::RetryNow => Duration::ZERO,
-                Decision::RetryAfter(delay) => delay,
-                Decision::DeadLetter if self.mode == RetryMode::InProcess => {
-                    return Disposition::DeadLetter(error.after_retries(failures - earlier));
-                }
-                Decision::DeadLetter => return Disposition::DeadLetter(error),
-            };
-            if self.mode == RetryMode::ByCaller {
-                return Disposition::Retry(delay);
-            }
-            failures += 1;
-            // An error can ask for a longer delay, which would block a handler slot.
-            sleep(delay.min(self.policy.max_delay)).await;
-        }
-    }
-
-    /// The timeout does not include time spent in middleware.
-    async fn attempt<F>(
-        &self,
-        retries: u32,
-        abort: &CancellationToken,
-        middleware: &MiddlewareStack,
-        context: &impl Fn(&CancellationToken) -> Context,
-        handler: &impl Fn(Context) -> F,
-    ) -> Result<(), HandlerError>
-    where
-        F: Future<Output = Result<(), HandlerError>> + Send,
-    {
-        let own_token = self.handler_timeout.map(|_| abort.child_token());
-        let token = own_token.as_ref().unwrap_or(abort);
-        let context = context(token).after_retries(retries);
-        let attempt = Attempt::start(&context, middleware);
+        let own_token = self.handler_timeout.map(|_| received.abort.child_token());
+        let token = own_token.as_ref().unwrap_or(received.abort);
+        let context = context(token).of_delivery(received);
+        let timer = AttemptTimer::start(&context, middleware);
         let handler = with_timeout(self.handler_timeout, token, &context, handler(context.clone()));
         let result = if middleware.is_empty() {
             handler.await
         } else {
-            catch_panic(middleware.run(&context, Box::pin(handler))).await
+            catch_panic(middleware.run(received, &context, Box::pin(handler))).await
         };
-        attempt.end(&result);
-        result
+        timer.end(&result);
+        self.judge(received, result, 0)
+    }
+
+    /// Applies the retry policy to the result of an attempt. `retries` are failures that the delivery does not count.
+    pub(crate) fn judge(
+        &self,
+        received: &Received<'_>,
+        result: Result<(), HandlerError>,
+        retries: u32,
+    ) -> Disposition {
+        let Err(error) = result else { return Disposition::Ack };
+        let Received { info, abort, .. } = *received;
+        if !error.is_unhandled() {
+            received.set_started();
+        }
+        if let Some(delay) = error.postponed() {
+            tracing::debug!(queue = %info.queue, ?delay, "message postponed");
+            return Disposition::Postpone(delay);
+        }
+        if error.is_released() || (error.class() == ErrorClass::Cancelled && abort.is_cancelled()) {
+            return Disposition::Release;
+        }
+        if error.is_expired() {
+            return Disposition::DeadLetter(error);
+        }
+        if let Some(last_failure) = self.last_failure.get() {
+            last_failure.set(self.env.timestamp(), &error);
+        }
+        let failures = retries.saturating_add(match self.mode {
+            RetryMode::ByCaller => info.failures,
+            // The queue may have counted releases.
+            RetryMode::InProcess => info.header_failures,
+        });
+        let decision = self.policy.decide(&error, failures, self.env.random_unit());
+        tracing::warn!(queue = %info.queue, error = %Escaped(&error), failures, ?decision, "handler failed");
+        match decision {
+            Decision::RetryNow => Disposition::Retry(Duration::ZERO),
+            Decision::RetryAfter(delay) => Disposition::Retry(delay),
+            Decision::DeadLetter => Disposition::DeadLetter(error.after_retries(retries)),
+        }
     }
 }
 

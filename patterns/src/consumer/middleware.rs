@@ -12,7 +12,7 @@ use postrider_core::{DeliveryInfo, Envelope, Error, ErrorKind, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, Outcome, StoreWait, overruns::Waiting, store_wait::LastWait};
+use super::{Context, Outcome, Received, StoreWait, store_wait::LastWait};
 use crate::{
     error::{ErrorClass, HandlerError},
     store::{Store, Tenant},
@@ -92,6 +92,7 @@ pub struct Next<'a> {
     stack: &'a MiddlewareStack,
     /// Set for RPC requests.
     request: Option<&'a Context>,
+    last_wait: &'a LastWait,
     handler: Handler<'a>,
 }
 
@@ -137,7 +138,7 @@ impl<'a> Next<'a> {
     where
         F: Future<Output: Send> + Send,
     {
-        let (stopping, request) = (&self.stack.stopping, self.request);
+        let (stopping, request, last_wait) = (&self.stack.stopping, self.request, self.last_wait);
         // A release that the broker counts would end in the dead-letter queue.
         let after_max_wait = if self.stack.is_release_uncounted {
             HandlerError::released
@@ -145,7 +146,7 @@ impl<'a> Next<'a> {
             HandlerError::released_as_copy
         };
         async move {
-            let _waiting = Waiting;
+            let _waiting = Waiting(last_wait);
             tokio::select! {
                 biased;
                 output = future => Ok(output),
@@ -161,6 +162,15 @@ impl<'a> Next<'a> {
     #[must_use = "return it as the error"]
     pub fn release(self) -> HandlerError {
         HandlerError::released()
+    }
+}
+
+/// The time until it is dropped does not count as that of the handler.
+struct Waiting<'a>(&'a LastWait);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.set_now();
     }
 }
 
@@ -197,7 +207,7 @@ pub(crate) struct MiddlewareStack {
     tenant: Tenant,
     system: System,
     is_release_uncounted: bool,
-    last_store_wait: LastWait,
+    last_store_wait: Arc<LastWait>,
 }
 
 impl MiddlewareStack {
@@ -234,7 +244,7 @@ impl MiddlewareStack {
     /// After [`MAX_WAIT`], the message returns to its queue, because another instance may reach the store. It is held
     /// instead if that would count towards its delivery limit.
     pub(crate) fn store_wait(&self) -> StoreWait {
-        let last = self.last_store_wait.clone();
+        let last = Arc::clone(&self.last_store_wait);
         StoreWait::new(self.stopping.clone(), last, self.is_release_uncounted)
     }
 
@@ -263,18 +273,12 @@ impl MiddlewareStack {
 
     pub(crate) async fn run(
         &self,
+        received: &Received<'_>,
         context: &Context,
         handler: Handler<'_>,
     ) -> Result<(), HandlerError> {
-        Next { rest: &self.list, stack: self, request: None, handler }.run(context).await
-    }
-
-    pub(crate) async fn run_request(
-        &self,
-        context: &Context,
-        handler: Handler<'_>,
-    ) -> Result<(), HandlerError> {
-        Next { rest: &self.list, stack: self, request: Some(context), handler }.run(context).await
+        let (request, last_wait) = (context.reply_format().map(|_| context), received.last_wait);
+        Next { rest: &self.list, stack: self, request, last_wait, handler }.run(context).await
     }
 
     /// Cancelled when no more messages are received.

@@ -9,6 +9,35 @@
 //! - [`Running::stop`] lets running handlers finish. Messages that are not finished at its deadline
 //!   return to the queue.
 //!
+//! # The path of a delivery
+//!
+//! Every pattern takes the same three steps:
+//!
+//! 1. The pattern makes one *attempt*, and says what should happen to the message: it is done, has failed, is postponed,
+//!    or is for another consumer. It neither waits nor settles.
+//! 2. One function chooses how, from that answer and the properties of the queue.
+//! 3. The loop carries the choice out. If the broker refuses a copy, the function chooses again.
+//!
+//! ```text
+//!                 ┌───────── hold ◄─────────┐
+//!                 ▼                         │
+//! queue ──► attempt ──► choose ─────────────┤
+//!   ▲                     ▲                 ├──► acknowledge
+//!   │                     └─── refused ──┐  ├──► dead letter ──► acknowledge
+//!   ├── delay, then acknowledge ◄── copy ┴──┤
+//!   └────────────────────────────── return ◄┘
+//! ```
+//!
+//! | choice | the message | used for |
+//! |---|---|---|
+//! | return | goes back to its queue | a retry that the queue counts; a stop |
+//! | copy | is published again with a delay, and with its counts in headers | a postponement; a type without a handler; a retry that the queue cannot count |
+//! | hold | stays unacknowledged in this process | ordered and ephemeral subscriptions; a retry or postponement whose copy is refused |
+//! | dead letter | is published to its dead-letter queue, with its error | the last failure; an expired task |
+//!
+//! The original is acknowledged only after the broker has confirmed its copy or dead letter. A crash in between repeats
+//! the message, and never loses it.
+//!
 //! # Example: start and stop a worker
 //!
 //! ```
@@ -38,16 +67,20 @@
 //! ```
 
 mod active_delivery;
-mod attempt;
+mod attempt_timer;
+mod attempts;
 mod batch;
+mod carried;
 mod consume_loop;
 mod context;
+mod copies;
 mod counters;
 mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
+mod disposition;
 mod handler_runner;
-mod intake;
+mod inlet;
 mod key_source;
 mod last_failure;
 pub(crate) mod middleware;
@@ -57,9 +90,8 @@ mod pause;
 mod paused;
 mod pings;
 mod process;
-mod put_back;
+mod received;
 mod request_queue;
-mod requeue;
 mod retry;
 mod runner;
 mod running;
@@ -70,22 +102,24 @@ mod store_wait;
 mod vanished;
 
 pub(crate) use self::{
-    attempt::Attempt,
-    batch::{Batching, Collector, Hurry, HurryGuard, as_suspect},
+    attempt_timer::AttemptTimer,
+    attempts::{Attempts, Ending},
+    batch::{Batching, Collector, EarlyFlush, EarlyFlushGuard},
     consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
+    disposition::{Disposition, MAX_HOLD, MAX_PASS_DELAY, MAX_TOTAL_DELAY},
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
-    intake::Intake,
+    inlet::Inlet,
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
     obstacles::{Obstacle, Obstacles},
     pause::PauseSwitch,
     paused::PausedQueues,
-    process::{Disposition, Process},
-    put_back::{MAX_HOLD, MIN_HOLD, PutBack},
+    process::Process,
+    received::{FromStore, Received},
     request_queue::{RequestQueue, is_about_queue, request_queue},
     runner::Runner,
     running::{Gauge, LoopControl, State},

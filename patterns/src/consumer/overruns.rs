@@ -4,14 +4,12 @@
 //! handlers that have just started, so each is charged only with the share of the timeout for which it ran.
 
 use std::{
-    cell::Cell,
     collections::VecDeque,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use postrider_core::{DeliveryInfo, Env, Envelope};
-use tokio::time::Instant;
+use postrider_core::{DeliveryInfo, Envelope};
 use uuid::Uuid;
 
 use super::{Decision, RetryPolicy};
@@ -25,29 +23,6 @@ pub(super) const MAX_MESSAGES: usize = 10_000;
 
 /// The share of the timeout that counts as all of it, because a handler starts a moment after its delivery.
 const FULL_SHARE: f64 = 0.9;
-
-tokio::task_local! {
-    /// When the message of this task has last waited in a middleware.
-    static LAST_WAIT: Cell<Option<Instant>>;
-}
-
-/// Makes [`last_wait`] work in `handling`, also while it is dropped.
-pub(super) fn noting_waits<F: Future>(handling: F) -> impl Future<Output = F::Output> {
-    LAST_WAIT.scope(Cell::new(None), handling)
-}
-
-pub(super) fn last_wait() -> Option<Instant> {
-    LAST_WAIT.try_with(Cell::get).ok().flatten()
-}
-
-/// The time until it is dropped does not count as that of the handler.
-pub(super) struct Waiting;
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        let _outside_a_loop = LAST_WAIT.try_with(|last| last.set(Some(Env::system().now())));
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Overruns {
@@ -79,7 +54,7 @@ impl Overruns {
     pub(super) fn add(
         &self,
         envelope: &Envelope,
-        info: &DeliveryInfo,
+        attempt: u32,
         ran: Duration,
         timeout: Duration,
     ) -> bool {
@@ -90,7 +65,7 @@ impl Overruns {
         let is_overrun = ran >= timeout.mul_f64(FULL_SHARE);
         if known.is_some() || !self.has_batches {
             if is_overrun {
-                record.first_attempt.get_or_insert(info.attempt);
+                record.first_attempt.get_or_insert(attempt);
             }
             record.overruns += if is_overrun { 1.0 } else { ran.div_duration_f64(timeout) };
         }

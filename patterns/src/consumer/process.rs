@@ -1,39 +1,25 @@
 //! What a pattern implements to handle its messages.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use postrider_core::{DeliveryInfo, Envelope};
-use tokio_util::sync::CancellationToken;
+use postrider_core::{Delivery, DeliveryInfo, Envelope};
+use tokio::time::Instant;
 
-use super::{HandlerRunner, MiddlewareStack, Outcome, RetryPolicy};
+use super::{Disposition, HandlerRunner, MiddlewareStack, Outcome, Received, RetryPolicy};
 use crate::error::HandlerError;
-
-#[derive(Debug)]
-pub(crate) enum Disposition {
-    Ack,
-    Retry(Duration),
-    Release,
-    /// Neither done nor failed. `retries` are the earlier failures in this process, which the delivery does not count.
-    Postpone {
-        delay: Duration,
-        retries: u32,
-    },
-    /// It waits in a store, and is acknowledged.
-    Parked,
-    DeadLetter(HandlerError),
-}
 
 /// Handles the messages of a pattern.
 pub(crate) trait Process: Send + Sync + 'static {
     /// The OpenTelemetry kind of the span of each delivery.
     const SPAN_KIND: &'static str = "consumer";
 
-    fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
-    ) -> impl Future<Output = Disposition> + Send;
+    /// Makes one attempt.
+    fn process(&self, received: &Received<'_>) -> impl Future<Output = Disposition> + Send;
+
+    /// Returns the time after which the handler of a message must not start.
+    fn expiry(&self, _delivery: &Delivery) -> Option<Instant> {
+        None
+    }
 
     /// Called instead of `process` for a message that is malformed, or has exceeded the consumer timeout too often.
     fn refuse(

@@ -24,8 +24,10 @@ use tokio::{
 
 use super::{Counters, pings};
 use crate::{
+    background::Backoff,
+    background::Failures,
     io::{
-        Backoff, declare, declare_or,
+        declare, declare_or,
         standby::{self, Lookup, look_up},
     },
     message::Naming,
@@ -323,6 +325,7 @@ impl Supervisor {
     }
 
     async fn switch_back(&mut self) {
+        let failures = Failures::default();
         let consumer = loop {
             sleep(CHECK_INTERVAL).await;
             let requests = &self.requests;
@@ -333,7 +336,7 @@ impl Supervisor {
             // The queue was deleted if its node was removed from the cluster.
             match self.requests.declare_and_consume(&self.options).await {
                 Err(error) if error.is_retryable() => {
-                    tracing::debug!(error = %Escaped(&error), "queue not consumed yet; retrying");
+                    failures.check("queue not consumed again", Err::<(), _>(error));
                 }
                 consumer => break consumer,
             }

@@ -1,20 +1,26 @@
 //! The state that a consume loop shares with its deliveries.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
-use postrider_core::{Delivery, DeliveryInfo, Envelope, Transport};
+use postrider_core::{Delivery, DeliveryInfo, Env, Envelope, Transport};
 use tokio::time::Instant;
 use tracing::Span;
 
 use super::{
     Count, Counters, DeadLetterWriter, LoopControl, MiddlewareStack, Outcome, PauseSwitch, Process,
-    PutBack, Scope, Settings,
-    intake::Feeder,
-    overruns::{Overruns, last_wait},
-    requeue::{Copies, HeldFailures, add_failures, failures_of_copy},
+    RetryMode, Scope, Settings,
+    carried::{Memos, add_failures, failures_of_copy},
+    copies::Copies,
+    disposition::{QueueRules, Requeue},
+    inlet::StoreSource,
+    overruns::Overruns,
+    store_wait::LastWait,
 };
 use crate::{
     error::{HandlerError, codes},
@@ -31,15 +37,15 @@ pub(crate) struct Runner<P> {
     pub(crate) counters: Arc<Counters>,
     pub(crate) control: LoopControl,
     pub(crate) pause: PauseSwitch,
-    pub(crate) feeder: Option<Feeder<P>>,
+    pub(crate) store_source: Option<StoreSource<P>>,
     /// The stores of the process, without those of its middleware.
     pub(crate) stores: Vec<Arc<dyn Store>>,
     /// The name of the lane of a worker's parked tasks.
     pub(crate) parking_lane: Option<String>,
     overruns: Overruns,
     pub(super) copies: Copies,
-    pub(super) put_back: PutBack,
-    pub(super) held_failures: HeldFailures,
+    pub(super) rules: QueueRules,
+    pub(super) memos: Memos,
 }
 
 impl<P: Process> Runner<P> {
@@ -62,21 +68,34 @@ impl<P: Process> Runner<P> {
         if settings.is_temporary {
             pause.refuse("the broker would delete its queue, which has no consumer during a pause");
         }
+        let (transport, publisher) = dead_letters.broker();
+        let (broker, handler_runner) = (transport.capabilities(), process.handler_runner());
+        let is_in_process = handler_runner.is_some_and(|it| it.mode() == RetryMode::InProcess);
+        let rules = QueueRules {
+            requeue: if is_in_process { Requeue::InProcess } else { settings.requeue },
+            is_ordered: false,
+            // Durable queues have their retries in the process only if the broker counts no failures.
+            is_temporary: is_in_process
+                && RetryMode::of_durable_queue(broker) == RetryMode::ByCaller,
+            counts_releases: settings.has_delivery_limit && !broker.uncounted_release,
+            max_retry_hold: process.retry_policy().map_or(Duration::MAX, |it| it.max_delay),
+            handler_wait: settings.handler_wait,
+        };
         Self {
             pause,
-            feeder: None,
+            store_source: None,
             stores: Vec::new(),
             parking_lane: None,
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),
-            copies: dead_letters.copies(),
-            put_back: dead_letters.put_back(),
+            copies: Copies::new(transport, publisher, settings.queue_capacity),
+            rules,
             dead_letters,
             settings,
             control: LoopControl::default(),
             overruns: Overruns::new(settings.has_batches),
-            held_failures: HeldFailures::default(),
+            memos: Memos::default(),
         }
     }
 
@@ -87,7 +106,7 @@ impl<P: Process> Runner<P> {
         queue: &str,
     ) -> Vec<Membership> {
         // Its name does not return after a restart.
-        if self.settings.is_temporary || self.has_temporary_queue() {
+        if self.settings.is_temporary || self.rules.is_temporary {
             return Vec::new();
         }
         let mut stores = self.stores.clone();
@@ -108,46 +127,48 @@ impl<P: Process> Runner<P> {
         self.settings.max_failures.is_some_and(|max| delivery.info().queue_failures() > max)
     }
 
-    /// Returns the error of a message that has exceeded the consumer timeout too often.
-    pub(crate) fn take_exhausted(
-        &self,
-        envelope: &Envelope,
-        info: &DeliveryInfo,
-    ) -> Option<HandlerError> {
-        self.overruns.take_exhausted(envelope, info, self.process.retry_policy())
+    pub(crate) fn env(&self) -> &Env {
+        self.dead_letters.env()
+    }
+
+    /// Returns the error of a message that no handler may see: it is malformed, has exceeded the consumer timeout too
+    /// often, or would be dropped by its queue after another crash.
+    pub(super) fn refusal(&self, envelope: &Envelope, info: &DeliveryInfo) -> Option<HandlerError> {
+        let last_delivery = || {
+            let limit =
+                self.settings.dropping_limit.filter(|limit| info.queue_failures() >= *limit)?;
+            let why = format!("the message has reached the delivery limit of {limit}");
+            Some(HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT))
+        };
+        let exhausted =
+            || self.overruns.take_exhausted(envelope, info, self.process.retry_policy());
+        info.malformed
+            .as_deref()
+            .map(HandlerError::malformed)
+            .or_else(exhausted)
+            .or_else(last_delivery)
     }
 
     /// Keep the guard while the message is handled.
-    pub(crate) fn start_handling<'a>(
+    pub(super) fn start_handling<'a>(
         &'a self,
         scope: &'a Scope,
         envelope: &'a Envelope,
-        info: &'a DeliveryInfo,
+        attempt: u32,
+        last_wait: &'a LastWait,
     ) -> HandlingGuard<'a, P> {
         HandlingGuard {
             runner: self,
             scope,
             envelope,
-            info,
-            started: self.dead_letters.env().now(),
+            attempt,
+            last_wait,
+            started: self.env().now(),
         }
     }
 
-    /// Returns the error of a message that its queue would drop after another crash.
-    pub(super) fn last_delivery(&self, info: &DeliveryInfo) -> Option<HandlerError> {
-        let limit = self.settings.dropping_limit.filter(|limit| info.queue_failures() >= *limit)?;
-        let why = format!("the message has reached the delivery limit of {limit}");
-        Some(HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT))
-    }
-
-    /// Whether the queue ends with this process, so that a delayed copy might never find it.
-    pub(super) fn has_temporary_queue(&self) -> bool {
-        let capabilities = self.dead_letters.capabilities();
-        self.process.handler_runner().is_some_and(|it| it.has_temporary_queue(capabilities))
-    }
-
     pub(crate) fn record_received(&self, delivery: &Delivery) {
-        self.counters.add_received(delivery, self.dead_letters.env());
+        self.counters.add_received(delivery, self.env());
     }
 
     /// Creates the span in which a delivery must be handled.
@@ -175,11 +196,12 @@ impl<P: Process> Runner<P> {
 }
 
 /// Counts and logs a handler whose delivery is revoked when the guard is dropped.
-pub(crate) struct HandlingGuard<'a, P: Process> {
+pub(super) struct HandlingGuard<'a, P: Process> {
     runner: &'a Runner<P>,
     scope: &'a Scope,
     envelope: &'a Envelope,
-    info: &'a DeliveryInfo,
+    attempt: u32,
+    last_wait: &'a LastWait,
     started: Instant,
 }
 
@@ -188,15 +210,16 @@ impl<P: Process> Drop for HandlingGuard<'_, P> {
         let Some(consumer_timeout) = self.scope.revoked_after() else { return };
         // An outage of the store or a wait in a middleware is no overrun of the handler.
         let waited = self.runner.process.middleware().and_then(MiddlewareStack::last_store_wait);
-        let started =
-            waited.max(last_wait()).map_or(self.started, |waited| waited.max(self.started));
-        let ran = self.runner.dead_letters.env().now() - started;
-        if self.runner.overruns.add(self.envelope, self.info, ran, consumer_timeout) {
+        let started = waited
+            .max(self.last_wait.get())
+            .map_or(self.started, |waited| waited.max(self.started));
+        let ran = self.runner.env().now() - started;
+        if self.runner.overruns.add(self.envelope, self.attempt, ran, consumer_timeout) {
             self.scope.set_overrun();
         }
         self.runner.counters.add(Count::Revoked);
         tracing::warn!(
-            queue = %self.info.queue, ?ran, ?consumer_timeout,
+            queue = %self.scope.queue, ?ran, ?consumer_timeout,
             "handler cancelled by the broker's consumer timeout; raise it, or lower the prefetch"
         );
     }

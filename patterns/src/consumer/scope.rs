@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 /// The deliveries of a queue that are revoked together. They share it, so that none needs an allocation.
 #[derive(Debug)]
 pub(crate) struct Scope {
-    queue: Arc<str>,
+    pub(super) queue: Arc<str>,
     revocation: Option<Revocation>,
     /// Cancelled at the revocation, or at the deadline of a shutdown.
     pub(crate) abort: CancellationToken,

@@ -1,9 +1,15 @@
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Capabilities, ConsumerOptions, Error, ErrorKind, Result, Topology};
+use postrider_core::{
+    Capabilities, ConsumerOptions, Error, ErrorKind, QueueKind, Result, Topology,
+};
 use tokio::sync::Semaphore;
 
-use super::{RetryPolicy, requeue::Requeue};
+use super::{
+    RetryPolicy,
+    copies::Capacity,
+    disposition::{Requeue, drops_head},
+};
 use crate::{io::Declared, message::Route, store::Store};
 
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +26,14 @@ pub(crate) struct Settings {
     /// The maximum number of failures of a message that has not crashed its worker.
     pub(crate) max_failures: Option<u32>,
     pub(crate) requeue: Requeue,
+    /// How long a message of an unknown type waits for another instance.
+    pub(crate) handler_wait: Duration,
+    /// Set for a queue that drops its oldest message when it is full.
+    pub(crate) queue_capacity: Option<Capacity>,
+    /// True unless the queue is known to have none.
+    pub(crate) has_delivery_limit: bool,
+    /// Whether the broker moves a rejected message to the dead-letter queue.
+    pub(crate) has_dead_letter_route: bool,
     /// The delivery limit of a queue that drops its dead letters.
     pub(crate) dropping_limit: Option<u32>,
     /// Whether an adopted queue delivers to only one of its consumers.
@@ -40,6 +54,10 @@ impl Default for Settings {
             adapts_prefetch: false,
             max_failures: None,
             requeue: Requeue::Counted,
+            handler_wait: Duration::from_secs(10 * 60),
+            queue_capacity: None,
+            has_delivery_limit: true,
+            has_dead_letter_route: false,
             dropping_limit: None,
             has_standby: false,
             is_temporary: false,
@@ -55,9 +73,13 @@ impl Settings {
         retry: &RetryPolicy,
         capabilities: &Capabilities,
     ) -> Self {
+        self.has_dead_letter_route = declared.has_dead_letter_route(queue);
         let Some(existing) = declared.foreign_queue(queue) else { return self };
-        self.requeue = Requeue::on(existing, retry.max_retries(), capabilities);
+        self.requeue = Requeue::on(existing.found(), retry.max_retries(), capabilities);
         if let Some(found) = existing.found() {
+            let capacity = Capacity { messages: found.max_length, bytes: found.max_length_bytes };
+            self.queue_capacity = drops_head(found).then_some(capacity);
+            self.has_delivery_limit = found.kind == QueueKind::Quorum;
             self.has_standby = found.single_active_consumer;
             self.is_temporary = found.auto_delete || found.expires.is_some();
             let limit = found.delivery_limit.filter(|limit| *limit > 0);

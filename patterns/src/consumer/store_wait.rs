@@ -12,22 +12,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::middleware::MAX_WAIT;
 use crate::{
+    background::Backoff,
     error::{ErrorClass, HandlerError},
-    io::Backoff,
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// When a message of a consume loop has last waited for a store.
-#[derive(Debug, Clone, Default)]
-pub(super) struct LastWait(Arc<Mutex<Option<Instant>>>);
+/// The end of the last wait that does not count as the time of a handler.
+#[derive(Debug, Default)]
+pub(super) struct LastWait(Mutex<Option<Instant>>);
 
 impl LastWait {
     pub(super) fn get(&self) -> Option<Instant> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set_now(&self) {
+    pub(super) fn set_now(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Env::system().now());
     }
 }
@@ -36,7 +36,7 @@ impl LastWait {
 #[derive(Debug, Clone)]
 pub(crate) struct StoreWait {
     stopping: CancellationToken,
-    last: LastWait,
+    last: Arc<LastWait>,
     /// Whether the wait ends after [`MAX_WAIT`].
     is_limited: bool,
     backoff: Backoff,
@@ -44,7 +44,11 @@ pub(crate) struct StoreWait {
 }
 
 impl StoreWait {
-    pub(super) const fn new(stopping: CancellationToken, last: LastWait, is_limited: bool) -> Self {
+    pub(super) const fn new(
+        stopping: CancellationToken,
+        last: Arc<LastWait>,
+        is_limited: bool,
+    ) -> Self {
         Self { stopping, last, is_limited, backoff: BACKOFF, since: None }
     }
 

@@ -12,11 +12,11 @@ use std::{
 
 use postrider_core::{Escaped, Result};
 use tokio::time::timeout;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use uuid::Uuid;
 
 use crate::{
-    io::Backoff,
+    background::{self, Backoff},
     store::{EventQuery, Store, StoredEvent, kinds::ERASURE},
 };
 
@@ -47,10 +47,9 @@ impl StreamChanges {
     pub(super) async fn follow(store: &Arc<dyn Store>) -> Result<(Arc<Self>, DropGuard)> {
         let last = last_event(&**store).await?;
         let changes = Arc::new(Self::new(last.map_or(0, |(position, _)| position)));
-        let ended = CancellationToken::new();
         let follow = follow(Arc::clone(store), Arc::clone(&changes), last);
-        tokio::spawn(ended.clone().run_until_cancelled_owned(follow));
-        Ok((changes, ended.drop_guard()))
+        let task = background::spawn(follow);
+        Ok((changes, task))
     }
 
     /// Returns the slot of a stream, or of all streams with a prefix that ends with a slash.

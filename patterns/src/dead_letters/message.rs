@@ -27,8 +27,10 @@ const BROKER_HEADERS: [&str; 9] = [
     "postrider-reason",
 ];
 
-const POSTRIDER_HEADERS: [&str; 15] = [
+const POSTRIDER_HEADERS: [&str; 17] = [
     headers::RETRIES,
+    headers::WAITED_MS,
+    headers::START_BY,
     PARKED_KEY,
     PARKED_NUMBER,
     headers::BLOCKED_KEY,

@@ -169,6 +169,17 @@ impl HandlerError {
         Self { is_postponed: true, ..Self::released().with_retry_after(Duration::ZERO) }
     }
 
+    /// The error of a task whose time to live has ended. No retry policy applies to it.
+    pub(crate) fn expired() -> Self {
+        let error =
+            Self::new(ErrorClass::DeadlineExceeded, "the task expired before a worker started it");
+        Self { is_unhandled: true, ..error.with_code(codes::EXPIRED) }
+    }
+
+    pub(crate) fn is_expired(&self) -> bool {
+        self.is_unhandled && self.code() == codes::EXPIRED
+    }
+
     pub(crate) fn not_handled(message: impl Into<Cow<'static, str>>) -> Self {
         let mut error = Self::new(ErrorClass::Throttled, message).with_code(codes::NOT_HANDLED);
         error.is_unhandled = true;

@@ -5,14 +5,13 @@ use chrono::SubsecRound;
 use postrider_core::{Error, ErrorKind, Result};
 use tokio::time::sleep;
 
-use super::{
-    Aggregate, Repository,
-    projection::Checkpoint,
-    repository::{CONFLICT_BACKOFF, MAX_RETRY_TIME},
-};
-use crate::store::{
-    Changes, EventRecord, ItemChange, StoreFeature,
-    kinds::{ERASURE, SNAPSHOT, VIEW},
+use super::{Aggregate, Repository, projection::Checkpoint};
+use crate::{
+    background::Conflicts,
+    store::{
+        Changes, EventRecord, ItemChange, StoreFeature,
+        kinds::{ERASURE, SNAPSHOT, VIEW},
+    },
 };
 
 impl<A: Aggregate> Repository<A> {
@@ -53,7 +52,7 @@ impl<A: Aggregate> Repository<A> {
             .event(self.erasure_event());
         let views: BTreeSet<_> =
             changes.items.iter().filter_map(|item| item.kind.strip_prefix(VIEW)).collect();
-        let (mut backoff, end) = (CONFLICT_BACKOFF, self.env.deadline(MAX_RETRY_TIME));
+        let mut conflicts = Conflicts::new();
         let mut failed: Option<(Changes, Error)> = None;
         loop {
             let mut fences = Changes::new();
@@ -62,15 +61,18 @@ impl<A: Aggregate> Repository<A> {
             }
             // If no checkpoint has changed, the conflict is in `also`.
             if let Some((before, conflict)) = failed
-                && (before == fences || self.env.now() > end)
+                && before == fences
             {
                 return Err(conflict);
             }
             match self.store.commit(changes.clone().and(fences.clone())).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => failed = Some((fences, error)),
+                Err(error) if error.kind() == ErrorKind::Conflict => {
+                    let Some(delay) = conflicts.next_delay(&self.env) else { return Err(error) };
+                    sleep(delay).await;
+                    failed = Some((fences, error));
+                }
                 result => return result,
             }
-            sleep(backoff.next_delay().mul_f64(self.env.random_unit())).await;
         }
     }
 

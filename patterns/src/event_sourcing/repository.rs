@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::{Serialize, de::DeserializeOwned};
@@ -6,20 +6,14 @@ use tokio::time::sleep;
 
 use super::{Aggregate, ConcurrencyError, Entity, View, snapshots::DecodeSnapshot};
 use crate::{
+    background::Conflicts,
     consumer::Context,
     error::HandlerError,
-    io::Backoff,
     store::{Changes, EventQuery, EventRecord, Store, kinds::SNAPSHOT},
 };
 
 /// The number of events that are read at once.
 const PAGE: usize = 1_000;
-
-/// [`Repository::update`] tries again for this time after its first conflict, which may be permanent.
-pub(super) const MAX_RETRY_TIME: Duration = Duration::from_secs(5);
-
-pub(super) const CONFLICT_BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
 /// Loads and saves the entities of one type. Clones are cheap.
 ///
@@ -176,18 +170,15 @@ impl<A: Aggregate> Repository<A> {
         id: &str,
         mut decide: impl FnMut(&mut Entity<A>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (mut backoff, mut end) = (CONFLICT_BACKOFF, None);
+        let mut conflicts = Conflicts::new();
         loop {
             let mut entity = self.load(id).await?;
             let result = decide(&mut entity)?;
             let Err(error) = self.save(&mut entity).await else { return Ok(result) };
-            let end = *end.get_or_insert_with(|| self.env.deadline(MAX_RETRY_TIME));
-            // Random, because many writers can conflict at the same time.
-            let delay = backoff.next_delay().mul_f64(self.env.random_unit());
-            if error.kind() != ErrorKind::Conflict || self.env.deadline(delay) > end {
-                return Err(error.into());
+            match conflicts.next_delay(&self.env).filter(|_| error.kind() == ErrorKind::Conflict) {
+                Some(delay) => sleep(delay).await,
+                None => return Err(error.into()),
             }
-            sleep(delay).await;
         }
     }
 

@@ -8,8 +8,8 @@ use super::{
     projection::{Checkpoint, Projection},
 };
 use crate::{
+    background::Backoff,
     codec::{Codec, Limits},
-    io::Backoff,
     store::{EventQuery, ItemChange, ItemQuery, Store, kinds::VIEW},
 };
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     error::HandlerError,
-    store::{Changes, Expected, ItemChange, Store, Tenant, Tenants, kinds::IDEMPOTENCY_KEY},
+    store::{Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY},
 };
 
 const MIN_RETENTION: Duration = Duration::from_secs(1);
@@ -23,7 +23,6 @@ const MIN_RETENTION: Duration = Duration::from_secs(1);
 const MAX_RETENTION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-const CLEANUP_BATCH: usize = 500;
 
 /// Keeps idempotency keys and replies in a [`Store`], by default for a week. They survive a restart, and several processes
 /// can share them. The clocks of these processes should differ by less than 3 seconds.
@@ -166,20 +165,7 @@ impl DurableIdempotencyStore {
 
     /// Deletes keys after their retention.
     async fn clean_up(&self) -> postrider_core::Result<()> {
-        let owner = self.env.new_id();
-        loop {
-            let old =
-                self.store.claim(IDEMPOTENCY_KEY, owner, CLEANUP_INTERVAL, CLEANUP_BATCH).await?;
-            let is_last = old.len() < CLEANUP_BATCH;
-            let deletions = old.into_iter().fold(Changes::new(), |changes, item| {
-                let expected = Expected::Version(item.version);
-                changes.item(ItemChange::delete(IDEMPOTENCY_KEY, item.key).expect(expected))
-            });
-            self.store.commit(deletions).await?;
-            if is_last {
-                return Ok(());
-            }
-        }
+        delete_due(&*self.store, IDEMPOTENCY_KEY, self.env.new_id(), CLEANUP_INTERVAL).await
     }
 }
 

@@ -1,12 +1,10 @@
-use std::{pin::pin, time::Duration};
-
-use postrider_core::Escaped;
-use tokio::time::sleep;
+use std::time::Duration;
 
 use super::{Claim, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply, Withdrawal};
 use crate::{
+    background::Backoff,
+    background::renewing,
     error::{HandlerError, codes},
-    io::Backoff,
 };
 
 /// Time after a crash until another handler can claim the key.
@@ -72,23 +70,10 @@ impl<'a> ClaimGuard<'a> {
         is_paused: impl Fn() -> bool,
     ) -> T {
         self.has_run = true;
-        let mut handler = pin!(handler);
-        loop {
-            tokio::select! {
-                biased;
-                output = &mut handler => return output,
-                () = self.renew(&is_paused) => {}
-            }
-        }
-    }
-
-    async fn renew(&self, is_paused: impl Fn() -> bool) {
-        sleep(LEASE / 3).await;
-        if !is_paused()
-            && let Err(error) = self.store.claim(&self.claim, LEASE).await
-        {
-            tracing::warn!(error = %Escaped(&error), "lease of an idempotency key not extended");
-        }
+        let renew = || async {
+            if is_paused() { Ok(()) } else { self.store.claim(&self.claim, LEASE).await.map(drop) }
+        };
+        renewing(LEASE, "lease of an idempotency key not extended", renew, handler).await
     }
 
     /// Records that a middleware has prevented the handler from running.
@@ -142,6 +127,8 @@ pub(crate) async fn withdraw(
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
     use crate::idempotency::{IdempotencyKey, InMemoryIdempotencyStore};
 

@@ -9,10 +9,13 @@ use tokio::{
     sync::{Notify, mpsc},
     time::sleep,
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
-use super::{Backoff, declare, declare_quietly};
-use crate::message::{Naming, well_formed};
+use super::{declare, declare_quietly};
+use crate::{
+    background::{self, Backoff},
+    message::{Naming, well_formed},
+};
 
 /// RabbitMQ 4.0 can lose bindings that are created while it cleans up an old connection, so they
 /// are declared again after a reconnect.
@@ -60,10 +63,9 @@ impl BroadcastListener {
         };
         declare(&**transport, naming, &task.topology).await?;
         let consumer = transport.consumer(queue, ConsumerOptions::default()).await?;
-        let ended = CancellationToken::new();
         let run = task.run(consumer, transport_events);
-        tokio::spawn(ended.clone().run_until_cancelled_owned(run));
-        Ok(Self { events, resubscribe, _task: ended.drop_guard() })
+        let task = background::spawn(run);
+        Ok(Self { events, resubscribe, _task: task })
     }
 
     /// Returns the next event, or `None` after the transport was closed. Cancellation safe.

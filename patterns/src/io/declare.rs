@@ -22,6 +22,8 @@ use crate::message::Naming;
 pub(crate) struct Declared {
     /// The adopted and provisioned queues, on a broker that can look them up.
     foreign: BTreeMap<String, Existing<Queue>>,
+    /// The queues that the broker is known to dead-letter as their pattern wants.
+    dead_lettering: Vec<String>,
     /// The known kinds of adopted exchanges.
     kinds: BTreeMap<String, ExchangeKind>,
     /// Resources, each with a guarantee that it lacks.
@@ -32,6 +34,11 @@ impl Declared {
     /// Returns what is known of an adopted or provisioned queue.
     pub(crate) fn foreign_queue(&self, queue: &str) -> Option<&Existing<Queue>> {
         self.foreign.get(queue)
+    }
+
+    /// Whether the broker moves a rejected message of this queue to its dead-letter queue.
+    pub(crate) fn has_dead_letter_route(&self, queue: &str) -> bool {
+        self.dead_lettering.iter().any(|it| it == queue)
     }
 
     /// Whether an adopted exchange ignores the keys of its bindings.
@@ -73,7 +80,16 @@ pub(crate) async fn declare_or(
     topology: &Topology,
     alternatives: &[Queue],
 ) -> Result<Declared> {
-    resolve(transport, naming, topology, alternatives).await.map(Declared::warn)
+    let mut declared = resolve(transport, naming, topology, alternatives).await?;
+    // An operator may have left out the exchange or its binding.
+    let is_managed = transport.capabilities().topology && !transport.capabilities().provisioned;
+    for wanted in topology.queues.iter().filter(|it| is_managed && it.dead_letter.is_some()) {
+        let found = declared.foreign_queue(&wanted.name).map_or(Some(wanted), Existing::found);
+        if found.is_some_and(|found| found.dead_letter == wanted.dead_letter) {
+            declared.dead_lettering.push(wanted.name.to_string());
+        }
+    }
+    Ok(declared.warn())
 }
 
 /// As [`declare`] without warnings, for a topology that is also declared elsewhere.

@@ -30,7 +30,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{declare_quietly, ignore_unroutable};
-use crate::message::Naming;
+use crate::{background, message::Naming};
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -105,9 +105,8 @@ impl ExchangeWatch {
             has_vanished: AtomicBool::new(false),
             refused: CancellationToken::new(),
         });
-        let ended = CancellationToken::new();
-        tokio::spawn(ended.clone().run_until_cancelled_owned(Arc::clone(&watcher).run(deletions)));
-        let watch = Arc::new(Self { watcher, _task: ended.drop_guard() });
+        let task = background::spawn(Arc::clone(&watcher).run(deletions));
+        let watch = Arc::new(Self { watcher, _task: task });
         watches.retain(|(_, watch)| watch.strong_count() > 0);
         watches.push((key, Arc::downgrade(&watch)));
         watch

@@ -2,7 +2,6 @@
 
 mod adopt;
 mod background_publisher;
-mod backoff;
 mod broadcast_listener;
 mod declare;
 mod exchange_watch;
@@ -18,12 +17,11 @@ pub use self::publisher_middleware::PublisherMiddleware;
 pub(crate) use self::{
     adopt::is_limited,
     background_publisher::{BackgroundPublisher, ignore_unroutable},
-    backoff::Backoff,
     broadcast_listener::{BroadcastEvent, BroadcastListener},
     declare::{Declared, declare, declare_if_permitted, declare_or, declare_quietly},
     exchange_watch::ExchangeWatch,
     need::{Need, naming_transport},
-    outbox::{from_outbox, to_outbox},
+    outbox::{from_outbox, shorten_ttl, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
     sent_routes::SentRoutes,

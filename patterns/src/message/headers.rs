@@ -21,6 +21,12 @@ pub const ATTEMPTS: &str = "postrider-attempts";
 pub const RETRIES: &str = "postrider-retries";
 /// When a postponed message is due, in milliseconds since 1970. Consumers remove it.
 pub const POSTPONED_UNTIL: &str = "postrider-postponed-until";
+/// How long a message has waited for a consumer with a handler, in milliseconds. Consumers remove it.
+pub const WAITED_MS: &str = "postrider-waited-ms";
+/// When the time to live of a task ends, in milliseconds since 1970. It counts only while the message has a time to live.
+pub const EXPIRES_AT: &str = "postrider-expires-at";
+/// The same for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
+pub const START_BY: &str = "postrider-start-by";
 /// The host on which a dead letter failed last.
 pub const HOST: &str = "postrider-host";
 /// The original queue of a dead letter.

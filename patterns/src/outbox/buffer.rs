@@ -7,7 +7,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    io::Backoff,
+    background::Backoff,
     store::{OutboxMessage, QueuedMessage},
 };
 

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, future::pending, pin::pin, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use postrider_core::{Escaped, Result};
+use postrider_core::Result;
 use tokio::{
     sync::watch,
     time::{sleep, timeout, timeout_at},
@@ -18,9 +18,12 @@ use super::{
     session::{Link, Session, Until},
     survey::{Reports, Survey},
 };
-use crate::store::{
-    ABSENT_AFTER, Lease, StoreFeature, Tenant, Tenants,
-    kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
+use crate::{
+    background::Failures,
+    store::{
+        ABSENT_AFTER, Lease, StoreFeature, Tenant, Tenants,
+        kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
+    },
 };
 
 /// How often a relay without the common lease checks its owner.
@@ -237,15 +240,14 @@ impl Leader {
     async fn survey_regularly(&self, role: &watch::Sender<Role>, surveys: &watch::Sender<Survey>) {
         let Link { store, env, .. } = &self.link;
         let (mut work, mut reports) = (store.subscribe(), Reports::default());
+        let failures = Failures::default();
         loop {
             let start = env.now();
-            let survey = match self.survey().await {
-                Ok(survey) => survey,
-                Err(error) => {
-                    tracing::debug!(error = %Escaped(&error), "tenants of the outbox not read; retrying");
-                    sleep(OWNER_INTERVAL).await;
-                    continue;
-                }
+            let Some(survey) =
+                failures.check("tenants of the outbox not read", self.survey().await)
+            else {
+                sleep(OWNER_INTERVAL).await;
+                continue;
             };
             role.send_modify(|role| role.has_rival = Some(survey.rival.is_some()));
             reports.update(&survey, start);

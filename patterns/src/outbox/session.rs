@@ -14,8 +14,8 @@ use super::{
     buffer::{Batch, Buffer, KeyRead},
 };
 use crate::{
+    background::Backoff,
     consumer::{Count, Counters},
-    io::Backoff,
     store::{Changes, OutboxQuery, QueuedMessage, Store, Tenant, kinds::OUTBOX},
 };
 

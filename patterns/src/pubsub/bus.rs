@@ -22,8 +22,8 @@ use super::{
 use crate::{
     codec::{Codec, Limits},
     consumer::{
-        ConsumedQueue, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, PutBack,
-        RetryMode, Runner, Running,
+        ConsumedQueue, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, RetryMode,
+        Runner, Running,
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
@@ -449,9 +449,7 @@ impl Inner {
             ignores_unknown: subscription.ignores_unknown
                 || (declared.broadcasts(&self.exchange) && !subscription.shares_queue),
             decoding: subscription.decoding.clone(),
-            shared_queue: subscription
-                .shares_queue
-                .then(|| PutBack::new(&self.transport, &self.plain_publisher)),
+            shares_queue: subscription.shares_queue,
             limits,
             middleware: subscription
                 .middleware
@@ -492,7 +490,7 @@ impl Inner {
         let decoding = subscription.decoding;
         let order = Order {
             source,
-            batches: subscription.batching.hurry(),
+            batches: subscription.batching.early_flush(),
             key: Box::new(move |envelope| partitions::key_of(envelope, &decoding, limits)),
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };

@@ -98,7 +98,8 @@ impl Migration {
     }
 
     /// Sets how long delayed retries may still return to the queue of a subscription that was not ordered. The broker does not
-    /// show them, so set the longest delay of its retry policy, less the time since it has stopped. Default: zero.
+    /// show them, so set the longest delay of its retry policy, less the time since it has stopped. Events without a
+    /// handler need 30 seconds. Default: zero.
     pub fn wait_for_retries(mut self, time: Duration) -> Self {
         self.wait = time;
         self

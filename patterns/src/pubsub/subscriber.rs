@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use postrider_core::{DeliveryInfo, Env, Envelope};
+use postrider_core::{DeliveryInfo, Env};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{RawEvent, subscription::RegisteredHandler};
@@ -10,7 +10,7 @@ use crate::{
     codec::Limits,
     consumer::{
         Context, Count, Counters, Disposition, HandlerRunner, KeySource, MiddlewareStack, Process,
-        PutBack, catch_panic,
+        Received, catch_panic,
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
@@ -20,8 +20,8 @@ pub(super) struct Subscriber {
     pub(super) handlers: Vec<RegisteredHandler>,
     pub(super) ignores_unknown: bool,
     pub(super) decoding: Decoding,
-    /// Set if events without a handler are left to other consumers.
-    pub(super) shared_queue: Option<PutBack>,
+    /// Whether events without a handler are left to other consumers.
+    pub(super) shares_queue: bool,
     pub(super) limits: Limits,
     pub(super) middleware: MiddlewareStack,
     pub(super) handler_runner: HandlerRunner,
@@ -32,24 +32,20 @@ pub(super) struct Subscriber {
 }
 
 impl Process for Subscriber {
-    async fn process(
-        &self,
-        received: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        cancellation: &CancellationToken,
-    ) -> Disposition {
-        let foreign = match self.decoding.read(received, self.limits) {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        let Received { envelope: delivered, info, .. } = *received;
+        let foreign = match self.decoding.read(delivered, self.limits) {
             Ok(foreign) => foreign,
             Err(error) => return Disposition::DeadLetter(error),
         };
         let (envelope, event) = match &foreign {
             Some(foreign) if self.count_handlers(&foreign.message_type) == 0 => {
-                return self.handle_unknown(&foreign.message_type, received, info).await;
+                return self.handle_unknown(&foreign.message_type, info);
             }
             Some(foreign) => (&foreign.envelope, self.decoded_event(foreign)),
             None => {
-                let event = RawEvent::read(received, self.limits);
-                (received, event.map_err(|error| HandlerError::undecodable(&error)))
+                let event = RawEvent::read(delivered, self.limits);
+                (delivered, event.map_err(|error| HandlerError::undecodable(&error)))
             }
         };
         let event = match event {
@@ -58,14 +54,14 @@ impl Process for Subscriber {
         };
         let handlers = self.count_handlers(event.event_type());
         if handlers == 0 {
-            return self.handle_unknown(event.event_type(), received, info).await;
+            return self.handle_unknown(event.event_type(), info);
         }
         let context = |cancelled: &CancellationToken| {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
                 .with_key_source((handlers > 1).then_some(KeySource::Shared))
         };
-        let attempt = |context| catch_panic(self.handle(event.clone(), context));
-        self.handler_runner.run(info, cancellation, &self.middleware, context, attempt).await
+        let attempt = |context| catch_panic(self.handle(event, context));
+        self.handler_runner.run(received, &self.middleware, context, attempt).await
     }
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
@@ -101,22 +97,22 @@ impl Subscriber {
         Ok(())
     }
 
-    async fn handle_unknown(
-        &self,
-        event_type: &str,
-        received: &Envelope,
-        info: &DeliveryInfo,
-    ) -> Disposition {
-        if let Some(queue) = &self.shared_queue {
-            return queue.pass(received, info).await;
+    fn handle_unknown(&self, event_type: &str, info: &DeliveryInfo) -> Disposition {
+        if self.shares_queue {
+            return Disposition::Pass;
         }
         if self.ignores_unknown {
             tracing::debug!(queue = %info.queue, event_type, "event without a handler ignored");
             self.counters.add(Count::Ignored);
             return Disposition::Ack;
         }
-        tracing::warn!(queue = %info.queue, event_type, "no handler for this event type");
         let why = format!("no handler for events of type '{event_type}'");
-        Disposition::DeadLetter(HandlerError::unsupported(why).with_code(codes::UNKNOWN_EVENT))
+        let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_EVENT);
+        // No release has a handler for an event without a type.
+        if event_type.is_empty() {
+            Disposition::DeadLetter(error)
+        } else {
+            Disposition::NoHandler(error)
+        }
     }
 }

@@ -293,8 +293,18 @@ impl Subscription {
         self
     }
 
-    /// Drops events without a handler. Default: they are dead-lettered with the code
-    /// [`UNKNOWN_EVENT`](codes::UNKNOWN_EVENT). Ephemeral subscriptions always drop them.
+    /// Sets how long an event of an unknown type waits for an instance that has a handler, as
+    /// [`Worker::wait_for_handler`](crate::Worker::wait_for_handler) describes. Default: 10 minutes.
+    ///
+    /// In an [ordered](Self::ordered_by_key) subscription, the event stays in this instance, and the later events of its
+    /// key wait with it. They all count toward the prefetch.
+    pub fn wait_for_handler(mut self, time: Duration) -> Self {
+        self.settings.handler_wait = time;
+        self
+    }
+
+    /// Drops events without a handler. Default: they [wait for a handler](Self::wait_for_handler), and are then
+    /// dead-lettered with the code [`UNKNOWN_EVENT`](codes::UNKNOWN_EVENT). Ephemeral subscriptions always drop them.
     ///
     /// Such events arrive while a newer version of the service with more handlers shares the queue. They also
     /// arrive after a handler was removed, until its binding is deleted.

@@ -8,12 +8,11 @@ use postrider_core::{
 
 use super::{
     Migration, Subscription,
-    ordering::MAX_TOTAL_DELAY,
     partitions::{self, Partitions},
     subscription::Kind,
 };
 use crate::{
-    consumer::{ConsumerPlan, RetryMode},
+    consumer::{ConsumerPlan, MAX_PASS_DELAY, MAX_TOTAL_DELAY, RetryMode},
     io::Need,
     message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
@@ -141,7 +140,10 @@ pub(super) fn migration(subscription: &Subscription, queue: &str) -> Option<Migr
         keys: subscription.handlers.iter().map(|handler| handler.key.clone()).collect(),
         partitions: subscription.partitions,
         delivery_limit: subscription.delivery_limit,
-        wait: subscription.retry.longest_delay(),
+        wait: subscription
+            .retry
+            .longest_delay()
+            .max(subscription.settings.handler_wait.min(MAX_PASS_DELAY)),
     })
 }
 

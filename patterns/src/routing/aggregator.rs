@@ -1,7 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Message, PublisherOptions, Result, Transport};
-use tokio_util::sync::CancellationToken;
 
 use super::{
     aggregator_process::{AggregatorProcess, listen},
@@ -14,6 +13,7 @@ use super::{
     route::Route,
 };
 use crate::{
+    background,
     consumer::{ConsumerPlan, RetryMode},
     error::HandlerError,
     io::{Need, SentRoutes},
@@ -251,13 +251,11 @@ impl Aggregator {
         let input = self.input.clone();
         let env = transport.env().clone();
         let groups = Groups::new(bounds);
-        let ended = CancellationToken::new();
-        let (until, listen) = (ended.clone(), listen(transport.events(), Arc::clone(&groups)));
-        tokio::spawn(async move { until.run_until_cancelled_owned(listen).await });
+        let task = background::spawn(listen(transport.events(), Arc::clone(&groups)));
         let process = AggregatorProcess {
             system: System::of(&**transport),
             groups,
-            _listening: ended.drop_guard(),
+            _listening: task,
             handler_runner: input.handler_runner(transport, RetryMode::InProcess),
             forwarder: Forwarder {
                 publisher: Arc::clone(&publisher),

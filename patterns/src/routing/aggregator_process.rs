@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt, stream::BoxStream};
 use postrider_core::{DeliveryInfo, Env, Envelope, HeaderValue, Message, TransportEvent};
-use tokio::time::sleep_until;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::time::{sleep, sleep_until};
+use tokio_util::sync::DropGuard;
 
 use super::{
     aggregator::{Aggregator, Completion, Group, Incomplete},
@@ -16,7 +16,7 @@ use super::{
     inbound::Inbound,
 };
 use crate::{
-    consumer::{Disposition, HandlerRunner, Process, catch_panic},
+    consumer::{Disposition, HandlerRunner, Process, Received, catch_panic},
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     middleware::Defaults,
@@ -51,12 +51,8 @@ pub(super) struct AggregatorProcess {
 
 impl Process for AggregatorProcess {
     /// Returns after the group has ended, so that the message stays unacknowledged until then.
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        cancellation: &CancellationToken,
-    ) -> Disposition {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        let Received { envelope, info, .. } = *received;
         let part = Arc::new(Inbound::new(envelope, info, self.defaults.limits));
         let key = match catch_panic(async { self.key(&part) }).await {
             Ok(key) => key,
@@ -72,7 +68,7 @@ impl Process for AggregatorProcess {
                 inserted => break inserted,
             }
         };
-        let part_context = PartContext { key: &key, info, cancellation };
+        let part_context = PartContext { key: &key, received };
         let outcome = match inserted {
             Insertion::First(waiting, deadline) => {
                 self.complete(part_context).await;
@@ -121,8 +117,7 @@ impl Process for AggregatorProcess {
 #[derive(Clone, Copy)]
 struct PartContext<'a> {
     key: &'a str,
-    info: &'a DeliveryInfo,
-    cancellation: &'a CancellationToken,
+    received: &'a Received<'a>,
 }
 
 impl AggregatorProcess {
@@ -223,21 +218,25 @@ impl AggregatorProcess {
         let mut parts = group.parts.clone();
         parts.sort_by_key(|part| part.int(headers::PART).unwrap_or(i64::MAX));
         let whole = Group { key: group.key.clone(), parts, complete };
-        let attempt = || catch_panic(self.publish(&whole));
-        let outcome = match self
-            .handler_runner
-            .retry(part_context.info, part_context.cancellation, attempt)
-            .await
-        {
-            Disposition::Ack => Outcome::Done,
-            Disposition::DeadLetter(error) => Outcome::DeadLettered(error),
-            Disposition::Release | Disposition::Retry(_) | Disposition::Parked => Outcome::Released,
-            Disposition::Postpone { delay, .. } => {
-                tokio::time::sleep(delay).await;
-                Outcome::Released
+        group.end(&self.publish_with_retries(&whole, part_context.received).await);
+    }
+
+    /// The retries belong to the group, and not to one of its deliveries.
+    async fn publish_with_retries(&self, group: &Group, received: &Received<'_>) -> Outcome {
+        let (runner, mut retries) = (&self.handler_runner, 0);
+        loop {
+            match runner.judge(received, catch_panic(self.publish(group)).await, retries) {
+                Disposition::Ack => return Outcome::Done,
+                Disposition::DeadLetter(error) => return Outcome::DeadLettered(error),
+                Disposition::Retry(delay) => sleep(delay.min(runner.policy().max_delay)).await,
+                Disposition::Postpone(delay) => {
+                    sleep(delay).await;
+                    return Outcome::Released;
+                }
+                _ => return Outcome::Released,
             }
-        };
-        group.end(&outcome);
+            retries = retries.saturating_add(1);
+        }
     }
 
     async fn publish(&self, group: &Group) -> Result<(), HandlerError> {

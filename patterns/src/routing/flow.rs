@@ -13,7 +13,10 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{table::RoutingTable, tap::Tap};
-use crate::consumer::{Gauge, RunStats, Running, State, StopReport};
+use crate::{
+    background,
+    consumer::{Gauge, RunStats, Running, State, StopReport},
+};
 
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
@@ -96,10 +99,8 @@ impl Flow {
     }
 
     pub(super) fn controlled(mut self, running: Running) -> Self {
-        let stop_logging = CancellationToken::new();
-        let logging = log_end_of_control(running.gauge());
-        tokio::spawn(stop_logging.clone().run_until_cancelled_owned(logging));
-        self.control = Some(Control { watched: stop_logging.drop_guard(), running });
+        let watched = background::spawn(log_end_of_control(running.gauge()));
+        self.control = Some(Control { watched, running });
         self
     }
 

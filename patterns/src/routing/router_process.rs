@@ -3,14 +3,16 @@
 
 use std::{panic::resume_unwind, sync::Arc};
 
-use postrider_core::{Address, DeliveryInfo, Env, Envelope};
+use postrider_core::{Address, Env};
 use tokio::{sync::watch, task::spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
 use super::{forwarder::Forwarder, inbound::Inbound, table::RoutingTable, tap::TapInlet};
 use crate::{
     codec::Limits,
-    consumer::{Context, Disposition, HandlerRunner, MiddlewareStack, Process, catch_panic},
+    consumer::{
+        Context, Disposition, HandlerRunner, MiddlewareStack, Process, Received, catch_panic,
+    },
     error::{HandlerError, codes},
     message::Naming,
 };
@@ -63,20 +65,15 @@ pub(super) struct RouterProcess {
 }
 
 impl Process for RouterProcess {
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        cancellation: &CancellationToken,
-    ) -> Disposition {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        let Received { envelope, info, .. } = *received;
         let inbound = Arc::new(Inbound::new(envelope, info, self.limits));
         let context = |cancelled: &CancellationToken| {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
         };
         let attempt = |_context| catch_panic(self.forward(&inbound));
-        let attempts =
-            self.handler_runner.run(info, cancellation, &self.middleware, context, attempt);
-        let disposition = attempts.await;
+        let disposition =
+            self.handler_runner.run(received, &self.middleware, context, attempt).await;
         if let (Disposition::Ack, Some(tap)) = (&disposition, &self.tap) {
             tap.copy(envelope);
         }

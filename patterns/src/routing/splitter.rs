@@ -16,7 +16,7 @@ use super::{
 use crate::{
     consumer::{
         ConsumerPlan, Context, Disposition, HandlerRunner, Middleware, MiddlewareStack, Process,
-        catch_panic,
+        Received, catch_panic,
     },
     error::{HandlerError, codes},
     io::SentRoutes,
@@ -178,18 +178,14 @@ struct SplitterProcess {
 }
 
 impl Process for SplitterProcess {
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        cancellation: &CancellationToken,
-    ) -> Disposition {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        let Received { envelope, info, .. } = *received;
         let inbound = Inbound::new(envelope, info, self.defaults.limits);
         let context = |cancelled: &CancellationToken| {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
         };
         let attempt = |_context| catch_panic(self.split(&inbound, info));
-        self.handler_runner.run(info, cancellation, &self.middleware, context, attempt).await
+        self.handler_runner.run(received, &self.middleware, context, attempt).await
     }
 
     fn middleware(&self) -> Option<&MiddlewareStack> {

@@ -18,8 +18,8 @@ use super::{
     tick::{Tick, tick_id},
 };
 use crate::{
+    background::Backoff,
     consumer::{Count, Counters, brief, panic_message},
-    io::Backoff,
     store::{Changes, Item, Tenant, kinds::SCHEDULE},
 };
 

@@ -16,8 +16,8 @@ use super::{
     presence::{Presence, delete_stopped},
 };
 use crate::{
+    background::Backoff,
     consumer::PauseSwitch,
-    io::Backoff,
     store::{Changes, ItemQuery, PRESENCE_INTERVAL, kinds::SCHEDULE, needs_polling},
 };
 

@@ -60,6 +60,7 @@ pub struct ServiceHealth {
     /// Dead-letter queues, exchanges and bindings that were found missing since the start, such as
     /// `queue 'dead_letter_orders'`. They stay listed after they are restored, because dead letters may be lost.
     /// Also the exchanges of events, commands, queries and sagas, whose stopped consumers have lost their bindings.
+    /// Delay queues are listed for an hour, and are a [problem](Self::problems) for that time.
     pub vanished: Vec<String>,
     /// Consume loops in the order of their parts, one for each queue.
     pub parts: Vec<PartHealth>,
@@ -238,15 +239,23 @@ impl ServiceMonitor {
     /// Returns the current health, without I/O.
     #[must_use]
     pub fn health(&self) -> ServiceHealth {
-        let Health { state, node, connect_error, is_refused, missing, consumers, .. } =
-            self.transport.health();
+        let Health {
+            state,
+            node,
+            connect_error,
+            is_refused,
+            missing,
+            consumers,
+            vanished: lost,
+            ..
+        } = self.transport.health();
         let (degraded, mut missing): (Vec<_>, Vec<_>) =
             missing.into_iter().partition(|it| self.is_auxiliary(it));
         // Also for servers that share the transport, but are no part of this service.
         for queue in consumers.iter().filter_map(|it| standby::original(&it.queue)) {
             missing.retain(|it| !is_about_queue(&it.entity, queue));
         }
-        let mut vanished = BTreeSet::new();
+        let mut vanished: BTreeSet<_> = lost.iter().map(|it| format!("queue '{it}'")).collect();
         for LoopMonitor { gauge, .. } in &*self.loops {
             if gauge.counters.is_on_standby.load(Ordering::Relaxed) {
                 missing.retain(|it| !is_about_queue(&it.entity, &gauge.queue));
@@ -275,12 +284,12 @@ impl ServiceMonitor {
         };
         // During a shutdown, parts end as they should.
         if health.phase == ServicePhase::Running {
-            self.add_problems(&mut health);
+            self.add_problems(&mut health, &lost);
         }
         health
     }
 
-    fn add_problems(&self, health: &mut ServiceHealth) {
+    fn add_problems(&self, health: &mut ServiceHealth, lost: &[String]) {
         let mut sampled = self.inventory.problems();
         sampled.extend(self.loops.iter().flat_map(LoopMonitor::obstacles));
         for part in &mut health.parts {
@@ -294,6 +303,7 @@ impl ServiceMonitor {
                 self.inventory.store_problem(&part.part).or_else(own).map(|it| it.message);
         }
         health.problems = problems::of_health(health);
+        health.problems.extend(problems::of_delay_queues(lost));
         health.problems.extend(sampled.into_iter().chain(self.pauses.problems()));
         health.problems.sort_by_key(|problem| (problem.severity, problem.kind));
     }

@@ -25,6 +25,16 @@ pub(super) fn of_health(health: &ServiceHealth) -> Vec<Problem> {
         .collect()
 }
 
+/// `lost` are those that have vanished.
+pub(super) fn of_delay_queues(lost: &[String]) -> Option<Problem> {
+    let queue = lost.first()?;
+    let message = format!(
+        "delayed messages may be lost: {} vanished, such as '{queue}'; exempt postrider.delay.* from policies with `expires`",
+        counted(lost.len() as u64, "delay queue has", "delay queues have")
+    );
+    Some(Problem::new(Severity::Degraded, ProblemKind::Missing, message).about(queue))
+}
+
 fn of_connection(health: &ServiceHealth) -> Option<Problem> {
     let state = match health.connection {
         ConnectionState::Connected => return None,

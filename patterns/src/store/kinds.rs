@@ -80,12 +80,12 @@ pub(crate) const SUCCESSOR: &str = "postrider.successor";
 pub(crate) const PROBE: &str = "postrider.probe";
 
 /// The usage of one key of a limit. It is due when it must be deleted.
-pub(crate) const LIMIT_GATE: &str = "postrider.limit_gate";
+pub(crate) const LIMIT_BUCKET: &str = "postrider.limit_gate";
 
-/// Changes together with a gate, under a key that is never used again.
+/// Changes together with a bucket, under a key that is never used again.
 pub(crate) const LIMIT_GUARD: &str = "postrider.limit_guard";
 
-/// Exists while tasks of a queue wait at a gate. It is due when a worker should look at them.
+/// Exists while tasks of a queue wait at a bucket. It is due when a worker should look at them.
 pub(crate) const LIMIT_LINE: &str = "postrider.limit_line";
 
 /// Tasks that wait for a limit. Their keys sort by line, priority and time.

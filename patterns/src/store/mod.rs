@@ -33,6 +33,7 @@
 //! ```
 
 mod changes;
+mod due;
 mod envelope;
 mod event;
 mod in_memory;
@@ -69,6 +70,7 @@ pub use self::{
     tenants::{TenantInfo, Tenants},
 };
 pub(crate) use self::{
+    due::{delete_due, delete_due_with},
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
     stranded::stranded,

@@ -1,7 +1,7 @@
 use std::{collections::BTreeMap, convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
+use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -13,6 +13,7 @@ use super::{
     members::{Member, Members, has_unknown_parts},
     stranded::{is_defined_schedule, with_schedulers},
 };
+use crate::background::Failures;
 
 /// How often an instance records its presence.
 pub(crate) const PRESENCE_INTERVAL: Duration = Duration::from_secs(20);
@@ -247,10 +248,9 @@ impl Tenants {
         if !self.store.supports(StoreFeature::Tenants) {
             return pending().await;
         }
+        let failures = Failures::default();
         loop {
-            if let Err(error) = self.record_presence(kind, lanes).await {
-                tracing::debug!(error = %Escaped(&error), kind, "presence not recorded; retrying");
-            }
+            failures.check("presence not recorded", self.record_presence(kind, lanes).await);
             sleep(PRESENCE_INTERVAL).await;
         }
     }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     Task, TaskWithResult, Worker,
-    processor::{self, Handler},
+    handler::{Handler, undecoded_handler},
 };
 use crate::{
     consumer::{Batch, BatchLimits, Collector, Outcomes},
@@ -76,7 +76,7 @@ impl Worker {
     {
         let collector =
             Collector::new((&mut self.batching, &mut self.settings), T::TYPE, limits, handler);
-        self.register::<T>(processor::undecoded_handler(move |params, context| {
+        self.register::<T>(undecoded_handler(move |params, context| {
             Arc::clone(&collector).handle(context, move |context| params.decode(context))
         }))
     }

@@ -49,8 +49,11 @@
 
 mod batch;
 mod cancellation;
+mod expiry;
 mod handle;
+mod handler;
 mod limit;
+mod listeners;
 mod options;
 mod processor;
 mod queue;

@@ -21,8 +21,8 @@ pub struct SubmitOptions {
     /// Brokers with priorities accept 0 to 9, and higher ones below [`Capabilities::priority_levels`]. RabbitMQ
     /// 4.0 to 4.2 has two levels, 0 to 4 and 5 to 9.
     pub priority: Option<u8>,
-    /// Time after which a waiting task is dead-lettered, in whole milliseconds. On RabbitMQ, it cannot be combined with
-    /// a delay. Default: the time to live of the queue, if any.
+    /// Time within which the task must start, in whole milliseconds. Otherwise it is dead-lettered, wherever it waits. It
+    /// begins after a delay, but on RabbitMQ it cannot be combined with one. Default: the time to live of the queue, if any.
     pub ttl: Option<Duration>,
     /// Delay before the task is delivered, in whole milliseconds. Default: none.
     pub delay: Option<Duration>,

@@ -331,7 +331,12 @@ impl Inner {
             .with_timestamp(now)
             .with_priority(priority);
         message.headers = options.headers.clone();
-        message.ttl = options.ttl;
+        let delay = options.delay_from(now);
+        if let Some(ttl) = options.ttl {
+            let end = env.timestamp_after(delay.saturating_add(ttl));
+            message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
+            message.ttl = Some(ttl);
+        }
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());
         }
@@ -346,7 +351,7 @@ impl Inner {
             // A task without a cause starts a conversation.
             None => message.correlation_id = Some(id.clone().into()),
         }
-        let envelope = Envelope::new(address, message).after(options.delay_from(now));
+        let envelope = Envelope::new(address, message).after(delay);
         Ok((MessageId::new(id), envelope))
     }
 }

@@ -13,6 +13,15 @@ use crate::{
 
 pub(super) const REPORT: &str = "postrider.task.report";
 
+/// Why a task is acknowledged without its handler.
+#[derive(Debug)]
+pub(super) enum Skipped {
+    Cancelled,
+    Duplicate,
+    /// It was completed before, with this final report.
+    Done(Result<Bytes, CodecError>),
+}
+
 #[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 enum State {

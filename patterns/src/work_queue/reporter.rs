@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 use super::report::{self, REPORT, TaskEvent, within_bounds};
 use crate::{
+    background::Backoff,
     codec::{Codec, CodecError, Limits},
     consumer::{Count, Counters, ProgressCallback},
     error::{HandlerError, codes},
-    io::{BackgroundPublisher, Backoff},
+    io::BackgroundPublisher,
 };
 
 const MIN_BACKOFF: Duration = Duration::from_secs(1);

@@ -16,13 +16,14 @@ use postrider_core::{
     Transport, TransportEvent,
 };
 use tokio::{sync::watch, time::timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::{
     TaskState, TaskStatus, cancellation,
     report::{self, REPORT, ReceivedReport},
 };
 use crate::{
+    background,
     codec::Limits,
     message::{Naming, well_formed},
 };
@@ -181,12 +182,10 @@ impl Tracker {
         let replies = transport.replies(options).await?;
         let address = replies.address().clone();
         let table = Arc::new(Table { max, state: Mutex::default() });
-        let ended = CancellationToken::new();
         let receiver =
             listen(replies, queue, events, Arc::clone(&table), Arc::clone(publisher), limits);
-        let until = ended.clone();
-        tokio::spawn(async move { until.run_until_cancelled_owned(receiver).await });
-        Ok(Self { table, address, _receiver: ended.drop_guard() })
+        let task = background::spawn(receiver);
+        Ok(Self { table, address, _receiver: task })
     }
 
     pub(super) async fn address(&self) -> Result<Arc<str>> {

@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Task, TaskWithResult,
     cancellation::{self, CancelledTasks},
+    handler::{self, Handler},
     limit::{self, Limit, Limited, Limiter, Rules},
-    processor::{self, Handler, TaskProcessor},
+    processor::TaskProcessor,
     queue::{QueueLimits, task_topology},
     reporter::Reports,
     stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
@@ -24,7 +25,7 @@ use super::{
 use crate::{
     consumer::{
         Batching, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, Middleware,
-        MiddlewareStack, PutBack, RetryMode, RetryPolicy, Runner, Running, Settings,
+        MiddlewareStack, RetryMode, RetryPolicy, Runner, Running, Settings,
     },
     decoder::{Decoder, Decoding},
     deprecated::Overrides,
@@ -109,7 +110,7 @@ impl Worker {
         F: Fn(T, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
     {
-        self.register::<T>(processor::handler(handler))
+        self.register::<T>(handler::handler(handler))
     }
 
     pub(super) fn register<T: Task>(mut self, handler: Handler) -> Self {
@@ -135,11 +136,20 @@ impl Worker {
         self
     }
 
-    /// Leaves tasks without a handler to the other consumers of the queue. Default: they are dead-lettered with the code
-    /// [`UNKNOWN_TASK`](crate::codes::UNKNOWN_TASK).
+    /// Sets how long a task of an unknown type waits for an instance that has a handler, such as the next release in a
+    /// rolling deploy. It is then dead-lettered with the code [`UNKNOWN_TASK`](crate::codes::UNKNOWN_TASK), and with zero
+    /// at once. Default: 10 minutes.
     ///
-    /// Such a task returns to the end of the queue as a copy, without its time to live, until another consumer takes it.
-    /// The delay doubles each time, from 50 milliseconds to 30 seconds. No failure is counted.
+    /// The task returns to the end of the queue as a copy, so other tasks go on. The delay doubles each time, from 50
+    /// milliseconds to 30 seconds. No failure is counted. Meanwhile the health of a [`Service`](crate::Service) has a
+    /// problem that names the type.
+    pub fn wait_for_handler(mut self, time: Duration) -> Self {
+        self.settings.handler_wait = time;
+        self
+    }
+
+    /// Leaves tasks without a handler to the other consumers of the queue. They [wait](Self::wait_for_handler) without a
+    /// time limit, and are no problem in the health. Default: the worker expects to have a handler for each task.
     pub fn share_queue(mut self) -> Self {
         self.shares_queue = true;
         self
@@ -206,7 +216,8 @@ impl Worker {
         self
     }
 
-    /// Sets the time after which waiting tasks are dead-lettered, in whole milliseconds. A shorter [time to live of a
+    /// Sets the time after which waiting tasks are dead-lettered, in whole milliseconds. It applies once to the wait in the
+    /// queue, and once to the wait in a worker. A shorter [time to live of a
     /// task](crate::SubmitOptions::ttl) takes precedence. Default: none. An existing queue keeps its own, with a warning, so
     /// start a worker before the first submission, which would create the queue without it.
     pub fn ttl(mut self, time: Duration) -> Self {
@@ -321,6 +332,11 @@ impl Worker {
         let tasks = task_topology(naming, &queue, self.queue_limits);
         let declared = declare(&**transport, naming, &tasks).await?;
         self.settings = self.settings.on_queue((&declared, &queue), &self.retry, capabilities);
+        // An existing queue keeps its own.
+        let queue_ttl = match declared.foreign_queue(&queue) {
+            Some(existing) => existing.found().map_or(self.queue_limits.ttl, |it| it.message_ttl),
+            None => self.queue_limits.ttl,
+        };
         let control = cancellation::topology(naming, &self.queue, &id);
         let is_cancellable = Need::CANCELLING.is_met(capabilities)
             && declare_if_permitted(&**transport, naming, &control, "cancelling tasks").await?;
@@ -356,19 +372,18 @@ impl Worker {
             self.batching.max_failures(&self.retry, self.queue_limits.delivery_limit, capabilities);
         // First, so that a start counts after the wait for a slot that batches add.
         if !self.rules.is_empty() {
-            self.handlers.values_mut().for_each(|it| *it = limit::guard(Arc::clone(it)));
+            self.handlers.values_mut().for_each(|it| *it = handler::with_permit(Arc::clone(it)));
         }
         self.start_batches();
-        let put_back = PutBack::new(transport, &publisher);
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
-        let own_queue = (&*self.queue, self.queue_limits);
+        let own_queue = (&*self.queue, self.queue_limits.delivery_limit);
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let stores = self.store.clone().into_iter().chain(self.idempotency_store.backing_store());
         let process = TaskProcessor {
             handlers: self.handlers,
             decoding: self.decoding,
             shares_queue: self.shares_queue,
-            put_back,
+            queue_ttl,
             limits: *limits,
             middleware: self.middleware.inside(middleware).on(transport),
             handler_runner: HandlerRunner::new(
@@ -391,7 +406,8 @@ impl Worker {
         let mut runner = Runner::new(process, dead_letters, self.settings);
         (runner.stores, runner.parking_lane) = (stores.collect(), Some(self.queue));
         if let Some(limiting) = limiting {
-            runner.feeder = Some(Box::new(|intake| Box::pin(limit::feed(limiting, intake))));
+            runner.store_source =
+                Some(Box::new(|inlet| Box::pin(limit::resume_parked(limiting, inlet))));
         }
         runner.start(transport, &queue).await
     }

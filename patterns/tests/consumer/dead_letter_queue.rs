@@ -104,7 +104,7 @@ async fn unknown_tasks_do_not_block_the_queue(world: &World) {
     const UNKNOWN: u64 = 20;
     let transport = world.transport().await;
     let worker = world.worker().concurrency(1).prefetch(1).on(|_: Job, _| async { Ok(()) });
-    let running = worker.start(&transport).await.unwrap();
+    let running = worker.wait_for_handler(SECOND / 10).start(&transport).await.unwrap();
     for _ in 0..UNKNOWN {
         let unknown = Message::new(r#"{"type":"telegram"}"#);
         publish(&*transport, Address::queue(world.job_queue()), unknown).await;

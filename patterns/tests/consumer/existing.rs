@@ -189,9 +189,11 @@ async fn copies_resume_when_a_full_queue_has_room(world: &World) {
     let (transport, gate, name) = (world.transport().await, Gate::default(), world.job_queue());
     let queue = Queue::classic(name.clone()).with_max_length(1);
     declare_queue(&*transport, queue.with_overflow(Overflow::RejectPublish)).await;
-    let handler_gate = gate.clone();
-    let worker = world.worker().concurrency(1).prefetch(1).on(move |job: Job, _| {
+    let (handler_gate, attempts) = (gate.clone(), Log::default());
+    let log = attempts.clone();
+    let worker = world.worker().concurrency(1).prefetch(1).on(move |job: Job, context| {
         let gate = handler_gate.clone();
+        log.push(context.clone());
         async move {
             gate.pass(job.number).await?;
             Err::<(), _>(HandlerError::transient("down"))
@@ -204,7 +206,10 @@ async fn copies_resume_when_a_full_queue_has_room(world: &World) {
     gate.open(6);
     wait_for_dead_letters(&world.dead_letters(&transport, &name), 2).await;
     // Only the second task is retried by copies.
-    assert_eq!(worker.stats().retried, 2);
+    let attempts = attempts.items();
+    let is_copy = attempts.windows(2).map(|two| !std::ptr::eq(two[0].message(), two[1].message()));
+    assert!(is_copy.eq([false, false, true, true, true]));
+    assert_eq!(worker.stats().retried, 4);
 }
 
 async fn refuses_a_dead_letter_queue_that_reading_would_empty(world: &World) {

@@ -14,6 +14,7 @@ mod old_messages;
 mod old_programs;
 mod postponing;
 mod retries;
+mod rolling_deploy;
 mod state;
 
 use crate::support::Test;
@@ -21,6 +22,7 @@ use crate::support::Test;
 pub(crate) const MODULES: &[&[Test]] = &[
     retries::TESTS,
     postponing::TESTS,
+    rolling_deploy::TESTS,
     batches::collecting::TESTS,
     batches::failures::TESTS,
     batches::stopping::TESTS,

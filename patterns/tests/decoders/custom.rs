@@ -110,7 +110,7 @@ async fn tasks_without_a_handler_reach_the_other_consumer(world: &World) {
     let other = line("telegram unreadable").with_header("id", "a").with_correlation_id("c");
     send(world, &transport, other.with_ttl(HOUR)).await;
     send(world, &transport, line("job 1")).await;
-    eventually(|| running.stats(), |stats| stats.acked >= 4 && log.len() == 1).await;
+    eventually(|| running.stats(), |stats| stats.postponed >= 3 && stats.acked == 1).await;
     running.stop(HOUR).await;
 
     let passed = in_time(take(&*transport, &world.job_queue())).await;
@@ -124,7 +124,8 @@ async fn failures_of_the_decoder_are_dead_lettered_with_their_cause(world: &Worl
     let transport = world.transport().await;
     let limits = Limits::default().with_max_body_bytes(30);
     let (transport, log) = (Defaults::of(&transport).limits(limits).on(&transport), Log::default());
-    let _running = worker(world, &log).concurrency(1).start(&transport).await.unwrap();
+    let worker = worker(world, &log).concurrency(1).wait_for_handler(Duration::ZERO);
+    let _running = worker.start(&transport).await.unwrap();
     let cases = [
         ("job", codes::UNDECODABLE, "expected two words"),
         ("boom", codes::PANIC, "the decoder panicked: a bug in the decoder"),
@@ -200,7 +201,7 @@ async fn a_shared_queue_loses_nothing_in_a_long_outage_of_the_other_consumer(wor
     emit(world, &transport, line("order.paid 7")).await;
     sleep(HOUR).await;
     let stats = running.stats();
-    assert!((120..140).contains(&stats.acked) && stats.dead_lettered == 0, "{stats:?}");
+    assert!((120..140).contains(&stats.postponed) && stats.dead_lettered == 0, "{stats:?}");
     running.stop(SECOND).await;
     sleep(Duration::from_secs(31)).await;
     assert_eq!(ready_messages(&*transport, "billing.orders").await, 1);

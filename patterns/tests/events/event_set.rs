@@ -92,6 +92,7 @@ async fn dead_letters_events_that_the_enum_cannot_decode(world: &World) {
     let transport = world.transport().await;
     let subscription = Subscription::durable("ledger", "all")
         .on_any(|event: OrderEvent, _| async move { panic!("{event:?} was decoded") });
+    let subscription = subscription.wait_for_handler(SECOND);
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
     for (event_type, code) in [("order.odd", "UNKNOWN_EVENT"), ("order.renamed", "UNDECODABLE")] {
         let message =

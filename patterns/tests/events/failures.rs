@@ -2,10 +2,9 @@ use std::{future::pending, time::Duration};
 
 use postrider_core::{Address, Message};
 use postrider_patterns::{
-    Context, DeadLetterFilter, DeadReason, ErrorClass, HandlerError, Jitter, RedriveOptions,
-    RetryPolicy, Subscription, codes, headers,
+    Context, DeadReason, ErrorClass, HandlerError, Jitter, RetryPolicy, Subscription, codes,
+    headers,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::{
     events::recording,
@@ -27,8 +26,7 @@ tests! {
         dead_letter_keeps_body_and_headers_without_expiration,
         permanent_errors_are_not_retried,
         handler_timeout_frees_the_slot_of_a_hanging_handler,
-        handler_timeout_applies_to_each_attempt_of_an_ephemeral_subscription,
-        events_of_a_newer_version_can_be_redriven_after_a_rolling_deploy;
+        handler_timeout_applies_to_each_attempt_of_an_ephemeral_subscription;
 }
 
 fn orders() -> Subscription {
@@ -43,7 +41,7 @@ async fn dead_letters_or_ignores_unknown_events(world: &World) {
     for (subscription, queue, dead) in [
         (Subscription::ephemeral(dashboard.clone()), &dashboard, 0),
         (orders().ignore_unknown_events(), &queue, 0),
-        (orders(), &queue, 1),
+        (orders().wait_for_handler(SECOND / 10), &queue, 1),
     ] {
         let log = Log::default();
         let running = bus.subscribe(recording(subscription.concurrency(1), &log)).await.unwrap();
@@ -263,42 +261,6 @@ async fn handler_timeout_applies_to_each_attempt_of_an_ephemeral_subscription(wo
     assert_eq!(log.len(), 3);
     assert!(log.items().iter().all(|token| token.is_cancelled()));
     assert_eq!(running.stats().dead_lettered, 1);
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Renamed {
-    order: u64,
-}
-
-impl postrider_patterns::Event for Renamed {
-    const TYPE: &'static str = "order.renamed";
-}
-
-async fn events_of_a_newer_version_can_be_redriven_after_a_rolling_deploy(world: &World) {
-    const EVENTS: u64 = 20;
-    let transport = world.transport().await;
-    let (bus, log) = (world.bus(&transport).await, Log::default());
-    let old = bus.subscribe(recording(orders(), &Log::default())).await.unwrap();
-    let renamed = log.clone();
-    let newer = recording(orders(), &Log::default()).on(move |event: Renamed, _| {
-        renamed.push(event.order);
-        async { Ok(()) }
-    });
-    let _new = bus.subscribe(newer).await.unwrap();
-    for order in 0..EVENTS {
-        bus.publish(&Renamed { order }).await.unwrap();
-    }
-    // Both versions consume from the same queue.
-    let settled = || log.len() as u64 + old.stats().dead_lettered;
-    eventually(settled, |settled| *settled == EVENTS).await;
-    old.stop(SECOND).await;
-    let dead_letters = world.dead_letters(&transport, "billing.orders");
-    let filter = DeadLetterFilter::all().code(codes::UNKNOWN_EVENT);
-    let report = dead_letters.redrive(&filter, RedriveOptions::default()).await.unwrap();
-    assert_eq!((report.skipped, report.failed, report.unseen), (0, 0, 0));
-    assert!(report.done > 0, "the old version received some of them");
-    let handled = eventually(|| log.items(), |orders| orders.len() as u64 == EVENTS).await;
-    assert_eq!(sorted(handled), (0..EVENTS).collect::<Vec<_>>());
 }
 
 async fn ephemeral_subscriptions_count_their_attempts(world: &World) {

@@ -136,7 +136,7 @@ impl Task for Unknown {
 async fn handle_reports_an_unknown_task_type(world: &World) {
     let transport = world.transport().await;
     let worker = single_worker(world).on(|_: Job, _| async { Ok(()) });
-    let _running = worker.start(&transport).await.unwrap();
+    let _running = worker.wait_for_handler(SECOND / 10).start(&transport).await.unwrap();
     let queue = world.work_queue(&transport).await;
     let handle = queue.submit_tracked(&Unknown {}, SubmitOptions::default()).await.unwrap();
     let result = in_time(handle.result()).await;

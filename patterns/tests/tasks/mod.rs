@@ -1,6 +1,7 @@
 //! Tasks: work queues, workers and handles.
 
 mod cancellation;
+mod expiry;
 mod handles;
 mod limits;
 mod queue;
@@ -30,6 +31,7 @@ async fn wait_for_status<R>(handle: &TaskHandle<R>, status: TaskStatus) {
 pub(crate) const MODULES: &[&[Test]] = &[
     queue::TESTS,
     workers::TESTS,
+    expiry::TESTS,
     stopping::TESTS,
     handles::TESTS,
     cancellation::TESTS,

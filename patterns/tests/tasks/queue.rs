@@ -195,7 +195,7 @@ async fn handles_both_codecs_and_minimal_messages(world: &World) {
 async fn dead_letters_unknown_and_undecodable_tasks(world: &World) {
     let transport = world.transport().await;
     let worker = world.worker().on(|_: Job, _| async { Ok(()) });
-    let running = worker.start(&transport).await.unwrap();
+    let running = worker.wait_for_handler(SECOND).start(&transport).await.unwrap();
     for (body, code) in [
         (r#"{"type":"telegram","params":{"number":1}}"#, codes::UNKNOWN_TASK),
         (r#"{"params":{"number":1}}"#, codes::UNKNOWN_TASK),

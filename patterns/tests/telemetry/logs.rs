@@ -98,7 +98,7 @@ async fn text_of_a_message_cannot_forge_lines(world: &World) {
     LINES.take();
     let transport = world.transport().await;
     let worker = world.worker().on(|_: Job, _| async { Err(HandlerError::invalid(TEXT)) });
-    let running = worker.start(&transport).await.unwrap();
+    let running = worker.wait_for_handler(SECOND).start(&transport).await.unwrap();
     let messages = [
         Message::new(r#"{"type":"job","params":{"number":1}}"#).with_message_id(TEXT),
         Message::new(r#"{"params":{}}"#).with_type(TEXT),

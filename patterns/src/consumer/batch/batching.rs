@@ -24,7 +24,7 @@ use crate::{
 const DEFAULT_CALLS: usize = 2;
 
 /// Lets the successors of the previous batch arrive.
-const HURRIED_WAIT: Duration = Duration::from_millis(1);
+const EARLY_FLUSH_WAIT: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
@@ -32,7 +32,7 @@ pub(crate) struct Batching {
     limits: Vec<(&'static str, BatchLimits)>,
     /// Handlers are added before the other options are known.
     rules: Arc<OnceLock<Rules>>,
-    hurry: Hurry,
+    early_flush: EarlyFlush,
 }
 
 /// The options of the running worker or subscription.
@@ -45,7 +45,7 @@ pub(super) struct Rules {
     pub(super) suspects: Suspects,
     stopping: CancellationToken,
     pause: PauseSwitch,
-    hurry: Hurry,
+    early_flush: EarlyFlush,
 }
 
 impl Rules {
@@ -54,9 +54,9 @@ impl Rules {
         tokio::select! {
             () = self.stopping.cancelled() => {}
             () = self.pause.paused() => {}
-            () = self.hurry.begun() => {}
+            () = self.early_flush.begun() => {}
         }
-        sleep(HURRIED_WAIT).await;
+        sleep(EARLY_FLUSH_WAIT).await;
     }
 }
 
@@ -92,8 +92,8 @@ impl Batching {
         })
     }
 
-    pub(crate) fn hurry(&self) -> Option<Hurry> {
-        (!self.limits.is_empty()).then(|| self.hurry.clone())
+    pub(crate) fn early_flush(&self) -> Option<EarlyFlush> {
+        (!self.limits.is_empty()).then(|| self.early_flush.clone())
     }
 
     /// Lets the consume loop search for a message that crashes the process also where the broker counts released messages
@@ -125,7 +125,7 @@ impl Batching {
             suspects: Suspects::new(settings.max_failures, is_ordered),
             stopping: stopping.clone(),
             pause: PauseSwitch::current(),
-            hurry: self.hurry.clone(),
+            early_flush: self.early_flush.clone(),
         });
         let slots = Semaphore::new(Settings::default().concurrency);
         (!settings.is_concurrency_set).then(|| Arc::new(SingleSlots { slots, stopping }))
@@ -164,12 +164,12 @@ impl SingleSlots {
 
 /// Shortens the wait of open batches while other messages cannot start before their end. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Hurry(watch::Sender<usize>);
+pub(crate) struct EarlyFlush(watch::Sender<usize>);
 
-impl Hurry {
-    pub(crate) fn begin(&self) -> HurryGuard {
+impl EarlyFlush {
+    pub(crate) fn begin(&self) -> EarlyFlushGuard {
         self.0.send_modify(|reasons| *reasons += 1);
-        HurryGuard(self.clone())
+        EarlyFlushGuard(self.clone())
     }
 
     async fn begun(&self) {
@@ -177,11 +177,11 @@ impl Hurry {
     }
 }
 
-/// Ends a reason to hurry when it is dropped.
+/// Ends a reason to flush early when it is dropped.
 #[derive(Debug)]
-pub(crate) struct HurryGuard(Hurry);
+pub(crate) struct EarlyFlushGuard(EarlyFlush);
 
-impl Drop for HurryGuard {
+impl Drop for EarlyFlushGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|reasons| *reasons -= 1);
     }

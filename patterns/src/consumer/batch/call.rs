@@ -11,6 +11,7 @@ use tokio::{
 
 use super::{Batch, Outcomes};
 use crate::{
+    background::Conflicts,
     consumer::{Context, catch_panic},
     error::{ErrorClass, HandlerError},
 };
@@ -79,10 +80,13 @@ impl<T: Send + 'static, R: Send + 'static> BatchHandler<T, R> {
     }
 
     /// If a member departs, the handler is dropped as that of a single message would be, and called again for the others.
+    ///
+    /// After a conflict it is called again for all, because another commit is the likely cause.
     pub(super) async fn call(
         &self,
         mut members: Vec<Member<T, R>>,
         limit: Option<Duration>,
+        conflicts: &mut Conflicts,
     ) -> Called<T, R> {
         let result = loop {
             let batch;
@@ -90,12 +94,22 @@ impl<T: Send + 'static, R: Send + 'static> BatchHandler<T, R> {
             if members.is_empty() {
                 return Called::Skipped;
             }
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
-                () = self.departure(&members) => {}
-                result = self.run(batch, limit) => break result,
-            }
-            sleep(DEPARTURE_TIME).await;
+                () = self.departure(&members) => None,
+                result = self.run(batch, limit) => Some(result),
+            };
+            let pause = match result {
+                None => DEPARTURE_TIME,
+                Some(Err(error)) if error.class() == ErrorClass::Conflict => {
+                    match conflicts.next_delay(members[0].context.env()) {
+                        Some(delay) => delay,
+                        None => break Err(error),
+                    }
+                }
+                Some(result) => break result,
+            };
+            sleep(pause).await;
         };
         let error = match result {
             Ok(outcomes) => {

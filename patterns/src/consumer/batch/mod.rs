@@ -12,9 +12,8 @@ mod search;
 mod suspects;
 
 pub(crate) use self::{
-    batching::{Batching, Hurry, HurryGuard},
+    batching::{Batching, EarlyFlush, EarlyFlushGuard},
     collector::Collector,
-    suspects::as_suspect,
 };
 pub use self::{
     items::{Batch, Outcomes},

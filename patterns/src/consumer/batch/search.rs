@@ -9,6 +9,7 @@ use super::{
     call::{BatchHandler, Called, Member},
 };
 use crate::{
+    background::Conflicts,
     consumer::{Decision, RetryPolicy},
     error::{ErrorClass, HandlerError},
 };
@@ -44,14 +45,15 @@ pub(super) async fn handle<T: Send + 'static, R: Send + 'static>(
     members: Vec<Member<T, R>>,
     rules: &Rules,
 ) {
-    let call = |members| handler.call(members, rules.handler_timeout);
+    // Shared by all calls, because a bad message can cause a conflict in each.
+    let (mut conflicts, limit) = (Conflicts::new(), rules.handler_timeout);
     let mut search = Search { failed: Vec::new(), has_succeeded: false, failed_alone: 0 };
-    search.record(call(members).await);
+    search.record(handler.call(members, limit, &mut conflicts).await);
     while let Some((mut members, error)) = search.failed.pop() {
         if search.has_succeeded && search.failed_alone < MAX_FAILURES_IN_A_ROW {
             let later = members.split_off(members.len() / 2);
-            search.record(call(members).await);
-            search.record(call(later).await);
+            search.record(handler.call(members, limit, &mut conflicts).await);
+            search.record(handler.call(later, limit, &mut conflicts).await);
             continue;
         }
         // Random, so that the same bad messages do not pass for an outage again.
@@ -61,7 +63,7 @@ pub(super) async fn handle<T: Send + 'static, R: Send + 'static>(
         if is_outage && !would_be_dead_lettered(&member, &error, &rules.policy) {
             member.end(Err(error.clone()));
         } else {
-            search.record(call(vec![member]).await);
+            search.record(handler.call(vec![member], limit, &mut conflicts).await);
         }
         if !members.is_empty() {
             search.failed.push((members, error));

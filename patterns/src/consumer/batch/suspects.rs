@@ -24,18 +24,6 @@ const SPREAD_MILLIS: u128 = 1_000;
 /// Later suspects belong to another redelivery.
 const ROUND_TIME: Duration = Duration::from_secs(5);
 
-tokio::task_local! {
-    static IS_SUSPECT: bool;
-}
-
-/// With `is_suspect`, keeps the message of `handling` out of batches. For crashes that the broker has not counted.
-pub(crate) fn as_suspect<F: Future>(
-    is_suspect: bool,
-    handling: F,
-) -> impl Future<Output = F::Output> {
-    IS_SUSPECT.scope(is_suspect, handling)
-}
-
 #[derive(Debug)]
 pub(super) struct Suspects {
     max_failures: Option<u32>,
@@ -61,7 +49,7 @@ impl Suspects {
 
     /// Returns when a suspect should be handled, and `None` for other messages.
     pub(super) fn start_of(&self, context: &Context) -> Option<Instant> {
-        if IS_SUSPECT.try_with(|it| *it).unwrap_or(false) {
+        if context.is_suspect() {
             return Some(context.env().now());
         }
         let info = context.info();

@@ -11,9 +11,9 @@ use tokio::time::{sleep, timeout};
 
 use super::{Checkpoint, Handler, ProjectionFailure, rebuild};
 use crate::{
+    background::Backoff,
     consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
     error::{ErrorClass, HandlerError},
-    io::Backoff,
     store::{Changes, EventQuery, ItemChange, Lease, Store, StoredEvent, kinds::PROJECTION_PAUSE},
 };
 

@@ -18,6 +18,7 @@ use tokio::{
     sync::{MappedMutexGuard, Mutex, MutexGuard, Notify},
     time::{Instant, sleep, timeout},
 };
+use tokio_util::sync::CancellationToken;
 
 use super::letters::{self, FULL_PAUSE, RETRY_PAUSE, WINDOW};
 use crate::{
@@ -217,18 +218,19 @@ impl BlockedKeys {
     /// Stores a dead letter as [`DeadLetterWriter::store`]. It blocks its key.
     pub(super) async fn store(
         &self,
-        number: i64,
-        key: Option<&str>,
+        (number, key): (i64, Option<&str>),
         envelope: &Envelope,
         info: &DeliveryInfo,
         error: &HandlerError,
+        halt: &CancellationToken,
     ) -> Result<()> {
+        let writer = self.writer.until(halt);
         if self.policy == KeyFailure::SkipAhead {
-            return self.writer.store(envelope, info, error).await;
+            return writer.store(envelope, info, error).await;
         }
         let stored = match key {
-            Some(key) => self.writer.store_blocking(envelope, info, error, (key, number)).await,
-            None => self.writer.store(envelope, info, error).await,
+            Some(key) => writer.store_blocking(envelope, info, error, (key, number)).await,
+            None => writer.store(envelope, info, error).await,
         };
         let mut state = self.state().await;
         if stored.is_err() {

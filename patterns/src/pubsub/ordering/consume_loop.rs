@@ -19,7 +19,8 @@ use super::{
     source::PartitionSource,
 };
 use crate::consumer::{
-    Count, Hurry, HurryGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope, Scopes, State,
+    Count, EarlyFlush, EarlyFlushGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope,
+    Scopes, State,
 };
 
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
@@ -27,7 +28,7 @@ type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 pub(crate) struct Order {
     pub(crate) source: PartitionSource,
     /// Set if the subscription has batch handlers.
-    pub(crate) batches: Option<Hurry>,
+    pub(crate) batches: Option<EarlyFlush>,
     pub(crate) key: KeyFunction,
     /// By the queue of each partition.
     pub(crate) partitions: HashMap<String, Arc<BlockedKeys>>,
@@ -50,7 +51,7 @@ pub(crate) fn run_in_order<P: Process>(
         events,
         order,
         deliveries: KeyQueues::default(),
-        hurrying: None,
+        flushing: None,
         scopes: Scopes::default(),
         handlers: JoinSet::new(),
     };
@@ -65,7 +66,7 @@ struct OrderedLoop<P> {
     events: BoxStream<'static, TransportEvent>,
     order: Order,
     deliveries: KeyQueues<(Delivery, Arc<Scope>)>,
-    hurrying: Option<HurryGuard>,
+    flushing: Option<EarlyFlushGuard>,
     scopes: Scopes,
     handlers: JoinSet<(u64, Outcome)>,
     slots: Arc<Semaphore>,
@@ -123,7 +124,7 @@ impl<P: Process> OrderedLoop<P> {
         let runner = Arc::clone(&self.runner);
         let mut paused = Box::pin(runner.pause.paused());
         loop {
-            self.hurry_batches();
+            self.flush_batches_early();
             tokio::select! {
                 biased;
                 () = runner.control.stop.cancelled() => return None,
@@ -151,11 +152,11 @@ impl<P: Process> OrderedLoop<P> {
     }
 
     /// A batch has one message of each key. If it waited to fill, a busy key would advance only once in that time.
-    fn hurry_batches(&mut self) {
+    fn flush_batches_early(&mut self) {
         if !self.deliveries.has_waiting() {
-            self.hurrying = None;
-        } else if self.hurrying.is_none() {
-            self.hurrying = self.order.batches.as_ref().map(Hurry::begin);
+            self.flushing = None;
+        } else if self.flushing.is_none() {
+            self.flushing = self.order.batches.as_ref().map(EarlyFlush::begin);
         }
     }
 

@@ -7,17 +7,11 @@ use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
 use crate::{
-    consumer::{Count, Disposition, Hurry, MIN_HOLD, Outcome, Process, Runner, Scope},
+    consumer::{Attempts, Count, EarlyFlush, Ending, Outcome, Process, Runner, Scope},
     dead_letters::{DeadMessage, is_drain_request},
     error::{HandlerError, codes},
     telemetry,
 };
-
-/// Later attempts follow immediately.
-pub(crate) const MAX_TOTAL_DELAY: Duration = Duration::from_secs(15 * 60);
-
-/// The pause after middleware has released a message, for example because a circuit was open for too long.
-const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The broker redelivers a message at the moment that it notifies the previous instance, which needs time to cancel its
 /// handler.
@@ -34,7 +28,7 @@ const DRAIN_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct OrderedHandler<P> {
     pub(super) runner: Arc<Runner<P>>,
     pub(super) halt: CancellationToken,
-    pub(super) batches: Option<Hurry>,
+    pub(super) batches: Option<EarlyFlush>,
     pub(super) key: Option<Arc<str>>,
     pub(super) partition: Arc<BlockedKeys>,
     pub(super) slots: Arc<Semaphore>,
@@ -101,56 +95,12 @@ impl<P: Process> OrderedHandler<P> {
         envelope: &Arc<Envelope>,
         mut info: DeliveryInfo,
     ) -> Option<Result<(), (HandlerError, DeliveryInfo)>> {
-        let runner = &self.runner;
-        if let Some(error) = runner.take_exhausted(envelope, &info) {
-            return Some(Err((error, info)));
-        }
-        let delivered = info.clone();
-        // Spans all retries, because they start again after a revocation.
-        let mut handling = None;
-        let mut remaining_delay = MAX_TOTAL_DELAY;
-        loop {
-            let slot = self.unless_stopped(self.slots.acquire()).await?;
-            handling
-                .get_or_insert_with(|| runner.start_handling(&self.scope, envelope, &delivered));
-            let disposition = runner.process.process(envelope, &info, &self.scope.abort).await;
-            drop(slot);
-            // The result may be the reaction to the cancellation.
-            if self.scope.revoked_after().is_some() {
-                return None;
-            }
-            let delay = match disposition {
-                Disposition::Ack => {
-                    if info.failures > 0 {
-                        telemetry::record_recovery();
-                    }
-                    return Some(Ok(()));
-                }
-                // Released to the queue, it would come back behind later messages of its key.
-                Disposition::Release | Disposition::Parked => {
-                    handling = None;
-                    self.unless_stopped(sleep(RELEASE_PAUSE)).await?;
-                    continue;
-                }
-                // A copy would also lose its place.
-                Disposition::Postpone { delay, .. } => {
-                    handling = None;
-                    runner.counters.add(Count::Received);
-                    runner.record(envelope, &info, Outcome::Postponed);
-                    self.unless_stopped(sleep(delay.max(MIN_HOLD))).await?;
-                    self.unless_stopped(runner.pause.opened()).await?;
-                    continue;
-                }
-                Disposition::DeadLetter(error) => return Some(Err((error, info))),
-                Disposition::Retry(delay) => delay.min(remaining_delay),
-            };
-            runner.counters.add(Count::Received);
-            runner.record(envelope, &info, Outcome::Retried);
-            info.first_failed.get_or_insert_with(|| runner.dead_letters.env().timestamp());
-            info.failures += 1;
-            info.attempt += 1;
-            remaining_delay -= delay;
-            self.unless_stopped(sleep(delay)).await?;
+        let (consumer, message) = ((&*self.runner, &*self.scope), (envelope, &mut info));
+        let ending = Attempts::in_order(consumer, message, &self.slots, &self.halt).run().await;
+        match ending {
+            Ending::Ack(_) => Some(Ok(())),
+            Ending::DeadLetter(error) => Some(Err((error, info))),
+            Ending::Release | Ending::Retry(_) => None,
         }
     }
 
@@ -181,7 +131,7 @@ impl<P: Process> OrderedHandler<P> {
                 Reservation::Full => self.make_room(info, removed).await?,
             }
         };
-        partition.store(number, key, envelope, info, error).await.ok()?;
+        partition.store((number, key), envelope, info, error, &self.halt).await.ok()?;
         tracing::error!(queue = %info.queue, error = %Escaped(&error), "message dead-lettered");
         self.runner.process.dead_lettered(envelope, info, error).await;
         Some(true)
@@ -203,7 +153,7 @@ impl<P: Process> OrderedHandler<P> {
     /// Handles the dead letters of a key in order, until one fails again, and unblocks the key.
     async fn drain(&self, key: &str, info: &DeliveryInfo) -> Option<()> {
         let _draining = self.unless_stopped(self.partition.lock_drain()).await?;
-        let _hurrying = self.batches.as_ref().map(Hurry::begin);
+        let _flushing = self.batches.as_ref().map(EarlyFlush::begin);
         for _round in 0..MAX_DRAIN_ROUNDS {
             if !self.drain_once(key, info).await? {
                 return Some(());

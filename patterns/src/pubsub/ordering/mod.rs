@@ -15,6 +15,5 @@ pub use self::blocked_keys::KeyFailure;
 pub(crate) use self::{
     blocked_keys::BlockedKeys,
     consume_loop::{Order, run_in_order},
-    handler::MAX_TOTAL_DELAY,
     source::PartitionSource,
 };

@@ -13,7 +13,6 @@ use postrider_core::{
     Error, ErrorKind, Escaped, PublisherOptions, Replies, ReplyMode, ReplyOptions, Result,
     Transport, TransportEvent,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     RpcClient, availability::AvailabilityCache, control_sender::ControlSender,
@@ -21,6 +20,7 @@ use super::{
     standby_probe::StandbyProbe,
 };
 use crate::{
+    background,
     io::{Need, SentRoutes, standby},
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
@@ -183,7 +183,6 @@ impl RpcClientBuilder {
             |publisher| around_publisher(&*transport, &self.middleware, publisher);
         let (publisher, unconfirmed) =
             (with_middleware(publisher), unconfirmed.map(with_middleware));
-        let ended = CancellationToken::new();
         let receive = receive(
             replies,
             queue,
@@ -192,7 +191,7 @@ impl RpcClientBuilder {
             Arc::clone(&control),
             availability.clone(),
         );
-        tokio::spawn(ended.clone().run_until_cancelled_owned(receive));
+        let task = background::spawn(receive);
         Ok(RpcClient {
             inner: Arc::new(Inner {
                 sent: SentRoutes::of(&transport),
@@ -212,7 +211,7 @@ impl RpcClientBuilder {
                 limits,
                 timeout: self.timeout,
                 retries: AtomicU64::new(0),
-                _replies: ended.drop_guard(),
+                _replies: task,
             }),
         })
     }

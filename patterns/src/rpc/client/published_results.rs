@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use postrider_core::{Binding, Exchange, Queue, Result, Topology, Transport};
 use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::pending_calls::PendingCalls;
 use crate::{
+    background,
     io::{BroadcastEvent, BroadcastListener, Need},
     message::Naming,
 };
@@ -34,10 +35,9 @@ impl PublishedResults {
             .bind(Binding::queue(exchange.clone(), queue.clone(), "results.*"));
         let listener = BroadcastListener::start(transport, naming, topology, &queue).await?;
         let (sender, is_listening) = watch::channel(true);
-        let ended = CancellationToken::new();
         let receive = receive(listener, sender, Arc::clone(pending));
-        tokio::spawn(ended.clone().run_until_cancelled_owned(receive));
-        Ok(Self { exchange, is_listening, _task: ended.drop_guard() })
+        let task = background::spawn(receive);
+        Ok(Self { exchange, is_listening, _task: task })
     }
 
     /// Waits until the result of a request to `exchange` would be received. Cancellation safe.

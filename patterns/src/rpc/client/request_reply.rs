@@ -30,9 +30,10 @@ use super::{
     published_results::PublishedResults,
 };
 use crate::{
+    background::Backoff,
     codec::{Codec, CodecError, Limits},
     consumer::Context,
-    io::{Backoff, ExchangeWatch, SentRoutes, standby},
+    io::{ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
     rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
     telemetry::{Operation, System},

@@ -1,22 +1,16 @@
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::method::encode;
 use crate::{
+    background::Conflicts,
     codec::Codec,
     consumer::{CompleteKey, Context, Format, KeySource},
     error::{ErrorClass, HandlerError},
-    io::Backoff,
     store::Changes,
 };
-
-/// Handlers run again for this time after their first conflict, which may be permanent.
-const MAX_RETRY_TIME: Duration = Duration::from_secs(5);
-
-const CONFLICT_BACKOFF: Backoff =
-    Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
 /// Records that a message was handled, in the transaction of its handler. [`Context::completion`] returns it.
 pub struct Completion {
@@ -153,7 +147,7 @@ pub(super) async fn retry_conflicts<T, F>(
 where
     F: Future<Output = Result<T, HandlerError>>,
 {
-    let (env, mut backoff, mut end) = (context.env(), CONFLICT_BACKOFF, None);
+    let mut conflicts = Conflicts::new();
     loop {
         context.set_committing(false);
         let outcome = run().await;
@@ -161,12 +155,10 @@ where
         if !context.is_committing() || !outcome.as_ref().is_err_and(is_conflict) {
             return outcome;
         }
-        // Random, because many requests can conflict at the same time.
-        let delay = backoff.next_delay().mul_f64(env.random_unit());
-        let end = *end.get_or_insert_with(|| env.deadline(MAX_RETRY_TIME));
-        if env.deadline(delay) > end || context.time_to_reply().is_some_and(|time| time <= delay) {
+        let is_in_time = |delay: &_| context.time_to_reply().is_none_or(|time| time > *delay);
+        let Some(delay) = conflicts.next_delay(context.env()).filter(is_in_time) else {
             return outcome;
-        }
+        };
         if context.cancellation().run_until_cancelled(sleep(delay)).await.is_none() {
             let why = "the request was cancelled after a conflict";
             return Err(HandlerError::new(ErrorClass::Cancelled, why));

@@ -2,9 +2,9 @@ use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Envelope, Escaped, HeaderValue, Message};
+use postrider_core::{Envelope, Escaped, HeaderValue, Message};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tracing::Span;
 
 use super::{
@@ -17,7 +17,8 @@ use super::{
 use crate::{
     codec::Codec,
     consumer::{
-        Attempt, Context, Count, Disposition, KeySource, MiddlewareStack, Process, catch_panic,
+        AttemptTimer, Context, Count, Disposition, KeySource, MiddlewareStack, Process, Received,
+        catch_panic,
     },
     deprecated::key_stores::RequestKeys,
     error::{ErrorClass, HandlerError, codes},
@@ -63,12 +64,8 @@ struct Request<'a> {
 impl Process for Processor {
     const SPAN_KIND: &'static str = "server";
 
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        cancellation: &CancellationToken,
-    ) -> Disposition {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        let Received { envelope, info, abort, .. } = *received;
         let message = &envelope.message;
         let (codec, head) = match self.decode_head(message) {
             Ok(decoded) => decoded,
@@ -96,7 +93,7 @@ impl Process for Processor {
         let format = self.replies.format(codec);
         let source =
             keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));
-        let context = Context::new(envelope, info.clone(), env, cancellation)
+        let context = Context::new(envelope, info.clone(), env, abort)
             .with_deadline(deadline)
             .with_idempotency_key(key.map(IdempotencyKey::as_uuid))
             .with_reply_format(format)
@@ -110,7 +107,7 @@ impl Process for Processor {
             self.count(Count::Cancelled);
             return Disposition::Ack;
         };
-        let run = Run { server: self, request, context: &context, call, abort: cancellation };
+        let run = Run { server: self, request, context: &context, call, received };
         match (method, claim) {
             (Method::Unary(handler), Some(claim)) => run.reply_once(handler, claim).await,
             (Method::Unary(handler), None) => run.reply(handler).await,
@@ -221,20 +218,20 @@ struct Run<'a> {
     request: Request<'a>,
     context: &'a Context,
     call: CallGuard<'a>,
-    /// Cancelled at the end of the grace period of a shutdown.
-    abort: &'a CancellationToken,
+    received: &'a Received<'a>,
 }
 
 impl Run<'_> {
     /// Returns whether the server stops while the caller still waits. Another server can then
     /// handle the request.
     fn is_interrupted(&self) -> bool {
-        self.abort.is_cancelled() && !self.call.is_cancelled()
+        self.received.abort.is_cancelled() && !self.call.is_cancelled()
     }
 
     fn must_release<T>(&self, outcome: &Result<T, HandlerError>) -> bool {
         let Err(error) = outcome else { return false };
-        let is_interrupted = error.class() == ErrorClass::Cancelled && self.abort.is_cancelled();
+        let is_interrupted =
+            error.class() == ErrorClass::Cancelled && self.received.abort.is_cancelled();
         (error.is_released() || is_interrupted) && !self.call.is_cancelled()
     }
 
@@ -354,11 +351,11 @@ impl Run<'_> {
         handling: impl Future<Output = Result<(), HandlerError>> + Send,
     ) -> Result<(), HandlerError> {
         let middleware = &self.server.middleware;
-        let attempt = Attempt::start(self.context, middleware);
+        let attempt = AttemptTimer::start(self.context, middleware);
         let result = if middleware.is_empty() {
             self.cancel_at_deadline(handling).await
         } else {
-            let handling = middleware.run_request(self.context, Box::pin(handling));
+            let handling = middleware.run(self.received, self.context, Box::pin(handling));
             self.cancel_at_deadline(catch_panic(handling)).await
         };
         attempt.end(&result);

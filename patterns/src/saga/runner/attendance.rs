@@ -14,6 +14,7 @@ use super::{
     storage::UNFINISHED,
 };
 use crate::{
+    background::Failures,
     saga::steps::StepSaga,
     store::{ABSENT_AFTER, Backlog, Lane, PRESENCE_INTERVAL, StoreFeature, Tenant, Tenants},
 };
@@ -91,11 +92,9 @@ impl Instance {
             unattended_since: BTreeMap::new(),
             warned_at: BTreeMap::new(),
         };
+        let failures = Failures::default();
         while !self.stop.is_cancelled() {
-            if let Err(error) = self.survey(&mut survey).await {
-                // Claims fail too, and log a warning.
-                tracing::debug!(error = %Escaped(&error), "presence of sagas not recorded; retrying");
-            }
+            failures.check("presence of sagas not recorded", self.survey(&mut survey).await);
             sleep(PRESENCE_INTERVAL).await;
         }
     }

@@ -19,7 +19,7 @@ use crate::{
     error::HandlerError,
     saga::{Action, Effect, Progress},
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store,
+        Changes, Item, ItemChange, ItemQuery, Lane, Store, delete_due_with,
         kinds::{FAILED_ATTEMPTS, FAILING_SAGA},
     },
 };
@@ -29,8 +29,6 @@ const CHECK_MARK_AFTER: Duration = Duration::from_secs(5 * 60);
 
 /// The longest time for which attempts outlive their saga.
 const CHECK_ATTEMPTS_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
-
-const MAX_CLAIMS: usize = 100;
 
 /// The data of the items of both kinds.
 #[derive(Debug, Serialize, Deserialize)]
@@ -182,28 +180,15 @@ impl Failures {
 pub(super) async fn sweep(store: &dyn Store, owner: Uuid, retention: Duration) -> Result<()> {
     let attempts_lease = retention.clamp(CHECK_MARK_AFTER, CHECK_ATTEMPTS_AFTER);
     for (kind, lease) in [(FAILING_SAGA, CHECK_MARK_AFTER), (FAILED_ATTEMPTS, attempts_lease)] {
-        loop {
-            let due = store.claim(kind, owner, lease, MAX_CLAIMS).await?;
-            let mut deletions = Changes::new();
-            for item in &due {
-                let is_needed = match Record::from_item(item) {
-                    Some(mark) if kind == FAILING_SAGA => mark.failing_saga(store).await?.is_some(),
-                    Some(record) => record.has_saga(store).await?,
-                    None => false,
-                };
-                if !is_needed {
-                    let expected = Expected::Version(item.version);
-                    deletions =
-                        deletions.item(ItemChange::delete(kind, &item.key).expect(expected));
-                }
-            }
-            if !deletions.is_empty() {
-                store.commit(deletions).await?;
-            }
-            if due.len() < MAX_CLAIMS {
-                break;
-            }
-        }
+        let unless_needed = |item: Item| async move {
+            let is_needed = match Record::from_item(&item) {
+                Some(mark) if kind == FAILING_SAGA => mark.failing_saga(store).await?.is_some(),
+                Some(record) => record.has_saga(store).await?,
+                None => false,
+            };
+            Ok((!is_needed).then(Changes::new))
+        };
+        delete_due_with(store, kind, owner, lease, unless_needed).await?;
     }
     Ok(())
 }

@@ -24,10 +24,11 @@ use super::{
     trace::{self, Trace},
 };
 use crate::{
+    background::{self, Failures},
     consumer::{Count, Counters},
     pubsub::EventBus,
     saga::{JournalEntry, SagaFunction, patches, steps::Report},
-    store::{Changes, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Store},
+    store::{Changes, Item, ItemQuery, Lane, Membership, Store, delete_due_with},
 };
 
 /// How often an instance with active sagas looks for changes by other processes.
@@ -255,16 +256,15 @@ impl Instance {
     }
 
     async fn renew_leases(&self) {
+        let failures = Failures::default();
         loop {
             self.wait_for_sagas().await;
             sleep(self.options.lease / 3).await;
             // A stop waits for this token, because a late renewal would undo the handover.
             let _renewing = self.tasks.token();
-            if self.slots.count() > 0
-                && let Err(error) =
-                    self.store.renew(UNFINISHED, self.owner, self.options.lease).await
-            {
-                tracing::warn!(error = %Escaped(&error), "leases of sagas not renewed; retrying");
+            if self.slots.count() > 0 {
+                let renewed = self.store.renew(UNFINISHED, self.owner, self.options.lease).await;
+                failures.check("leases of sagas not renewed", renewed);
             }
         }
     }
@@ -307,34 +307,18 @@ impl Instance {
     }
 
     async fn delete_finished_sagas(&self) {
-        loop {
-            sleep(CLEANUP_INTERVAL).await;
-            if let Err(error) = self.delete_due_sagas().await {
-                tracing::warn!(error = %Escaped(&error), "finished sagas not deleted; retrying");
-            }
-            let swept = failures::sweep(&*self.store, self.owner, self.options.retention).await;
-            if let Err(error) = swept {
-                tracing::debug!(error = %Escaped(&error), "failed attempts not deleted; retrying");
-            }
-        }
+        let round = || async {
+            let deleted = self.delete_due_sagas().await;
+            deleted.and(failures::sweep(&*self.store, self.owner, self.options.retention).await)
+        };
+        background::repeat(CLEANUP_INTERVAL, "finished sagas not deleted", round).await;
     }
 
     async fn delete_due_sagas(&self) -> Result<()> {
-        loop {
-            let due = self.store.claim(FINISHED, self.owner, CLEANUP_INTERVAL, MAX_CLAIMS).await?;
-            let is_last = due.len() < MAX_CLAIMS;
-            let deletions = due.iter().fold(Changes::new(), |changes, item| {
-                let expected = Expected::Version(item.version);
-                changes
-                    .delete_journal(journal_name(&item.key))
-                    .item(ItemChange::delete(FINISHED, &item.key).expect(expected))
-            });
-            if !deletions.is_empty() {
-                self.store.commit(deletions).await?;
-            }
-            if is_last {
-                return trace::delete_unused(&*self.store, self.owner).await;
-            }
-        }
+        let with_journal = |saga: Item| async move {
+            Ok(Some(Changes::new().delete_journal(journal_name(&saga.key))))
+        };
+        delete_due_with(&*self.store, FINISHED, self.owner, CLEANUP_INTERVAL, with_journal).await?;
+        trace::delete_unused(&*self.store, self.owner).await
     }
 }

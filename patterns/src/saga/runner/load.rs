@@ -14,7 +14,7 @@ use super::{
     storage::{UNFINISHED, read_journal},
 };
 use crate::{
-    io::Backoff,
+    background::Backoff,
     store::{Changes, Expected, Item, ItemChange, Lane, StoreFeature},
 };
 

@@ -13,13 +13,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{instance::Instance, reply_address::ReplyAddress, start::Start};
 use crate::{
+    background::Backoff,
     codec::{Codec, CodecError, FiniteJson},
     consumer::{
-        DeadLetterWriter, Disposition, HandlerRunner, Process, Retries, RetryMode, RetryPolicy,
-        Runner, Running, Settings,
+        DeadLetterWriter, Disposition, HandlerRunner, Process, Received, Retries, RetryMode,
+        RetryPolicy, Runner, Running, Settings,
     },
     error::{ErrorClass, HandlerError, codes},
-    io::{Backoff, declare, keep_bound},
+    io::{declare, keep_bound},
     message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
     saga::steps::{SagaStep, StepSaga},
@@ -128,14 +129,8 @@ struct RequestProcessor {
 }
 
 impl Process for RequestProcessor {
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
-    ) -> Disposition {
-        let attempt = || self.handle(&envelope.message);
-        self.handler_runner.retry(info, abort, attempt).await
+    async fn process(&self, received: &Received<'_>) -> Disposition {
+        self.handler_runner.judge(received, self.handle(&received.envelope.message).await, 0)
     }
 
     async fn dead_lettered(

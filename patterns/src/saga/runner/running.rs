@@ -15,9 +15,9 @@ use super::{
     start::Start, storage::UNFINISHED,
 };
 use crate::{
+    background::Backoff,
     consumer::{Gauge, Running, State, StopReport},
     error::SagaError,
-    io::Backoff,
     outbox::{Hold, HoldExtension},
     store::{Changes, Store},
 };

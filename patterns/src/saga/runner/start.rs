@@ -15,7 +15,7 @@ use super::{
     storage::{self, MAX_ID_BYTES, decode, journal_name},
 };
 use crate::{
-    io::Backoff,
+    background::Backoff,
     saga::{Cause, JournalEntry, SagaFunction, shape::Shape, steps::StepSaga},
     store::Changes,
 };

@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{active_saga::ActiveSaga, info::SagaStatus};
 use crate::{
+    background::Backoff,
     codec::FiniteJson,
     consumer::LastFailure,
     error::{ErrorClass, HandlerError, RpcError, codes},
-    io::Backoff,
     message::format_time,
     rpc::{Bus, CallOptions, CommandBody, RpcClient},
     saga::{Action, Call, Effect, JournalEntry, Outcome, StepClosure, StepId, StuckReason},

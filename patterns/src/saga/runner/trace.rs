@@ -17,14 +17,12 @@ use super::{
 };
 use crate::{
     message::headers,
-    store::{Changes, Expected, ItemChange, Store, kinds::SAGA_TRACE},
+    store::{Changes, Item, ItemChange, Store, delete_due_with, kinds::SAGA_TRACE},
     telemetry,
 };
 
 /// How often the cleanup looks whether the saga of an item has ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
-
-const MAX_CLAIMS: usize = 100;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Trace {
@@ -75,20 +73,8 @@ pub(super) async fn span(store: &dyn Store, info: &SagaInfo, trace: Option<Trace
 
 /// Deletes the traces of sagas that have ended.
 pub(super) async fn delete_unused(store: &dyn Store, owner: Uuid) -> Result<()> {
-    loop {
-        let due = store.claim(SAGA_TRACE, owner, CHECK_INTERVAL, MAX_CLAIMS).await?;
-        let mut deletions = Changes::new();
-        for item in &due {
-            if store.item(UNFINISHED, &item.key).await?.is_none() {
-                let deletion = ItemChange::delete(SAGA_TRACE, &item.key);
-                deletions = deletions.item(deletion.expect(Expected::Version(item.version)));
-            }
-        }
-        if !deletions.is_empty() {
-            store.commit(deletions).await?;
-        }
-        if due.len() < MAX_CLAIMS {
-            return Ok(());
-        }
-    }
+    let if_ended = |trace: Item| async move {
+        Ok(store.item(UNFINISHED, &trace.key).await?.is_none().then(Changes::new))
+    };
+    delete_due_with(store, SAGA_TRACE, owner, CHECK_INTERVAL, if_ended).await
 }

@@ -14,7 +14,8 @@ use super::{
     wire::{Link, Survey},
 };
 use crate::{
-    io::{Backoff, BroadcastEvent, BroadcastListener, Need, declare_quietly},
+    background::Backoff,
+    io::{BroadcastEvent, BroadcastListener, Need, declare_quietly},
     service::ServiceMonitor,
 };
 

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{ErrorKind, Escaped, Result};
+use futures_util::TryFutureExt;
+use postrider_core::{ErrorKind, Result};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -17,12 +18,15 @@ use super::{
     offer::DEFAULT_LEASE,
     transfer::Transfer,
 };
-use crate::store::{
-    Changes, Item, ItemChange, Lane, OutboxQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants,
-    encode,
-    kinds::{FINISHED_SAGA, MEMBER, OUTBOX, PARKED_TASK, SAGA, SUCCESSOR},
-    members::{Member, Members, PERMANENT, Record, has_unknown_parts},
-    needs_polling,
+use crate::{
+    background::{Backoff, Failures, keep_renewed},
+    store::{
+        Changes, Item, ItemChange, Lane, OutboxQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants,
+        encode,
+        kinds::{FINISHED_SAGA, MEMBER, OUTBOX, PARKED_TASK, SAGA, SUCCESSOR},
+        members::{Member, Members, PERMANENT, Record, has_unknown_parts},
+        needs_polling,
+    },
 };
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
@@ -36,6 +40,8 @@ const MAX_SAGA_WAIT: Duration = Duration::from_secs(60);
 
 /// A member without a lease records its end when it is dropped. If it has not done so after this time, it is running.
 const DROP_WAIT: Duration = Duration::from_secs(3);
+
+const BACKOFF: Backoff = Backoff::new(CHECK_INTERVAL, PRESENCE_INTERVAL);
 
 pub(super) struct Candidate {
     pub(super) store: Arc<dyn Store>,
@@ -104,39 +110,35 @@ impl Candidate {
 
     async fn renew_regularly(&self) {
         let Some(lease) = self.record.lease else { return };
-        loop {
-            sleep(lease / 3).await;
-            if let Err(error) = self.store.renew(MEMBER, self.id, lease).await {
-                tracing::debug!(error = %Escaped(&error), "lease of a part not renewed; retrying");
-            }
-        }
+        let renew = || self.store.renew(MEMBER, self.id, lease).map_ok(drop);
+        keep_renewed(lease, "lease of a part not renewed", renew).await;
     }
 
     async fn check_regularly(&self, starting: DropGuard) {
         let (mut changes, is_polled) = (self.store.subscribe(), needs_polling(&*self.store));
         let (mut starting, mut progress) = (Some(starting), Progress::default());
-        let mut backoff = CHECK_INTERVAL;
+        let (mut backoff, failures) = (BACKOFF, Failures::default());
         loop {
             changes.mark_unchanged();
             let found = self.check(&mut progress, starting.is_some()).await;
             starting = None;
             let pause = match &found {
                 Ok(Found::Lease) => CHECK_INTERVAL,
-                Ok(Found::Rest) => backoff,
+                Ok(Found::Rest) => backoff.next_delay(),
                 Ok(Found::Nothing) => PRESENCE_INTERVAL,
                 // Another candidate was faster, or the tenant has returned.
                 Err(error) if error.kind() == ErrorKind::Conflict => CHECK_INTERVAL,
-                Err(error) => {
-                    // The part itself reports a store that fails, and the health reports work that stays.
-                    tracing::debug!(error = %Escaped(error), "absent tenants not checked; retrying");
+                Err(_) => {
                     progress = Progress::default();
-                    backoff
+                    backoff.next_delay()
                 }
             };
-            backoff = match found {
-                Ok(Found::Lease | Found::Nothing) => CHECK_INTERVAL,
-                _ => (backoff * 2).min(PRESENCE_INTERVAL),
-            };
+            if matches!(found, Ok(Found::Lease | Found::Nothing)) {
+                backoff = BACKOFF;
+            }
+            if !found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
+                failures.check("absent tenants not checked", found);
+            }
             sleep(CHECK_INTERVAL).await;
             let is_resting = !is_polled && pause == PRESENCE_INTERVAL;
             tokio::select! {

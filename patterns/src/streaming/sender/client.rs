@@ -5,7 +5,7 @@ use postrider_core::{
     PublisherOptions, Queue, Result, Topology, Transport, check_name,
 };
 use tokio::{sync::watch, time::timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use uuid::Uuid;
 
 use super::{
@@ -16,6 +16,7 @@ use super::{
     transfer::{Abort, ReceivedFrame, Routes},
 };
 use crate::{
+    background,
     codec::Codec,
     io::{Need, SentRoutes},
     message::{Naming, RouteKind, random_id, well_formed},
@@ -231,13 +232,9 @@ impl StreamSenderBuilder {
         transport.declare(&replies).await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let consumer = transport.consumer(&reply_to, ConsumerOptions::default()).await?;
-        let (routes, ended) = (Routes::default(), CancellationToken::new());
-        let (until, receive) = (
-            ended.clone(),
-            receive(consumer, routes.clone(), Arc::clone(&publisher), transport.env().clone()),
-        );
-        tokio::spawn(async move { until.run_until_cancelled_owned(receive).await });
-        let _receiving = ended.drop_guard();
+        let (routes, env) = (Routes::default(), transport.env().clone());
+        let _receiving =
+            background::spawn(receive(consumer, routes.clone(), Arc::clone(&publisher), env));
         let sent = SentRoutes::of(&transport);
         let inner =
             Inner { transport, publisher, routes, budget, reply_to, settings, sent, _receiving };

@@ -1,44 +1,58 @@
 //! Decides whether a task from the queue runs or is parked.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
-use postrider_core::{DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Transport};
-use tokio::sync::{Mutex, Notify};
+use postrider_core::{Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Transport};
+use tokio::{
+    sync::{Mutex, Notify},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Rules,
-    gates::Gates,
+    buckets::Buckets,
     lines::{Lines, NewLines},
     parked::{Parked, Parking},
     permit::Permit,
-    rules::Gate,
+    rules::Bucket,
 };
 use crate::{
-    consumer::{Disposition, HandlerRunner, MiddlewareStack, Outcome, Process},
+    background::Failures,
+    consumer::{Disposition, HandlerRunner, MiddlewareStack, Process, Received},
     error::HandlerError,
     store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE},
-    work_queue::{processor::TaskProcessor, queue::QueueLimits},
+    work_queue::{expiry, processor::TaskProcessor},
 };
 
 /// The delay of a task if the store refuses its limit or its parking, for example because the disk is full.
 const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 /// What was decided when a parked task was resumed: its permit if it has a limit, or why it is dead-lettered.
-pub(super) type Ticket = Result<Option<Permit>, HandlerError>;
+pub(super) type Admission = Result<Option<Permit>, HandlerError>;
 
-tokio::task_local! {
-    pub(super) static TICKET: Cell<Option<Ticket>>;
+/// The admission of a resumed task, until its first attempt takes it.
+pub(super) struct Admitted(pub(super) std::sync::Mutex<Option<Admission>>);
+
+impl Admitted {
+    fn take(received: &Received<'_>) -> Option<Admission> {
+        let Self(admission) = received.stored?.admission.downcast_ref()?;
+        admission.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
 }
 
 /// The limits of a running worker. It also has one without limits, to run the tasks that an earlier deploy has parked.
 #[derive(Debug)]
 pub(in crate::work_queue) struct Limiter {
     pub(super) rules: Rules,
-    pub(super) gates: Arc<Gates>,
+    pub(super) buckets: Arc<Buckets>,
     pub(super) parking: Parking,
     pub(super) delivery_limit: u32,
     pub(super) stopping: CancellationToken,
+    pub(super) claim_failures: Failures,
     /// Held by the one drain that waits for a handler, so that all lines together take turns with the queue.
     pub(super) queueing: Mutex<()>,
     /// Held by the one running task that may have crashed its process.
@@ -52,21 +66,20 @@ impl Limiter {
         rules: Rules,
         store: Option<&Arc<dyn Store>>,
         transport: &Arc<dyn Transport>,
-        (queue, queue_limits): (&str, QueueLimits),
+        (queue, delivery_limit): (&str, u32),
     ) -> Option<(Arc<Self>, NewLines)> {
         let store = store.filter(|store| store.supports(StoreFeature::Tenants))?;
         let (lines, new_lines) = Lines::new(queue);
-        let gates = Gates::new(Arc::clone(store), transport.env().clone(), lines);
-        let parking =
-            Parking::new(&gates, Lane::new(Tenant::of(transport), queue), queue_limits.ttl);
-        let (delivery_limit, stopping) = (queue_limits.delivery_limit, CancellationToken::new());
-        let (queueing, suspect, suspect_settled) = Default::default();
+        let buckets = Buckets::new(Arc::clone(store), transport.env().clone(), lines);
+        let parking = Parking::new(&buckets, Lane::new(Tenant::of(transport), queue));
+        let (stopping, claim_failures, queueing, suspect, suspect_settled) = Default::default();
         let limiter = Self {
             rules,
-            gates,
+            buckets,
             parking,
             delivery_limit,
             stopping,
+            claim_failures,
             queueing,
             suspect,
             suspect_settled,
@@ -75,20 +88,20 @@ impl Limiter {
     }
 
     /// Returns `None` if the task must be parked.
-    async fn try_admit(&self, gate: &Gate, line: &str) -> Result<Option<Permit>> {
-        let gates = &self.gates;
-        // No task overtakes those that wait. A busy gate also serves a line faster, because it grants many permits at once.
-        if gates.lines.is_active(line)
-            || gates.store.item(LIMIT_LINE, line).await?.is_some()
-            || gates.is_contended(gate.id)
+    async fn try_admit(&self, bucket: &Bucket, line: &str) -> Result<Option<Permit>> {
+        let buckets = &self.buckets;
+        // No task overtakes those that wait. A busy bucket also serves a line faster, because it grants many permits at once.
+        if buckets.lines.is_active(line)
+            || buckets.store.item(LIMIT_LINE, line).await?.is_some()
+            || buckets.is_contended(bucket.id)
         {
             return Ok(None);
         }
-        let turn = gates.open_for(gate).await?;
-        if turn.usage.share(line, gate.limit.bounds) == 0 {
+        let turn = buckets.open_for(bucket).await?;
+        if turn.usage.share(line, bucket.limit.bounds) == 0 {
             return Ok(None);
         }
-        match turn.grant(&gate.limit, 1, Changes::new()).await {
+        match turn.grant(&bucket.limit, 1, Changes::new()).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
             permits => Ok(permits?.pop()),
         }
@@ -97,18 +110,18 @@ impl Limiter {
     /// Returns `None` if the task was parked. `parked` keeps its key between attempts.
     async fn admit_or_park(
         &self,
-        gate: &Gate,
-        (envelope, info): (&Envelope, &DeliveryInfo),
+        bucket: &Bucket,
+        received: &Received<'_>,
         parked: &mut Option<Parked>,
     ) -> Result<Option<Permit>> {
         let task = match parked {
             Some(task) => task,
             None => {
-                let line = self.gates.lines.of(gate.id);
-                if let Some(permit) = self.try_admit(gate, &line).await? {
+                let line = self.buckets.lines.of(bucket.id);
+                if let Some(permit) = self.try_admit(bucket, &line).await? {
                     return Ok(Some(permit));
                 }
-                parked.insert(self.parking.record(&line, envelope, info)?)
+                parked.insert(self.parking.record(&line, received)?)
             }
         };
         self.parking.park(task).await.map(|()| None)
@@ -116,13 +129,13 @@ impl Limiter {
 
     async fn admit(
         &self,
-        gate: &Gate,
-        task: (&Envelope, &DeliveryInfo),
+        bucket: &Bucket,
+        task: &Received<'_>,
         middleware: &MiddlewareStack,
     ) -> Result<Permit, Disposition> {
         let (mut wait, mut parked) = (middleware.store_wait(), None);
         loop {
-            let error = match self.admit_or_park(gate, task, &mut parked).await {
+            let error = match self.admit_or_park(bucket, task, &mut parked).await {
                 Ok(permit) => return permit.ok_or(Disposition::Parked),
                 Err(error) => error,
             };
@@ -131,40 +144,32 @@ impl Limiter {
                 Err(error) if error.is_released() => return Err(Disposition::Release),
                 Err(error) => {
                     tracing::error!(
-                        queue = %task.1.queue, error = %Escaped(&error),
+                        queue = %task.info.queue, error = %Escaped(&error),
                         "the store has refused a limited task; it is postponed"
                     );
-                    return Err(Disposition::Postpone { delay: REFUSAL_DELAY, retries: 0 });
+                    return Err(Disposition::Postpone(REFUSAL_DELAY));
                 }
             }
         }
     }
 
-    async fn process(
-        &self,
-        inner: &TaskProcessor,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
-    ) -> Disposition {
-        let _stop_waits = self.gates.tasks.token();
-        let ticket = TICKET.try_with(Cell::take).ok().flatten();
-        let permit = match ticket {
-            Some(ticket) => ticket,
-            None => match self.rules.gate_of(envelope, inner, &self.parking.lane) {
-                Ok(Some(gate)) => {
-                    match self.admit(&gate, (envelope, info), &inner.middleware).await {
-                        Ok(permit) => Ok(Some(permit)),
-                        Err(disposition) => return disposition,
-                    }
-                }
+    async fn process(&self, inner: &TaskProcessor, received: &Received<'_>) -> Disposition {
+        let _stop_waits = self.buckets.tasks.token();
+        let admission = match Admitted::take(received) {
+            Some(admission) => admission,
+            // It must neither use up a start nor be parked.
+            None if inner.is_expired(received) => Ok(None),
+            None => match self.rules.bucket_of(received.envelope, inner, &self.parking.lane) {
+                Ok(Some(bucket)) => match self.admit(&bucket, received, &inner.middleware).await {
+                    Ok(permit) => Ok(Some(permit)),
+                    Err(disposition) => return disposition,
+                },
                 other => other.map(|_| None),
             },
         };
-        match permit {
-            Ok(Some(permit)) => permit.offer(inner.process(envelope, info, abort)).await,
-            Ok(None) => inner.process(envelope, info, abort).await,
-            Err(error) => inner.refuse(envelope, error).await,
+        match admission {
+            Ok(permit) => inner.attempt(received, permit).await,
+            Err(error) => Disposition::DeadLetter(error),
         }
     }
 }
@@ -176,23 +181,18 @@ pub(in crate::work_queue) struct Limited {
 }
 
 impl Process for Limited {
-    async fn process(
-        &self,
-        envelope: &Arc<Envelope>,
-        info: &DeliveryInfo,
-        abort: &CancellationToken,
-    ) -> Disposition {
+    async fn process(&self, received: &Received<'_>) -> Disposition {
         match &self.limiter {
             // Boxed, because this future is part of that of each delivery.
-            Some(limiter) if !limiter.rules.is_empty() || TICKET.try_with(|_| ()).is_ok() => {
-                Box::pin(limiter.process(&self.inner, envelope, info, abort)).await
+            Some(limiter) if !limiter.rules.is_empty() || received.stored.is_some() => {
+                Box::pin(limiter.process(&self.inner, received)).await
             }
-            _ => self.inner.process(envelope, info, abort).await,
+            _ => self.inner.attempt(received, None).await,
         }
     }
 
-    async fn refuse(&self, envelope: &Arc<Envelope>, error: HandlerError) -> Disposition {
-        self.inner.refuse(envelope, error).await
+    fn expiry(&self, delivery: &Delivery) -> Option<Instant> {
+        expiry::of(delivery, self.inner.queue_ttl, &self.inner.env)
     }
 
     async fn dead_lettered(
@@ -201,27 +201,19 @@ impl Process for Limited {
         info: &DeliveryInfo,
         error: &HandlerError,
     ) {
-        self.inner.dead_lettered(envelope, info, error).await;
+        self.inner.report_dead_letter(envelope, info, error).await;
     }
 
     fn handler_runner(&self) -> Option<&HandlerRunner> {
-        self.inner.handler_runner()
-    }
-
-    fn revoked(&self) {
-        self.inner.revoked();
+        Some(&self.inner.handler_runner)
     }
 
     fn middleware(&self) -> Option<&MiddlewareStack> {
-        self.inner.middleware()
+        Some(&self.inner.middleware)
     }
 
     fn stopping(&self) {
         self.limiter.iter().for_each(|limiter| limiter.stopping.cancel());
-        self.inner.stopping();
-    }
-
-    fn settled(&self, envelope: &Envelope, info: &DeliveryInfo, outcome: Outcome) {
-        self.inner.settled(envelope, info, outcome);
+        self.inner.middleware.stop();
     }
 }

@@ -14,16 +14,17 @@ use tokio::{
 
 use super::{
     Limit, Limited, Limiter,
+    buckets::{BACKOFF, Turn},
     definition::DEFAULT_LEASE,
-    gates::{BACKOFF, Turn},
     lines,
     parked::Parked,
     resumed::{Resumed, is_suspect},
-    rules::{Gate, is_for_others},
+    rules::{Bucket, is_for_others},
     usage::{Bounds, millis},
 };
 use crate::{
-    consumer::Intake,
+    background::Failures,
+    consumer::Inlet,
     error::HandlerError,
     store::{
         Changes, Expected, Item, ItemChange, decode, decode_envelope,
@@ -40,7 +41,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// If lines of several queues take turns, the worker that frees a slot may not have the next line.
 const SHARED_POLL: Duration = Duration::from_millis(50);
 
-/// How long a line keeps its place at the gate after it should have returned.
+/// How long a line keeps its place at the bucket after it should have returned.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// A line that must wait longer waits in the store.
@@ -51,7 +52,7 @@ const MAX_ALARM: Duration = Duration::from_secs(300);
 
 pub(super) struct Drain {
     pub(super) limiter: Arc<Limiter>,
-    pub(super) intake: Intake<Limited>,
+    pub(super) inlet: Inlet<Limited>,
     pub(super) line: String,
 }
 
@@ -66,30 +67,31 @@ enum Round {
     Halted,
 }
 
-/// A parked task, with the gate that the limits of this worker give it. That can differ from the gate of its line.
+/// A parked task, with the bucket that the limits of this worker give it. That can differ from the bucket of its line.
 struct Candidate {
     item: Item,
     task: Parked,
     envelope: Arc<Envelope>,
-    gate: Result<Option<Gate>, HandlerError>,
+    bucket: Result<Option<Bucket>, HandlerError>,
 }
 
 impl Candidate {
-    fn gate(&self) -> Option<&Gate> {
-        self.gate.as_ref().ok()?.as_ref()
+    fn bucket(&self) -> Option<&Bucket> {
+        self.bucket.as_ref().ok()?.as_ref()
     }
 }
 
 impl Drain {
     pub(super) async fn run(self, woken: Arc<Notify>) {
-        let Limiter { gates, stopping, .. } = &*self.limiter;
-        let (lines, line, mut backoff) = (&gates.lines, &self.line, BACKOFF);
-        let mut is_failing = false;
-        while !stopping.is_cancelled() && !self.intake.is_paused() {
+        let Limiter { buckets, stopping, .. } = &*self.limiter;
+        let (lines, line, mut backoff) = (&buckets.lines, &self.line, BACKOFF);
+        let failures = Failures::default();
+        while !stopping.is_cancelled() && !self.inlet.is_paused() {
             let was_touched = lines.take_touched(line);
             let round = self.round().await;
             if round.is_ok() {
-                (backoff, is_failing) = (BACKOFF, false);
+                backoff = BACKOFF;
+                failures.end();
             }
             match round {
                 Ok(Round::Progress)
@@ -131,13 +133,10 @@ impl Drain {
                 }
                 Ok(Round::Halted) => break,
                 Err(error) if error.kind() == ErrorKind::Conflict => {
-                    gates.pause_after_conflict().await;
+                    buckets.pause_after_conflict().await;
                 }
                 Err(error) => {
-                    if !is_failing {
-                        tracing::warn!(error = %Escaped(&error), "parked tasks not resumed; retrying");
-                    }
-                    is_failing = true;
+                    failures.check("parked tasks not resumed", Err::<(), _>(error));
                     // Its alarm is still set.
                     if lines.is_crowded() {
                         break;
@@ -151,15 +150,15 @@ impl Drain {
 
     async fn set_alarm(&self, time: Duration) -> bool {
         let alarm = self.limiter.parking.alarm(&self.line, time);
-        self.limiter.gates.store.commit(Changes::new().item(alarm)).await.is_ok()
+        self.limiter.buckets.store.commit(Changes::new().item(alarm)).await.is_ok()
     }
 
     async fn round(&self) -> Result<Round> {
-        let Limiter { gates, parking, stopping, queueing, suspect, suspect_settled, .. } =
+        let Limiter { buckets, parking, stopping, queueing, suspect, suspect_settled, .. } =
             &*self.limiter;
         let slot = async {
             let _queueing = queueing.lock().await;
-            self.intake.slot().await
+            self.inlet.slot().await
         };
         // First, so that no permit waits for a handler while another worker could use it.
         let Some(Some(slot)) = stopping.run_until_cancelled(slot).await else {
@@ -184,40 +183,40 @@ impl Drain {
         let Ok(alone) = alone.transpose() else {
             return Ok(Round::Blocked(POLL, Some(Arc::clone(suspect_settled))));
         };
-        let gate = first.gate().cloned();
-        let (turn, share) = match &gate {
-            Some(gate) => {
-                let turn = gates.open_for(gate).await?;
-                let share = turn.usage.share(&self.line, gate.limit.bounds);
+        let bucket = first.bucket().cloned();
+        let (turn, share) = match &bucket {
+            Some(bucket) => {
+                let turn = buckets.open_for(bucket).await?;
+                let share = turn.usage.share(&self.line, bucket.limit.bounds);
                 if share == 0 {
                     drop(slot);
-                    return self.wait(turn, &gate.limit).await;
+                    return self.wait(turn, &bucket.limit).await;
                 }
                 (Some(turn), MAX_TASKS.min(share as usize))
             }
             None => (None, MAX_TASKS),
         };
-        let mut slots = self.intake.more_slots(if alone.is_some() { 0 } else { share - 1 }).await;
+        let mut slots = self.inlet.more_slots(if alone.is_some() { 0 } else { share - 1 }).await;
         slots.push(slot);
         let mut candidates = vec![first];
         if slots.len() > 1 {
             let items = self.own_tasks(slots.len(), is_mixed).await?;
-            let id = gate.as_ref().map(|gate| gate.id);
+            let id = bucket.as_ref().map(|bucket| bucket.id);
             let readable = items.into_iter().map_while(|item| self.candidate(item).ok());
             let fits = |it: &Candidate| {
-                it.gate().map(|gate| gate.id) == id && !is_suspect(&self.limiter, &it.task)
+                it.bucket().map(|bucket| bucket.id) == id && !is_suspect(&self.limiter, &it.task)
             };
             candidates = readable.take_while(fits).collect();
         }
         if !candidates.is_empty() {
             slots.truncate(candidates.len());
-            self.resume(candidates, turn.zip(gate), slots, alone).await?;
+            self.resume(candidates, turn.zip(bucket), slots, alone).await?;
         }
         Ok(Round::Progress)
     }
 
     fn is_for_others(&self, item: &Item) -> bool {
-        let processor = &self.intake.process().inner;
+        let processor = &self.inlet.process().inner;
         let envelope = || decode_envelope(&decode::<Parked>(&item.data)?.envelope);
         processor.shares_queue && envelope().is_ok_and(|it| is_for_others(&Arc::new(it), processor))
     }
@@ -233,33 +232,33 @@ impl Drain {
         let task: Parked = decode(&item.data)?;
         let envelope = Arc::new(decode_envelope(&task.envelope)?);
         let Limiter { rules, parking, .. } = &*self.limiter;
-        let gate = rules.gate_of(&envelope, &self.intake.process().inner, &parking.lane);
-        Ok(Candidate { item, task, envelope, gate })
+        let bucket = rules.bucket_of(&envelope, &self.inlet.process().inner, &parking.lane);
+        Ok(Candidate { item, task, envelope, bucket })
     }
 
     /// Takes tasks out of the line, in the commit that grants their permits.
     async fn resume(
         &self,
         candidates: Vec<Candidate>,
-        limited: Option<(Turn<'_>, Gate)>,
+        limited: Option<(Turn<'_>, Bucket)>,
         slots: Vec<OwnedSemaphorePermit>,
         mut alone: Option<OwnedMutexGuard<()>>,
     ) -> Result<()> {
-        let gates = &self.limiter.gates;
-        let lease = limited.as_ref().map_or(DEFAULT_LEASE, |(_, gate)| gate.limit.bounds.lease);
+        let buckets = &self.limiter.buckets;
+        let lease = limited.as_ref().map_or(DEFAULT_LEASE, |(_, bucket)| bucket.limit.bounds.lease);
         let (mut changes, mut taken) = (Changes::new(), Vec::new());
-        for Candidate { item, task, envelope, gate } in candidates {
+        for Candidate { item, task, envelope, bucket } in candidates {
             let (resumed, take) = Resumed::take(&self.limiter, item, task, lease, alone.take());
             changes = changes.and(take);
-            taken.push((resumed, envelope, gate.err()));
+            taken.push((resumed, envelope, bucket.err()));
         }
         let permits = match limited {
-            Some((mut turn, gate)) => {
+            Some((mut turn, bucket)) => {
                 turn.usage.leave(&self.line);
                 turn.usage.wait(&self.line, turn.now + millis(GRACE));
-                turn.grant(&gate.limit, taken.len() as u32, changes).await
+                turn.grant(&bucket.limit, taken.len() as u32, changes).await
             }
-            None => gates.store.commit(changes).await.map(|()| Vec::new()),
+            None => buckets.store.commit(changes).await.map(|()| Vec::new()),
         };
         let mut permits = match permits {
             Ok(permits) => permits.into_iter(),
@@ -274,14 +273,14 @@ impl Drain {
             }
         };
         for ((resumed, envelope, refusal), slot) in taken.into_iter().zip(slots) {
-            let ticket = refusal.map_or_else(|| Ok(permits.next()), Err);
-            let worker = (Arc::clone(&self.limiter), self.intake.clone());
-            gates.tasks.spawn(resumed.run(worker, envelope, ticket, slot));
+            let admission = refusal.map_or_else(|| Ok(permits.next()), Err);
+            let worker = (Arc::clone(&self.limiter), self.inlet.clone());
+            buckets.tasks.spawn(resumed.run(worker, envelope, admission, slot));
         }
         Ok(())
     }
 
-    /// Keeps the place of the line at its gate.
+    /// Keeps the place of the line at its bucket.
     async fn wait(&self, mut turn: Turn<'_>, limit: &Arc<Limit>) -> Result<Round> {
         let is_shared = turn.usage.waiting().any(|line| line != self.line);
         let rate = limit.bounds.rate;
@@ -290,14 +289,14 @@ impl Drain {
             Some(time) => Duration::from_millis((time - turn.now).unsigned_abs()),
             None if is_shared => SHARED_POLL,
             // Each look of a crowded worker costs several commits.
-            None if lacks_only_a_slot && self.limiter.gates.lines.is_crowded() => {
+            None if lacks_only_a_slot && self.limiter.buckets.lines.is_crowded() => {
                 let wait = POLL.saturating_mul(2_u32.saturating_pow(turn.usage.polls));
                 turn.usage.polls = turn.usage.polls.saturating_add(1);
                 wait.min(limit.bounds.lease).min(DEFAULT_LEASE)
             }
             None => rate.map_or(POLL, |rate| rate.period.min(POLL)),
         };
-        let (end, back_at) = (self.limiter.gates.env.deadline(wait), turn.now + millis(wait));
+        let (end, back_at) = (self.limiter.buckets.env.deadline(wait), turn.now + millis(wait));
         if turn
             .usage
             .waits_until(&self.line)
@@ -306,16 +305,16 @@ impl Drain {
             turn.usage.wait(&self.line, back_at + millis(GRACE));
             turn.commit(Changes::new()).await?;
         }
-        let wait = end.saturating_duration_since(self.limiter.gates.env.now());
+        let wait = end.saturating_duration_since(self.limiter.buckets.env.now());
         Ok(Round::Blocked(wait, is_shared.then(|| Arc::clone(&limit.freed))))
     }
 
-    /// Deletes the alarm of an empty line. A task that is parked meanwhile changes its version. The gate is part of the
+    /// Deletes the alarm of an empty line. A task that is parked meanwhile changes its version. The bucket is part of the
     /// commit, because the versions begin again if another worker deletes the alarm first.
     async fn close(&self) -> Result<Round> {
-        let Limiter { gates, parking, .. } = &*self.limiter;
-        let mut turn = gates.open(lines::gate_of(&self.line)).await?;
-        let alarm = gates.store.item(LIMIT_LINE, &self.line).await?;
+        let Limiter { buckets, parking, .. } = &*self.limiter;
+        let mut turn = buckets.open(lines::bucket_of(&self.line)).await?;
+        let alarm = buckets.store.item(LIMIT_LINE, &self.line).await?;
         if !parking.first(&self.line, 1).await?.is_empty() {
             return Ok(Round::Progress);
         }
@@ -335,6 +334,6 @@ impl Drain {
         let changes = Changes::new()
             .item(ItemChange::delete(PARKED_TASK, item.key).expect(Expected::Version(item.version)))
             .item(aside.in_lane(self.limiter.parking.lane.clone()));
-        self.limiter.gates.store.commit(changes).await.map(|()| Round::Progress)
+        self.limiter.buckets.store.commit(changes).await.map(|()| Round::Progress)
     }
 }

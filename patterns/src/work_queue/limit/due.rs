@@ -1,4 +1,4 @@
-//! Finds the work that is due in the store: lines, tasks of crashed workers, and idle gates.
+//! Finds the work that is due in the store: lines, tasks of crashed workers, and idle buckets.
 
 use std::{
     convert::Infallible,
@@ -12,12 +12,12 @@ use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Escaped, Result};
 use tokio::{sync::Notify, time::sleep};
 
-use super::{Limited, Limiter, drain::Drain, gates, lines::NewLines, resumed};
+use super::{Limited, Limiter, buckets, drain::Drain, lines::NewLines, resumed};
 use crate::{
-    consumer::Intake,
+    consumer::Inlet,
     store::{
         Item, Tenants,
-        kinds::{LIMIT_GATE, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
+        kinds::{LIMIT_BUCKET, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
         needs_polling,
     },
 };
@@ -45,16 +45,16 @@ const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(600);
 const TASKS_PER_INTERVAL: u64 = 10_000;
 
 /// Gives parked tasks to the handlers of a worker. After it has begun to stop, waits until they are settled.
-pub(in crate::work_queue) async fn feed(
+pub(in crate::work_queue) async fn resume_parked(
     (limiter, mut new_lines): (Arc<Limiter>, NewLines),
-    intake: Intake<Limited>,
+    inlet: Inlet<Limited>,
 ) {
-    let (tasks, has_lines) = (&limiter.gates.tasks, Notify::new());
+    let (tasks, has_lines) = (&limiter.buckets.tasks, Notify::new());
     let draining = async {
         while let Some((line, woken)) = new_lines.recv().await {
             has_lines.notify_one();
             tasks.spawn(
-                Drain { limiter: Arc::clone(&limiter), intake: intake.clone(), line }.run(woken),
+                Drain { limiter: Arc::clone(&limiter), inlet: inlet.clone(), line }.run(woken),
             );
         }
     };
@@ -62,11 +62,11 @@ pub(in crate::work_queue) async fn feed(
         biased;
         () = limiter.stopping.cancelled() => {}
         () = draining => {}
-        never = claim_lines(&limiter, &intake) => match never {},
+        never = claim_lines(&limiter, &inlet) => match never {},
         never = recover_tasks(&limiter) => match never {},
-        never = delete_gates(&limiter) => match never {},
+        never = delete_buckets(&limiter) => match never {},
         never = stay_present(&limiter) => match never {},
-        never = count(&limiter, &intake, &has_lines) => match never {},
+        never = count(&limiter, &inlet, &has_lines) => match never {},
     }
     drop(new_lines);
     tasks.close();
@@ -75,11 +75,11 @@ pub(in crate::work_queue) async fn feed(
 
 /// Shows that the parked tasks of this tenant have a worker, also while it is paused or busy.
 async fn stay_present(limiter: &Limiter) -> Infallible {
-    let store = &limiter.gates.store;
+    let store = &limiter.buckets.store;
     if limiter.rules.is_empty() || !needs_polling(&**store) {
         return pending().await;
     }
-    let tenants = Tenants::new(store).with_env(limiter.gates.env.clone());
+    let tenants = Tenants::new(store).with_env(limiter.buckets.env.clone());
     tenants.stay_present(PARKED_TASK, slice::from_ref(&limiter.parking.lane)).await
 }
 
@@ -91,17 +91,17 @@ async fn claim(
     pause: Duration,
     may_idle: bool,
 ) -> Option<Vec<Item>> {
-    let (store, worker) = (&limiter.gates.store, limiter.gates.worker);
+    let (store, worker) = (&limiter.buckets.store, limiter.buckets.worker);
     let mut work = store.subscribe();
-    // Gates are shared between queues, and any worker can delete them.
-    let claimed = if kind == LIMIT_GATE {
+    // Buckets are shared between queues, and any worker can delete them.
+    let claimed = if kind == LIMIT_BUCKET {
         store.claim(kind, worker, lease, max).await
     } else {
         store.claim_in(kind, slice::from_ref(&limiter.parking.lane), worker, lease, max).await
     };
-    match claimed {
-        Ok(items) if !items.is_empty() => return Some(items),
-        Ok(_) if may_idle => {
+    match limiter.claim_failures.check("due items not claimed", claimed) {
+        Some(items) if !items.is_empty() => return Some(items),
+        Some(_) if may_idle => {
             sleep(if limiter.rules.is_empty() { UNLIMITED_PAUSE } else { pause }).await;
             tokio::select! {
                 biased;
@@ -109,9 +109,8 @@ async fn claim(
                 () = sleep(store.poll_interval(kind)) => {}
             }
         }
-        Ok(_) => sleep(pause).await,
-        Err(error) => {
-            tracing::debug!(kind, error = %Escaped(&error), "due items not claimed; retrying");
+        Some(_) => sleep(pause).await,
+        None => {
             sleep(PAUSE).await;
             return None;
         }
@@ -119,10 +118,10 @@ async fn claim(
     Some(Vec::new())
 }
 
-async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible {
-    let (lines, mut eager) = (&limiter.gates.lines, 0_u32);
+async fn claim_lines(limiter: &Limiter, inlet: &Inlet<Limited>) -> Infallible {
+    let (lines, mut eager) = (&limiter.buckets.lines, 0_u32);
     loop {
-        intake.opened().await;
+        inlet.opened().await;
         let max = lines.room().min(MAX_CLAIMED);
         // The alarms of a crowded worker must not wait for the next poll.
         eager = if lines.is_crowded() { EAGER_CLAIMS } else { eager.saturating_sub(1) };
@@ -135,7 +134,7 @@ async fn claim_lines(limiter: &Limiter, intake: &Intake<Limited>) -> Infallible 
             .unwrap_or_default();
         // Otherwise this worker could always be the first to claim a line that it leaves to others.
         if due.is_empty() && lines.has_left.swap(false, Ordering::Relaxed) {
-            sleep(LINE_LEASE.mul_f64(1.0 + limiter.gates.env.random_unit())).await;
+            sleep(LINE_LEASE.mul_f64(1.0 + limiter.buckets.env.random_unit())).await;
         }
         for line in due {
             lines.add(&line.key);
@@ -158,17 +157,17 @@ async fn recover_tasks(limiter: &Limiter) -> Infallible {
 async fn outlast_outage(limiter: &Limiter) {
     let mut answered = Duration::ZERO;
     while answered < RECOVERY_GRACE {
-        let is_up = limiter.gates.store.item(RESUMED_TASK, "probe").await.is_ok();
+        let is_up = limiter.buckets.store.item(RESUMED_TASK, "probe").await.is_ok();
         answered = if is_up { answered + PAUSE } else { Duration::ZERO };
         sleep(PAUSE).await;
     }
 }
 
-async fn delete_gates(limiter: &Limiter) -> Infallible {
+async fn delete_buckets(limiter: &Limiter) -> Infallible {
     let delete =
-        |gate: Item| async move { limiter.gates.store.commit(gates::delete(&gate)?).await };
+        |bucket: Item| async move { limiter.buckets.store.commit(buckets::delete(&bucket)?).await };
     loop {
-        let idle = claim(limiter, (LIMIT_GATE, LEASE, MAX_CLAIMED), PAUSE, true).await;
+        let idle = claim(limiter, (LIMIT_BUCKET, LEASE, MAX_CLAIMED), PAUSE, true).await;
         log(join_all(idle.into_iter().flatten().map(delete)).await);
     }
 }
@@ -182,16 +181,16 @@ fn log(results: Vec<Result<()>>) {
 }
 
 /// Reports the number of parked tasks, while there are any.
-async fn count(limiter: &Limiter, intake: &Intake<Limited>, has_lines: &Notify) -> Infallible {
+async fn count(limiter: &Limiter, inlet: &Inlet<Limited>, has_lines: &Notify) -> Infallible {
     let (mut is_idle, mut interval) = (limiter.rules.is_empty(), COUNT_INTERVAL);
     loop {
         if is_idle {
             has_lines.notified().await;
         }
         is_idle = false;
-        if let Ok(lanes) = limiter.gates.store.backlog(PARKED_TASK).await {
+        if let Ok(lanes) = limiter.buckets.store.backlog(PARKED_TASK).await {
             let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
-            intake.counters().set_parked(own.map_or(0, |backlog| backlog.count));
+            inlet.counters().set_parked(own.map_or(0, |backlog| backlog.count));
             is_idle = own.is_none();
             let total: u64 = lanes.iter().map(|backlog| backlog.count).sum();
             let factor = u32::try_from(1 + total / TASKS_PER_INTERVAL).unwrap_or(u32::MAX);

@@ -34,9 +34,9 @@ struct Active {
     is_touched: bool,
 }
 
-/// Returns the gate for which a line was created.
-pub(super) fn gate_of(line: &str) -> Uuid {
-    line.split('.').next().and_then(|gate| gate.parse().ok()).unwrap_or_default()
+/// Returns the bucket for which a line was created.
+pub(super) fn bucket_of(line: &str) -> Uuid {
+    line.split('.').next().and_then(|bucket| bucket.parse().ok()).unwrap_or_default()
 }
 
 impl Lines {
@@ -50,8 +50,8 @@ impl Lines {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn of(&self, gate: Uuid) -> String {
-        format!("{}{}", gate.simple(), self.suffix)
+    pub(super) fn of(&self, bucket: Uuid) -> String {
+        format!("{}{}", bucket.simple(), self.suffix)
     }
 
     pub(super) fn is_own(&self, line: &str) -> bool {

@@ -1,15 +1,15 @@
 //! Limits by key over all instances.
 //!
-//! - Each key of a limit has a *gate*: an item with its [usage], which workers change by compare-and-swap.
-//! - A task that gets no [permit] is [parked] in the *line* of its gate and queue, and acknowledged.
+//! - Each key of a limit has a *bucket*: an item with its [usage], which workers change by compare-and-swap.
+//! - A task that gets no [permit] is [parked] in the *line* of its bucket and queue, and acknowledged.
 //! - Workers [drain] a line straight from the store. In the queue, a task would hold its permit while it waits behind
 //!   others.
 
 mod admission;
+mod buckets;
 mod definition;
 mod drain;
 mod due;
-mod gates;
 mod lines;
 mod parked;
 mod permit;
@@ -20,7 +20,7 @@ mod usage;
 pub use self::definition::Limit;
 pub(super) use self::{
     admission::{Limited, Limiter},
-    due::feed,
-    permit::guard,
+    due::resume_parked,
+    permit::Permit,
     rules::Rules,
 };

@@ -15,12 +15,13 @@ use std::{
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Envelope, Result};
+use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::gates::Gates;
+use super::buckets::Buckets;
 use crate::{
+    consumer::Received,
     store::{
         Changes, Item, ItemChange, ItemQuery, Lane, encode, encode_envelope,
         kinds::{LIMIT_LINE, PARKED_TASK},
@@ -53,32 +54,26 @@ type Pending = (String, ItemChange, oneshot::Sender<()>);
 
 #[derive(Debug)]
 pub(super) struct Parking {
-    gates: Arc<Gates>,
+    buckets: Arc<Buckets>,
     pub(super) lane: Lane,
-    /// That of the queue.
-    ttl: Option<Duration>,
     sequence: AtomicU32,
     pending: Mutex<Vec<Pending>>,
     committing: tokio::sync::Mutex<()>,
 }
 
 impl Parking {
-    pub(super) fn new(gates: &Arc<Gates>, lane: Lane, ttl: Option<Duration>) -> Self {
+    pub(super) fn new(buckets: &Arc<Buckets>, lane: Lane) -> Self {
         let (sequence, pending, committing) = Default::default();
-        Self { gates: Arc::clone(gates), lane, ttl, sequence, pending, committing }
+        Self { buckets: Arc::clone(buckets), lane, sequence, pending, committing }
     }
 
-    pub(super) fn record(
-        &self,
-        line: &str,
-        envelope: &Envelope,
-        info: &DeliveryInfo,
-    ) -> Result<Parked> {
-        let Gates { env, worker, .. } = &*self.gates;
+    pub(super) fn record(&self, line: &str, received: &Received<'_>) -> Result<Parked> {
+        let Received { envelope, info, expires, .. } = *received;
+        let Buckets { env, worker, .. } = &*self.buckets;
         let rank = u8::MAX - envelope.message.priority.unwrap_or(DEFAULT_PRIORITY);
         let time = env.timestamp().timestamp_micros();
         let number = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let ttl = envelope.message.ttl.into_iter().chain(self.ttl).min();
+        let ttl = expires.map(|time| time.saturating_duration_since(env.now()));
         Ok(Parked {
             key: format!("{line}/{rank:02x}{time:016x}{number:08x}{}", worker.simple()),
             envelope: encode_envelope(envelope)?.into(),
@@ -95,7 +90,7 @@ impl Parking {
 
     /// Makes some worker look at a line after `time`.
     pub(super) fn alarm(&self, line: &str, time: Duration) -> ItemChange {
-        let due = self.gates.env.timestamp_after(time);
+        let due = self.buckets.env.timestamp_after(time);
         ItemChange::put(LIMIT_LINE, line, "").due_at(due).in_lane(self.lane.clone())
     }
 
@@ -112,7 +107,7 @@ impl Parking {
                 let mut group = mem::take(&mut *pending());
                 group.retain(|(.., sender)| !sender.is_closed());
                 let tasks = group.iter().map(|(line, item, _)| (line.as_str(), item.clone()));
-                if !group.is_empty() && self.gates.store.commit(self.changes(tasks)).await.is_ok() {
+                if !group.is_empty() && self.buckets.store.commit(self.changes(tasks)).await.is_ok() {
                     group.drain(..).for_each(|(.., sender)| sender.send(()).unwrap_or_default());
                 }
                 drop(group);
@@ -121,9 +116,9 @@ impl Parking {
         };
         // Alone, because another task may have caused the failure.
         if !is_stored {
-            self.gates.store.commit(self.changes([(line, item)])).await?;
+            self.buckets.store.commit(self.changes([(line, item)])).await?;
         }
-        self.gates.lines.touch(line);
+        self.buckets.lines.touch(line);
         Ok(())
     }
 
@@ -134,7 +129,7 @@ impl Parking {
     }
 
     pub(super) async fn first(&self, line: &str, max: usize) -> Result<Vec<Item>> {
-        self.gates
+        self.buckets
             .store
             .items(&ItemQuery::new(PARKED_TASK, max).with_prefix(format!("{line}/")))
             .await

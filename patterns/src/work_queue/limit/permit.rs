@@ -1,7 +1,6 @@
-//! The permits that this worker holds at a gate.
+//! The permits that this worker holds at a bucket.
 
 use std::{
-    cell::Cell,
     future::pending,
     mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -15,11 +14,7 @@ use tokio::{
 };
 
 use super::Limit;
-use crate::{consumer::Context, error::HandlerError, work_queue::processor::Handler};
-
-tokio::task_local! {
-    static OFFERED: Cell<Option<Permit>>;
-}
+use crate::{consumer::Context, error::HandlerError};
 
 #[derive(Debug, Default)]
 pub(super) struct Holding {
@@ -72,7 +67,7 @@ impl Holding {
 
 /// The right to run a handler once. Dropping it frees its slot, and its start if that was not used.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(in crate::work_queue) struct Permit {
     holding: Arc<Holding>,
     env: Env,
     epoch: u64,
@@ -95,9 +90,25 @@ impl Permit {
         }
     }
 
-    /// Offers the permit to the [guarded](guard) handler that `processing` calls.
-    pub(super) fn offer<F: Future>(self, processing: F) -> impl Future<Output = F::Output> {
-        OFFERED.scope(Cell::new(Some(self)), processing)
+    /// Runs a handler, and cancels it if the lease is not renewed.
+    pub(in crate::work_queue) async fn run<T>(
+        self,
+        context: Context,
+        handling: impl Future<Output = Result<T, HandlerError>>,
+    ) -> Result<T, HandlerError> {
+        context.check_expiry()?;
+        let Some(permit) = self.start() else { return Err(HandlerError::released_as_copy()) };
+        tokio::select! {
+            biased;
+            () = permit.lost() => {}
+            result = handling => return result,
+        }
+        context.cancel();
+        tracing::warn!(
+            queue = context.queue(),
+            "handler cancelled, because the lease of its limit was not renewed"
+        );
+        Err(HandlerError::postpone(Duration::ZERO))
     }
 
     fn valid_until(&self, held: &Held) -> Option<Instant> {
@@ -140,31 +151,4 @@ impl Drop for Permit {
             self.holding.changed.notify_one();
         }
     }
-}
-
-/// Makes a handler use the permit of its task. That happens only here, because middleware can delay or skip the handler.
-pub(in crate::work_queue) fn guard(handler: Handler) -> Handler {
-    Arc::new(move |options, context: Context| {
-        let handler = Arc::clone(&handler);
-        Box::pin(async move {
-            let Ok(offered) = OFFERED.try_with(Cell::take) else {
-                return handler(options, context).await;
-            };
-            // A retry in this process needs another permit, too.
-            let Some(permit) = offered.and_then(Permit::start) else {
-                return Err(HandlerError::postpone(Duration::ZERO));
-            };
-            tokio::select! {
-                biased;
-                () = permit.lost() => {}
-                result = handler(options, context.clone()) => return result,
-            }
-            context.cancel();
-            tracing::warn!(
-                queue = context.queue(),
-                "handler cancelled, because the lease of its limit was not renewed"
-            );
-            Err(HandlerError::postpone(Duration::ZERO))
-        })
-    })
 }

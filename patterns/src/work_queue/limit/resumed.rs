@@ -1,34 +1,30 @@
 //! A task that has left its line. It stays in the store, with a lease, until it is settled.
 
 use std::{
-    cell::Cell,
-    convert::Infallible,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use futures_util::TryFutureExt;
 use postrider_core::{
     Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Settlement, SettlementSink,
 };
-use tokio::{
-    sync::{OwnedMutexGuard, OwnedSemaphorePermit},
-    time::sleep,
-};
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 use uuid::Uuid;
 
 use super::{
     Limited, Limiter,
-    admission::{TICKET, Ticket},
-    gates::BACKOFF,
+    admission::{Admission, Admitted},
+    buckets::BACKOFF,
     parked::Parked,
 };
 use crate::{
-    consumer::{Intake, as_suspect},
-    error::{ErrorClass, HandlerError, codes},
-    message::format_time,
+    background::renewing,
+    consumer::{FromStore, Inlet},
+    error::{HandlerError, codes},
     store::{
         Changes, Expected, Item, ItemChange, decode,
         kinds::{PARKED_TASK, RESUMED_TASK},
@@ -40,9 +36,6 @@ const MAX_SPREAD: u32 = 4;
 
 /// One crash is usually not caused by a task.
 const SUSPECT_CRASHES: u32 = 2;
-
-/// The longest pause before a failed renewal is repeated.
-const RENEWAL_RETRY: Duration = Duration::from_secs(1);
 
 /// Whether a task may be what crashes its process. It then runs without other such tasks.
 pub(super) fn is_suspect(limiter: &Limiter, task: &Parked) -> bool {
@@ -68,7 +61,7 @@ impl Resumed {
         lease: Duration,
         alone: Option<OwnedMutexGuard<()>>,
     ) -> (Self, Changes) {
-        let env = &limiter.gates.env;
+        let env = &limiter.buckets.env;
         // Tasks that were lost together return apart, so that only one of them keeps crashing.
         let lease =
             lease.mul_f64(env.random_unit().mul_add(task.crashes.min(MAX_SPREAD).into(), 1.0));
@@ -82,68 +75,54 @@ impl Resumed {
 
     fn refusal(&self, limiter: &Limiter) -> Option<HandlerError> {
         let limit = limiter.delivery_limit;
-        if self.task.crashes > limit {
+        (self.task.crashes > limit).then(|| {
             let why = format!("the task has exceeded the delivery limit of {limit}");
-            return Some(HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT));
-        }
-        let expired = self.task.expires.filter(|time| *time <= limiter.gates.env.timestamp())?;
-        let why =
-            format!("the task expired at {} while it waited for its limit", format_time(expired));
-        Some(HandlerError::new(ErrorClass::DeadlineExceeded, why).with_code(codes::EXPIRED))
+            HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT)
+        })
     }
 
     /// Handles the task as a delivery of its queue.
     pub(super) async fn run(
         self,
-        (limiter, intake): (Arc<Limiter>, Intake<Limited>),
+        (limiter, inlet): (Arc<Limiter>, Inlet<Limited>),
         envelope: Arc<Envelope>,
-        ticket: Ticket,
+        admission: Admission,
         slot: OwnedSemaphorePermit,
     ) {
-        let ticket = self.refusal(&limiter).map_or(ticket, Err);
-        let Parked { failures, first_failed, .. } = self.task;
-        let mut info = DeliveryInfo::first(intake.queue());
+        let Parked { failures, first_failed, expires, .. } = self.task;
+        let env = &limiter.buckets.env;
+        let admission = self.refusal(&limiter).map_or(admission, Err);
+        let stored = FromStore {
+            is_suspect: self.alone.is_some(),
+            expires: expires
+                .map(|time| env.deadline((time - env.timestamp()).to_std().unwrap_or_default())),
+            admission: Box::new(Admitted(Mutex::new(Some(admission)))),
+        };
+        let mut info = DeliveryInfo::first(inlet.queue());
         (info.attempt, info.redelivered) = (failures.saturating_add(1), failures > 0);
         (info.failures, info.header_failures, info.first_failed) =
             (failures, failures, first_failed);
         let acked = Arc::new(Acked::default());
         let delivery = Delivery::new(envelope, info, 0, Arc::clone(&acked) as _);
         let running = async {
-            let handling = as_suspect(self.alone.is_some(), Box::pin(intake.handle(delivery)));
-            TICKET.scope(Cell::new(Some(ticket)), handling).await;
-            drop(slot);
+            Box::pin(inlet.handle(delivery, &stored, slot)).await;
             self.settle(&limiter, acked.0.load(Ordering::Relaxed)).await;
         };
-        tokio::select! {
-            biased;
-            () = running => {}
-            never = self.renew(&limiter) => match never {},
-        }
+        let renew = || limiter.buckets.store.renew(RESUMED_TASK, self.id, self.lease).map_ok(drop);
+        renewing(self.lease, "lease of a resumed task not renewed", renew, running).await;
         if let Some(alone) = self.alone {
             drop(alone);
             limiter.suspect_settled.notify_waiters();
         }
     }
 
-    async fn renew(&self, limiter: &Limiter) -> Infallible {
-        let mut pause = self.lease / 5;
-        loop {
-            sleep(pause).await;
-            pause = self.lease / 5;
-            if let Err(error) = limiter.gates.store.renew(RESUMED_TASK, self.id, self.lease).await {
-                tracing::debug!(error = %Escaped(&error), "lease of a resumed task not renewed");
-                pause = pause.min(RENEWAL_RETRY);
-            }
-        }
-    }
-
     /// Deletes the task if it `is_done`, or else returns it to its place.
     pub(super) async fn settle(&self, limiter: &Limiter, is_done: bool) {
-        let (gates, mut backoff) = (&limiter.gates, BACKOFF);
-        let end_of_lease = gates.env.deadline(self.lease);
+        let (buckets, mut backoff) = (&limiter.buckets, BACKOFF);
+        let end_of_lease = buckets.env.deadline(self.lease);
         loop {
             let settled = if is_done {
-                gates
+                buckets
                     .store
                     .commit(Changes::new().item(ItemChange::delete(RESUMED_TASK, self.id)))
                     .await
@@ -152,7 +131,7 @@ impl Resumed {
             };
             match settled {
                 Err(error) if error.kind() != ErrorKind::Conflict => {
-                    if limiter.stopping.is_cancelled() && gates.env.now() >= end_of_lease {
+                    if limiter.stopping.is_cancelled() && buckets.env.now() >= end_of_lease {
                         return tracing::warn!(error = %Escaped(&error), "resumed task not settled; it will run again");
                     }
                     backoff.wait().await;
@@ -175,8 +154,8 @@ async fn park_again(limiter: &Limiter, (key, version): (&str, u64), task: &Parke
         .item(limiter.parking.alarm(task.line(), Duration::ZERO))
         .item(limiter.parking.item(task)?)
         .item(ItemChange::delete(RESUMED_TASK, key).expect(Expected::Version(version)));
-    limiter.gates.store.commit(changes).await?;
-    limiter.gates.lines.touch(task.line());
+    limiter.buckets.store.commit(changes).await?;
+    limiter.buckets.lines.touch(task.line());
     Ok(())
 }
 

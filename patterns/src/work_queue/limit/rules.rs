@@ -1,4 +1,4 @@
-//! Finds the gate of a task.
+//! Finds the bucket of a task.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -19,7 +19,7 @@ use crate::{
 
 /// A limit and one of its keys.
 #[derive(Debug, Clone)]
-pub(super) struct Gate {
+pub(super) struct Bucket {
     /// A hash, because keys can be long or secret.
     pub(super) id: Uuid,
     pub(super) limit: Arc<Limit>,
@@ -82,12 +82,12 @@ impl Rules {
     }
 
     /// Returns `None` if the task has no limit, or if the processor will not call a handler for it.
-    pub(super) fn gate_of(
+    pub(super) fn bucket_of(
         &self,
         received: &Arc<Envelope>,
         processor: &TaskProcessor,
         lane: &Lane,
-    ) -> Result<Option<Gate>, HandlerError> {
+    ) -> Result<Option<Bucket>, HandlerError> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -121,7 +121,7 @@ impl Rules {
             None => [lane.name.as_str(), limit.keys.iter().map(|(it, _)| *it).min().unwrap_or("")],
         };
         let id = derived_id([lane.tenant.as_str(), scope, name, &key].map(str::as_bytes));
-        Ok(Some(Gate { id, limit: Arc::clone(limit) }))
+        Ok(Some(Bucket { id, limit: Arc::clone(limit) }))
     }
 }
 

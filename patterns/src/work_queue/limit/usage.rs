@@ -33,7 +33,7 @@ impl Rate {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Usage {
-    /// The key and the version of the gate's guard.
+    /// The key and the version of the bucket's guard.
     pub(super) guard: (Uuid, u64),
     holders: Vec<Holder>,
     /// How long a start counts.

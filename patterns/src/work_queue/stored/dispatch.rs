@@ -3,20 +3,22 @@
 //! The records are committed together with a copy of their messages. The submitter deletes the copy after the confirms.
 //! If it crashes before, the copy becomes due, and another process publishes the tasks that no worker has seen.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
+use futures_util::TryFutureExt;
 use postrider_core::{
     Envelope, Error, ErrorKind, Escaped, PublisherExt, PublisherOptions, Result, Transport,
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{record::Record, records::Records};
 use crate::{
+    background::renewing,
     error::HandlerError,
+    io::shorten_ttl,
     store::{
         Changes, Expected, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
         encode_envelope,
@@ -95,15 +97,8 @@ impl<'a> Dispatch<'a> {
 
     /// Keeps other processes from publishing the tasks while `publishing` waits for the broker.
     pub(in crate::work_queue) async fn during<F: Future>(&self, publishing: F) -> F::Output {
-        let mut publishing = pin!(publishing);
-        loop {
-            if let Ok(output) = timeout(LEASE / 3, &mut publishing).await {
-                return output;
-            }
-            if let Err(error) = self.store.renew(TASK_DISPATCH, self.owner, LEASE).await {
-                tracing::debug!(error = %Escaped(&error), "lease of a submission not renewed");
-            }
-        }
+        let renew = || self.store.renew(TASK_DISPATCH, self.owner, LEASE).map_ok(drop);
+        renewing(LEASE, "lease of a submission not renewed", renew, publishing).await
     }
 
     /// Deletes the records of refused tasks, and leaves those with an unknown verdict to [`resume`]. Returns the first
@@ -151,7 +146,8 @@ impl<'a> Dispatch<'a> {
                 continue;
             }
             let waited = (records.now() - self.time).to_std().unwrap_or_default();
-            let copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
+            let mut copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
+            shorten_ttl(&mut copy, transport.env());
             match publisher.publish(copy).await {
                 Ok(()) => tracing::info!(task = task.id(), "interrupted submission completed"),
                 Err(error) if error.kind() == ErrorKind::Invalid => {

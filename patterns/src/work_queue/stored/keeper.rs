@@ -9,11 +9,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{dispatch, notices, records::Records};
 use crate::{
+    background::{self, Failures},
     consumer::Defaults,
     io::{Need, declare_quietly},
     message::status_queue,
     store::{
-        Changes, Expected, ItemChange,
+        delete_due,
         kinds::{TASK, TASK_DISPATCH, TASK_KEY, TASK_WORKER},
     },
 };
@@ -23,7 +24,6 @@ const PREFETCH: u16 = 64;
 /// The minimum time between two rounds of chores, and between attempts to consume.
 const INTERVAL: Duration = Duration::from_secs(15);
 
-const CLEANUP_BATCH: usize = 200;
 const CLEANUP_LEASE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Keeper {
         queue: &str,
         role: Role,
     ) -> Self {
-        let (caught_up, ended) = (CancellationToken::new(), CancellationToken::new());
+        let caught_up = CancellationToken::new();
         let work = Work {
             transport: Arc::clone(transport),
             records: records.clone(),
@@ -92,8 +92,7 @@ impl Keeper {
             caught_up: caught_up.clone(),
         };
         let working = async move { tokio::join!(work.follow_notices(), work.do_chores()) };
-        tokio::spawn(ended.clone().run_until_cancelled_owned(working));
-        Self { role, caught_up, _working: ended.drop_guard() }
+        Self { role, caught_up, _working: background::spawn(working) }
     }
 }
 
@@ -155,14 +154,16 @@ impl Work {
             return;
         }
         let store = &self.records.store;
-        let mut changes = store.subscribe();
+        let (mut changes, failures) = (store.subscribe(), Failures::default());
         loop {
             changes.mark_unchanged();
             let kinds = [TASK_DISPATCH, TASK, TASK_KEY, TASK_WORKER];
             let resumed = dispatch::resume(&self.transport, &self.records, &self.queue).await;
             let mut idle = kinds.map(|kind| store.poll_interval(kind)).into_iter().min();
-            if let Err(error) = resumed.and(self.clean_up().await) {
-                tracing::debug!(error = %Escaped(&error), "stored tasks not maintained; retrying");
+            if failures
+                .check("stored tasks not maintained", resumed.and(self.clean_up().await))
+                .is_none()
+            {
                 idle = None;
             }
             sleep(INTERVAL).await;
@@ -175,20 +176,7 @@ impl Work {
     async fn clean_up(&self) -> Result<()> {
         let (store, owner) = (&self.records.store, self.transport.env().new_id());
         for kind in [TASK, TASK_KEY, TASK_WORKER] {
-            loop {
-                let old = store.claim(kind, owner, CLEANUP_LEASE, CLEANUP_BATCH).await?;
-                let is_last = old.len() < CLEANUP_BATCH;
-                let deletions = old.into_iter().fold(Changes::new(), |changes, item| {
-                    let expected = Expected::Version(item.version);
-                    changes.item(ItemChange::delete(kind, item.key).expect(expected))
-                });
-                if !deletions.is_empty() {
-                    store.commit(deletions).await?;
-                }
-                if is_last {
-                    break;
-                }
-            }
+            delete_due(&**store, kind, owner, CLEANUP_LEASE).await?;
         }
         Ok(())
     }

@@ -17,10 +17,10 @@ use super::{
     run::outcome,
 };
 use crate::{
+    background::Backoff,
     codec::{Codec, Limits},
     dead_letters::{DeadMessage, DeadReason, REDRIVE_NOTICE},
     error::{ErrorClass, HandlerError, codes},
-    io::Backoff,
     message::{Naming, headers, status_queue},
     work_queue::{
         TaskStatus,

@@ -9,13 +9,14 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{Escaped, Result};
+use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::sleep};
 use uuid::Uuid;
 
 use super::{record::Holder, records::Records};
 use crate::{
+    background::Failures,
     error::shorten,
     store::{
         Changes, ItemChange, ItemQuery, decode, encode,
@@ -100,6 +101,7 @@ impl ActiveRuns {
 
     /// Never returns. Uses the store only while handlers run.
     pub(super) async fn watch(self: Arc<Self>, records: Records, cancelled: Arc<CancelledTasks>) {
+        let failures = Failures::default();
         loop {
             self.started.notified().await;
             let mut renewed = records.now();
@@ -109,9 +111,8 @@ impl ActiveRuns {
                     break;
                 }
                 let polled = self.poll(&records, &cancelled).await;
-                if let Err(error) = polled.and(self.renew(&records, &mut renewed).await) {
-                    tracing::debug!(error = %Escaped(&error), "running tasks not checked; retrying");
-                }
+                let renewed = self.renew(&records, &mut renewed).await;
+                failures.check("running tasks not checked", polled.and(renewed));
             }
         }
     }

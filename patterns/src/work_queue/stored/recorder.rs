@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Escaped, HeaderValue, Message, Result, Transport};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::{
     StoredStatus,
@@ -18,12 +17,13 @@ use super::{
     unique_key,
 };
 use crate::{
-    codec::{Codec, CodecError},
+    background,
+    codec::Codec,
     consumer::{Disposition, StoreWait},
     error::{ErrorClass, HandlerError, codes},
     message::{headers, status_queue},
     store::{Store, Tenant},
-    work_queue::cancellation::CancelledTasks,
+    work_queue::{cancellation::CancelledTasks, report::Skipped},
 };
 
 pub(in crate::work_queue) const DEFAULT_MAX_RESULT_BYTES: usize = 256 * 1024;
@@ -41,10 +41,7 @@ pub(in crate::work_queue) struct Recorder {
 #[derive(Debug)]
 pub(in crate::work_queue) enum Begun {
     Run(Run),
-    /// The task was completed before, with this final report.
-    Done(Result<Bytes, CodecError>),
-    Cancelled,
-    Duplicate,
+    Skip(Skipped),
     Settle(Disposition),
 }
 
@@ -60,15 +57,14 @@ impl Recorder {
         let role = Role::declare(transport, queue).await?;
         let keeper = Keeper::start(transport, &records, queue, role);
         let runs = Arc::new(ActiveRuns::new(transport.env().new_id()));
-        let (cancelled, ended) = (Arc::clone(cancelled), CancellationToken::new());
+        let cancelled = Arc::clone(cancelled);
         let watching = Arc::clone(&runs).watch(records.clone(), Arc::clone(&cancelled));
-        tokio::spawn(ended.clone().run_until_cancelled_owned(watching));
         Ok(Self {
             shared: Arc::new(Shared { records, runs, cancelled, max_result_bytes }),
             tenant: Tenant::of(transport),
             status_queue: status_queue(queue),
             _keeper: keeper,
-            _watching: ended.drop_guard(),
+            _watching: background::spawn(watching),
         })
     }
 
@@ -132,12 +128,12 @@ impl Recorder {
         let begun = match started.await.map(|it| it.map(|record| (record.status, record.error))) {
             Err(error) => return Begun::Settle(give_up(error)),
             Ok(Some((StoredStatus::Running, _))) => return Begun::Run(run),
-            Ok(Some((StoredStatus::Done, _))) => Begun::Done(run.report()),
-            Ok(Some((StoredStatus::Duplicate, _))) => Begun::Duplicate,
+            Ok(Some((StoredStatus::Done, _))) => Begun::Skip(Skipped::Done(run.report())),
+            Ok(Some((StoredStatus::Duplicate, _))) => Begun::Skip(Skipped::Duplicate),
             // Not acknowledged, because this may be the only copy: one that an earlier release has redriven.
             Ok(Some((_, Some(error)))) => Begun::Settle(Disposition::DeadLetter(error)),
             Ok(None) if !is_cancelled => Begun::Settle(Disposition::DeadLetter(not_stored())),
-            Ok(_) => Begun::Cancelled,
+            Ok(_) => Begun::Skip(Skipped::Cancelled),
         };
         run.set_settled();
         begun

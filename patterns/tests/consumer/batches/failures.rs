@@ -24,6 +24,8 @@ tests! {
         a_panic_or_timeout_fails_only_its_cause,
         a_wrong_number_of_outcomes_acknowledges_nothing,
         only_bad_tasks_are_dead_lettered_however_many_and_whatever_their_error,
+        a_conflict_repeats_the_whole_batch,
+        a_task_that_always_conflicts_is_still_found,
         an_outage_costs_few_calls,
         an_outage_that_begins_during_a_search_ends_it,
         exceeding_the_consumer_timeout_fails_only_its_cause,
@@ -48,6 +50,32 @@ async fn a_bad_row_is_found_with_few_calls(world: &World) {
     let inserted = calls.items().into_iter().filter(|numbers| !numbers.contains(&37)).flatten();
     assert!(sorted(inserted).into_iter().eq((0..100).filter(|number| *number != 37)));
     assert!(calls.len() <= 16, "{:?}", sizes(&calls));
+}
+
+async fn a_conflict_repeats_the_whole_batch(world: &World) {
+    let (transport, calls) = (world.transport().await, Calls::default());
+    let seen = calls.clone();
+    let append = move |_| {
+        let has_lost = seen.len() <= 3;
+        async move { if has_lost { Err(HandlerError::conflict("changed")) } else { Ok(()) } }
+    };
+    let worker = batched(without_retries(world), BatchLimits::new(50, LONG), &calls, append);
+    let running = worker.start(&transport).await.unwrap();
+    world.submit(&transport, 0..50).await;
+    assert_eq!((ended(&running, 50).await.acked, sizes(&calls)), (50, vec![50; 4]));
+}
+
+async fn a_task_that_always_conflicts_is_still_found(world: &World) {
+    let (transport, calls) = (world.transport().await, Calls::default());
+    let insert = async |numbers: Vec<u32>| match numbers.contains(&7) {
+        true => Err(HandlerError::conflict("it exists")),
+        false => Ok(()),
+    };
+    let worker = batched(without_retries(world), BatchLimits::new(20, LONG), &calls, insert);
+    let running = worker.start(&transport).await.unwrap();
+    world.submit(&transport, 0..20).await;
+    assert_eq!(ended(&running, 20).await.acked, 19);
+    assert_eq!(dead_jobs(world, &transport, 1).await, [(7, "CONFLICT".to_owned())]);
 }
 
 async fn an_undecodable_task_is_left_out(world: &World) {

@@ -1,10 +1,12 @@
 //! Tests on RabbitMQ, each in a virtual host of its own and over both protocols. Those with two versions also run on
 //! PostgreSQL.
 
+mod blocked_runtime;
 mod delayed_tasks;
 mod destinations;
 mod instances;
 mod jobs_beside_a_release;
+mod limits;
 mod operations;
 mod permissions;
 mod policies;

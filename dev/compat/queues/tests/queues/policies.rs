@@ -1,9 +1,17 @@
-//! Delays under policies for all queues.
+//! Policies for all queues.
 
 use std::future::ready;
 
 use futures_util::StreamExt;
-use postrider::core::{Address, Binding, Env, Exchange, Queue, Topology, TransportEvent};
+use postrider::{
+    Event, EventBus, Service, Subscription,
+    core::{Address, Binding, Env, Exchange, Queue, Topology, TransportEvent},
+};
+use postrider_patterns::{
+    config::{Config, ConfigPublisher},
+    pubsub::EventTap,
+};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
@@ -68,6 +76,7 @@ async fn reports_and_restores_expired_delay_queues() {
     on_both(async |host| {
         let transport = host.connect().await;
         let mut consumer = consume(&transport, Queue::durable("q")).await;
+        let service = Service::new("shop", &transport).start().await.unwrap();
         let mut vanished = transport.events().filter_map(|event| match event {
             TransportEvent::QueueVanished { queue } => ready(Some(queue)),
             _ => ready(None),
@@ -77,8 +86,53 @@ async fn reports_and_restores_expired_delay_queues() {
         until(async || host.delay_queues().is_empty()).await;
         host.set_policy("^none$", &json!({ "expires": 1_000 }));
         assert!(soon(vanished.next()).await.unwrap().starts_with("postrider.delay.queue.q."));
+        let problems = service.monitor().health().problems;
+        assert!(problems.iter().any(|it| it.message.contains("may be lost")), "{problems:?}");
         publish(&transport, vec![delayed(Address::queue("q"), SECOND)]).await.unwrap();
         next(&mut consumer).await.ack();
+    })
+    .await;
+}
+
+/// The default policy of Amazon MQ.
+fn reject_when_full(host: &VirtualHost) {
+    host.set_policy(".*", &json!({ "overflow": "reject-publish", "max-length": 8_000_000 }));
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Ticked;
+
+impl Event for Ticked {
+    const TYPE: &'static str = "clock.ticked";
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unread_tap_rejects_no_events() {
+    on_both(async |host| {
+        reject_when_full(host);
+        let transport = host.connect().await;
+        let bus = EventBus::new(&transport).await.unwrap();
+        let subscription = Subscription::durable("clock", "ticks");
+        let running =
+            bus.subscribe(subscription.on(|_: Ticked, _| async { Ok(()) })).await.unwrap();
+        let _tap = EventTap::open(&transport, &["#"]).await.unwrap();
+        bus.publish_all(&vec![Ticked; 1_500]).await.unwrap();
+        until(async || running.stats().acked == 1_500).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_changes_although_full_queues_reject_messages() {
+    on_both(async |host| {
+        reject_when_full(host);
+        let transport = host.connect().await;
+        let publisher = ConfigPublisher::new(&transport, "shop", "discount").await.unwrap();
+        for value in 1..=4_u64 {
+            assert_eq!(publisher.publish(&value).await.unwrap(), value);
+        }
+        let reader = Config::<u64>::builder("shop", "discount").start(&transport).await.unwrap();
+        assert_eq!(soon(reader.ready()).await.unwrap().value, 4);
     })
     .await;
 }

@@ -64,6 +64,12 @@ impl VirtualHost {
         ureq::put(self.api("policies", "/test")).send_json(policy).unwrap();
     }
 
+    /// A negative `value` lifts the limit.
+    pub(crate) fn set_limit(&self, name: &str, value: i64) {
+        let url = self.api("vhost-limits", &format!("/{name}"));
+        ureq::put(url).send_json(json!({ "value": value })).unwrap();
+    }
+
     /// Returns the delay queues as the management API lists them. Their counts lag by seconds.
     pub(crate) fn delay_queues(&self) -> Vec<Value> {
         let mut response = ureq::get(self.api("queues", "")).call().unwrap();

@@ -1,7 +1,7 @@
-//! Reads and writes the usage of gates.
+//! Reads and writes the usage of buckets.
 //!
-//! An idle gate is deleted, and its versions then begin again. So each commit also changes a *guard*, an item whose key is
-//! never used again. Without it, a slow worker could overwrite a newer gate that happens to have the same version.
+//! An idle bucket is deleted, and its versions then begin again. So each commit also changes a *guard*, an item whose key is
+//! never used again. Without it, a slow worker could overwrite a newer bucket that happens to have the same version.
 
 use std::{
     collections::HashMap,
@@ -24,27 +24,27 @@ use super::{
     definition::DEFAULT_LEASE,
     lines::Lines,
     permit::{Holding, Permit},
-    rules::Gate,
+    rules::Bucket,
     usage::{Holder, Usage, millis},
 };
 use crate::{
-    io::Backoff,
+    background::Backoff,
     store::{
         Changes, Expected, Item, ItemChange, Store, decode, encode,
-        kinds::{LIMIT_GATE, LIMIT_GUARD},
+        kinds::{LIMIT_BUCKET, LIMIT_GUARD},
     },
 };
 
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// How long an idle gate is kept, in milliseconds.
+/// How long an idle bucket is kept, in milliseconds.
 const RETENTION: i64 = 10_000;
 
 /// The pause after a conflict is random, up to this.
 const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(8);
 
 #[derive(Debug)]
-pub(super) struct Gates {
+pub(super) struct Buckets {
     pub(super) store: Arc<dyn Store>,
     pub(super) env: Env,
     pub(super) worker: Uuid,
@@ -54,7 +54,7 @@ pub(super) struct Gates {
     holdings: Mutex<HashMap<Uuid, Arc<Holding>>>,
 }
 
-impl Gates {
+impl Buckets {
     pub(super) fn new(store: Arc<dyn Store>, env: Env, lines: Lines) -> Arc<Self> {
         let (worker, tasks, holdings) = (env.new_id(), TaskTracker::new(), Mutex::default());
         Arc::new(Self { store, env, worker, lines, tasks, holdings })
@@ -65,43 +65,43 @@ impl Gates {
     }
 
     /// Whether another turn would have to wait for several others.
-    pub(super) fn is_contended(&self, gate: Uuid) -> bool {
-        self.holdings().get(&gate).is_some_and(|holding| holding.state().turns > 1)
+    pub(super) fn is_contended(&self, bucket: Uuid) -> bool {
+        self.holdings().get(&bucket).is_some_and(|holding| holding.state().turns > 1)
     }
 
     pub(super) async fn pause_after_conflict(&self) {
         sleep(MAX_CONFLICT_PAUSE.mul_f64(self.env.random_unit())).await;
     }
 
-    /// Waits for the other turns of this worker, and reads the gate.
-    pub(super) async fn open(self: &Arc<Self>, gate: Uuid) -> Result<Turn<'_>> {
+    /// Waits for the other turns of this worker, and reads the bucket.
+    pub(super) async fn open(self: &Arc<Self>, bucket: Uuid) -> Result<Turn<'_>> {
         let place = {
             let mut holdings = self.holdings();
-            let holding = holdings.entry(gate).or_insert_with(|| {
+            let holding = holdings.entry(bucket).or_insert_with(|| {
                 let holding = Arc::<Holding>::default();
-                self.tasks.spawn(Arc::clone(self).keep(gate, Arc::clone(&holding)));
+                self.tasks.spawn(Arc::clone(self).keep(bucket, Arc::clone(&holding)));
                 holding
             });
             Place::new(holding)
         };
         let writing = Arc::clone(&place.0.writing).lock_owned().await;
-        self.read(gate, place, writing).await
+        self.read(bucket, place, writing).await
     }
 
-    /// As [`open`](Self::open), for a decision by the limit of `gate`.
-    pub(super) async fn open_for(self: &Arc<Self>, gate: &Gate) -> Result<Turn<'_>> {
-        let mut turn = self.open(gate.id).await?;
-        turn.usage.adopt(gate.limit.bounds, turn.now);
+    /// As [`open`](Self::open), for a decision by the limit of `bucket`.
+    pub(super) async fn open_for(self: &Arc<Self>, bucket: &Bucket) -> Result<Turn<'_>> {
+        let mut turn = self.open(bucket.id).await?;
+        turn.usage.adopt(bucket.limit.bounds, turn.now);
         Ok(turn)
     }
 
     async fn read(
         &self,
-        gate: Uuid,
+        bucket: Uuid,
         place: Place,
         writing: OwnedMutexGuard<()>,
     ) -> Result<Turn<'_>> {
-        let item = self.store.item(LIMIT_GATE, &gate.to_string()).await?;
+        let item = self.store.item(LIMIT_BUCKET, &bucket.to_string()).await?;
         let (mut usage, expected) = match item {
             Some(item) => (decode::<Usage>(&item.data)?, Expected::Version(item.version)),
             None => (Usage::default(), Expected::Absent),
@@ -122,11 +122,21 @@ impl Gates {
         held.started.iter().for_each(|at| usage.add_starts(*at, 1));
         usage.hold(own.holder(self.worker, now));
         drop(held);
-        Ok(Turn { gates: self, gate, usage, now, read_at, expected, own, place, _writing: writing })
+        Ok(Turn {
+            buckets: self,
+            bucket,
+            usage,
+            now,
+            read_at,
+            expected,
+            own,
+            place,
+            _writing: writing,
+        })
     }
 
     /// Stores the changes of permits and renews their lease, until there are none.
-    async fn keep(self: Arc<Self>, gate: Uuid, holding: Arc<Holding>) {
+    async fn keep(self: Arc<Self>, bucket: Uuid, holding: Arc<Holding>) {
         let (mut backoff, mut failing_since) = (BACKOFF, None::<Instant>);
         loop {
             let (is_stored, renew_at) = {
@@ -136,7 +146,7 @@ impl Gates {
                 let has_expired = failing_since.is_some_and(|since| self.env.now() > since + lease);
                 if held.turns == 0 && held.renew_at().is_none() && (held.is_stored() || has_expired)
                 {
-                    holdings.remove(&gate);
+                    holdings.remove(&bucket);
                     return;
                 }
                 (held.is_stored(), held.renew_at())
@@ -154,7 +164,7 @@ impl Gates {
                     () = holding.changed.notified() => continue,
                 }
             }
-            match self.store_held(gate, &holding).await {
+            match self.store_held(bucket, &holding).await {
                 Ok(()) => (backoff, failing_since) = (BACKOFF, None),
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     self.pause_after_conflict().await;
@@ -170,7 +180,7 @@ impl Gates {
         }
     }
 
-    async fn store_held(&self, gate: Uuid, holding: &Arc<Holding>) -> Result<()> {
+    async fn store_held(&self, bucket: Uuid, holding: &Arc<Holding>) -> Result<()> {
         let place = Place::new(holding);
         let writing = Arc::clone(&holding.writing).lock_owned().await;
         let is_done = {
@@ -180,15 +190,18 @@ impl Gates {
         if is_done {
             return Ok(());
         }
-        self.read(gate, place, writing).await?.commit(Changes::new()).await
+        self.read(bucket, place, writing).await?.commit(Changes::new()).await
     }
 }
 
-/// Returns the changes that delete a gate that was claimed because it is due.
-pub(super) fn delete(gate: &Item) -> Result<Changes> {
-    let (guard, version) = decode::<Usage>(&gate.data)?.guard;
+/// Returns the changes that delete a bucket that was claimed because it is due.
+pub(super) fn delete(bucket: &Item) -> Result<Changes> {
+    let (guard, version) = decode::<Usage>(&bucket.data)?.guard;
     Ok(Changes::new()
-        .item(ItemChange::delete(LIMIT_GATE, &*gate.key).expect(Expected::Version(gate.version)))
+        .item(
+            ItemChange::delete(LIMIT_BUCKET, &*bucket.key)
+                .expect(Expected::Version(bucket.version)),
+        )
         .item(ItemChange::delete(LIMIT_GUARD, guard).expect(Expected::Version(version))))
 }
 
@@ -209,7 +222,7 @@ impl Drop for Place {
     }
 }
 
-/// The permits of this worker when a gate was read.
+/// The permits of this worker when a bucket was read.
 struct Own {
     limit: Option<Arc<Limit>>,
     running: u32,
@@ -226,10 +239,10 @@ impl Own {
     }
 }
 
-/// One attempt to change a gate.
+/// One attempt to change a bucket.
 pub(super) struct Turn<'a> {
-    gates: &'a Gates,
-    gate: Uuid,
+    buckets: &'a Buckets,
+    bucket: Uuid,
     pub(super) usage: Usage,
     pub(super) now: i64,
     read_at: Instant,
@@ -261,7 +274,7 @@ impl Turn<'_> {
         self.usage.polls = 0;
         self.own.running += limit.bounds.at_once.map_or(0, |_| count);
         self.own.starting += limit.bounds.rate.map_or(0, |_| count);
-        self.usage.hold(self.own.holder(self.gates.worker, self.now));
+        self.usage.hold(self.own.holder(self.buckets.worker, self.now));
         let permits = self.write(changes, count).await;
         // There is certainly nothing to give back.
         if permits.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
@@ -271,7 +284,7 @@ impl Turn<'_> {
     }
 
     async fn write(&mut self, changes: Changes, permits: u32) -> Result<Vec<Permit>> {
-        let Gates { store, env, lines, .. } = self.gates;
+        let Buckets { store, env, lines, .. } = self.buckets;
         let (guard, of_guard) = match self.expected {
             Expected::Absent => ((env.new_id(), 1), Expected::Absent),
             _ => {
@@ -282,9 +295,9 @@ impl Turn<'_> {
         self.usage.guard = guard;
         let due = self.usage.end().unwrap_or(self.now).saturating_add(RETENTION);
         let due = DateTime::from_timestamp_millis(due).unwrap_or(DateTime::<Utc>::MAX_UTC);
-        let gate = ItemChange::put(LIMIT_GATE, self.gate, encode(&self.usage)?);
+        let bucket = ItemChange::put(LIMIT_BUCKET, self.bucket, encode(&self.usage)?);
         let own = Changes::new()
-            .item(gate.expect(self.expected).due_at(due))
+            .item(bucket.expect(self.expected).due_at(due))
             .item(ItemChange::put(LIMIT_GUARD, guard.0, "").expect(of_guard));
         store.commit(own.and(changes)).await?;
 

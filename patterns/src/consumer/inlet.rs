@@ -10,21 +10,21 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{Count, Counters, Process, Runner, Scopes, active_delivery::ActiveDelivery};
+use super::{Count, Counters, FromStore, Process, Runner, Scopes, active_delivery::ActiveDelivery};
 
 /// How long busy handlers are waited for, so that a source can fetch several messages at once.
 const GATHER_TIME: Duration = Duration::from_millis(2);
 
 /// Runs beside the loop. It must end soon after [`Process::stopping`].
-pub(crate) type Feeder<P> = Box<dyn FnOnce(Intake<P>) -> BoxFuture<'static, ()> + Send + Sync>;
+pub(crate) type StoreSource<P> = Box<dyn FnOnce(Inlet<P>) -> BoxFuture<'static, ()> + Send + Sync>;
 
-pub(crate) struct Intake<P> {
+pub(crate) struct Inlet<P> {
     pub(super) runner: Arc<Runner<P>>,
     pub(super) slots: Arc<Semaphore>,
     pub(super) queue: Arc<str>,
 }
 
-impl<P> Clone for Intake<P> {
+impl<P> Clone for Inlet<P> {
     fn clone(&self) -> Self {
         Self {
             runner: Arc::clone(&self.runner),
@@ -34,7 +34,7 @@ impl<P> Clone for Intake<P> {
     }
 }
 
-impl<P> Intake<P> {
+impl<P> Inlet<P> {
     pub(crate) fn queue(&self) -> Arc<str> {
         Arc::clone(&self.queue)
     }
@@ -72,14 +72,19 @@ impl<P> Intake<P> {
     }
 }
 
-impl<P: Process> Intake<P> {
+impl<P: Process> Inlet<P> {
     /// Acknowledges the delivery or releases it. Retries go to the queue as copies.
-    pub(crate) async fn handle(&self, delivery: Delivery) {
+    pub(crate) async fn handle(
+        &self,
+        delivery: Delivery,
+        stored: &FromStore,
+        slot: OwnedSemaphorePermit,
+    ) {
         let (runner, abort) = (&self.runner, &self.runner.control.abort);
         runner.counters.add(Count::Received);
         let (span, (scope, _revoked)) =
             (runner.span(&delivery), Scopes::default().enter(&delivery, abort));
-        let handling = ActiveDelivery::new(runner, delivery).uncounted().handle(&scope);
+        let handling = ActiveDelivery::new(runner, delivery).handle(&scope, Some(stored), slot);
         abort.run_until_cancelled(handling.instrument(span)).await;
     }
 }

@@ -7,9 +7,9 @@ use crate::{
 };
 
 /// Measures an attempt to handle a message. Call it in the span of the delivery.
-pub(crate) struct Attempt(metrics::Timer);
+pub(crate) struct AttemptTimer(metrics::Timer);
 
-impl Attempt {
+impl AttemptTimer {
     pub(crate) fn start(context: &Context, middleware: &MiddlewareStack) -> Self {
         Self(metrics::Timer::start(context.env(), middleware.system(), "process", context.queue()))
     }

@@ -1,0 +1,44 @@
+use std::{
+    any::Any,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use postrider_core::{DeliveryInfo, Envelope};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::store_wait::LastWait;
+
+/// A message, with all that one attempt needs to know of its delivery.
+pub(crate) struct Received<'a> {
+    pub(crate) envelope: &'a Arc<Envelope>,
+    /// Includes the failures of earlier attempts in this process.
+    pub(crate) info: &'a DeliveryInfo,
+    /// Cancelled at the deadline of a stop, and when the broker revokes the delivery.
+    pub(crate) abort: &'a CancellationToken,
+    /// The end of the time to live of a task that has not started.
+    pub(crate) expires: Option<Instant>,
+    pub(crate) stored: Option<&'a FromStore>,
+    /// When it has last waited in a middleware, which does not count as the time of its handler.
+    pub(super) last_wait: &'a LastWait,
+    pub(super) has_started: AtomicBool,
+}
+
+impl Received<'_> {
+    /// Ends the time to live for later attempts.
+    pub(super) fn set_started(&self) {
+        self.has_started.store(true, Ordering::Relaxed);
+    }
+}
+
+/// What a store knows of a message that it delivers in place of the queue.
+pub(crate) struct FromStore {
+    /// Whether it may have crashed its process, which no broker has counted. It then stays out of batches.
+    pub(crate) is_suspect: bool,
+    pub(crate) expires: Option<Instant>,
+    /// What its pattern has decided when it took the message from the store. Only that pattern knows the type.
+    pub(crate) admission: Box<dyn Any + Send + Sync>,
+}

@@ -1,0 +1,147 @@
+//! Messages of a type that only the next release knows.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::Transport;
+use postrider_patterns::{
+    Context, KeyFailure, Service, Subscription, Task, Worker, codes, message::headers,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::support::{
+    Created, Job, Log, Patterns, SECOND, World, eventually, sorted, tests, wait_for_dead_letters,
+};
+
+tests! {
+    any_broker:
+        a_new_task_waits_for_the_next_release,
+        a_new_event_waits_for_the_next_release;
+    in_memory:
+        a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter,
+        an_ordered_key_waits_with_its_new_event,
+        ordered_events_that_no_release_knows_share_one_wait;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Novelty(u32);
+
+impl Task for Novelty {
+    const TYPE: &'static str = "novelty";
+    const QUEUE: &'static str = Job::QUEUE;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Refunded {
+    order: u64,
+}
+
+impl postrider_patterns::Event for Refunded {
+    const TYPE: &'static str = "order.refunded";
+
+    fn aggregate_id(&self) -> Option<std::borrow::Cow<'_, str>> {
+        Some(self.order.to_string().into())
+    }
+}
+
+fn old_worker(world: &World) -> Worker {
+    world.worker().concurrency(1).prefetch(1).delivery_limit(3).on(|_: Job, _| async { Ok(()) })
+}
+
+async fn a_new_task_waits_for_the_next_release(world: &World) {
+    let (transport, handled) = (world.transport().await, Log::default());
+    let old = old_worker(world).start(&transport).await.unwrap();
+    world.work_queue(&transport).await.submit_all(&[Novelty(1), Novelty(2)]).await.unwrap();
+    world.submit(&transport, 0..5).await;
+    eventually(|| old.stats(), |it| it.acked == 5 && it.postponed >= 8).await;
+    let log = handled.clone();
+    let new = old_worker(world).on(move |Novelty(number), context: Context| {
+        assert!(context.message().headers.get(headers::WAITED_MS).is_none());
+        log.push((number, context.attempt()));
+        async { Ok(()) }
+    });
+    let _new = new.start(&transport).await.unwrap();
+    assert_eq!(old.stats().dead_lettered, 0);
+    old.stop(30 * SECOND).await;
+    assert_eq!(sorted(eventually(|| handled.items(), |it| it.len() == 2).await), [(1, 1), (2, 1)]);
+}
+
+async fn a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter(world: &World) {
+    let transport = world.transport().await;
+    let service = Service::new("jobs", &transport).worker(old_worker(world)).start().await.unwrap();
+    let problems = || service.monitor().health().problems;
+    world.work_queue(&transport).await.submit(&Novelty(1)).await.unwrap();
+    let dead_letters = world.dead_letters(&transport, &world.job_queue());
+    sleep(Duration::from_secs(599)).await;
+    assert_eq!(dead_letters.count().await.unwrap(), 0);
+    assert!(problems().iter().any(|it| it.message.contains("'novelty'")), "{:?}", problems());
+    sleep(2 * SECOND).await;
+    assert_eq!(dead_letters.count().await.unwrap(), 1);
+    assert_eq!(wait_for_dead_letters(&dead_letters, 1).await[0].code(), Some(codes::UNKNOWN_TASK));
+    sleep(60 * SECOND).await;
+    assert!(!problems().iter().any(|it| it.message.contains("this instance")), "{:?}", problems());
+}
+
+type Events = Log<(&'static str, u64)>;
+
+fn old_release(subscription: Subscription, log: &Events) -> Subscription {
+    let log = log.clone();
+    subscription.on(move |event: Created, _| {
+        log.push(("created", event.order));
+        async { Ok(()) }
+    })
+}
+
+fn new_release(subscription: Subscription, log: &Events) -> Subscription {
+    let log = log.clone();
+    old_release(subscription, &log).on(move |event: Refunded, _| {
+        log.push(("refunded", event.order));
+        async { Ok(()) }
+    })
+}
+
+/// Publishes a new event and an old one for order 1, and an old one for order 2. Replaces the old release after it has
+/// handled `handled_by_old` of them.
+async fn deploy(
+    (world, transport): (&World, &Arc<dyn Transport>),
+    subscription: impl Fn() -> Subscription,
+    handled_by_old: usize,
+) -> Vec<(&'static str, u64)> {
+    let (bus, log) = (world.bus(transport).await, Events::default());
+    // It adds the binding.
+    bus.subscribe(new_release(subscription(), &log)).await.unwrap().stop(30 * SECOND).await;
+    let old = bus.subscribe(old_release(subscription(), &log)).await.unwrap();
+    bus.publish(&Refunded { order: 1 }).await.unwrap();
+    bus.publish_all(&[Created { order: 1 }, Created { order: 2 }]).await.unwrap();
+    let stats = eventually(|| old.stats(), |it| it.postponed >= 3 && log.len() >= handled_by_old);
+    assert_eq!((stats.await.dead_lettered, log.len()), (0, handled_by_old));
+    old.stop(30 * SECOND).await;
+    let _new = bus.subscribe(new_release(subscription(), &log)).await.unwrap();
+    eventually(|| log.items(), |events| events.len() == 3).await
+}
+
+async fn a_new_event_waits_for_the_next_release(world: &World) {
+    let subscription = || Subscription::durable("billing", "orders").concurrency(1);
+    let events = deploy((world, &world.transport().await), subscription, 2).await;
+    assert_eq!(events, [("created", 1), ("created", 2), ("refunded", 1)]);
+}
+
+async fn an_ordered_key_waits_with_its_new_event(world: &World) {
+    let subscription = || Subscription::durable("billing", "orders").ordered_by_key(1);
+    let events = deploy((world, &world.transport().await), subscription, 1).await;
+    assert_eq!(events, [("created", 2), ("refunded", 1), ("created", 1)]);
+}
+
+async fn ordered_events_that_no_release_knows_share_one_wait(world: &World) {
+    let (bus, log) = (world.bus(&world.transport().await).await, Events::default());
+    let subscription = || {
+        let ordered = Subscription::durable("billing", "orders").ordered_by_key(1);
+        ordered.key_failure(KeyFailure::SkipAhead)
+    };
+    bus.subscribe(new_release(subscription(), &log)).await.unwrap().stop(SECOND).await;
+    let old = bus.subscribe(old_release(subscription(), &log)).await.unwrap();
+    bus.publish_all(&[1; 3].map(|order| Refunded { order })).await.unwrap();
+    bus.publish(&Created { order: 1 }).await.unwrap();
+    sleep(601 * SECOND).await;
+    assert_eq!((old.stats().dead_lettered, log.items()), (3, vec![("created", 1)]));
+}

@@ -1,0 +1,136 @@
+//! A task never starts after its time to live, wherever it has waited.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::Transport;
+use postrider_patterns::{
+    Batch, BatchLimits, DeadReason, OutboxRelay, Store, StoredStatus, SubmitOptions, Task,
+    WorkQueue, Worker, codes, store::InMemoryStore,
+};
+use tokio::time::sleep;
+
+use crate::support::{
+    Gate, Job, Log, Patterns, SECOND, World, eventually, eventually_async, tests,
+    wait_for_dead_letters,
+};
+
+tests! {
+    any_broker:
+        a_stored_task_expires_in_the_prefetch;
+    in_memory:
+        the_queue_and_the_prefetch_share_the_time_of_a_task,
+        the_time_of_a_worker_applies_in_its_prefetch,
+        a_task_expires_in_an_open_batch,
+        a_task_expires_in_the_outbox,
+        a_task_expires_while_it_waits_for_a_handler;
+}
+
+fn within(ttl: Duration) -> SubmitOptions {
+    SubmitOptions::default().with_ttl(ttl)
+}
+
+async fn submit(world: &World, on: &Arc<dyn Transport>, number: u32, options: SubmitOptions) {
+    world.work_queue(on).await.submit_with(&Job { number }, options).await.unwrap();
+}
+
+/// Waits for `count` dead letters, which the worker or the broker has found expired.
+async fn assert_expired(world: &World, on: &Arc<dyn Transport>, count: u64) {
+    for letter in wait_for_dead_letters(&world.dead_letters(on, &world.job_queue()), count).await {
+        let is_expired =
+            letter.code() == Some(codes::EXPIRED) || letter.reason() == DeadReason::Expired;
+        assert!(is_expired, "{letter:?}");
+    }
+}
+
+async fn a_stored_task_expires_in_the_prefetch(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let worker = gate.handle(world.worker().store(&store).concurrency(1).prefetch(8));
+    let _running = worker.start(&transport).await.unwrap();
+    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    queue.submit(&Job { number: 0 }).await.unwrap();
+    gate.wait_for(1).await;
+    let id = queue.submit_with(&Job { number: 1 }, within(SECOND).stored()).await.unwrap();
+    queue.submit_with(&Job { number: 2 }, within(3_600 * SECOND)).await.unwrap();
+    sleep(2 * SECOND).await;
+    gate.open(3);
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(2).await, [0, 2]);
+    let tasks = queue.tasks().unwrap();
+    let read = async || tasks.get(&id).await.unwrap().unwrap();
+    let task = eventually_async(read, |task| task.status == StoredStatus::Failed).await;
+    assert_eq!(task.error.unwrap().code(), codes::EXPIRED);
+}
+
+async fn the_queue_and_the_prefetch_share_the_time_of_a_task(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    world.submit(&transport, [0]).await;
+    submit(world, &transport, 1, within(10 * SECOND)).await;
+    submit(world, &transport, 2, within(13 * SECOND)).await;
+    sleep(6 * SECOND).await;
+    let _running = gate.handle(world.worker().concurrency(1)).start(&transport).await.unwrap();
+    sleep(6 * SECOND).await;
+    gate.open(3);
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(2).await, [0, 2]);
+}
+
+async fn the_time_of_a_worker_applies_in_its_prefetch(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let worker = gate.handle(world.worker().concurrency(1).ttl(SECOND));
+    let _running = worker.start(&transport).await.unwrap();
+    world.submit(&transport, 0..6).await;
+    sleep(8 * SECOND).await;
+    gate.open(6);
+    assert_expired(world, &transport, 5).await;
+    assert_eq!(gate.started(), [0]);
+}
+
+async fn a_task_expires_in_an_open_batch(world: &World) {
+    let (transport, handled) = (world.transport().await, Log::default());
+    let log = handled.clone();
+    let worker =
+        world.worker().on_batch(BatchLimits::new(9, 5 * SECOND), move |all: Batch<Job>| {
+            all.iter().for_each(|job| log.push(job.number));
+            async { Ok(()) }
+        });
+    let _running = worker.start(&transport).await.unwrap();
+    submit(world, &transport, 1, within(SECOND)).await;
+    submit(world, &transport, 2, within(9 * SECOND)).await;
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(eventually(|| handled.items(), |it| !it.is_empty()).await, [2]);
+}
+
+async fn a_task_expires_in_the_outbox(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let _running = gate.handle(world.worker()).start(&transport).await.unwrap();
+    let queue = world.work_queue(&transport).await;
+    for (number, ttl) in [(1, SECOND), (2, 9 * SECOND)] {
+        store.commit(queue.outbox(&Job { number }, &within(ttl)).unwrap()).await.unwrap();
+    }
+    sleep(2 * SECOND).await;
+    let _relay = OutboxRelay::new(&store).start(&transport).await.unwrap();
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(1).await, [2]);
+}
+
+async fn a_task_expires_while_it_waits_for_a_handler(world: &World) {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Other;
+    impl Task for Other {
+        const TYPE: &'static str = "other";
+        const QUEUE: &'static str = Job::QUEUE;
+    }
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let old = Worker::new(Job::QUEUE).on(|_: Other, _| async { Ok(()) });
+    let old = old.start(&transport).await.unwrap();
+    submit(world, &transport, 1, within(10 * SECOND)).await;
+    submit(world, &transport, 2, within(100 * SECOND)).await;
+    sleep(8 * SECOND).await;
+    old.stop(SECOND).await;
+    sleep(8 * SECOND).await;
+    let _new = gate.handle(world.worker()).start(&transport).await.unwrap();
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(1).await, [2]);
+}
