@@ -49,7 +49,8 @@ pub(crate) enum End {
 
 #[derive(Debug, Default)]
 struct State {
-    buffer: VecDeque<Claimed>,
+    /// With the time of their arrival.
+    buffer: VecDeque<(Claimed, Instant)>,
     /// Deliveries that the application has.
     unsettled: usize,
     /// When the buffered and unsettled messages were claimed. Only with a consumer timeout.
@@ -155,10 +156,10 @@ impl Subscription {
                 if self.signal.is_deleted.load(Ordering::Acquire) {
                     return None;
                 }
-                if let Some(Claimed { id, envelope, info }) = state.buffer.pop_front() {
+                if let Some((Claimed { id, envelope, info }, arrival)) = state.buffer.pop_front() {
                     state.unsettled += 1;
                     let delivery = Delivery::new(envelope, info, id.cast_unsigned(), self.clone());
-                    return Some(delivery.with_arrival(state.claimed_at.get(&id).copied()));
+                    return Some(delivery.with_arrival(Some(arrival)));
                 }
             }
             changed.await;
@@ -411,7 +412,7 @@ impl Subscription {
         if self.timeout.is_some() {
             state.claimed_at.extend(claimed.iter().map(|claimed| (claimed.id, now)));
         }
-        state.buffer.extend(claimed);
+        state.buffer.extend(claimed.into_iter().map(|claimed| (claimed, now)));
         if state.is_cancelled {
             state.release_buffer();
         }
@@ -422,7 +423,7 @@ impl Subscription {
 
 impl State {
     fn release_buffer(&mut self) {
-        for Claimed { id, .. } in self.buffer.drain(..) {
+        for (Claimed { id, .. }, _) in self.buffer.drain(..) {
             self.claimed_at.remove(&id);
             self.returned.push_back((id, Settlement::Release));
         }
