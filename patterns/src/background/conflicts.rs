@@ -8,7 +8,7 @@ use super::Backoff;
 /// Work is repeated for this time after its first conflict, which may be permanent.
 const MAX_RETRY_TIME: Duration = Duration::from_secs(5);
 
-/// The pauses before work is repeated whose commit has lost against another one.
+/// The pauses between the attempts of a commit that conflicts with others.
 #[derive(Debug)]
 pub(crate) struct Conflicts {
     backoff: Backoff,

@@ -245,7 +245,7 @@ impl Retained {
             )?;
             old.extend(taken.0.into_iter().chain(taken.1));
             match publisher.publish(value.clone()).await {
-                // A reader had the old value, or the queue has not yet told its publishers that it has room.
+                // A reader had the old value, or the queue has not yet reported that it has room.
                 Err(error) if error.kind() == ErrorKind::Rejected => {}
                 published => return published.map(|()| old.into_iter().for_each(Delivery::ack)),
             }

@@ -1,4 +1,4 @@
-//! Those who follow the status of a task: the handle of its submitter, and its record in the store.
+//! The receivers of the status of a task: the handle of its submitter, and its record in the store.
 
 use super::{
     handler::EncodedResult,
@@ -11,7 +11,7 @@ use crate::{
     error::HandlerError,
 };
 
-/// The record is told first, because it can correct the result.
+/// The record is updated first, because it can correct the result.
 pub(super) struct Listeners<'a> {
     pub(super) reporter: Option<Reporter>,
     pub(super) stored: Option<Run>,
