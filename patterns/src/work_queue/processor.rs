@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    pin::pin,
     sync::{Arc, Once},
     time::Duration,
 };
@@ -94,10 +95,14 @@ impl TaskProcessor {
                 Ok(())
             }
         };
-        let running = self.handler_runner.run(received, &self.middleware, context, handle);
-        let disposition = match &mut claim {
-            Some(claim) => claim.run(running).await,
-            None => running.await,
+        let disposition = {
+            // Pinned, because each future that took it would have room for a copy.
+            let running =
+                pin!(self.handler_runner.run(received, &self.middleware, context, handle));
+            match &mut claim {
+                Some(claim) => claim.run(running).await,
+                None => running.await,
+            }
         };
         match listeners.ended(disposition, || running_task.is_cancelled()).await {
             Ok(()) => self.complete(&envelope.message, &listeners, claim, result).await,
@@ -239,7 +244,8 @@ impl TaskProcessor {
         let Some(key) = key else { return Ok(None) };
         let age = submitted.and_then(|time| (self.env.timestamp() - time).to_std().ok());
         let (store, wait) = (&*self.idempotency_store, self.middleware.store_wait());
-        match unique::claim(store, &info.queue, key, id, age.unwrap_or_default(), wait).await {
+        let claiming = unique::claim(store, &info.queue, key, id, age.unwrap_or_default(), wait);
+        match Box::pin(claiming).await {
             // Again, because the claim may have waited for the store.
             Ok(claim) => unless_cancelled(Some(claim)),
             Err(Refusal::Unavailable) => Err(None),
