@@ -24,6 +24,7 @@
 //! | [`idempotency`] | handling repeated requests, messages and tasks once |
 //! | [`error`] | errors of handlers and patterns, their classes and codes |
 //! | [`message`] | headers, names of queues and exchanges |
+//! | [`version`] | versions and former names of messages |
 //! | [`codec`] | encoding and decoding of bodies |
 //!
 //! The wire formats are documented and tested, so that clients in other languages can take part.
@@ -88,6 +89,7 @@ pub mod service;
 pub mod store;
 pub mod streaming;
 mod telemetry;
+pub mod version;
 pub mod work_queue;
 
 pub use codec::{Codec, CodecError, Limits};
@@ -133,6 +135,7 @@ pub use streaming::{
     ContentHash, Incoming, Outgoing, Progress, Receipt, Saved, StreamReceiver, StreamSender,
     StreamSenderBuilder, Transfer,
 };
+pub use version::Earlier;
 pub use work_queue::{
     CancelOutcome, DEFAULT_PRIORITY, Limit, StoredStatus, SubmitOptions, Task, TaskError,
     TaskHandle, TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks, WorkQueue,
@@ -147,9 +150,12 @@ pub mod reexports {
     pub use opentelemetry;
     pub use postrider_core;
     pub use postrider_core::reexports::*;
+    #[cfg(feature = "protobuf")]
+    pub use prost;
     #[cfg(feature = "schemars")]
     pub use schemars;
     pub use semver;
+    pub use serde;
     pub use serde_json;
     pub use tokio_util;
     pub use tracing;

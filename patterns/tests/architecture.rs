@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 const LAYERS: [&[&str]; 10] = [
     &["background"],
     &["codec", "message", "store"],
-    &["error", "io", "telemetry"],
+    &["error", "io", "telemetry", "version"],
     &["consumer", "idempotency"],
     &["dead_letters", "decoder", "middleware"],
     &["config", "discovery", "outbox", "pubsub", "rpc", "streaming", "work_queue"],

@@ -12,6 +12,7 @@ mod rpc;
 mod streams;
 mod support;
 mod tasks;
+mod versions;
 
 use std::process::ExitCode;
 
@@ -26,6 +27,7 @@ fn main() -> ExitCode {
         rpc::MODULES,
         streams::MODULES,
         tasks::MODULES,
+        versions::MODULES,
     ];
     support::run(&patterns.concat())
 }

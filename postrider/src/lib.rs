@@ -46,7 +46,7 @@
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
 //! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a
-//! service.
+//! service, and `protobuf` the encoding of that name.
 //!
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
@@ -81,7 +81,7 @@ pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
 pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
-pub use postrider_patterns::{Batch, BatchLimits};
+pub use postrider_patterns::{Batch, BatchLimits, Earlier, encoded};
 pub use postrider_patterns::{
     CallOptions, CancelOutcome, Changes, Codec, CommandBus, Context, DeadLetters, Defaults,
     ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,
@@ -94,7 +94,7 @@ pub use postrider_patterns::{
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, decoder, discovery, error, event_sourcing,
     idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga,
-    schedule, service, store, streaming, work_queue,
+    schedule, service, store, streaming, version, work_queue,
 };
 
 #[doc(hidden)]

@@ -7,7 +7,7 @@
 use std::{env, error::Error, sync::Arc};
 
 use postrider::{
-    Context, HandlerError, Request, RpcClient, RpcServer, Service, SubmitOptions, Task,
+    Context, Defaults, HandlerError, Request, RpcClient, RpcServer, Service, SubmitOptions, Task,
     TaskWithResult, Transport, WorkQueue, Worker,
 };
 use serde::{Deserialize, Serialize};
@@ -49,7 +49,7 @@ async fn send_email(task: SendEmail, context: Context) -> Result<String, Handler
 }
 
 fn service(transport: &Arc<dyn Transport>) -> Service {
-    Service::new("quickstart", transport)
+    Service::new("quickstart", &Defaults::of(transport).strict_versions(true).on(transport))
         .rpc(RpcServer::new("quickstart").method(greet))
         .worker(Worker::new(SendEmail::QUEUE).on_result(send_email))
 }

@@ -8,7 +8,8 @@ use postrider_core::{
     Address, Env, Envelope, Message, PublisherExt, PublisherOptions, QueueInfo, Transport,
 };
 use postrider_patterns::{
-    Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Task, WorkQueue,
+    Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Task, WorkQueue, headers,
+    version::Versions,
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 use serde::{
@@ -174,16 +175,16 @@ impl Harness {
         busy
     }
 
-    /// Returns all events of a type that were published, in this order.
+    /// Returns all events of a type and its version that were published, in this order.
     #[must_use]
     pub fn published<E: Event>(&self) -> Vec<E> {
-        self.bodies(E::TYPE, |envelope| !envelope.address.exchange_name().is_empty())
+        self.bodies(Versions::of_event(), |envelope| !envelope.address.exchange_name().is_empty())
     }
 
-    /// Returns all tasks of a type that were submitted, in this order. Retries are not repeated.
+    /// Returns all tasks of a type and its version that were submitted, in this order. Retries are not repeated.
     #[must_use]
     pub fn submitted<T: Task>(&self) -> Vec<T> {
-        self.bodies(T::TYPE, |envelope| envelope.address.exchange_name().is_empty())
+        self.bodies(Versions::of_task(), |envelope| envelope.address.exchange_name().is_empty())
     }
 
     /// Returns all messages that were dead-lettered, in this order.
@@ -195,7 +196,7 @@ impl Harness {
 
     fn bodies<T: DeserializeOwned>(
         &self,
-        message_type: &str,
+        versions: Versions<T>,
         is_wanted: impl Fn(&Envelope) -> bool,
     ) -> Vec<T> {
         let mut found = Vec::new();
@@ -203,11 +204,22 @@ impl Harness {
             let message = &envelope.message;
             let content_type = message.content_type.as_deref();
             let head = Codec::decode::<Body<IgnoredAny>>(content_type, &message.body);
-            let is_of_type = head.is_ok_and(|head| head.message_type == message_type);
+            let is_encoded = Codec::of(content_type, &message.body).is_err();
+            let (name, version) = match &head {
+                Ok(head) => (Some(&*head.message_type), head.version.as_i64()),
+                Err(_) => (message.message_type.as_deref().filter(|_| is_encoded), None),
+            };
+            let version =
+                message.headers.get(headers::VERSION).and_then(|it| it.as_int()).or(version);
+            let is_of_type = name == Some(versions.name())
+                && version.unwrap_or(1) == i64::from(versions.current());
             let is_dead = || DeadMessage::new(envelope.clone()).origin_queue().is_some();
             if is_of_type && is_wanted(&envelope) && !is_dead() {
-                let body = Codec::decode::<Body<T>>(content_type, &message.body);
-                found.push(body.expect("the message has the data of its type").data);
+                let data = match is_encoded {
+                    true => Codec::decode(content_type, &message.body),
+                    false => Codec::decode(content_type, &message.body).map(|it: Body<T>| it.data),
+                };
+                found.push(data.expect("the message has the data of its type"));
             }
         }
         found
@@ -221,6 +233,8 @@ struct Body<T> {
     message_type: String,
     #[serde(alias = "params")]
     data: T,
+    #[serde(default)]
+    version: serde_json::Value,
 }
 
 #[cfg(test)]

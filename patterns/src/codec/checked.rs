@@ -6,26 +6,31 @@ use std::fmt::Display;
 
 use serde::ser::{self, Error, Serialize, Serializer};
 
-use super::{Codec, MAX_DEPTH};
+use super::{Codec, MAX_DEPTH, opaque};
 
 /// A value, or a serializer, with the checks. The output is the same as without them.
 pub(super) struct Checked<T>(T, Rules);
 
 impl<T> Checked<T> {
     pub(super) fn new(value: T, codec: Codec) -> Self {
-        Self(value, Rules { codec, levels_left: MAX_DEPTH - 1 })
+        Self(value, Rules { codec, levels_left: MAX_DEPTH - 1, is_opaque: false })
     }
 }
 
 /// As [`serde_json::to_value`], but fails for numbers that would become null.
 pub(crate) fn to_json_value(value: &impl Serialize) -> serde_json::Result<serde_json::Value> {
-    serde_json::to_value(Checked(value, Rules { codec: Codec::Json, levels_left: usize::MAX }))
+    serde_json::to_value(Checked(
+        value,
+        Rules { codec: Codec::Json, levels_left: usize::MAX, is_opaque: false },
+    ))
 }
 
 #[derive(Clone, Copy)]
 struct Rules {
     codec: Codec,
     levels_left: usize,
+    /// The bytes of an encoding are Base64 in both codecs, so that they survive a conversion to JSON.
+    is_opaque: bool,
 }
 
 impl Rules {
@@ -112,7 +117,6 @@ impl<S: Serializer> Serializer for Checked<S> {
 
     wrap! {
         serialize_some(), 0;
-        serialize_newtype_struct(name: &'static str), 0;
         serialize_newtype_variant(name: &'static str, index: u32, variant: &'static str), 1;
     }
 
@@ -126,6 +130,14 @@ impl<S: Serializer> Serializer for Checked<S> {
             -> SerializeTupleVariant, 2;
         serialize_struct_variant(name: &'static str, index: u32, variant: &'static str, len: usize)
             -> SerializeStructVariant, 2;
+    }
+
+    fn serialize_newtype_struct<T>(self, name: &'static str, value: &T) -> Result<S::Ok, S::Error>
+    where
+        T: Serialize + ?Sized,
+    {
+        let rules = Rules { is_opaque: name == opaque::NAME, ..self.1 };
+        self.0.serialize_newtype_struct(name, &Checked(value, rules))
     }
 
     fn serialize_f32(self, value: f32) -> Result<S::Ok, S::Error> {
@@ -155,7 +167,7 @@ impl<S: Serializer> Serializer for Checked<S> {
     }
 
     fn is_human_readable(&self) -> bool {
-        self.0.is_human_readable()
+        self.1.is_opaque || self.0.is_human_readable()
     }
 }
 

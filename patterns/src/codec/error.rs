@@ -46,4 +46,34 @@ pub enum CodecError {
         /// The limit in bytes.
         limit: usize,
     },
+    /// An [`Encoding`](super::Encoding) has refused the body.
+    #[error("cannot decode the body as {content_type}: {reason}")]
+    #[non_exhaustive]
+    Encoding {
+        /// The content type of the body.
+        content_type: String,
+        /// The error of the encoding.
+        reason: String,
+    },
+    /// The message has a [version](crate::version) that its handlers do not read.
+    #[error(
+        "no handler for version {version} of '{message_type}', only for version {}",
+        list(known)
+    )]
+    #[non_exhaustive]
+    UnknownVersion {
+        /// The type or method of the message.
+        message_type: String,
+        /// The version of the message.
+        version: u32,
+        /// The versions that can be read, in ascending order.
+        known: Vec<u32>,
+    },
+    /// The header [`VERSION`](crate::headers::VERSION) is not a version.
+    #[error("the header 'postrider-version' must be an unsigned 32-bit integer")]
+    InvalidVersion,
+}
+
+fn list(versions: &[u32]) -> String {
+    versions.iter().map(u32::to_string).collect::<Vec<_>>().join(" and ")
 }

@@ -4,6 +4,8 @@
 //! [`Limits`] bound the size of bodies, and [`MAX_DEPTH`] their nesting. Received bodies may be
 //! compressed with gzip, and JSON may begin with a byte order mark.
 //!
+//! A type can have an [`Encoding`] of its own instead, such as `Protobuf` with the feature `protobuf`.
+//!
 //! # Example
 //!
 //! ```
@@ -21,15 +23,20 @@
 //! # }
 //! ```
 
+mod body;
 mod checked;
 pub(crate) mod compact;
 mod either_form;
+mod encoding;
 mod error;
 pub(crate) mod exact;
 mod finite;
 pub(crate) mod json_text;
 mod layout;
 pub(crate) mod notation;
+mod opaque;
+mod payload;
+mod protobuf;
 mod readable;
 mod scalar;
 mod shape;
@@ -45,10 +52,23 @@ use serde::{
 };
 
 use self::checked::Checked;
+#[cfg(feature = "protobuf")]
+pub use self::protobuf::Protobuf;
 pub(crate) use self::{
-    checked::to_json_value, finite::FiniteJson, layout::Layout, scalar::Scalar, unpack::is_gzip,
+    body::{Body, Enclosed},
+    checked::to_json_value,
+    finite::FiniteJson,
+    layout::Layout,
+    opaque::{AnyEncoding, Either},
+    payload::Payload,
+    scalar::Scalar,
+    unpack::is_gzip,
 };
-pub use self::{error::CodecError, readable::ReadableBody};
+pub use self::{
+    encoding::{Encoded, Encoding, EncodingError},
+    error::CodecError,
+    readable::ReadableBody,
+};
 
 /// The nesting depth of lists and maps at which a body is neither encoded nor decoded.
 pub const MAX_DEPTH: usize = 128;
@@ -138,7 +158,7 @@ impl Codec {
     ///
     /// # Errors
     ///
-    /// - [`CodecError::UnknownContentType`]
+    /// - [`CodecError::UnknownContentType`], or [`CodecError::Encoding`] if `T` has an [`Encoding`]
     /// - [`CodecError::Decode`] if the body is invalid, has another type, or reaches [`MAX_DEPTH`]
     /// - [`CodecError::TooLarge`], [`CodecError::InflatedTooLarge`] and [`CodecError::TrailingBytes`]
     pub fn decode<T: DeserializeOwned>(
@@ -158,34 +178,53 @@ impl Codec {
         body: &[u8],
         limits: Limits,
     ) -> Result<T, CodecError> {
-        Self::of(content_type, body)?.read(body, limits)
+        Payload::alone(content_type, body, limits).read()
     }
 
     /// Returns the codec for a content type, or without one, for the first byte of a body.
     ///
     /// Parameters are ignored, and the suffixes `+json` and `+msgpack` are supported.
-    /// `text/plain` selects JSON.
+    /// `text/json` and `text/plain` select JSON. `application/octet-stream` selects a codec if the body is valid in it.
     ///
     /// # Errors
     ///
     /// [`CodecError::UnknownContentType`].
     pub fn of(content_type: Option<&str>, body: &[u8]) -> Result<Self, CodecError> {
+        let name = || content_type.unwrap_or_default().trim().to_owned();
+        Self::find(content_type, body).ok_or_else(|| CodecError::UnknownContentType(name()))
+    }
+
+    /// Returns `None` for a body that only an [`Encoding`] can read.
+    pub(crate) fn find(content_type: Option<&str>, body: &[u8]) -> Option<Self> {
+        let own = [Self::MessagePack, Self::Json];
+        let own = own.into_iter().find(|codec| content_type == Some(codec.content_type()));
+        own.or_else(|| Self::find_foreign(content_type, body))
+    }
+
+    fn find_foreign(content_type: Option<&str>, body: &[u8]) -> Option<Self> {
         let Some(content_type) = content_type.map(str::trim).filter(|text| !text.is_empty()) else {
-            return Ok(match unpack::first_byte(body) {
+            return Some(match unpack::first_byte(body) {
                 Some(byte) if Self::MessagePack.is_map(&[byte]) => Self::MessagePack,
                 _ => Self::Json,
             });
         };
-        let media_type = content_type.split(';').next().unwrap_or_default().trim_end();
+        let media_type = media_type(content_type);
         let is = |names: &[&str]| names.iter().any(|name| media_type.eq_ignore_ascii_case(name));
-        if is(&["application/json", "text/plain"]) || ends_with_ignore_case(media_type, "+json") {
-            Ok(Self::Json)
+        if is(&["application/json", "application/x-json", "text/json", "text/x-json", "text/plain"])
+            || ends_with_ignore_case(media_type, "+json")
+        {
+            Some(Self::Json)
         } else if is(&["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"])
             || ends_with_ignore_case(media_type, "+msgpack")
         {
-            Ok(Self::MessagePack)
+            Some(Self::MessagePack)
+        } else if is(&["application/octet-stream"]) {
+            // Many clients send this label unless they are given another one.
+            let limits =
+                Limits { max_body_bytes: body.len().max(Limits::default().max_body_bytes) };
+            Self::find(None, body).filter(|codec| codec.read::<IgnoredAny>(body, limits).is_ok())
         } else {
-            Err(CodecError::UnknownContentType(content_type.to_owned()))
+            None
         }
     }
 
@@ -346,6 +385,11 @@ fn json_error(error: serde_json::Error) -> CodecError {
     ))
 }
 
+/// Removes the parameters of a content type.
+pub(crate) fn media_type(content_type: &str) -> &str {
+    content_type.split(';').next().unwrap_or_default().trim()
+}
+
 fn ends_with_ignore_case(text: &str, suffix: &str) -> bool {
     text.len() > suffix.len()
         && text.as_bytes()[text.len() - suffix.len()..].eq_ignore_ascii_case(suffix.as_bytes())
@@ -361,6 +405,14 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn reads_json_under_the_labels_of_other_clients() {
+        for label in ["text/json", "Text/X-JSON; charset=utf-8", "application/octet-stream"] {
+            assert_eq!(Codec::decode::<[u8; 1]>(Some(label), b"\xef\xbb\xbf [7]").unwrap(), [7]);
+        }
+        assert_eq!(Codec::find(Some("application/octet-stream"), b"\x89PNG"), None);
+    }
 
     #[test]
     fn content_type_selects_the_codec() {

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer, de::IgnoredAny};
 use serde_json::value::RawValue;
 
-use super::{Codec, CodecError, Limits, json_text::JsonText, notation, value::Value};
+use super::{
+    Codec, CodecError, Limits, json_text::JsonText, notation, opaque::Opaque, protobuf,
+    value::Value,
+};
 
 /// A body as JSON, or else as text, or else as hexadecimal digits.
 ///
@@ -45,15 +48,24 @@ pub enum ReadableBody {
     Text(String),
     /// Any other bytes, with two digits for each.
     Hex(String),
+    /// Protobuf of up to 256 KiB, with a line for each field: its number, and its likely value.
+    Protobuf(String),
 }
 
 impl ReadableBody {
     /// Converts a body. The content type selects the codec as in [`Codec::of`]; an unknown one is ignored.
     #[must_use]
     pub fn new(content_type: Option<&str>, body: &[u8]) -> Self {
+        if let Some(fields) = content_type.and_then(|name| protobuf::show(name, body)) {
+            return Self::Protobuf(fields);
+        }
         let codec = Codec::of(content_type, body).or_else(|_| Codec::of(None, body));
         if let Ok(json) = codec.and_then(|codec| codec.indented_json(body)) {
-            return Self::Json(json);
+            // A stored result or event may be Protobuf.
+            let stored =
+                serde_json::from_str::<Opaque<'_>>(&json).ok().filter(|_| json.starts_with('{'));
+            let fields = stored.and_then(|it| protobuf::show(&it.content_type, &it.bytes));
+            return fields.map_or(Self::Json(json), Self::Protobuf);
         }
         match std::str::from_utf8(body) {
             Ok(text) => Self::Text(text.to_owned()),
@@ -64,17 +76,18 @@ impl ReadableBody {
     /// The JSON, the text or the digits.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        let (Self::Json(text) | Self::Text(text) | Self::Hex(text)) = self;
+        let (Self::Json(text) | Self::Text(text) | Self::Hex(text) | Self::Protobuf(text)) = self;
         text
     }
 
-    /// The name of the variant: `json`, `text` or `hex`.
+    /// The name of the variant: `json`, `text`, `hex` or `protobuf`.
     #[must_use]
     pub const fn format(&self) -> &'static str {
         match self {
             Self::Json(_) => "json",
             Self::Text(_) => "text",
             Self::Hex(_) => "hex",
+            Self::Protobuf(_) => "protobuf",
         }
     }
 }
@@ -92,7 +105,7 @@ impl Serialize for ReadableBody {
                 JsonText::new(serde_json::from_str(json).map_err(serde::ser::Error::custom)?)
                     .serialize(to)
             }
-            Self::Text(text) | Self::Hex(text) => to.serialize_str(text),
+            Self::Text(text) | Self::Hex(text) | Self::Protobuf(text) => to.serialize_str(text),
         }
     }
 }

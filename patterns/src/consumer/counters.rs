@@ -1,15 +1,18 @@
 use std::{
     mem,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use postrider_core::{Delivery, Env, Transport};
 
-use super::{LastFailure, Obstacles, PausedQueues, vanished::Vanished};
-use crate::telemetry::{System, metrics};
+use super::{Defaults, LastFailure, Obstacles, PausedQueues, vanished::Vanished};
+use crate::{
+    telemetry::{System, metrics},
+    version::Tolerance,
+};
 
 /// The results of a server, subscription or worker since its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -156,6 +159,7 @@ pub(crate) struct Counters {
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,
     pub(crate) obstacles: Obstacles,
+    pub(crate) tolerance: Arc<Tolerance>,
     pub(crate) vanished: Vanished,
     pub(crate) last_failure: LastFailure,
     pub(crate) last_dead_letter: LastFailure,
@@ -187,7 +191,9 @@ impl Counters {
     /// For a queue of a broker.
     pub(crate) fn on(transport: &dyn Transport, queue: &str) -> Self {
         let system = System::of(transport);
-        Self { queue: metrics::Queue::new(&system, queue), system, ..Self::default() }
+        let is_strict = Defaults::find(transport).is_some_and(|it| it.has_strict_versions);
+        let tolerance = Arc::new(Tolerance::new(is_strict));
+        Self { queue: metrics::Queue::new(&system, queue), system, tolerance, ..Self::default() }
     }
 
     /// Records the queues of the loop, with their dead-letter queues.

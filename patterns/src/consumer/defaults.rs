@@ -48,6 +48,7 @@ pub struct Defaults {
     pub(crate) limits: Limits,
     pub(crate) middleware: Vec<Arc<dyn Middleware>>,
     pub(crate) publisher_middleware: Vec<Arc<dyn PublisherMiddleware>>,
+    pub(crate) has_strict_versions: bool,
     publish_timeout: Option<Duration>,
     tenant: Option<String>,
     dead_letter_check_interval: Option<Duration>,
@@ -88,6 +89,13 @@ impl Defaults {
     /// the request. Default: MessagePack.
     pub fn codec(mut self, codec: Codec) -> Self {
         self.codec = codec;
+        self
+    }
+
+    /// Sets whether handlers receive only the [versions](crate::version) that they know. It also applies to the
+    /// projections of a service. Default: false, so a handler without a conversion receives any version that it can decode.
+    pub fn strict_versions(mut self, is_strict: bool) -> Self {
+        self.has_strict_versions = is_strict;
         self
     }
 

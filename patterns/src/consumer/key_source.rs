@@ -3,10 +3,10 @@
 use std::sync::{Arc, atomic::AtomicBool};
 
 use async_trait::async_trait;
-use bytes::Bytes;
+use postrider_core::Headers;
 
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Body, Codec, Limits},
     error::HandlerError,
     store::Changes,
 };
@@ -37,7 +37,7 @@ pub(crate) trait DurableKey: Send + Sync {
 
 /// Returns the changes that complete a key with an encoded reply, or `None` if another handler has claimed it.
 pub(crate) type CompleteKey =
-    Box<dyn Fn(Option<(Codec, Bytes)>) -> Result<Option<Changes>, HandlerError> + Send + Sync>;
+    Box<dyn Fn(Option<(Body, Headers)>) -> Result<Option<Changes>, HandlerError> + Send + Sync>;
 
 /// The format of a request and its reply, on the side of the server.
 #[derive(Debug, Clone, Copy)]
@@ -46,6 +46,7 @@ pub(crate) struct Format {
     pub(crate) bus: Option<Bus>,
     pub(crate) codec: Codec,
     pub(crate) limits: Limits,
+    pub(crate) version: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -71,6 +71,7 @@ impl CommandBus {
         mut options: CallOptions,
     ) -> Result<C::Reply, RpcError> {
         options.idempotent.get_or_insert(C::IDEMPOTENT);
+        let options = options.with_version(C::PARAMS_VERSION);
         self.send_named(C::METHOD, aggregate_id, command, metadata, options).await
     }
 

@@ -53,7 +53,7 @@ impl QueryBus {
         query: &Q,
         options: CallOptions,
     ) -> Result<Q::Reply, RpcError> {
-        self.ask_named(Q::METHOD, query, options).await
+        self.ask_named(Q::METHOD, query, options.with_version(Q::PARAMS_VERSION)).await
     }
 
     /// As [`ask_with`](Self::ask_with), for a query whose type is known only at run time.

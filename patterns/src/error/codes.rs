@@ -17,6 +17,8 @@ pub const EXPIRED: &str = "EXPIRED";
 pub const UNKNOWN_TASK: &str = "UNKNOWN_TASK";
 /// The subscription has no handler for the type of an event.
 pub const UNKNOWN_EVENT: &str = "UNKNOWN_EVENT";
+/// No handler reads the [version](crate::version) of a message.
+pub const UNKNOWN_VERSION: &str = "UNKNOWN_VERSION";
 /// No rule of a router matches the message.
 pub const NO_ROUTE: &str = "NO_ROUTE";
 /// Evaluating the rules of a router exceeds its limit.

@@ -141,7 +141,12 @@ impl HandlerError {
     }
 
     pub(crate) fn undecodable(error: &(dyn Error + 'static)) -> Self {
-        Self::invalid(chain(error)).with_code(codes::UNDECODABLE)
+        match error.downcast_ref() {
+            Some(CodecError::UnknownVersion { .. }) => {
+                Self::unsupported(chain(error)).with_code(codes::UNKNOWN_VERSION)
+            }
+            _ => Self::invalid(chain(error)).with_code(codes::UNDECODABLE),
+        }
     }
 
     pub(crate) fn malformed(reason: &str) -> Self {

@@ -1,4 +1,4 @@
-use std::{fmt, ops::Deref};
+use std::{fmt, ops::Deref, sync::Arc};
 
 use chrono::{DateTime, SubsecRound, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
@@ -12,6 +12,7 @@ use crate::{
     codec::CodecError,
     pubsub::EventSet,
     store::{EventRecord, StoredEvent},
+    version::Tolerance,
 };
 
 /// An [`Aggregate`] with its ID, its version, and events that are not saved yet. It dereferences to the aggregate.
@@ -89,8 +90,12 @@ impl<A: Aggregate> Entity<A> {
     }
 
     /// Applies a stored event.
-    pub(super) fn replay_record(&mut self, stored: &StoredEvent) -> Result<()> {
-        self.replay(&decode(stored)?);
+    pub(super) fn replay_record(
+        &mut self,
+        stored: &StoredEvent,
+        tolerance: &Arc<Tolerance>,
+    ) -> Result<()> {
+        self.replay(&decode(stored, tolerance)?);
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use crate::{
     message::format_time,
     pubsub::{EventBus, EventSet, Identity},
     store::{Changes, EventRecord},
+    version,
 };
 
 /// The body of an event at the exchange of the event store. The order of the fields is part of the wire format.
@@ -84,7 +85,10 @@ fn json_message(record: &EventRecord, aggregate_id: &str) -> Result<Message, Cod
         event_data,
         timestamp: &format_time(record.time),
     })?;
-    Ok(Message::new(body)
+    let mut message = Message::new(body);
+    // The field `version` is that of the stream.
+    version::header::write(&mut message.headers, record.type_version);
+    Ok(message
         .with_content_type(Codec::Json.content_type())
         .with_message_id(event_id)
         .with_type(event_type.to_owned())

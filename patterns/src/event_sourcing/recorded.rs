@@ -1,10 +1,11 @@
-use std::ops::Deref;
+use std::{ops::Deref, sync::Arc};
 
 use postrider_core::{Error, ErrorKind, Result};
 
 use crate::{
-    pubsub::{EventSet, RawEvent},
+    pubsub::{EventSet, RawEvent, has_type},
     store::{EventRecord, StoredEvent},
+    version::Tolerance,
 };
 
 /// An event from a store. It dereferences to [`StoredEvent`], which contains its stream, version, position, time and ID.
@@ -19,11 +20,11 @@ pub struct Recorded<E> {
 
 impl<E: EventSet> Recorded<E> {
     /// Returns `None` if the event belongs to another set.
-    pub(super) fn decode(stored: StoredEvent) -> Result<Option<Self>> {
-        if !E::TYPES.contains(&&*stored.event_type) {
+    pub(super) fn decode(stored: StoredEvent, tolerance: &Arc<Tolerance>) -> Result<Option<Self>> {
+        if !has_type::<E>(&stored.event_type) {
             return Ok(None);
         }
-        decode(&stored).map(|event| Some(Self { event, stored }))
+        decode(&stored, tolerance).map(|event| Some(Self { event, stored }))
     }
 }
 
@@ -48,9 +49,9 @@ pub(super) fn check_decodable<E: EventSet>(record: &EventRecord) -> Result<()> {
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] with the place of the event.
-pub(super) fn decode<E: EventSet>(stored: &StoredEvent) -> Result<E> {
+pub(super) fn decode<E: EventSet>(stored: &StoredEvent, tolerance: &Arc<Tolerance>) -> Result<E> {
     let failed = |reason| Error::new(ErrorKind::Invalid, "load", reason);
-    let failure = match E::decode(&RawEvent::stored(stored)) {
+    let failure = match RawEvent::stored(stored).into_set(tolerance) {
         Ok(Some(event)) => return Ok(event),
         Ok(None) => failed(
             "EventSet::decode returned None for a stored event; decode all types that were ever saved",

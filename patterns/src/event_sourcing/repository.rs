@@ -10,6 +10,7 @@ use crate::{
     consumer::Context,
     error::HandlerError,
     store::{Changes, EventQuery, EventRecord, Store, kinds::SNAPSHOT},
+    version::Tolerance,
 };
 
 /// The number of events that are read at once.
@@ -25,6 +26,7 @@ pub struct Repository<A: Aggregate> {
     effects: Vec<Effect<A>>,
     /// The kinds of the rows of [`with_view`](Self::with_view).
     pub(super) view_kinds: Vec<String>,
+    tolerance: Arc<Tolerance>,
 }
 
 /// Returns changes that are committed together with new events.
@@ -42,7 +44,14 @@ impl<A: Aggregate> Repository<A> {
     /// Creates a repository with the events of `store`.
     pub fn new(store: &Arc<dyn Store>) -> Self {
         let (store, env) = (Arc::clone(store), Env::system());
-        Self { store, env, decode_snapshot: None, effects: Vec::new(), view_kinds: Vec::new() }
+        Self {
+            store,
+            env,
+            decode_snapshot: None,
+            effects: Vec::new(),
+            view_kinds: Vec::new(),
+            tolerance: Arc::default(),
+        }
     }
 
     /// Sets the source of the times and IDs of new events, for tests on virtual time. Entities that are created with
@@ -50,6 +59,14 @@ impl<A: Aggregate> Repository<A> {
     #[must_use]
     pub fn with_env(mut self, env: Env) -> Self {
         self.env = env;
+        self
+    }
+
+    /// Sets whether loading fails at an event whose [version](crate::version) the program does not know. Default: false, so
+    /// a type without a conversion reads any version that it can decode, with a warning.
+    #[must_use]
+    pub fn strict_versions(mut self, is_strict: bool) -> Self {
+        self.tolerance = Arc::new(Tolerance::new(is_strict));
         self
     }
 
@@ -121,7 +138,7 @@ impl<A: Aggregate> Repository<A> {
         }
         let mut entity =
             Entity::restore(id.to_owned(), snapshot.state, snapshot.version, self.env.clone());
-        events[1..].iter().try_for_each(|event| entity.replay_record(event))?;
+        events[1..].iter().try_for_each(|event| entity.replay_record(event, &self.tolerance))?;
         if events.len() == PAGE {
             entity = self.replay(entity, u64::MAX).await?;
         }
@@ -149,7 +166,7 @@ impl<A: Aggregate> Repository<A> {
             let query = EventQuery::stream(&*stream, max).with_after(entity.version());
             let events = self.store.events(&query).await?;
             let is_end = events.len() < max;
-            events.iter().try_for_each(|event| entity.replay_record(event))?;
+            events.iter().try_for_each(|event| entity.replay_record(event, &self.tolerance))?;
             if is_end {
                 break;
             }
@@ -324,6 +341,7 @@ impl<A: Aggregate> Clone for Repository<A> {
             decode_snapshot: self.decode_snapshot,
             effects: self.effects.clone(),
             view_kinds: self.view_kinds.clone(),
+            tolerance: Arc::clone(&self.tolerance),
         }
     }
 }

@@ -9,10 +9,7 @@ use std::{
 use postrider_core::{Address, Envelope, Transport};
 
 use super::exchange_watch::key;
-use crate::{
-    codec::Codec,
-    message::{Route, RouteKind},
-};
+use crate::message::{Route, RouteKind};
 
 const MAX_ROUTES: usize = 512;
 
@@ -33,7 +30,7 @@ pub(crate) struct SentRoutes {
 #[derive(Debug, Default)]
 struct Known {
     /// By hash, so that a known route is found without an allocation.
-    routes: HashMap<u64, (Route, Option<Codec>)>,
+    routes: HashMap<u64, (Route, Option<String>)>,
     untyped: usize,
 }
 
@@ -64,40 +61,47 @@ impl SentRoutes {
         self.add_in(None, kind, message_type, address);
     }
 
-    /// Adds a route with the codec of its messages.
+    /// Adds a route with the content type of its messages.
     pub(crate) fn add_in(
         &self,
-        codec: Option<Codec>,
+        content_type: Option<&str>,
         kind: RouteKind,
         message_type: &str,
         address: &Address,
     ) {
-        let hash = self.hasher.hash_one((codec, kind, message_type, address));
+        let hash = self.hasher.hash_one((content_type, kind, message_type, address));
         if !self.known.read().unwrap_or_else(PoisonError::into_inner).admits(hash, kind) {
             return;
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.admits(hash, kind) {
             known.untyped += usize::from(kind == RouteKind::Message);
-            known.routes.insert(hash, (Route::new(kind, message_type, address), codec));
+            known.routes.insert(
+                hash,
+                (Route::new(kind, message_type, address), content_type.map(str::to_owned)),
+            );
         }
     }
 
     pub(crate) fn add_envelope(&self, kind: RouteKind, envelope: &Envelope) {
         let Envelope { message, address, .. } = envelope;
         let content_type = message.content_type.as_deref().filter(|_| kind != RouteKind::Message);
-        let codec = content_type.and_then(|name| Codec::of(Some(name), &message.body).ok());
-        self.add_in(codec, kind, message.message_type.as_deref().unwrap_or_default(), address);
+        self.add_in(
+            content_type,
+            kind,
+            message.message_type.as_deref().unwrap_or_default(),
+            address,
+        );
     }
 
-    /// Returns the codecs in which the messages of a route were sent, as far as they are known.
-    pub(crate) fn codecs(&self, route: &Route) -> Vec<Codec> {
+    /// Returns the content types in which the messages of a route were sent, as far as they are known.
+    pub(crate) fn content_types(&self, route: &Route) -> Vec<String> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let of_route = known.routes.values().filter(|(other, _)| other == route);
-        let mut codecs: Vec<_> = of_route.filter_map(|(_, codec)| *codec).collect();
+        let mut names: Vec<_> = of_route.filter_map(|(_, name)| name.clone()).collect();
         drop(known);
-        codecs.sort_unstable_by_key(|codec| codec.content_type());
-        codecs
+        names.sort_unstable();
+        names
     }
 
     /// Returns the routes, sorted.

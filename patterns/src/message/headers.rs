@@ -2,6 +2,8 @@
 
 /// The conversation of a request, whose correlation ID identifies the call.
 pub const CONVERSATION_ID: &str = "postrider-conversation-id";
+/// The [version](crate::version) of a message, unless it is 1 or in the envelope of an event.
+pub const VERSION: &str = "postrider-version";
 /// The trace, by W3C Trace Context.
 pub const TRACEPARENT: &str = "traceparent";
 /// Data of tracing systems, by W3C Trace Context.

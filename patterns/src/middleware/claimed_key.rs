@@ -3,11 +3,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use postrider_core::Headers;
 
 use crate::{
-    codec::Codec,
+    codec::Body,
     consumer::{CompleteKey, DurableKey, StoreWait},
     error::HandlerError,
     idempotency::{Claim, ClaimGuard, DurableIdempotencyStore, StoredKey, StoredReply},
@@ -52,8 +51,8 @@ impl DurableKey for ClaimedKey {
             }
         };
         *self.last_read.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&stored));
-        let to_stored = |(codec, body): (Codec, Bytes)| {
-            StoredReply::new(codec.content_type(), body, Headers::new())
+        let to_stored = |(body, headers): (Body, Headers)| {
+            StoredReply::new(body.content_type, body.bytes, headers)
         };
         Ok(Some(Box::new(move |reply| stored.complete(&claim, reply.map(to_stored)))))
     }

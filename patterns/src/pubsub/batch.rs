@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Event, Subscription};
+use super::{
+    Event, Subscription,
+    handler::{Handler, RegisteredHandler},
+};
 use crate::{
     consumer::{Batch, BatchLimits, Collector, Outcomes, Settings},
     error::HandlerError,
@@ -23,14 +26,12 @@ impl Subscription {
     {
         let collector =
             Collector::new((&mut self.batching, &mut self.settings), E::TYPE, limits, handler);
-        self = self.register(E::TYPE.to_owned(), true, move |raw, context| {
+        let handler: Handler = Arc::new(move |raw, context| {
             Box::pin(Arc::clone(&collector).handle(context, move |_| {
-                raw.data().map_err(|error| HandlerError::undecodable(&error))
+                raw.convert().map_err(|error| HandlerError::undecodable(&error))
             }))
         });
-        if let Some(added) = self.handlers.last_mut() {
-            added.is_batched = true;
-        }
+        self.handlers.extend(RegisteredHandler::of_set::<E>(&handler, true));
         self
     }
 

@@ -17,10 +17,10 @@ use super::{
     subscriber::Subscriber,
     subscription::Kind,
     topology::{self, SubscriptionQueues},
-    wire::{self, EventBody, Metadata},
+    wire::{EventBody, Metadata},
 };
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Codec, Enclosed, Limits},
     consumer::{
         ConsumedQueue, ConsumerPlan, Context, Counters, DeadLetterWriter, HandlerRunner, RetryMode,
         Runner, Running,
@@ -31,7 +31,7 @@ use crate::{
     message::{MessageId, Naming, RouteKind, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Tenant},
-    telemetry,
+    telemetry, version,
 };
 
 /// Publishes events and starts subscriptions. Clones share one publisher.
@@ -347,7 +347,6 @@ impl Inner {
     ) -> Result<(MessageId, Envelope), PublishError> {
         let id = id.to_string();
         let mut message = Message::new("")
-            .with_content_type(self.codec.content_type())
             .with_message_id(id.clone())
             .with_type(event_type.clone())
             .with_timestamp(time);
@@ -356,7 +355,8 @@ impl Inner {
             // An event without a cause starts a conversation.
             None => message.correlation_id = Some(id.clone().into()),
         }
-        message.body = wire::encode(
+        let data = &Enclosed::new(data);
+        let body = data.encode(
             self.codec,
             self.limits,
             &EventBody {
@@ -373,12 +373,16 @@ impl Inner {
                 },
             },
         )?;
+        if body.content_type != self.codec.content_type() {
+            version::header::write(&mut message.headers, version);
+        }
+        (message.content_type, message.body) = (Some(body.content_type), body.bytes);
         if let Some(key) = aggregate_id {
             message.headers.set(headers::KEY_SLOT, partitions::slot(key));
             message.key = Some(key.to_owned().into());
         }
         let address = Address::exchange(self.exchange.clone(), event_type.clone());
-        self.sent.add_in(Some(self.codec), RouteKind::Event, &event_type, &address);
+        self.sent.add_in(message.content_type.as_deref(), RouteKind::Event, &event_type, &address);
         Ok((MessageId::new(id), Envelope::new(address, message)))
     }
 

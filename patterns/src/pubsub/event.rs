@@ -6,9 +6,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::wire::{self, EventHead};
 use crate::{
-    codec::{Codec, CodecError, Limits, read_or_default},
+    codec::{Codec, CodecError, Limits, Payload, read_or_default},
     decoder::Foreign,
     store::EventRecord,
+    version::{self, Earlier, Labelled, Tolerance, Versions},
 };
 
 /// An event type.
@@ -39,10 +40,34 @@ pub trait Event: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Version of the data. Default: 1.
     const VERSION: u32 = 1;
 
+    /// Types that this event had before it was renamed. Its handlers also receive those. Default: none.
+    const FORMER_NAMES: &'static [&'static str] = &[];
+
+    /// Names the [earlier form](crate::version) of this type, with [`Earlier::event`]. Default: none.
+    fn earlier() -> Earlier<Self> {
+        Earlier::none()
+    }
+
     /// ID of the entity that the event belongs to. [Ordered subscriptions](super::Subscription::ordered_by_key) use
     /// it as their key. Default: none.
     fn aggregate_id(&self) -> Option<Cow<'_, str>> {
         None
+    }
+}
+
+impl<T: Event> Versions<T> {
+    /// Returns those of an event.
+    #[must_use]
+    pub const fn of_event() -> Self {
+        Self::new(T::TYPE, T::FORMER_NAMES, T::VERSION, T::earlier)
+    }
+}
+
+impl<T: Event> Earlier<T> {
+    /// Converts events of the type `Old`. This also applies to stored events.
+    pub fn event<Old: Event>(convert: fn(Old) -> T) -> Self {
+        const { Versions::<T>::of_event().assert_follows(Versions::<Old>::of_event()) };
+        Self::new(Versions::of_event(), convert)
     }
 }
 
@@ -51,13 +76,14 @@ pub trait Event: Serialize + DeserializeOwned + Send + Sync + 'static {
 pub struct RawEvent {
     head: EventHead,
     body: Body,
+    /// Set where an [`EventSet`](super::EventSet) decodes it.
+    pub(super) tolerance: Option<Arc<Tolerance>>,
 }
 
 #[derive(Debug, Clone)]
 enum Body {
     Message {
         envelope: Arc<Envelope>,
-        codec: Codec,
         limits: Limits,
     },
     /// The data alone, as JSON.
@@ -75,8 +101,14 @@ impl RawEvent {
     /// then taken from the message properties or the routing key.
     pub(super) fn read(envelope: &Arc<Envelope>, limits: Limits) -> Result<Self, CodecError> {
         let message = &envelope.message;
-        let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-        let mut head = wire::decode_head(codec, limits, &message.body)?;
+        let mut head = match Codec::find(message.content_type.as_deref(), &message.body) {
+            Some(codec) => wire::decode_head(codec, limits, &message.body)?,
+            None => EventHead {
+                aggregate_id: message.key.as_deref().map(str::to_owned),
+                ..EventHead::default()
+            },
+        };
+        head.version = version::header::read(&message.headers)?.or(head.version);
         if head.event_type.is_none() {
             let event_type = message.message_type.as_deref();
             let event_type = event_type.unwrap_or_else(|| envelope.address.routing_key());
@@ -85,7 +117,11 @@ impl RawEvent {
         if head.event_id.is_none() {
             head.event_id = message.message_id.as_deref().map(str::to_owned);
         }
-        Ok(Self { head, body: Body::Message { envelope: Arc::clone(envelope), codec, limits } })
+        Ok(Self {
+            head,
+            body: Body::Message { envelope: Arc::clone(envelope), limits },
+            tolerance: None,
+        })
     }
 
     pub(super) fn decoded(foreign: &Foreign, codec: Codec, data: Bytes, limits: Limits) -> Self {
@@ -96,7 +132,7 @@ impl RawEvent {
             aggregate_id: message.key.as_deref().map(str::to_owned),
             version: foreign.version,
         };
-        Self { head, body: Body::Decoded { data, codec, limits } }
+        Self { head, body: Body::Decoded { data, codec, limits }, tolerance: None }
     }
 
     /// Creates an event from its JSON data, to test [`EventSet::decode`](super::EventSet::decode) with data of earlier
@@ -104,7 +140,7 @@ impl RawEvent {
     pub fn from_json(event_type: impl Into<String>, version: u32, data: impl Into<Bytes>) -> Self {
         let (event_type, version) = (Some(event_type.into()), Some(version));
         let head = EventHead { event_id: None, event_type, aggregate_id: None, version };
-        Self { head, body: Body::Stored(data.into()) }
+        Self { head, body: Body::Stored(data.into()), tolerance: None }
     }
 
     pub(crate) fn stored(record: &EventRecord) -> Self {
@@ -139,31 +175,43 @@ impl RawEvent {
         self.head.version.unwrap_or(1)
     }
 
-    /// Decodes the data, or the whole body if it has no envelope.
+    /// Decodes the data, or the whole body if it has no envelope. Unlike [`EventSet::decode`](super::EventSet::decode),
+    /// this ignores the version.
     ///
     /// # Errors
     ///
     /// [`CodecError`] if the data cannot be decoded as `T`.
     pub fn data<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
-        match &self.body {
-            Body::Message { envelope, codec, limits } => {
-                wire::decode_data(*codec, *limits, &envelope.message.body)
-            }
-            Body::Stored(data) => Codec::Json.read(data, Limits::default()),
-            Body::Decoded { data, codec, limits } => codec.read(data, *limits),
-        }
+        self.labelled().data.read()
     }
 
-    /// Decodes the metadata. Stored events and those of a [decoder](crate::decoder) have none.
+    pub(super) fn labelled(&self) -> Labelled<'_> {
+        let data = match &self.body {
+            Body::Message { envelope, limits } => wire::data(&envelope.message, *limits),
+            Body::Stored(data) => {
+                Payload::alone(Some(Codec::Json.content_type()), data, Limits::default())
+            }
+            Body::Decoded { data, codec, limits } => {
+                Payload::alone(Some(codec.content_type()), data, *limits)
+            }
+        };
+        Labelled { name: self.event_type(), version: self.version(), data }
+    }
+
+    /// Decodes the data for a handler that was chosen by its version.
+    pub(super) fn convert<E: Event>(&self) -> Result<E, CodecError> {
+        Versions::of_event().read(self.version(), self.labelled().data)
+    }
+
+    /// Decodes the metadata. Stored events have none, nor have those of a [decoder](crate::decoder) or an
+    /// [encoding](crate::codec::Encoding).
     ///
     /// # Errors
     ///
     /// [`CodecError`] if the metadata cannot be decoded as `T`.
     pub fn metadata<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
         match &self.body {
-            Body::Message { envelope, codec, limits } => {
-                wire::decode_metadata(*codec, *limits, &envelope.message.body)
-            }
+            Body::Message { envelope, limits } => wire::decode_metadata(&envelope.message, *limits),
             Body::Stored(_) | Body::Decoded { .. } => read_or_default(None),
         }
     }

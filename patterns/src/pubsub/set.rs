@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use bytes::Bytes;
 use postrider_core::Envelope;
 
@@ -10,6 +12,7 @@ use crate::{
     consumer::Context,
     error::PublishError,
     message::MessageId,
+    version::{Tolerance, Versions},
 };
 
 /// An enum of event types that one handler matches exhaustively.
@@ -17,7 +20,7 @@ use crate::{
 /// Each variant is published under its own type and version, so subscriptions to a single event type also receive
 /// it.
 ///
-/// Each [`Event`] is also a set with one type.
+/// Each [`Event`] is also a set with one type. Its `decode` converts [earlier versions](crate::version).
 ///
 /// # Example: events of an order
 ///
@@ -45,8 +48,8 @@ use crate::{
 ///
 ///     fn decode(event: &RawEvent) -> Result<Option<Self>, CodecError> {
 ///         Ok(match event.event_type() {
-///             Created::TYPE => Some(Self::Created(event.data()?)),
-///             Paid::TYPE => Some(Self::Paid(event.data()?)),
+///             Created::TYPE => Created::decode(event)?.map(Self::Created),
+///             Paid::TYPE => Paid::decode(event)?.map(Self::Paid),
 ///             _ => None,
 ///         })
 ///     }
@@ -83,8 +86,12 @@ use crate::{
 /// # }
 /// ```
 pub trait EventSet: Sized + Send + Sync + 'static {
-    /// Event types of the variants.
+    /// Event types of the variants. List their [former names](Event::FORMER_NAMES) too.
     const TYPES: &'static [&'static str];
+
+    /// Set if the set is a single [`Event`].
+    #[doc(hidden)]
+    const SINGLE_EVENT: Option<Versions<Self>> = None;
 
     /// Decodes an event. Returns `None` if no variant has its type. An event whose type is in
     /// [`TYPES`](Self::TYPES) is then dead-lettered.
@@ -100,16 +107,52 @@ pub trait EventSet: Sized + Send + Sync + 'static {
 
 impl<E: Event> EventSet for E {
     const TYPES: &'static [&'static str] = &[E::TYPE];
+    const SINGLE_EVENT: Option<Versions<Self>> = Some(Versions::of_event());
 
     fn decode(event: &RawEvent) -> Result<Option<Self>, CodecError> {
-        if event.event_type() != E::TYPE {
+        let (name, version, versions) =
+            (event.event_type(), event.version(), Versions::<E>::of_event());
+        if !has_type::<E>(name) {
             return Ok(None);
         }
-        event.data().map(Some)
+        let decoded = event.convert();
+        if let Some(tolerance) = &event.tolerance
+            && version != E::VERSION
+            && !versions.known().contains(&version)
+        {
+            if decoded.is_err() {
+                return Err(versions.unknown(version));
+            }
+            tolerance.admit(name, version, E::VERSION)?;
+        }
+        decoded.map(Some)
     }
 
     fn variant(&self) -> EventVariant<'_> {
         EventVariant::of(self)
+    }
+}
+
+pub(crate) fn has_type<S: EventSet>(name: &str) -> bool {
+    S::TYPES.contains(&name) || S::SINGLE_EVENT.is_some_and(|it| it.former_names.contains(&name))
+}
+
+impl RawEvent {
+    /// Decodes an event of a set, if `tolerance` admits its version.
+    pub(crate) fn into_set<S: EventSet>(
+        mut self,
+        tolerance: &Arc<Tolerance>,
+    ) -> Result<Option<S>, CodecError> {
+        self.tolerance = Some(Arc::clone(tolerance));
+        let decoded = S::decode(&self)?;
+        // A set that reads the data itself may convert earlier versions, but cannot know later ones.
+        if let Some(variant) = decoded.as_ref().filter(|_| tolerance.is_strict).map(S::variant)
+            && variant.event_type() == self.event_type()
+            && variant.version() < self.version()
+        {
+            tolerance.admit(self.event_type(), self.version(), variant.version())?;
+        }
+        Ok(decoded)
     }
 }
 

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use postrider_core::{DeliveryInfo, Env};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{RawEvent, subscription::RegisteredHandler};
+use super::{RawEvent, handler::RegisteredHandler};
 use crate::{
-    codec::Limits,
+    codec::{CodecError, Limits},
     consumer::{
         Context, Count, Counters, Disposition, HandlerRunner, KeySource, MiddlewareStack, Process,
         Received, catch_panic,
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
+    version::Choice,
 };
 
 pub(super) struct Subscriber {
@@ -39,7 +40,7 @@ impl Process for Subscriber {
             Err(error) => return Disposition::DeadLetter(error),
         };
         let (envelope, event) = match &foreign {
-            Some(foreign) if self.count_handlers(&foreign.message_type) == 0 => {
+            Some(foreign) if !self.handlers.iter().any(|it| it.matches(&foreign.message_type)) => {
                 return self.handle_unknown(&foreign.message_type, info);
             }
             Some(foreign) => (&foreign.envelope, self.decoded_event(foreign)),
@@ -48,11 +49,15 @@ impl Process for Subscriber {
                 (delivered, event.map_err(|error| HandlerError::undecodable(&error)))
             }
         };
-        let event = match event {
+        let mut event = match event {
             Ok(event) => event,
             Err(error) => return Disposition::DeadLetter(error),
         };
-        let handlers = self.count_handlers(event.event_type());
+        let choice = match self.choose(&mut event) {
+            Ok(choice) => choice,
+            Err(error) => return Disposition::NoHandler(HandlerError::undecodable(&error)),
+        };
+        let handlers = self.handlers.iter().filter(|it| runs(it, &event, choice)).count();
         if handlers == 0 {
             return self.handle_unknown(event.event_type(), info);
         }
@@ -60,7 +65,7 @@ impl Process for Subscriber {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
                 .with_key_source((handlers > 1).then_some(KeySource::Shared))
         };
-        let attempt = |context| catch_panic(self.handle(event, context));
+        let attempt = |context| catch_panic(self.handle(event, choice, context));
         self.handler_runner.run(received, &self.middleware, context, attempt).await
     }
 
@@ -74,8 +79,12 @@ impl Process for Subscriber {
 }
 
 impl Subscriber {
-    fn count_handlers(&self, event_type: &str) -> usize {
-        self.handlers.iter().filter(|handler| handler.matches(event_type)).count()
+    /// Fails for an unknown version.
+    fn choose(&self, event: &mut RawEvent) -> Result<Choice, CodecError> {
+        let tolerance = &self.counters.tolerance;
+        self.handlers.iter().try_for_each(|it| it.check_set(event, tolerance))?;
+        let named = self.handlers.iter().filter(|it| it.key == event.event_type());
+        Choice::among(named.filter_map(RegisteredHandler::accepts), event.labelled(), tolerance)
     }
 
     fn decoded_event(&self, foreign: &Foreign) -> Result<RawEvent, HandlerError> {
@@ -88,9 +97,14 @@ impl Subscriber {
         Ok(RawEvent::decoded(foreign, codec, data, self.limits))
     }
 
-    async fn handle(&self, event: RawEvent, context: Context) -> Result<(), HandlerError> {
+    async fn handle(
+        &self,
+        event: RawEvent,
+        choice: Choice,
+        context: Context,
+    ) -> Result<(), HandlerError> {
         for registered in &self.handlers {
-            if registered.matches(event.event_type()) {
+            if runs(registered, &event, choice) {
                 (registered.handler)(event.clone(), context.clone()).await?;
             }
         }
@@ -115,4 +129,9 @@ impl Subscriber {
             Disposition::NoHandler(error)
         }
     }
+}
+
+fn runs(handler: &RegisteredHandler, event: &RawEvent, choice: Choice) -> bool {
+    let name = event.event_type();
+    handler.matches(name) && handler.accepts().is_none_or(|it| choice.includes(it, name))
 }

@@ -1,9 +1,13 @@
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use postrider_core::Queue;
 
-use super::{Event, EventSet, Gap, RawEvent, gap::GapHandler, ordering::KeyFailure, pattern};
+use super::{
+    Event, EventSet, Gap, RawEvent,
+    gap::GapHandler,
+    handler::{Handler, RegisteredHandler},
+    ordering::KeyFailure,
+};
 use crate::{
     consumer::{Batching, Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
     decoder::{Decoder, Decoding},
@@ -11,14 +15,12 @@ use crate::{
     error::{HandlerError, codes},
 };
 
-type Handler =
-    Arc<dyn Fn(RawEvent, Context) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
-
 /// Event handlers of a service, with their retry policy and concurrency.
 ///
 /// Events are handled concurrently and therefore in no fixed order, unless the subscription is
 /// [ordered by key](Subscription::ordered_by_key). If several handlers match an event, they run in the order in
-/// which they were added. If one fails, all run again on the next attempt.
+/// which they were added. If one fails, all run again on the next attempt. Of handlers for several
+/// [versions](crate::version) of a type, only those of one version run.
 #[must_use = "pass it to EventBus::subscribe"]
 pub struct Subscription {
     pub(super) kind: Kind,
@@ -41,26 +43,6 @@ pub struct Subscription {
 pub(super) enum Kind {
     Durable { service: String, name: String },
     Ephemeral { name: String },
-}
-
-pub(super) struct RegisteredHandler {
-    /// An event type, or a pattern if `is_exact` is false.
-    pub(super) key: String,
-    is_exact: bool,
-    pub(super) is_batched: bool,
-    pub(super) handler: Handler,
-}
-
-impl RegisteredHandler {
-    /// Returns `false` for an exact event type with a wildcard. The broker would treat it as a pattern, and it
-    /// would never equal the type of an event.
-    pub(super) fn is_valid(&self) -> bool {
-        !self.is_exact || !self.key.split('.').any(|word| word == "*" || word == "#")
-    }
-
-    pub(super) fn matches(&self, event_type: &str) -> bool {
-        if self.is_exact { self.key == event_type } else { pattern::matches(&self.key, event_type) }
-    }
 }
 
 impl Subscription {
@@ -106,27 +88,22 @@ impl Subscription {
         F: Fn(E, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let handler = Arc::new(handler);
-        self.register(E::TYPE.to_owned(), true, move |raw, context| {
-            let handler = Arc::clone(&handler);
-            Box::pin(async move {
-                let event = raw.data().map_err(|error| HandlerError::undecodable(&error))?;
-                handler(event, context).await
-            })
-        })
+        self.on_any(handler)
     }
 
     /// Adds a handler for all event types that match `pattern`. `*` matches one word, `#` any number of words.
-    pub fn on_pattern<F, Fut>(self, pattern: impl Into<String>, handler: F) -> Self
+    pub fn on_pattern<F, Fut>(mut self, pattern: impl Into<String>, handler: F) -> Self
     where
         F: Fn(RawEvent, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        self.register(pattern.into(), false, move |raw, context| {
+        let handler: Handler = Arc::new(move |raw, context| {
             let handler = Arc::clone(&handler);
             Box::pin(async move { handler(raw, context).await })
-        })
+        });
+        self.handlers.push(RegisteredHandler::of_pattern(pattern.into(), handler));
+        self
     }
 
     /// Adds a handler for all event types of an [`EventSet`].
@@ -150,25 +127,7 @@ impl Subscription {
                 }
             })
         });
-        let types: BTreeSet<_> = S::TYPES.iter().collect();
-        self.handlers.extend(types.into_iter().map(|event_type| RegisteredHandler {
-            key: (*event_type).to_owned(),
-            is_exact: true,
-            is_batched: false,
-            handler: Arc::clone(&handler),
-        }));
-        self
-    }
-
-    pub(super) fn register<H>(mut self, key: String, is_exact: bool, handler: H) -> Self
-    where
-        H: Fn(RawEvent, Context) -> BoxFuture<'static, Result<(), HandlerError>>
-            + Send
-            + Sync
-            + 'static,
-    {
-        let handler = Arc::new(handler);
-        self.handlers.push(RegisteredHandler { key, is_exact, is_batched: false, handler });
+        self.handlers.extend(RegisteredHandler::of_set::<S>(&handler, false));
         self
     }
 
@@ -293,7 +252,7 @@ impl Subscription {
         self
     }
 
-    /// Sets how long an event of an unknown type waits for an instance that has a handler, as
+    /// Sets how long an event of an unknown type or version waits for an instance that has a handler, as
     /// [`Worker::wait_for_handler`](crate::Worker::wait_for_handler) describes. Default: 10 minutes.
     ///
     /// In an [ordered](Self::ordered_by_key) subscription, the event stays in this instance, and the later events of its

@@ -1,12 +1,12 @@
 //! Encoding of event bodies.
 
-use bytes::Bytes;
+use postrider_core::Message;
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
 };
 
-use crate::codec::{Codec, CodecError, Layout, Limits, Scalar, read_or_default};
+use crate::codec::{Codec, CodecError, Layout, Limits, Payload, Scalar, read_or_default};
 
 const LAYOUT: Layout = Layout {
     marker: "event_type",
@@ -37,16 +37,8 @@ pub(super) struct Metadata<'a> {
     pub(super) causation_id: Option<&'a str>,
 }
 
-pub(super) fn encode<T: Serialize>(
-    codec: Codec,
-    limits: Limits,
-    body: &EventBody<'_, T>,
-) -> Result<Bytes, CodecError> {
-    codec.encode_within(body, limits)
-}
-
 /// The fields that are read before the data. The timestamp is not read, so it may have any type.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct EventHead {
     pub(super) event_id: Option<String>,
     pub(super) event_type: Option<String>,
@@ -106,12 +98,8 @@ fn id(field: &Scalar<'_>) -> Option<String> {
     }
 }
 
-pub(super) fn decode_data<T: DeserializeOwned>(
-    codec: Codec,
-    limits: Limits,
-    body: &[u8],
-) -> Result<T, CodecError> {
-    LAYOUT.read(codec, limits, body)
+pub(super) fn data(message: &Message, limits: Limits) -> Payload<'_> {
+    Payload::of(message, &LAYOUT, limits)
 }
 
 #[derive(Deserialize)]
@@ -120,11 +108,13 @@ struct MetadataOf<T> {
 }
 
 pub(super) fn decode_metadata<T: DeserializeOwned>(
-    codec: Codec,
+    message: &Message,
     limits: Limits,
-    body: &[u8],
 ) -> Result<T, CodecError> {
-    let body = codec.unpack(body, limits)?;
+    let Some(codec) = Codec::find(message.content_type.as_deref(), &message.body) else {
+        return read_or_default(None);
+    };
+    let body = codec.unpack(&message.body, limits)?;
     if !codec.is_map(&body) {
         return read_or_default(None);
     }

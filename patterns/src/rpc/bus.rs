@@ -13,7 +13,7 @@ use super::{
 };
 pub(crate) use crate::consumer::{Bus, Format};
 use crate::{
-    codec::{Codec, CodecError, Layout, Limits},
+    codec::{Body, Codec, CodecError, Layout, Limits, Payload},
     consumer::Context,
     message::{Naming, RouteKind, format_time, headers},
 };
@@ -177,20 +177,21 @@ impl Format {
         }
     }
 
-    pub(super) fn decode_params<P: DeserializeOwned>(self, body: &[u8]) -> Result<P, CodecError> {
-        self.layout().read(self.codec, self.limits, body)
+    pub(super) fn params(self, request: &Message) -> Payload<'_> {
+        Payload::of(request, self.layout(), self.limits)
     }
 
     pub(super) fn encode_success<R: Serialize>(
         self,
         context: &Context,
         data: &R,
-    ) -> Result<Bytes, CodecError> {
+    ) -> Result<Body, CodecError> {
         let Some(bus) = self.bus else {
             return wire::encode_success(self.codec, self.limits, data);
         };
         let reply = ReplyBody::new(bus, context.env().timestamp(), context.is_cached());
-        self.codec.encode_within(&ReplyBody { data: Some(data), ..reply }, self.limits)
+        let reply = ReplyBody { data: Some(data), ..reply };
+        Ok(Body::new(self.codec, self.codec.encode_within(&reply, self.limits)?))
     }
 
     pub(super) fn encode_error(

@@ -1,5 +1,7 @@
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::version::{Earlier, Versions};
+
 /// A typed request. Its fields are the parameters of the method.
 ///
 /// # Example
@@ -25,6 +27,33 @@ pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Whether the client sends the request again if its outcome is unknown. A server that has
     /// already handled it returns the stored reply. Default: false.
     const IDEMPOTENT: bool = false;
+    /// The [version](crate::version) of the parameters and the reply. Default: 1.
+    // `VERSION` would be ambiguous for a type that is also an `Event`.
+    const PARAMS_VERSION: u32 = 1;
+    /// Names that the method had before it was renamed, the oldest first. Its handler also answers those. Idempotency keys
+    /// are stored under the oldest name. Default: none.
+    const FORMER_NAMES: &'static [&'static str] = &[];
     /// The reply, or an item of a streamed reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Names the [earlier form](crate::version) of this type, with [`Earlier::request`]. Default: none.
+    fn earlier() -> Earlier<Self> {
+        Earlier::none()
+    }
+}
+
+impl<T: Request> Versions<T> {
+    /// Returns those of a request.
+    #[must_use]
+    pub const fn of_request() -> Self {
+        Self::new(T::METHOD, T::FORMER_NAMES, T::PARAMS_VERSION, T::earlier)
+    }
+}
+
+impl<T: Request> Earlier<T> {
+    /// Converts requests of the type `Old`. Replies are not converted; if they change, keep a handler for each version.
+    pub fn request<Old: Request<Reply = T::Reply>>(convert: fn(Old) -> T) -> Self {
+        const { Versions::<T>::of_request().assert_follows(Versions::<Old>::of_request()) };
+        Self::new(Versions::of_request(), convert)
+    }
 }

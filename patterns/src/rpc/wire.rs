@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{RejectionDetail, RpcError};
 use crate::{
-    codec::{Codec, CodecError, Layout, Limits},
+    codec::{Body, Codec, CodecError, Enclosed, Layout, Limits, Payload},
     error::{ErrorClass, HandlerError},
     message::{format_time, headers},
 };
@@ -31,9 +31,10 @@ pub(super) fn encode_request<P: Serialize + ?Sized>(
     method: &str,
     params: &P,
     timestamp: DateTime<Utc>,
-) -> Result<Bytes, CodecError> {
+) -> Result<Body, CodecError> {
     let timestamp = format_time(timestamp);
-    codec.encode_within(&RequestBody { method, params, timestamp }, limits)
+    let params = &Enclosed::new(params);
+    params.encode(codec, limits, &RequestBody { method, params, timestamp })
 }
 
 /// The part of a request that is decoded before its parameters. The timestamp may have any type.
@@ -63,9 +64,9 @@ pub(super) fn encode_success<R: Serialize>(
     codec: Codec,
     limits: Limits,
     data: &R,
-) -> Result<Bytes, CodecError> {
-    let status = "success";
-    codec.encode_within(&Success { status, data }, limits)
+) -> Result<Body, CodecError> {
+    let data = &Enclosed::new(data);
+    data.encode(codec, limits, &Success { status: "success", data })
 }
 
 #[derive(Serialize)]
@@ -132,7 +133,12 @@ pub(super) fn decode_reply<R: DeserializeOwned>(
     message: &Message,
     limits: Limits,
 ) -> Result<R, RpcError> {
-    let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
+    let codec = match Codec::of(message.content_type.as_deref(), &message.body) {
+        Err(_) if message.headers.get(headers::ERROR_CLASS).is_none() => {
+            return Ok(Payload::of(message, &REPLY, limits).read()?);
+        }
+        codec => codec?,
+    };
     let body = codec.unpack(&message.body, limits)?;
     let head: ReplyHead<'_> = codec.parse(&body)?;
     match &*head.status {

@@ -105,7 +105,8 @@ fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -
     step.key == other.key
         && match (&step.action, &other.action) {
             (Action::Call(call), Action::Call(other)) => {
-                (&call.service, &call.method) == (&other.service, &other.method)
+                (&call.service, call.version) == (&other.service, other.version)
+                    && (call.method == other.method || call.former_names.contains(&&*other.method))
                     && shape.matches(&call.params, &other.params, how)
             }
             (action, other) => action == other,
@@ -114,9 +115,7 @@ fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -
 
 fn step_fingerprint(step: &StepRequest) -> u64 {
     match &step.action {
-        Action::Call(call) => {
-            hash(&(&step.key, &call.service, &call.method, fingerprint(&call.params)))
-        }
+        Action::Call(call) => hash(&(&step.key, &call.service, fingerprint(&call.params))),
         Action::Run(name) | Action::Signal(name) => hash(&(&step.key, name)),
         Action::Sleep(until) => hash(&(&step.key, until)),
     }

@@ -26,7 +26,7 @@ impl Forward {
 
     /// Calls a service until it succeeds.
     pub fn call<R: Request>(&self, service: &str, request: &R) -> Step<'_, R::Reply> {
-        self.call_named(service, R::METHOD, request)
+        self.0.call(service, request).with_decoder(decode_required)
     }
 
     /// Calls a method of a service by its name, until it succeeds.

@@ -8,7 +8,7 @@ use super::{
     attempt::Attempt,
     forward::Forward,
     function::step_closure,
-    journal::{Action, Call, CommandParams, whole_millis},
+    journal::{Action, Call, CommandParams, Method, whole_millis},
     shape::Shape,
     state::Shared,
     step::{Step, decode},
@@ -50,7 +50,7 @@ impl Saga {
         service: &str,
         request: &R,
     ) -> Step<'_, Result<R::Reply, HandlerError>> {
-        self.call_named(service, R::METHOD, request)
+        Step::call(self, Call::new(service, Method::of::<R>(), request), Shape::of(request), decode)
     }
 
     /// Calls a method of a service by its name.
@@ -60,7 +60,12 @@ impl Saga {
         method: &str,
         params: &impl Serialize,
     ) -> Step<'_, Result<R, HandlerError>> {
-        Step::call(self, Call::new(service, method, params), Shape::of(params), decode)
+        Step::call(
+            self,
+            Call::new(service, Method::named(method), params),
+            Shape::of(params),
+            decode,
+        )
     }
 
     /// Sends a command to an aggregate, as [`CommandBus::send`](crate::cqrs::CommandBus::send) does.
@@ -72,7 +77,7 @@ impl Saga {
         command: &C,
     ) -> Step<'_, Result<C::Reply, HandlerError>> {
         let params = CommandParams { aggregate_id, data: command };
-        Step::call(self, Call::command(C::METHOD, &params), Shape::of(&params), decode)
+        Step::call(self, Call::command(Method::of::<C>(), &params), Shape::of(&params), decode)
     }
 
     /// Runs other work, such as an HTTP request, and records its result.

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::encoded::Encoded;
-use crate::error::{HandlerError, truncate};
+use crate::{
+    error::{HandlerError, truncate},
+    rpc::Request,
+};
 
 const MAX_DISPLAYED_BYTES: usize = 300;
 
@@ -130,7 +133,7 @@ pub enum Action {
 }
 
 /// A call to a method of a service.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Call {
@@ -140,23 +143,61 @@ pub struct Call {
     pub method: String,
     /// The parameters.
     pub params: Value,
+    /// The [version](crate::version) of the parameters, unless it is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u32>,
+    /// A replay also accepts these in the journal.
+    #[serde(skip)]
+    pub(super) former_names: &'static [&'static str],
+}
+
+impl PartialEq for Call {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.service, &self.method, &self.params, self.version)
+            == (&other.service, &other.method, &other.params, other.version)
+    }
+}
+
+/// What a request states about its method.
+#[derive(Clone, Copy)]
+pub(super) struct Method<'a> {
+    name: &'a str,
+    version: Option<u32>,
+    former_names: &'static [&'static str],
+}
+
+impl<'a> Method<'a> {
+    pub(super) fn of<R: Request>() -> Self {
+        let version = Some(R::PARAMS_VERSION).filter(|version| *version != 1);
+        Self { name: R::METHOD, version, former_names: R::FORMER_NAMES }
+    }
+
+    pub(super) const fn named(name: &'a str) -> Self {
+        Self { name, version: None, former_names: &[] }
+    }
 }
 
 impl Call {
     pub(super) fn new(
         service: &str,
-        method: &str,
+        Method { name: method, version, former_names }: Method<'_>,
         params: &impl Serialize,
     ) -> Result<Encoded<Self>, HandlerError> {
         let Encoded { value: params, is_lossy } = Encoded::new(params).map_err(|error| {
             HandlerError::invalid(format!("cannot encode the call {service}.{method}: {error}"))
         })?;
-        let value = Self { service: service.to_owned(), method: method.to_owned(), params };
+        let value = Self {
+            service: service.to_owned(),
+            method: method.to_owned(),
+            params,
+            version,
+            former_names,
+        };
         Ok(Encoded { value, is_lossy })
     }
 
     pub(super) fn command(
-        command_type: &str,
+        command_type: Method<'_>,
         params: &CommandParams<'_, impl Serialize>,
     ) -> Result<Encoded<Self>, HandlerError> {
         Self::new(COMMANDS, command_type, params)
@@ -181,7 +222,8 @@ impl fmt::Display for Call {
         match self.as_command() {
             Some((id, data)) => write!(f, "command {} {} to '{id}'", self.method, short(data)),
             None => write!(f, "{}.{} {}", self.service, self.method, short(&self.params)),
-        }
+        }?;
+        self.version.map_or(Ok(()), |version| write!(f, " (version {version})"))
     }
 }
 

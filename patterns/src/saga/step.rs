@@ -11,7 +11,7 @@ use super::{
     encoded::Encoded,
     function::StepClosure,
     handle::Saga,
-    journal::{Action, Call, Cause, CommandParams, Outcome, StepId, StepRequest},
+    journal::{Action, Call, Cause, CommandParams, Method, Outcome, StepId, StepRequest},
     shape::Shape,
     state::Turn,
     stuck::StuckReason,
@@ -108,11 +108,15 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
     /// Sets the request that undoes this call, to the same service. A command is undone by a command to the same
     /// aggregate.
     pub fn undo<U: Request>(self, request: &U) -> Self {
-        self.undo_named(U::METHOD, request)
+        self.undo_with(Method::of::<U>(), request)
     }
 
     /// Sets the method that undoes this call, in the same service, or the type of the command that undoes this command.
     pub fn undo_named(self, method: &str, params: &impl Serialize) -> Self {
+        self.undo_with(Method::named(method), params)
+    }
+
+    fn undo_with(self, method: Method<'_>, params: &impl Serialize) -> Self {
         let Some(Ok(StepRequest { action: Action::Call(call), .. })) = &self.request else {
             let error = "this step calls no service; use `undo_at` with the service of the undo";
             return self.with_undo(Err(HandlerError::unsupported(error)));
@@ -128,12 +132,15 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
 
     /// Sets the request that undoes this step, to any service.
     pub fn undo_at<U: Request>(self, service: &str, request: &U) -> Self {
-        self.with_undo(Call::new(service, U::METHOD, request))
+        self.with_undo(Call::new(service, Method::of::<U>(), request))
     }
 
     /// Sets the [command](Saga::command) that undoes this step, to any aggregate.
     pub fn undo_command<U: Request>(self, aggregate_id: &str, command: &U) -> Self {
-        self.with_undo(Call::command(U::METHOD, &CommandParams { aggregate_id, data: command }))
+        self.with_undo(Call::command(
+            Method::of::<U>(),
+            &CommandParams { aggregate_id, data: command },
+        ))
     }
 
     pub(super) fn with_undo(mut self, undo: Result<Encoded<Call>, HandlerError>) -> Self {

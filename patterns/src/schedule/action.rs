@@ -127,9 +127,7 @@ impl<T: Task> Action for Submit<T> {
 
     async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
         let (queue, task) = (clients.queue().await?, (self.task)(tick));
-        queue
-            .outbox_as(tick.id.to_string(), T::QUEUE, T::TYPE, &task, &self.options)
-            .map_err(flatten)
+        queue.outbox_as(tick.id.to_string(), &task, &self.options).map_err(flatten)
     }
 
     async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {

@@ -292,6 +292,7 @@ impl ServiceMonitor {
     fn add_problems(&self, health: &mut ServiceHealth, lost: &[String]) {
         let mut sampled = self.inventory.problems();
         sampled.extend(self.loops.iter().flat_map(LoopMonitor::obstacles));
+        sampled.extend(self.loops.iter().flat_map(LoopMonitor::mismatches));
         for part in &mut health.parts {
             let is_cause = |it: &&Problem| {
                 it.part.as_ref() == Some(&part.part)
@@ -395,6 +396,13 @@ impl LoopMonitor {
                 "part is stalled: messages are waiting, but none is delivered"
             );
         }
+    }
+
+    fn mismatches(&self) -> impl Iterator<Item = Problem> {
+        self.gauge.counters.tolerance.notices().into_iter().map(|what| {
+            let message = format!("{} has read {what}, so values may be wrong; add a conversion, or set `strict_versions`", self.part);
+            Problem::new(Severity::Notice, ProblemKind::Part, message).of_part(&self.part).about(&self.gauge.queue)
+        })
     }
 
     fn obstacles(&self) -> impl Iterator<Item = Problem> {

@@ -11,7 +11,7 @@ use super::{
     sampling::{ProjectionWork, Work},
 };
 use crate::{
-    consumer::{ConsumerPlan, Gauge, PauseSwitch, Running, StopReport},
+    consumer::{ConsumerPlan, Defaults, Gauge, PauseSwitch, Running, StopReport},
     event_sourcing::Projection,
     outbox::{HoldExtension, OutboxRelay},
     pubsub::{EventBus, Subscription},
@@ -21,6 +21,7 @@ use crate::{
     schedule::{RunningScheduler, Scheduler},
     store::Store,
     streaming::StreamReceiver,
+    version::Tolerance,
     work_queue::Worker,
 };
 
@@ -173,11 +174,12 @@ impl Part for Projection {
         self.plan()
     }
 
-    fn start(self: Box<Self>, _: Arc<dyn Transport>) -> Starting {
+    fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {
+        let tolerance = Tolerance::new(Defaults::of(&transport).has_strict_versions);
         let (name, store) = (Self::name(&self).to_owned(), self.store());
         starting(async move {
             Ok(StartedProjection {
-                running: (*self).start().await?,
+                running: self.start_with(tolerance)?,
                 name,
                 store,
                 pause: PauseSwitch::current(),

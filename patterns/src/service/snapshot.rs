@@ -192,7 +192,7 @@ pub enum ProblemKind {
     Store,
     /// A queue, exchange or consumer is missing.
     Missing,
-    /// A part has ended, is stalled, or cannot store a dead letter.
+    /// A part has ended, is stalled, cannot store a dead letter, or receives messages that it does not know.
     Part,
     /// A projection fails at an event.
     Projection,

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     Task, TaskWithResult, Worker,
-    handler::{Handler, undecoded_handler},
+    handler::{Handler, Registered, undecoded_handler},
 };
 use crate::{
     consumer::{Batch, BatchLimits, Collector, Outcomes},
@@ -76,16 +76,17 @@ impl Worker {
     {
         let collector =
             Collector::new((&mut self.batching, &mut self.settings), T::TYPE, limits, handler);
-        self.register::<T>(undecoded_handler(move |params, context| {
+        let handler = undecoded_handler(move |params, context| {
             Arc::clone(&collector).handle(context, move |context| params.decode(context))
-        }))
+        });
+        self.register::<T>(Registered { handler, is_batched: true })
     }
 
     /// Call it when the settings are final.
     pub(super) fn start_batches(&mut self) {
         let slots = self.batching.start(self.settings, &self.retry, &self.middleware, false);
         let Some(slots) = slots else { return };
-        for (_, handler) in self.handlers.iter_mut().filter(|it| !self.batching.contains(it.0)) {
+        for Registered { handler, .. } in self.handlers.handlers_mut().filter(|it| !it.is_batched) {
             let (slots, inner): (_, Handler) = (Arc::clone(&slots), Arc::clone(handler));
             *handler = Arc::new(move |options, context| {
                 let handling = inner(options, context.clone());

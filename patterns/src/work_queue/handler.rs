@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use serde::{Serialize, de::DeserializeOwned};
+use postrider_core::Message;
+use serde::Serialize;
 
-use super::{limit::Permit, report, wire};
+use super::{Task, limit::Permit, report, wire};
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Codec, CodecError, Limits, Payload},
     consumer::Context,
     error::HandlerError,
+    version::Versions,
 };
 
 #[derive(Debug)]
@@ -25,19 +27,24 @@ pub(super) struct HandlerOptions {
 #[derive(Debug)]
 pub(super) struct Params {
     pub(super) codec: Codec,
+    pub(super) version: u32,
     /// Set if a decoder has read them. Otherwise they are in the message.
     pub(super) decoded: Option<Bytes>,
     pub(super) limits: Limits,
 }
 
 impl Params {
+    pub(super) fn data<'a>(&'a self, message: &'a Message) -> Payload<'a> {
+        match &self.decoded {
+            Some(params) => Payload::alone(Some(self.codec.content_type()), params, self.limits),
+            None => wire::params(message, self.limits),
+        }
+    }
+
     /// Fails for an expired task. This is the last step before a handler, also in a batch.
-    pub(super) fn decode<T: DeserializeOwned>(&self, context: &Context) -> Result<T, HandlerError> {
+    pub(super) fn decode<T: Task>(&self, context: &Context) -> Result<T, HandlerError> {
         context.check_expiry()?;
-        let task = match &self.decoded {
-            Some(params) => self.codec.read(params, self.limits),
-            None => wire::decode_params(self.codec, self.limits, &context.message().body),
-        };
+        let task = Versions::of_task().read(self.version, self.data(context.message()));
         task.map_err(|error| HandlerError::undecodable(&error))
     }
 }
@@ -51,9 +58,14 @@ pub(super) type Handler = Arc<
         + Sync,
 >;
 
+pub(super) struct Registered {
+    pub(super) handler: Handler,
+    pub(super) is_batched: bool,
+}
+
 pub(super) fn handler<T, R, F, Fut>(handler: F) -> Handler
 where
-    T: DeserializeOwned + Send + 'static,
+    T: Task,
     R: Serialize + Send + Sync + 'static,
     F: Fn(T, Context) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,

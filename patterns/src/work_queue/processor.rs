@@ -1,7 +1,6 @@
 //! One attempt of a task: it is admitted, runs, and its end is reported.
 
 use std::{
-    collections::HashMap,
     pin::pin,
     sync::{Arc, Once},
     time::Duration,
@@ -15,7 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     cancellation::CancelledTasks,
-    handler::{EncodedResult, Handler, HandlerOptions, Params},
+    handler::{EncodedResult, Handler, HandlerOptions, Params, Registered},
     limit::Permit,
     listeners::Listeners,
     report::{Skipped, TaskEvent},
@@ -35,10 +34,11 @@ use crate::{
     idempotency::{ClaimGuard, IdempotencyStore},
     message::headers,
     middleware::complete_key,
+    version::{HandlerTable, Labelled},
 };
 
 pub(super) struct TaskProcessor {
-    pub(super) handlers: HashMap<&'static str, Handler>,
+    pub(super) handlers: HandlerTable<Registered>,
     pub(super) decoding: Decoding,
     pub(super) shares_queue: bool,
     pub(super) queue_ttl: Option<Duration>,
@@ -115,13 +115,16 @@ impl TaskProcessor {
         let (info, dead) = (received.info, Disposition::DeadLetter);
         let foreign = self.decoding.read(received.envelope, self.limits).map_err(dead)?;
         let message = &foreign.as_ref().map_or(received.envelope, |it| &it.envelope).message;
-        let Head { codec, task_type, submitted } =
+        let Head { codec, version, task_type, submitted } =
             self.head(message, foreign.as_ref()).map_err(dead)?;
-        let handler = self.handler(task_type.as_deref().unwrap_or_default(), received)?;
+        let name = task_type.as_deref().unwrap_or_default();
+        self.check_type(name, received)?;
         let decoded = match &foreign {
             Some(foreign) => Some(self.params_when_due(foreign).await?),
             None => None,
         };
+        let params = Params { codec, version, decoded, limits: self.limits };
+        let handler = self.handler(Labelled { name, version, data: params.data(message) })?;
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let mut listeners = Listeners { reporter, stored: None, counters: &self.counters };
         let claim = match self.recorder_of(message, info) {
@@ -141,7 +144,6 @@ impl TaskProcessor {
                 Err(None) => return Err(Disposition::Release),
             },
         };
-        let params = Params { codec, decoded, limits: self.limits };
         Ok(Admitted { envelope: foreign.map(|it| it.envelope), handler, params, listeners, claim })
     }
 
@@ -151,32 +153,37 @@ impl TaskProcessor {
         foreign: Option<&Foreign>,
     ) -> Result<Head, HandlerError> {
         let Some(foreign) = foreign else {
-            let has_handler = |name: &str| self.handlers.contains_key(name);
+            let has_handler = |name: &str| self.handlers.contains(name);
             let head = wire::decode_head(message, self.limits, has_handler);
             return head.map_err(|error| HandlerError::undecodable(&error));
         };
         let task_type = Some(foreign.message_type.clone());
-        Ok(Head { codec: foreign.codec(), task_type, submitted: message.timestamp })
+        Ok(Head {
+            codec: foreign.codec(),
+            version: foreign.version.unwrap_or(1),
+            task_type,
+            submitted: message.timestamp,
+        })
     }
 
     pub(super) fn is_expired(&self, received: &Received<'_>) -> bool {
         received.expires.is_some_and(|expires| self.env.now() >= expires)
     }
 
-    fn handler(&self, task_type: &str, received: &Received<'_>) -> Result<&Handler, Disposition> {
-        match self.handlers.get(task_type) {
-            None if self.shares_queue => Err(Disposition::Pass),
+    fn check_type(&self, name: &str, received: &Received<'_>) -> Result<(), Disposition> {
+        match self.handlers.contains(name) {
+            false if self.shares_queue => Err(Disposition::Pass),
             _ if self.is_expired(received) => Err(Disposition::DeadLetter(HandlerError::expired())),
-            Some(handler) => Ok(handler),
-            None => {
-                let why = format!("no handler for tasks of type '{task_type}'");
-                let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_TASK);
-                // No release has a handler for a task without a type.
-                Err(match task_type {
-                    "" => Disposition::DeadLetter(error),
-                    _ => Disposition::NoHandler(error),
-                })
-            }
+            true => Ok(()),
+            false => Err(unknown_type(name)),
+        }
+    }
+
+    fn handler(&self, task: Labelled<'_>) -> Result<&Handler, Disposition> {
+        match self.handlers.select(task, &self.counters.tolerance) {
+            Ok(Some((_, registered))) => Ok(&registered.handler),
+            Ok(None) => Err(unknown_type(task.name)),
+            Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }
     }
 
@@ -296,11 +303,20 @@ impl TaskProcessor {
         let Ok(foreign) = self.decoding.read(envelope, self.limits) else { return };
         let codec = match &foreign {
             Some(foreign) => foreign.codec(),
-            None => Codec::of(message.content_type.as_deref(), &message.body).unwrap_or_default(),
+            None => {
+                Codec::find(message.content_type.as_deref(), &message.body).unwrap_or(Codec::Json)
+            }
         };
         if let Some(reporter) = self.reporter(message, foreign.as_ref(), info, codec) {
             // The task is dead-lettered in any case.
             let _outcome = reporter.report_end(TaskEvent::Failed(error)).await;
         }
     }
+}
+
+fn unknown_type(name: &str) -> Disposition {
+    let why = format!("no handler for tasks of type '{name}'");
+    let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_TASK);
+    // No release has a handler for a task without a type.
+    if name.is_empty() { Disposition::DeadLetter(error) } else { Disposition::NoHandler(error) }
 }

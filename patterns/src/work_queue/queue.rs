@@ -6,8 +6,8 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Capability, Envelope, ErrorKind, Message, PublisherOptions, Queue, Result, Topology,
-    Transport, Verdict,
+    Address, Capability, Envelope, ErrorKind, PublisherOptions, Queue, Result, Topology, Transport,
+    Verdict,
 };
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ use crate::{
     },
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant},
-    telemetry,
+    telemetry, version,
 };
 
 const MAX_QUEUES: usize = 1_024;
@@ -106,7 +106,7 @@ impl WorkQueue {
     }
 
     /// As [`submit_with`](Self::submit_with), for a task whose [queue](Task::QUEUE) and [type](Task::TYPE) are known only
-    /// at run time.
+    /// at run time. The header [`VERSION`](headers::VERSION) sets its version.
     ///
     /// # Errors
     ///
@@ -151,22 +151,19 @@ impl WorkQueue {
         options: &SubmitOptions,
     ) -> Result<(MessageId, Changes), PublishError> {
         let id = random_id(self.inner.transport.env()).to_string();
-        let changes = self.outbox_as(id.clone(), T::QUEUE, T::TYPE, task, options)?;
+        let changes = self.outbox_as(id.clone(), task, options)?;
         Ok((id.into(), changes))
     }
 
     /// The ID of a stored task must be unique among all tenants.
-    pub(crate) fn outbox_as(
+    pub(crate) fn outbox_as<T: Task>(
         &self,
         id: String,
-        queue: &str,
-        task_type: &str,
-        params: &impl Serialize,
+        task: &T,
         options: &SubmitOptions,
     ) -> Result<Changes, PublishError> {
-        let (inner, task_type) = (&*self.inner, task_type.to_owned().into());
-        let (id, mut envelope) =
-            inner.named_envelope(Some(id), queue, task_type, params, options)?;
+        let inner = &*self.inner;
+        let (id, mut envelope) = inner.envelope_as(Some(id), task, options)?;
         telemetry::write_current(&mut envelope.message);
         let record = options.retention.map(|_| inner.record(&envelope)).transpose()?;
         let message = to_outbox(&*inner.transport, &inner.tenant, id.to_string(), envelope)?;
@@ -304,7 +301,19 @@ impl Inner {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<(MessageId, Envelope), PublishError> {
-        self.named_envelope(None, T::QUEUE, T::TYPE.into(), task, options)
+        self.envelope_as(None, task, options)
+    }
+
+    fn envelope_as<T: Task>(
+        &self,
+        id: Option<String>,
+        task: &T,
+        options: &SubmitOptions,
+    ) -> Result<(MessageId, Envelope), PublishError> {
+        let (id, mut envelope) =
+            self.named_envelope(id, T::QUEUE, T::TYPE.into(), task, options)?;
+        version::header::write(&mut envelope.message.headers, T::PARAMS_VERSION);
+        Ok((id, envelope))
     }
 
     fn named_envelope<P: Serialize>(
@@ -323,9 +332,9 @@ impl Inner {
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
         let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
         let address = Address::queue(self.naming.task_queue(queue));
-        self.sent.add_in(Some(self.codec), RouteKind::Task, &task_type, &address);
-        let mut message = Message::new(body)
-            .with_content_type(self.codec.content_type())
+        self.sent.add_in(Some(&body.content_type), RouteKind::Task, &task_type, &address);
+        let mut message = body
+            .into_message()
             .with_message_id(id.clone())
             .with_type(task_type)
             .with_timestamp(now)

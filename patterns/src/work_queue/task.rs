@@ -1,6 +1,8 @@
 // `TaskWithResult` is a separate trait because associated types have no defaults.
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::version::{Earlier, Versions};
+
 /// A task type.
 ///
 /// # Example: two task types in one queue
@@ -29,8 +31,39 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Task type on the wire.
     const TYPE: &'static str;
 
-    /// Queue to which the task is submitted. Default: the task type.
-    const QUEUE: &'static str = Self::TYPE;
+    /// Queue to which the task is submitted. Default: the first type that the task has had, so a rename keeps the queue.
+    const QUEUE: &'static str = match Self::FORMER_NAMES {
+        [first, ..] => first,
+        [] => Self::TYPE,
+    };
+
+    /// [Version](crate::version) of the parameters. Default: 1.
+    // `VERSION` would be ambiguous for a type that is also an `Event`.
+    const PARAMS_VERSION: u32 = 1;
+
+    /// Types that this task had before it was renamed, the oldest first. Its handler also receives those. Default: none.
+    const FORMER_NAMES: &'static [&'static str] = &[];
+
+    /// Names the [earlier form](crate::version) of this type, with [`Earlier::task`]. Default: none.
+    fn earlier() -> Earlier<Self> {
+        Earlier::none()
+    }
+}
+
+impl<T: Task> Versions<T> {
+    /// Returns those of a task.
+    #[must_use]
+    pub const fn of_task() -> Self {
+        Self::new(T::TYPE, T::FORMER_NAMES, T::PARAMS_VERSION, T::earlier)
+    }
+}
+
+impl<T: Task> Earlier<T> {
+    /// Converts tasks of the type `Old`. Results are not converted; if they change, keep a handler for each version.
+    pub fn task<Old: Task>(convert: fn(Old) -> T) -> Self {
+        const { Versions::<T>::of_task().assert_follows(Versions::<Old>::of_task()) };
+        Self::new(Versions::of_task(), convert)
+    }
 }
 
 /// A task that returns a result to [its submitter](crate::WorkQueue::submit_for_result).

@@ -1,14 +1,11 @@
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::Message;
-use serde::{
-    Deserialize, Serialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use crate::{
-    codec::{Codec, CodecError, Layout, Limits, Scalar},
+    codec::{Body, Codec, CodecError, Enclosed, Layout, Limits, Payload, Scalar},
     message::format_time,
+    version,
 };
 
 const LAYOUT: Layout = Layout {
@@ -33,11 +30,9 @@ pub(super) fn encode<P: Serialize>(
     params: &P,
     timestamp: DateTime<Utc>,
     priority: u8,
-) -> Result<Bytes, CodecError> {
-    codec.encode_within(
-        &TaskBody { r#type: task_type, params, timestamp: format_time(timestamp), priority },
-        limits,
-    )
+) -> Result<Body, CodecError> {
+    let (params, timestamp) = (&Enclosed::new(params), format_time(timestamp));
+    params.encode(codec, limits, &TaskBody { r#type: task_type, params, timestamp, priority })
 }
 
 #[derive(Default, Deserialize)]
@@ -52,7 +47,9 @@ struct TaskHead<'a> {
 
 /// The fields that are read before the parameters.
 pub(super) struct Head {
+    /// That of its reports.
     pub(super) codec: Codec,
+    pub(super) version: u32,
     /// From the body, or otherwise from the message properties.
     pub(super) task_type: Option<String>,
     /// From the body if possible, because the message property is in whole seconds.
@@ -64,7 +61,15 @@ pub(super) fn decode_head(
     limits: Limits,
     has_handler: impl Fn(&str) -> bool,
 ) -> Result<Head, CodecError> {
-    let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
+    let version = version::header::read(&message.headers)?.unwrap_or(1);
+    let codec =
+        match (Codec::of(message.content_type.as_deref(), &message.body), &message.message_type) {
+            (Err(_), Some(name)) => {
+                let (task_type, submitted) = (Some(name.to_string()), message.timestamp);
+                return Ok(Head { codec: Codec::Json, version, task_type, submitted });
+            }
+            (codec, _) => codec?,
+        };
     let body = codec.unpack(&message.body, limits)?;
     let head: TaskHead<'_> = codec.parse_head(&body)?;
     let task_type = match (head.r#type.as_text(), message.message_type.as_deref()) {
@@ -76,13 +81,9 @@ pub(super) fn decode_head(
     };
     let in_body = head.timestamp.as_text().and_then(|text| DateTime::parse_from_rfc3339(text).ok());
     let submitted = in_body.map(|moment| moment.to_utc()).or(message.timestamp);
-    Ok(Head { codec, task_type: task_type.map(str::to_owned), submitted })
+    Ok(Head { codec, version, task_type: task_type.map(str::to_owned), submitted })
 }
 
-pub(super) fn decode_params<P: DeserializeOwned>(
-    codec: Codec,
-    limits: Limits,
-    body: &[u8],
-) -> Result<P, CodecError> {
-    LAYOUT.read(codec, limits, body)
+pub(super) fn params(message: &Message, limits: Limits) -> Payload<'_> {
+    Payload::of(message, &LAYOUT, limits)
 }

@@ -1,5 +1,4 @@
 use std::{
-    collections::HashMap,
     fmt,
     sync::{Arc, Once},
     time::Duration,
@@ -15,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Task, TaskWithResult,
     cancellation::{self, CancelledTasks},
-    handler::{self, Handler},
+    handler::{self, Registered},
     limit::{self, Limit, Limited, Limiter, Rules},
     processor::TaskProcessor,
     queue::{QueueLimits, task_topology},
@@ -35,6 +34,7 @@ use crate::{
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
     store::{Store, Tenant},
+    version::{Accepts, HandlerTable, Versions},
 };
 
 /// Handles tasks. Each goes to one of the workers of its queue.
@@ -48,7 +48,7 @@ pub struct Worker {
     idempotency_store: Arc<dyn IdempotencyStore>,
     pub(super) store: Option<Arc<dyn Store>>,
     max_result_bytes: usize,
-    pub(super) handlers: HashMap<&'static str, Handler>,
+    pub(super) handlers: HandlerTable<Registered>,
     pub(super) batching: Batching,
     decoding: Decoding,
     shares_queue: bool,
@@ -67,7 +67,7 @@ impl Worker {
             retry: RetryPolicy::default(),
             queue_limits: QueueLimits::default(),
             idempotency_store: Arc::new(InMemoryIdempotencyStore::default()),
-            handlers: HashMap::new(),
+            handlers: HandlerTable::new(),
             store: None,
             max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
             batching: Batching::default(),
@@ -79,7 +79,7 @@ impl Worker {
         }
     }
 
-    /// Adds the handler for a task type.
+    /// Adds the handler for a task type. Each [version](crate::version) can have its own.
     pub fn on<T, F, Fut>(self, handler: F) -> Self
     where
         T: Task,
@@ -110,11 +110,12 @@ impl Worker {
         F: Fn(T, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
     {
-        self.register::<T>(handler::handler(handler))
+        self.register::<T>(Registered { handler: handler::handler(handler), is_batched: false })
     }
 
-    pub(super) fn register<T: Task>(mut self, handler: Handler) -> Self {
-        if T::QUEUE != self.queue {
+    pub(super) fn register<T: Task>(mut self, handler: Registered) -> Self {
+        // Tasks may still wait in the queue of a former name.
+        if T::QUEUE != self.queue && !T::FORMER_NAMES.contains(&&*self.queue) {
             let problem = format!(
                 "tasks of type '{}' go to queue '{}'; use that queue, or set the task's QUEUE",
                 T::TYPE,
@@ -122,9 +123,8 @@ impl Worker {
             );
             self.problems.push(problem);
         }
-        if self.handlers.insert(T::TYPE, handler).is_some() {
-            let problem = format!("tasks of type '{}' have two handlers", T::TYPE);
-            self.problems.push(problem);
+        if let Err(name) = self.handlers.insert(Accepts::of(Versions::<T>::of_task()), handler) {
+            self.problems.push(format!("tasks of type '{name}' have two handlers"));
         }
         self
     }
@@ -136,9 +136,9 @@ impl Worker {
         self
     }
 
-    /// Sets how long a task of an unknown type waits for an instance that has a handler, such as the next release in a
-    /// rolling deploy. It is then dead-lettered with the code [`UNKNOWN_TASK`](crate::codes::UNKNOWN_TASK), and with zero
-    /// at once. Default: 10 minutes.
+    /// Sets how long a task of an unknown type or version waits for an instance that has a handler, such as the next release
+    /// in a rolling deploy. It is then dead-lettered with the code [`UNKNOWN_TASK`](crate::codes::UNKNOWN_TASK) or
+    /// [`UNKNOWN_VERSION`](crate::codes::UNKNOWN_VERSION), and with zero at once. Default: 10 minutes.
     ///
     /// The task returns to the end of the queue as a copy, so other tasks go on. The delay doubles each time, from 50
     /// milliseconds to 30 seconds. No failure is counted. Meanwhile the health of a [`Service`](crate::Service) has a
@@ -269,7 +269,7 @@ impl Worker {
         let address = Address::queue(queue.clone());
         let plan = ConsumerPlan::new(topology, vec![queue], self.settings)
             .with_retry(&self.retry)
-            .handling(self.handlers.keys().map(|task| Route::new(RouteKind::Task, task, &address)))
+            .handling(self.handlers.names().map(|task| Route::new(RouteKind::Task, task, &address)))
             .using(self.idempotency_store.backing_store())
             .using(self.store.clone())
             .using(self.middleware.stores(&defaults.middleware));
@@ -293,10 +293,9 @@ impl Worker {
 
     fn check(&self, defaults: &Defaults, transport: &dyn Transport) -> Result<()> {
         let mut problems = self.problems.clone();
-        let task_types: Vec<_> = self.handlers.keys().copied().collect();
-        problems.extend(self.rules.problems(&task_types, self.store.as_ref()));
+        problems.extend(self.rules.problems(&self.handlers, self.store.as_ref()));
         problems.extend(self.batching.problem(self.settings, 1));
-        if self.handlers.is_empty() {
+        if self.handlers.entries().is_empty() {
             problems.push("it has no handlers".to_owned());
         }
         if !problems.is_empty() {
@@ -372,7 +371,9 @@ impl Worker {
             self.batching.max_failures(&self.retry, self.queue_limits.delivery_limit, capabilities);
         // First, so that a start counts after the wait for a slot that batches add.
         if !self.rules.is_empty() {
-            self.handlers.values_mut().for_each(|it| *it = handler::with_permit(Arc::clone(it)));
+            self.handlers
+                .handlers_mut()
+                .for_each(|it| it.handler = handler::with_permit(Arc::clone(&it.handler)));
         }
         self.start_batches();
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
@@ -415,8 +416,7 @@ impl Worker {
 
 impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut tasks: Vec<_> = self.handlers.keys().collect();
-        tasks.sort_unstable();
+        let tasks: Vec<_> = self.handlers.names().collect();
         f.debug_struct("Worker")
             .field("queue", &self.queue)
             .field("tasks", &tasks)

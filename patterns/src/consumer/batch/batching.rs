@@ -81,10 +81,6 @@ impl Batching {
         self.limits.iter().fold(0, |sum, (_, limits)| sum.saturating_add(limits.max_size))
     }
 
-    pub(crate) fn contains(&self, name: &str) -> bool {
-        self.limits.iter().any(|(it, _)| *it == name)
-    }
-
     /// Returns why the options do not suit the batches. The prefetch applies to each of the `queues`.
     pub(crate) fn problem(&self, settings: Settings, queues: usize) -> Option<String> {
         self.limits.iter().find_map(|(name, limits)| {

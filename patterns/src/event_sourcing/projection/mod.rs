@@ -16,6 +16,7 @@ use crate::{
     error::HandlerError,
     pubsub::EventSet,
     store::{Changes, Lease, Store, StoredEvent},
+    version::Tolerance,
 };
 
 pub(super) use self::checkpoint::Checkpoint;
@@ -27,7 +28,13 @@ pub use self::{failure::ProjectionFailure, status::ProjectionStatus};
 const LEASE: Duration = Duration::from_secs(9);
 
 type Handler = Arc<
-    dyn Fn(Vec<StoredEvent>, Changes) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync,
+    dyn Fn(
+            Vec<StoredEvent>,
+            Changes,
+            &Arc<Tolerance>,
+        ) -> BoxFuture<'static, Result<(), HandlerError>>
+        + Send
+        + Sync,
 >;
 
 /// Handles all events of a [`Store`] in the order of their positions, for example to keep a [`View`](super::View).
@@ -114,8 +121,10 @@ impl Projection {
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let store = Arc::clone(&self.store);
-        self.handler = Some(Arc::new(move |events, checkpoint| {
-            let events = events.into_iter().filter_map(|event| Recorded::decode(event).transpose());
+        self.handler = Some(Arc::new(move |events, checkpoint, tolerance| {
+            let events = events
+                .into_iter()
+                .filter_map(|event| Recorded::decode(event, tolerance).transpose());
             match events.collect::<Result<Vec<_>>>() {
                 Ok(events) if events.is_empty() => {
                     let store = Arc::clone(&store);
@@ -167,11 +176,17 @@ impl Projection {
     ///
     /// [`ErrorKind::Invalid`] if it has no handler.
     pub async fn start(self) -> Result<Running> {
+        self.start_with(Tolerance::default())
+    }
+
+    pub(crate) fn start_with(self, tolerance: Tolerance) -> Result<Running> {
         let handler = self.handler()?;
         let Self { name, store, max_events, .. } = self;
         let lease = Lease::new(&store, &Env::system(), lease_kind(&name), LEASE);
         let control = LoopControl::default();
-        let counters = Arc::new(Counters::new(&name));
+        let mut counters = Counters::new(&name);
+        counters.tolerance = Arc::new(tolerance);
+        let counters = Arc::new(counters);
         let task = ProjectionTask {
             name: name.clone(),
             store,

@@ -242,7 +242,8 @@ impl ProjectionTask {
     ) -> Result<Checkpoint, HandlerError> {
         let position = events.last().map_or(checkpoint.position, |event| event.position);
         let changes = checkpoint.move_to(position, &self.name);
-        catch_panic(async { (self.handler)(events, changes).await }).await?;
+        catch_panic(async { (self.handler)(events, changes, &self.counters.tolerance).await })
+            .await?;
         let checkpoint = self.read_checkpoint().await?;
         if checkpoint.position < position {
             let reason = "the handler has not committed the checkpoint; commit it together with the effects, in the \

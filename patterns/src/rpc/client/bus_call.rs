@@ -4,7 +4,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{CallOptions, RpcClient, request_reply::Inner};
 use crate::{
-    codec::Codec,
+    codec::{Body, Codec},
     consumer::Defaults,
     io::declare,
     message::format_time,
@@ -50,19 +50,18 @@ impl RpcClient {
         let inner = &*self.inner;
         let exchange = bus.exchange(&inner.naming);
         let address = Address::exchange(exchange.clone(), bus.routing_key(routed_as));
-        let call = inner.call_to((bus.route_kind(), address), exchange, request_type, &options)?;
+        let call = inner.call_to(address, exchange, request_type, &options)?;
         let is_foreign = bus == Bus::Commands && inner.results.is_some();
         let codec = if is_foreign { Codec::Json } else { inner.codec };
-        let request = inner.message(&call, &options, |id, now| {
+        let request = inner.message(bus.route_kind(), &call, &options, |id, now| {
             let id = options.idempotency_key.clone().unwrap_or_else(|| id.to_owned());
             let time = match is_foreign {
                 // Python reads the suffix `Z` only since 3.11.
                 true => now.to_rfc3339_opts(SecondsFormat::Millis, false),
                 false => format_time(now),
             };
-            codec.encode_within(&body(id, time), inner.limits)
+            Ok(Body::new(codec, codec.encode_within(&body(id, time), inner.limits)?))
         })?;
-        let request = request.with_content_type(codec.content_type());
         inner.request_reply(&call, request, options.parent.as_ref(), bus::decode_reply).await
     }
 

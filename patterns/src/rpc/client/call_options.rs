@@ -2,7 +2,7 @@ use std::{borrow::Cow, time::Duration};
 
 use postrider_core::{HeaderValue, Headers};
 
-use crate::consumer::Context;
+use crate::{consumer::Context, version};
 
 /// Longer timeouts are reduced to it.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -68,6 +68,11 @@ impl CallOptions {
         value: impl Into<HeaderValue>,
     ) -> Self {
         self.headers.set(name, value);
+        self
+    }
+
+    pub(crate) fn with_version(mut self, version: u32) -> Self {
+        version::header::write(&mut self.headers, version);
         self
     }
 

@@ -30,7 +30,9 @@ impl RpcClient {
             return Err(Error::new(ErrorKind::Invalid, "call", reason).into());
         }
         let now = inner.env().timestamp();
-        inner.check_size(&wire::encode_request(inner.codec, inner.limits, method, params, now)?)
+        inner.check_size(
+            &wire::encode_request(inner.codec, inner.limits, method, params, now)?.bytes,
+        )
     }
 
     /// As [`check_call`](Self::check_call), for a request to a bus.

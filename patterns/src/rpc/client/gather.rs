@@ -191,6 +191,7 @@ impl RpcClient {
     ) -> Result<Gathered<R::Reply>, RpcError> {
         let inner = &*self.inner;
         let Gather { goal, expected, call: options } = gather;
+        let options = options.with_version(R::PARAMS_VERSION);
         let call = inner.call(service, R::METHOD, &options)?;
         let mut message = inner.request(&call, request, &options)?;
         let operation = Operation::call(inner.env(), &inner.system, &call.address, &mut message);

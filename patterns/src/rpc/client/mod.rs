@@ -100,7 +100,7 @@ impl RpcClient {
         self.call_named(service, R::METHOD, request, options_for::<R>(options)).await
     }
 
-    /// Calls a method by name, as [`call`](Self::call).
+    /// Calls a method by name, as [`call`](Self::call). The header [`VERSION`](crate::headers::VERSION) sets its version.
     ///
     /// # Errors
     ///
@@ -180,7 +180,7 @@ impl RpcClient {
 
 fn options_for<R: Request>(mut options: CallOptions) -> CallOptions {
     options.idempotent.get_or_insert(R::IDEMPOTENT);
-    options
+    options.with_version(R::PARAMS_VERSION)
 }
 
 impl fmt::Display for RpcClientStats {

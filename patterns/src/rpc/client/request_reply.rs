@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{
@@ -31,7 +30,7 @@ use super::{
 };
 use crate::{
     background::Backoff,
-    codec::{Codec, CodecError, Limits},
+    codec::{Body, Codec, CodecError, Limits},
     consumer::Context,
     io::{ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
@@ -83,20 +82,17 @@ impl Inner {
         options: &CallOptions,
     ) -> Result<Call<'a>, RpcError> {
         let address = Address::queue(self.naming.rpc_queue(service));
-        self.call_to((RouteKind::Call, address), service, method, options)
+        self.call_to(address, service, method, options)
     }
 
     pub(super) fn call_to<'a>(
         &self,
-        (kind, address): (RouteKind, Address),
+        address: Address,
         service: impl Into<Cow<'a, str>>,
         method: &'a str,
         options: &CallOptions,
     ) -> Result<Call<'a>, RpcError> {
         address.check("call")?;
-        if method != Withdraw::METHOD {
-            self.sent.add_in(Some(self.codec), kind, method, &address);
-        }
         let timeout = options.effective_timeout(self.timeout);
         let call = Call {
             service: service.into(),
@@ -115,7 +111,7 @@ impl Inner {
         params: &P,
         options: &CallOptions,
     ) -> Result<Message, RpcError> {
-        let mut message = self.message(call, options, |_id, now| {
+        let mut message = self.message(RouteKind::Call, call, options, |_id, now| {
             wire::encode_request(self.codec, self.limits, &call.method, params, now)
         })?;
         let id = message.message_id.as_deref().filter(|_| call.is_idempotent);
@@ -139,15 +135,19 @@ impl Inner {
     /// for each attempt.
     pub(super) fn message(
         &self,
+        kind: RouteKind,
         call: &Call<'_>,
         options: &CallOptions,
-        encode: impl FnOnce(&str, DateTime<Utc>) -> Result<Bytes, CodecError>,
+        encode: impl FnOnce(&str, DateTime<Utc>) -> Result<Body, CodecError>,
     ) -> Result<Message, RpcError> {
         let (id, now) = (self.env().new_id().to_string(), self.env().timestamp());
         let body = encode(&id, now)?;
-        self.check_size(&body)?;
-        let mut message = Message::new(body)
-            .with_content_type(self.codec.content_type())
+        self.check_size(&body.bytes)?;
+        if call.method != Withdraw::METHOD {
+            self.sent.add_in(Some(&body.content_type), kind, &call.method, &call.address);
+        }
+        let mut message = body
+            .into_message()
             .with_message_id(id)
             .with_type(call.method.to_string())
             .with_timestamp(now)

@@ -145,7 +145,7 @@ impl RpcClient {
         request: &R,
         options: StreamOptions,
     ) -> Result<ReplyStream<R::Reply>, RpcError> {
-        self.call_stream_named(service, R::METHOD, request, options).await
+        self.open_stream(service, (R::METHOD, R::PARAMS_VERSION), request, options).await
     }
 
     /// Calls a method by name, as [`call_stream`](Self::call_stream).
@@ -164,6 +164,16 @@ impl RpcClient {
         P: Serialize + Sync + ?Sized,
         T: DeserializeOwned,
     {
+        self.open_stream(service, (method, 1), params, options).await
+    }
+
+    async fn open_stream<P: Serialize + Sync + ?Sized, T: DeserializeOwned>(
+        &self,
+        service: &str,
+        (method, version): (&str, u32),
+        params: &P,
+        options: StreamOptions,
+    ) -> Result<ReplyStream<T>, RpcError> {
         let inner = &*self.inner;
         let StreamOptions { window, idle_timeout, timeout, parent } = options;
         let window = u64::from(window.clamp(1, 10_000));
@@ -176,7 +186,8 @@ impl RpcClient {
         let has_deadline =
             timeout.is_some() || parent.as_ref().is_some_and(|parent| parent.deadline().is_some());
         let timeout = timeout.or(Some(MAX_TIMEOUT));
-        let options = CallOptions { timeout, parent, ..CallOptions::default() };
+        let options =
+            CallOptions { timeout, parent, ..CallOptions::default().with_version(version) };
         let call = inner.call(service, method, &options)?;
         let mut request = inner.request(&call, params, &options)?;
         let operation = Operation::call(inner.env(), &inner.system, &call.address, &mut request);

@@ -1,15 +1,17 @@
 use std::fmt;
 
+use postrider_core::Headers;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::method::encode;
 use crate::{
     background::Conflicts,
-    codec::Codec,
+    codec::{Body, Codec},
     consumer::{CompleteKey, Context, Format, KeySource},
     error::{ErrorClass, HandlerError},
     store::Changes,
+    version,
 };
 
 /// Records that a message was handled, in the transaction of its handler. [`Context::completion`] returns it.
@@ -40,14 +42,17 @@ impl Completion {
     ///   [too large](crate::Worker::max_result_bytes)
     pub fn reply<R: Serialize>(&self, reply: &R) -> Result<Changes, HandlerError> {
         let Some((codec, complete)) = &self.result else { return self.complete_key(reply) };
-        let result = complete(Some((*codec, codec.encode(reply)?)))?;
+        let result = complete(Some((Body::new(*codec, codec.encode(reply)?), Headers::new())))?;
         Ok(self.complete_key(reply)?.and(result.unwrap_or_default()))
     }
 
     fn complete_key<R: Serialize>(&self, reply: &R) -> Result<Changes, HandlerError> {
         let Some(complete) = &self.complete else { return Ok(Changes::new()) };
-        let encode =
-            |format: Format| encode(format, &self.context, reply).map(|body| (format.codec, body));
+        let encode = |format: Format| {
+            let mut headers = Headers::new();
+            version::header::write(&mut headers, format.version);
+            encode(format, &self.context, reply).map(|body| (body, headers))
+        };
         complete(self.context.reply_format().map(encode).transpose()?)?.ok_or_else(|| {
             let why = "the request was withdrawn, or another process has taken it over; repeat it to \
                        receive the result";

@@ -11,13 +11,7 @@ mod silent_callers;
 mod stream_sender;
 mod withdraw;
 
-use std::{
-    collections::{BTreeMap, HashMap, btree_map::Entry},
-    fmt,
-    future::ready,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, future::ready, sync::Arc, time::Duration};
 
 use futures_util::{Stream, StreamExt, stream};
 use postrider_core::{
@@ -45,6 +39,7 @@ use crate::{
     message::{Naming, Route, RouteKind, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::{Store, Tenant},
+    version::{Accepts, HandlerTable, Versions},
 };
 
 const CONTROL_PREFETCH: u16 = 1_000;
@@ -76,7 +71,7 @@ pub struct RpcServer {
     idempotency_store: Option<Arc<dyn IdempotencyStore>>,
     store: Option<Arc<dyn Store>>,
     retention: Option<Duration>,
-    methods: BTreeMap<String, Method>,
+    methods: HandlerTable<Method>,
     duplicates: Vec<String>,
     middleware: MiddlewareStack,
     pub(crate) overrides: Overrides,
@@ -102,7 +97,7 @@ impl RpcServer {
             idempotency_store: None,
             store: None,
             retention: None,
-            methods: BTreeMap::new(),
+            methods: HandlerTable::new(),
             duplicates: Vec::new(),
             middleware: MiddlewareStack::default(),
             overrides: Overrides::default(),
@@ -110,14 +105,15 @@ impl RpcServer {
         }
     }
 
-    /// Adds the method of a typed request.
+    /// Adds the method of a typed request. Each [version](crate::version) can have its own.
     pub fn method<R, F, Fut>(self, handler: F) -> Self
     where
         R: Request,
         F: Fn(R, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<R::Reply, HandlerError>> + Send + 'static,
     {
-        self.method_named(R::METHOD, handler)
+        let versions = Versions::of_request();
+        self.add(Accepts::of(versions), Method::unary(versions, handler))
     }
 
     /// Adds a method by name, with any type of parameters and reply.
@@ -128,7 +124,8 @@ impl RpcServer {
         F: Fn(P, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<R, HandlerError>> + Send + 'static,
     {
-        self.add(name.into(), Method::unary(handler))
+        let versions = Versions::first();
+        self.add(Accepts::named(name.into(), versions), Method::unary(versions, handler))
     }
 
     /// Adds the method of a typed request that returns a stream of items.
@@ -146,7 +143,8 @@ impl RpcServer {
         F: Fn(R, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<S, HandlerError>> + Send + 'static,
     {
-        self.stream_method_named(R::METHOD, handler)
+        let versions = Versions::of_request();
+        self.add(Accepts::of(versions), Method::streaming(versions, handler))
     }
 
     /// Adds a method by name, as [`stream_method`](Self::stream_method).
@@ -158,16 +156,12 @@ impl RpcServer {
         F: Fn(P, Context) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<S, HandlerError>> + Send + 'static,
     {
-        self.add(name.into(), Method::streaming(handler))
+        let versions = Versions::first();
+        self.add(Accepts::named(name.into(), versions), Method::streaming(versions, handler))
     }
 
-    fn add(mut self, name: String, method: Method) -> Self {
-        match self.methods.entry(name) {
-            Entry::Occupied(first) => self.duplicates.push(first.key().clone()),
-            Entry::Vacant(entry) => {
-                entry.insert(method);
-            }
-        }
+    fn add(mut self, accepts: Accepts, method: Method) -> Self {
+        self.duplicates.extend(self.methods.insert(accepts, method).err());
         self
     }
 
@@ -282,16 +276,18 @@ impl RpcServer {
     /// Describes the service and its methods.
     #[must_use]
     pub fn describe(&self) -> ServiceDescription {
-        let method = |(name, method): (&String, &Method)| MethodDescription {
-            name: name.clone(),
-            streams: matches!(method, Method::Streaming(_)),
-        };
+        let method =
+            |name: &str| MethodDescription { name: name.to_owned(), streams: self.streams(name) };
         ServiceDescription {
             service: self.service.clone(),
             concurrency: self.settings.concurrency,
             max_waiting: self.max_waiting,
-            methods: self.methods.iter().map(method).collect(),
+            methods: self.methods.names().map(method).collect(),
         }
+    }
+
+    fn streams(&self, name: &str) -> bool {
+        self.methods.named(name).any(|(_, method)| method.streams())
     }
 
     /// The name in reports.
@@ -313,7 +309,7 @@ impl RpcServer {
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID);
         let other_keys = || self.idempotency_store.as_ref()?.backing_store();
         Ok(ConsumerPlan::new(topology, vec![self.queue(&defaults.naming)], self.settings)
-            .handling(self.methods.keys().map(|method| self.route(&defaults.naming, method)))
+            .handling(self.methods.names().map(|method| self.route(&defaults.naming, method)))
             .using(self.store.clone().or_else(other_keys))
             .using(self.middleware.stores(&defaults.middleware)))
     }
@@ -349,7 +345,7 @@ impl RpcServer {
         let topology = self.instance_topology(naming, id);
         if self.bus.is_some() {
             Ok(false)
-        } else if self.methods.values().any(|method| matches!(method, Method::Streaming(_))) {
+        } else if self.methods.names().any(|name| self.streams(name)) {
             declare(transport, naming, &topology).await.map(|_| true)
         } else {
             declare_if_permitted(transport, naming, &topology, "gathering and cancelling calls")
@@ -366,7 +362,7 @@ impl RpcServer {
         let Some(bus) = self.bus else { return topology };
         let exchange = bus.exchange(naming);
         let topology = topology.exchange(Exchange::topic(exchange.clone()));
-        self.methods.keys().fold(topology, |topology, name| {
+        self.methods.names().fold(topology, |topology, name| {
             topology.bind(Binding::queue(exchange.clone(), queue.clone(), bus.routing_key(name)))
         })
     }
@@ -417,8 +413,8 @@ impl RpcServer {
         }
         if self.bus != Some(Bus::Queries) {
             let (service, store) = (self.service.clone(), self.idempotency_store.clone());
-            self.methods
-                .insert(Withdraw::METHOD.to_owned(), withdraw::method(service, self.bus, store));
+            let method = withdraw::method(service, self.bus, store, &self.methods);
+            self = self.add(Accepts::of(Versions::<Withdraw>::of_request()), method);
         }
         let broadcast = match has_instance_queues {
             true => self.consume_instance_queues(transport, &instance, &calls, ended).await?,
@@ -446,7 +442,7 @@ impl RpcServer {
         };
         let process = Processor {
             service: self.service,
-            methods: HashMap::from_iter(self.methods),
+            methods: self.methods,
             replies,
             idempotency_store,
             durable_keys,
@@ -519,7 +515,7 @@ impl RpcServer {
         if !(1..=i64::MAX as u64).contains(&self.max_waiting) {
             return invalid("max_waiting must be from 1 to 2^63 - 1".to_owned());
         }
-        if self.methods.is_empty() {
+        if self.methods.entries().is_empty() {
             return invalid("the server has no methods; add one".to_owned());
         }
         if !self.duplicates.is_empty() {
@@ -527,14 +523,14 @@ impl RpcServer {
             return invalid(format!("these methods were added twice: {names}"));
         }
         for name in &self.old_keys.methods {
-            if !matches!(self.methods.get(name), Some(Method::Unary(_))) {
+            if !self.methods.contains(name) || self.streams(name) {
                 return invalid(format!("the idempotent method '{name}' is missing or streams"));
             }
         }
         if self.bus.is_some() {
-            for (name, method) in &self.methods {
+            for name in self.methods.names() {
                 check_name_part("method", name)?;
-                if matches!(method, Method::Streaming(_)) {
+                if self.streams(name) {
                     return invalid(format!("'{name}' returns a stream; only RPC supports this"));
                 }
             }
@@ -547,7 +543,7 @@ impl fmt::Debug for RpcServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RpcServer")
             .field("service", &self.service)
-            .field("methods", &self.methods)
+            .field("methods", &self.methods.names().collect::<Vec<_>>())
             .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,5 @@
-use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, Escaped, HeaderValue, Message};
 use tokio::time::{sleep, timeout};
@@ -15,10 +14,10 @@ use super::{
     stream_sender::{StreamOutcome, StreamSender},
 };
 use crate::{
-    codec::Codec,
+    codec::{Body, Codec, CodecError},
     consumer::{
-        AttemptTimer, Context, Count, Disposition, KeySource, MiddlewareStack, Process, Received,
-        catch_panic,
+        AttemptTimer, Context, Count, Disposition, Format, KeySource, MiddlewareStack, Process,
+        Received, catch_panic,
     },
     deprecated::key_stores::RequestKeys,
     error::{ErrorClass, HandlerError, codes},
@@ -35,11 +34,12 @@ use crate::{
         withdraw::{command_key, request_key},
     },
     telemetry::record_error,
+    version::{self, Accepts, HandlerTable, Labelled},
 };
 
 pub(super) struct Processor {
     pub(super) service: String,
-    pub(super) methods: HashMap<String, Method>,
+    pub(super) methods: HandlerTable<Method>,
     pub(super) replies: ReplyPublisher,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     /// The same store, if it is durable.
@@ -55,7 +55,7 @@ pub(super) struct Processor {
 
 struct Request<'a> {
     message: &'a Message,
-    codec: Codec,
+    format: Format,
     method: &'a str,
     command_id: Option<&'a str>,
     is_broadcast: bool,
@@ -67,13 +67,15 @@ impl Process for Processor {
     async fn process(&self, received: &Received<'_>) -> Disposition {
         let Received { envelope, info, abort, .. } = *received;
         let message = &envelope.message;
-        let (codec, head) = match self.decode_head(message) {
+        let (format, head) = match self.decode_head(message) {
             Ok(decoded) => decoded,
-            Err(error) => return self.reject_undecodable(message, error).await,
+            Err(error) => {
+                return self.reject_undecodable(message, HandlerError::undecodable(&error)).await;
+            }
         };
         let is_broadcast = *info.queue == *self.instance.broadcast_queue;
         let (method, command_id) = (&*head.method, head.command_id.as_deref());
-        let request = Request { message, codec, method, command_id, is_broadcast };
+        let request = Request { message, format, method, command_id, is_broadcast };
         let deadline = self.deadline(message);
         if deadline.is_some_and(|deadline| deadline <= self.replies.env.timestamp()) {
             self.count(Count::Expired);
@@ -81,16 +83,15 @@ impl Process for Processor {
             let error = HandlerError::new(ErrorClass::DeadlineExceeded, why);
             return self.reply(&request, Err(&error)).await;
         }
-        let Some(method) = self.methods.get(request.method) else {
-            let why = format!("there is no method '{}'", request.method);
-            let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_METHOD);
-            return self.reply(&request, Err(&error)).await;
+        let (accepts, method) = match self.method(&request) {
+            Ok(found) => found,
+            Err(error) => return self.reply(&request, Err(&error)).await,
         };
-        let key = if is_broadcast { None } else { self.idempotency_key(&request) };
+        let key =
+            if is_broadcast { None } else { self.idempotency_key(&request, accepts.first_name()) };
         let (envelope, env) = (Arc::clone(envelope), self.replies.env.clone());
         let claim = key.map(|key| Claim::new(key, env.new_id()));
         let keys = self.durable_keys.as_ref().filter(|_| matches!(method, Method::Unary(_)));
-        let format = self.replies.format(codec);
         let source =
             keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));
         let context = Context::new(envelope, info.clone(), env, abort)
@@ -107,7 +108,7 @@ impl Process for Processor {
             self.count(Count::Cancelled);
             return Disposition::Ack;
         };
-        let run = Run { server: self, request, context: &context, call, received };
+        let run = Run { server: self, request, accepts, context: &context, call, received };
         match (method, claim) {
             (Method::Unary(handler), Some(claim)) => run.reply_once(handler, claim).await,
             (Method::Unary(handler), None) => run.reply(handler).await,
@@ -132,21 +133,45 @@ impl Processor {
     fn decode_head<'a>(
         &self,
         request: &'a Message,
-    ) -> Result<(Codec, RequestHead<'a>), HandlerError> {
+    ) -> Result<(Format, RequestHead<'a>), CodecError> {
+        let version = version::header::read(&request.headers)?.unwrap_or(1);
+        let format = |codec| Format { version, ..self.replies.format(codec) };
         let codec = Codec::of(request.content_type.as_deref(), &request.body);
-        codec
-            .and_then(|codec| Ok((codec, self.replies.format(codec).decode_head(request)?)))
-            .map_err(|error| HandlerError::undecodable(&error))
+        match request.message_type.as_deref() {
+            // Its errors are sent as JSON.
+            Some(method) if codec.is_err() && self.may_be_encoded(method, version) => {
+                Ok((format(Codec::Json), RequestHead { method: method.into(), command_id: None }))
+            }
+            _ => {
+                let format = format(codec?);
+                Ok((format, format.decode_head(request)?))
+            }
+        }
     }
 
-    fn idempotency_key(&self, request: &Request<'_>) -> Option<IdempotencyKey> {
-        let Request { method, command_id, .. } = *request;
+    /// Whether a body that no codec reads may be valid for this server, or for one of another release.
+    fn may_be_encoded(&self, method: &str, version: u32) -> bool {
+        let mut own = self.methods.named(method).filter(|(it, _)| it.version == version);
+        self.replies.bus.is_none() && own.all(|(it, _)| it.has_encoding())
+    }
+
+    fn method(&self, request: &Request<'_>) -> Result<&(Accepts, Method), HandlerError> {
+        let Request { message, format, method: name, .. } = *request;
+        let request = Labelled { name, version: format.version, data: format.params(message) };
+        let selected = self.methods.select(request, &self.replies.counters.tolerance);
+        selected.map_err(|error| HandlerError::undecodable(&error))?.ok_or_else(|| {
+            let why = format!("there is no method '{name}'");
+            HandlerError::unsupported(why).with_code(codes::UNKNOWN_METHOD)
+        })
+    }
+
+    fn idempotency_key(&self, request: &Request<'_>, method: &str) -> Option<IdempotencyKey> {
         match self.replies.bus {
             None => {
                 let (caller, key) = self.caller_and_key(request)?;
                 Some(request_key(&self.service, method, caller, key))
             }
-            Some(Bus::Commands) => Some(command_key(&self.service, method, command_id?)),
+            Some(Bus::Commands) => Some(command_key(&self.service, method, request.command_id?)),
             Some(Bus::Queries) => None,
         }
     }
@@ -187,19 +212,19 @@ impl Processor {
     async fn reply(
         &self,
         request: &Request<'_>,
-        outcome: Result<&Bytes, &HandlerError>,
+        outcome: Result<&Body, &HandlerError>,
     ) -> Disposition {
         if let Err(error) = outcome {
             record_error(&Span::current(), error.class().as_str());
         }
-        match self.replies.encode(request.codec, outcome) {
+        match self.replies.encode(request.format.codec, outcome) {
             Some(reply) => self.publish(request, reply).await,
             None => Disposition::Ack,
         }
     }
 
     async fn publish(&self, request: &Request<'_>, mut reply: Message) -> Disposition {
-        let Request { message, codec, method, is_broadcast, .. } = *request;
+        let Request { message, format, method, is_broadcast, .. } = *request;
         if message.reply_to.is_none() && self.replies.result_exchange.is_none() {
             if let Some(class) = reply.headers.get(headers::ERROR_CLASS) {
                 tracing::warn!(?class, method, "request without reply address failed");
@@ -209,13 +234,14 @@ impl Processor {
         if is_broadcast {
             reply.headers.set(headers::INSTANCE, self.instance.id.clone());
         }
-        self.replies.publish(codec, message, reply).await
+        self.replies.publish(format.codec, message, reply).await
     }
 }
 
 struct Run<'a> {
     server: &'a Processor,
     request: Request<'a>,
+    accepts: &'a Accepts,
     context: &'a Context,
     call: CallGuard<'a>,
     received: &'a Received<'a>,
@@ -235,7 +261,7 @@ impl Run<'_> {
         (error.is_released() || is_interrupted) && !self.call.is_cancelled()
     }
 
-    async fn reply(&self, handler: &Handler<Bytes>) -> Disposition {
+    async fn reply(&self, handler: &Handler<Body>) -> Disposition {
         let outcome = self.run(handler).await;
         if self.must_release(&outcome) {
             return Disposition::Release;
@@ -245,7 +271,7 @@ impl Run<'_> {
 
     /// Returns the stored reply to a repeated request. Otherwise calls the handler and stores its
     /// reply.
-    async fn reply_once(&self, handler: &Handler<Bytes>, claim: Claim) -> Disposition {
+    async fn reply_once(&self, handler: &Handler<Body>, claim: Claim) -> Disposition {
         let Self { server, request, .. } = self;
         let key = || server.caller_and_key(request);
         let inbox = server.old_keys.store(&server.service, request.method, key);
@@ -304,7 +330,8 @@ impl Run<'_> {
     /// it before its deadline.
     async fn store_and_publish(&self, mut claim: ClaimGuard<'_>, reply: Message) -> Disposition {
         let content_type = reply.content_type.as_deref().unwrap_or_default();
-        let stored = StoredReply::new(content_type, reply.body.clone(), reply.headers.clone());
+        let mut stored = StoredReply::new(content_type, reply.body.clone(), reply.headers.clone());
+        version::header::write(&mut stored.headers, self.request.format.version);
         let mut storing = pin!(async move {
             if let Err(error) = claim.complete(Some(stored)).await {
                 tracing::error!(
@@ -325,12 +352,25 @@ impl Run<'_> {
 
     async fn replay(&self, stored: StoredReply) -> Disposition {
         self.server.count(Count::Replayed);
+        let first = version::header::read(&stored.headers).ok().flatten().unwrap_or(1);
+        let now = self.request.format.version;
+        // Only versions that are converted into each other have the same reply.
+        if first != now
+            && !self.accepts.known.contains(&first)
+            && stored.headers.get(headers::ERROR_CLASS).is_none()
+        {
+            let why = format!(
+                "a request with this key has succeeded as version {first}, so it has no reply of version {now}"
+            );
+            let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_VERSION);
+            return self.publish(self.encode(Err(&error))).await;
+        }
         let mut reply = Message::new(stored.body).with_content_type(stored.content_type);
         reply.headers = stored.headers;
         self.publish(Some(reply)).await
     }
 
-    async fn run(&self, handler: &Handler<Bytes>) -> Result<Bytes, HandlerError> {
+    async fn run(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
         let mut reply = None;
         let handling = async {
             reply = Some(self.call_handler(handler).await?);
@@ -341,7 +381,7 @@ impl Run<'_> {
     }
 
     async fn call_handler<T>(&self, handler: &Handler<T>) -> Result<T, HandlerError> {
-        let format = self.server.replies.format(self.request.codec);
+        let format = self.request.format;
         let run = || catch_panic(async { handler(format, self.context.clone()).await });
         retry_conflicts(self.context, run).await
     }
@@ -375,8 +415,8 @@ impl Run<'_> {
         handling.await
     }
 
-    fn encode(&self, outcome: Result<&Bytes, &HandlerError>) -> Option<Message> {
-        self.server.replies.encode(self.request.codec, outcome)
+    fn encode(&self, outcome: Result<&Body, &HandlerError>) -> Option<Message> {
+        self.server.replies.encode(self.request.format.codec, outcome)
     }
 
     async fn publish(&self, reply: Option<Message>) -> Disposition {
@@ -431,7 +471,7 @@ impl Run<'_> {
         let sender = StreamSender {
             replies: &server.replies,
             request: request.message,
-            codec: request.codec,
+            codec: request.format.codec,
             control_queue: &server.instance.control_queue,
             run: server.replies.env.new_id().to_string(),
             credit: call.credit(credit),

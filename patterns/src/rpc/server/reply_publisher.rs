@@ -1,6 +1,5 @@
 use std::sync::Arc;
 
-use bytes::Bytes;
 use postrider_core::{
     Address, Confirm, Env, Envelope, Error, ErrorKind, Escaped, HeaderValue, Message, Publisher,
     Result, Transport, Verdict, is_reserved_name,
@@ -8,7 +7,7 @@ use postrider_core::{
 
 use super::silent_callers::{Silence, SilentCallers};
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Body, Codec, Limits},
     consumer::{Count, Counters, Disposition},
     error::{ErrorClass, HandlerError},
     io::ignore_unroutable,
@@ -39,20 +38,21 @@ pub(super) struct ReplyPublisher {
 
 impl ReplyPublisher {
     pub(super) const fn format(&self, codec: Codec) -> Format {
-        Format { bus: self.bus, codec, limits: self.limits }
+        Format { bus: self.bus, codec, limits: self.limits, version: 1 }
     }
 
     /// Returns a reply without its address, or `None` if an error cannot be encoded.
     pub(super) fn encode(
         &self,
         codec: Codec,
-        outcome: Result<&Bytes, &HandlerError>,
+        outcome: Result<&Body, &HandlerError>,
     ) -> Option<Message> {
-        let reply = match outcome {
-            Ok(body) => Message::new(body.clone()),
-            Err(error) => self.encode_error(codec, error)?,
-        };
-        Some(reply.with_content_type(codec.content_type()))
+        match outcome {
+            Ok(body) => Some(body.clone().into_message()),
+            Err(error) => {
+                Some(self.encode_error(codec, error)?.with_content_type(codec.content_type()))
+            }
+        }
     }
 
     fn encode_error(&self, codec: Codec, error: &HandlerError) -> Option<Message> {

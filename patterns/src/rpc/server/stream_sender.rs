@@ -99,8 +99,7 @@ impl StreamSender<'_> {
             // The request was delivered again, and its next run receives the credit.
             return Err(Interruption::CallerGone);
         }
-        let frame = Message::new(item).with_content_type(self.codec.content_type());
-        self.send_frame(Some(seq), frame, confirms).await.map(|()| true)
+        self.send_frame(Some(seq), item.into_message(), confirms).await.map(|()| true)
     }
 
     async fn keep_alive_until<T>(

@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use super::method::Method;
 use crate::{
@@ -9,6 +9,7 @@ use crate::{
         bus::Bus,
         withdraw::{Withdraw, command_key, request_key},
     },
+    version::{HandlerTable, Versions},
 };
 
 /// Returns the method that withdraws requests to a service.
@@ -19,11 +20,16 @@ pub(super) fn method(
     service: String,
     bus: Option<Bus>,
     store: Option<Arc<dyn IdempotencyStore>>,
+    methods: &HandlerTable<Method>,
 ) -> Method {
-    Method::unary(move |request: Withdraw, context: Context| {
+    let first_name =
+        |name: &str| Some((name.to_owned(), methods.named(name).next()?.0.first_name().to_owned()));
+    let first_names: HashMap<_, _> = methods.names().filter_map(first_name).collect();
+    Method::unary(Versions::of_request(), move |request: Withdraw, context: Context| {
+        let method = first_names.get(&request.method).unwrap_or(&request.method);
         let key = match bus {
-            None => request_key(&service, &request.method, &request.caller, &request.key),
-            Some(_) => command_key(&service, &request.method, &request.key),
+            None => request_key(&service, method, &request.caller, &request.key),
+            Some(_) => command_key(&service, method, &request.key),
         };
         let store = store.clone();
         async move {

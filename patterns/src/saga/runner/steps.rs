@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::{active_saga::ActiveSaga, info::SagaStatus};
 use crate::{
     background::Backoff,
-    codec::FiniteJson,
+    codec::{AnyEncoding, Either, FiniteJson},
     consumer::LastFailure,
     error::{ErrorClass, HandlerError, RpcError, codes},
     message::format_time,
@@ -100,7 +100,9 @@ impl StepRunner {
                 let body = command_body(call, aggregate_id, data, id, timestamp);
                 self.client.check_bus_call(Bus::Commands, &call.method, &body)
             }
-            None => self.client.check_call(&call.service, &call.method, &call.params),
+            None => {
+                self.client.check_call(&call.service, &call.method, &Either::of_json(&call.params))
+            }
         };
         checked.map_err(|error| StuckReason::Unsendable {
             call: call.to_string(),
@@ -316,10 +318,14 @@ impl Attempts {
 
     async fn call<R: DeserializeOwned>(&self, call: &Call) -> Result<R, Failure> {
         let options = self.options().with_idempotency_key(self.key.clone());
+        let options = options.with_version(call.version.unwrap_or(1));
         // Pinned, because this large future would be stored twice and copied.
         let sending = pin!(self.runner.send(call, options));
         let reply = self.cancellation.run_until_cancelled(sending).await;
-        reply.unwrap_or(Err(RpcError::Cancelled)).map_err(Failure::from)
+        reply
+            .unwrap_or(Err(RpcError::Cancelled))
+            .map(|AnyEncoding(reply)| reply)
+            .map_err(Failure::from)
     }
 
     /// Returns whether the call may have been handled.
@@ -369,7 +375,7 @@ impl StepRunner {
         let Some((aggregate_id, data)) = call.as_command() else {
             return self
                 .client
-                .call_named(&call.service, &call.method, &call.params, options)
+                .call_named(&call.service, &call.method, &Either::of_json(&call.params), options)
                 .await;
         };
         self.declare_commands().await?;

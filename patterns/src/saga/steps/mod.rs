@@ -57,7 +57,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 pub use self::report::{Report, Status, StepReport, StepStatus};
-use super::{handle::Saga, journal::Call};
+use super::{handle::Saga, journal::Call, journal::Method};
 use crate::error::HandlerError;
 
 /// A saga with more steps takes long to load after a crash.
@@ -144,7 +144,7 @@ impl StepSaga {
             let call = match &step.compensate_name {
                 Some(name) => {
                     let (service, method) = target(name);
-                    call.with_undo(Call::new(service, method, &step.compensate_data))
+                    call.with_undo(Call::new(service, Method::named(method), &step.compensate_data))
                 }
                 None => call,
             };
@@ -157,7 +157,13 @@ impl StepSaga {
     pub(super) fn calls(self) -> impl Iterator<Item = Call> {
         let call = |(name, params): (String, Value)| {
             let (service, method) = target(&name);
-            Call { service: service.to_owned(), method: method.to_owned(), params }
+            Call {
+                service: service.to_owned(),
+                method: method.to_owned(),
+                params,
+                version: None,
+                former_names: &[],
+            }
         };
         self.steps.into_iter().flat_map(move |step| {
             let compensation = step.compensate_name.map(|name| (name, step.compensate_data));

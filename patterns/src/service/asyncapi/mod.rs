@@ -104,7 +104,8 @@ impl AsyncApi {
             }
         }
         for route in &snapshot.sends {
-            let operation = builder.operation(Direction::Send, route, &self.sent.codecs(route));
+            let operation =
+                builder.operation(Direction::Send, route, &self.sent.content_types(route));
             builder.add(Direction::Send, route, operation);
         }
         let Builder { channels, schemas, operations, .. } = builder;
@@ -132,19 +133,24 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// `codecs` are those in which the message was sent. Without them, it has the default content type.
-    fn operation(&mut self, direction: Direction, route: &Route, codecs: &[Codec]) -> Value {
+    /// `content_types` are those in which the message was sent. Without them, it has the default content type.
+    fn operation(
+        &mut self,
+        direction: Direction,
+        route: &Route,
+        content_types: &[String],
+    ) -> Value {
         let name = if route.message_type.is_empty() { "message" } else { &route.message_type };
         let encoded = |message: &Value| -> Vec<Value> {
-            let with = |codec: &Codec| {
+            let with = |name: &String| {
                 let mut message = message.clone();
-                message["contentType"] = codec.content_type().into();
+                message["contentType"] = name.as_str().into();
                 message
             };
-            if codecs.is_empty() {
+            if content_types.is_empty() {
                 vec![message.clone()]
             } else {
-                codecs.iter().map(with).collect()
+                content_types.iter().map(with).collect()
             }
         };
         let channel = self.channels.of(route);

@@ -1,36 +1,19 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use super::usage::{Bounds, Rate};
 use crate::{
-    codec::{Codec, CodecError, Limits},
-    work_queue::{Task, wire},
+    codec::CodecError,
+    version::{Accepts, Labelled, Versions},
+    work_queue::Task,
 };
 
 pub(super) const DEFAULT_LEASE: Duration = Duration::from_secs(15);
 const MIN_LEASE: Duration = Duration::from_secs(1);
 const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 3_600);
 
-/// The encoded parameters of a task.
-pub(super) enum Encoded<'a> {
-    InBody(Codec, &'a [u8]),
-    /// A decoder has read them.
-    Alone(Codec, &'a [u8]),
-}
-
-impl Encoded<'_> {
-    fn decode<T: DeserializeOwned>(&self, limits: Limits) -> Result<T, CodecError> {
-        match *self {
-            Self::InBody(codec, body) => wire::decode_params(codec, limits, body),
-            Self::Alone(codec, params) => codec.read(params, limits),
-        }
-    }
-}
-
-pub(super) type KeyOf =
-    Arc<dyn Fn(&Encoded<'_>, Limits) -> Result<String, CodecError> + Send + Sync>;
+pub(super) type KeyOf = Arc<dyn Fn(Labelled<'_>) -> Result<String, CodecError> + Send + Sync>;
 
 /// Limits how often, and how many at once, tasks run in all instances together.
 ///
@@ -57,7 +40,7 @@ pub struct Limit {
     pub(super) bounds: Bounds,
     pub(super) name: Option<String>,
     /// By task type. Empty if all tasks have one key.
-    pub(super) keys: Vec<(&'static str, KeyOf)>,
+    pub(super) keys: Vec<(Accepts, KeyOf)>,
     /// Notifies the other workers of this process that have a clone.
     pub(super) freed: Arc<Notify>,
 }
@@ -97,9 +80,10 @@ impl Limit {
         mut self,
         key: impl Fn(&T) -> K + Send + Sync + 'static,
     ) -> Self {
+        let versions = Versions::of_task();
         let key_of: KeyOf =
-            Arc::new(move |task, limits| Ok(key(&task.decode(limits)?).to_string()));
-        self.keys.push((T::TYPE, key_of));
+            Arc::new(move |task| Ok(key(&versions.read(task.version, task.data)?).to_string()));
+        self.keys.push((Accepts::of(versions), key_of));
         self
     }
 
@@ -122,6 +106,17 @@ impl Limit {
         self
     }
 
+    /// Returns the functions for the tasks of a handler.
+    pub(super) fn keys_for(&self, handler: &Accepts) -> impl Iterator<Item = &KeyOf> {
+        let same = |it: &Accepts| it.name == handler.name && it.version == handler.version;
+        let has_own = self.keys.iter().any(|(it, _)| same(it));
+        let fits = move |it: &Accepts| match has_own {
+            true => same(it),
+            false => it.has_name(&handler.name) && it.known.contains(&handler.version),
+        };
+        self.keys.iter().filter(move |(it, _)| fits(it)).map(|(_, key)| key)
+    }
+
     pub(super) fn problem(&self) -> Option<&'static str> {
         let Bounds { rate, at_once, lease } = self.bounds;
         if at_once == Some(0) || rate.is_some_and(|rate| rate.tasks == 0) {
@@ -138,7 +133,7 @@ impl Limit {
 
 impl fmt::Debug for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let tasks: Vec<_> = self.keys.iter().map(|(task_type, _)| task_type).collect();
+        let tasks: Vec<_> = self.keys.iter().map(|(it, _)| &it.name).collect();
         f.debug_struct("Limit")
             .field("bounds", &self.bounds)
             .field("name", &self.name)

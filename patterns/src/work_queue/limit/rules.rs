@@ -8,13 +8,18 @@ use std::{
 use postrider_core::Envelope;
 use uuid::Uuid;
 
-use super::{Limit, definition::Encoded};
+use super::Limit;
 use crate::{
     consumer::panic_message,
     error::HandlerError,
     message::derived_id,
     store::{Lane, Store, StoreFeature},
-    work_queue::processor::TaskProcessor,
+    version::{Accepts, HandlerTable, Labelled},
+    work_queue::{
+        handler::{Params, Registered},
+        processor::TaskProcessor,
+        wire::Head,
+    },
 };
 
 /// A limit and one of its keys.
@@ -38,10 +43,9 @@ impl Rules {
         self.0.is_empty()
     }
 
-    /// `task_types` are those with a handler.
     pub(in crate::work_queue) fn problems(
         &self,
-        task_types: &[&str],
+        handlers: &HandlerTable<Registered>,
         store: Option<&Arc<dyn Store>>,
     ) -> Vec<String> {
         let mut problems: Vec<_> =
@@ -52,21 +56,27 @@ impl Rules {
                 Some(_) => "its limits need a store with the feature Tenants".to_owned(),
             });
         }
-        let uses = |limit: &Limit, task_type: &str| match limit.keys.len() {
+        let uses = |limit: &Limit, handler: &Accepts| match limit.keys.len() {
             0 => 1,
-            _ => limit.keys.iter().filter(|(it, _)| *it == task_type).count(),
+            _ => limit.keys_for(handler).count(),
         };
-        for task_type in task_types {
-            if self.0.iter().map(|limit| uses(limit, task_type)).sum::<usize>() > 1 {
-                problems.push(format!(
-                    "tasks of type '{task_type}' have several limits or keys; combine a rate and \
+        for (handler, _) in handlers.entries() {
+            let Accepts { name, version, .. } = handler;
+            let mut limited = self.0.iter().flat_map(|limit| &limit.keys);
+            match self.0.iter().map(|limit| uses(limit, handler)).sum() {
+                0 if limited.any(|(it, _)| it.first_name() == handler.first_name()) => problems.push(format!(
+                    "version {version} of '{name}' would bypass the limit of that type; call Limit::by for it too"
+                )),
+                0_usize | 1 => {}
+                _ => problems.push(format!(
+                    "tasks of type '{name}' have several limits or keys; combine a rate and \
                      a concurrency with Limit::and_at_once"
-                ));
+                )),
             }
         }
         for (index, limit) in self.0.iter().enumerate() {
-            if let Some((first, _)) = limit.keys.first()
-                && task_types.iter().all(|task_type| uses(limit, task_type) == 0)
+            if let Some((Accepts { name: first, .. }, _)) = limit.keys.first()
+                && handlers.entries().iter().all(|(handler, _)| uses(limit, handler) == 0)
             {
                 problems.push(format!("tasks of type '{first}' have a limit, but no handler"));
             }
@@ -93,32 +103,36 @@ impl Rules {
         }
         let foreign = processor.decoding.read(received, processor.limits)?;
         let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
-        let head = processor.head(message, foreign.as_ref())?;
-        let task_type = head.task_type.unwrap_or_default();
+        let Head { codec, version, task_type, .. } = processor.head(message, foreign.as_ref())?;
+        let Some(name) = task_type.as_deref().filter(|it| processor.handlers.contains(it)) else {
+            return Ok(None);
+        };
+        let decoded = foreign.as_ref().map(|it| it.data_at(processor.env.timestamp()));
+        let decoded = decoded.transpose()?.map(|(_, params)| params);
+        let params = Params { codec, version, decoded, limits: processor.limits };
+        let task = Labelled { name, version, data: params.data(message) };
+        let Ok(Some((handler, _))) = processor.handlers.select(task, &processor.counters.tolerance)
+        else {
+            return Ok(None);
+        };
         let Some((limit, key_of)) = self.0.iter().find_map(|limit| {
-            let key_of = limit.keys.iter().find(|(it, _)| *it == task_type).map(|(_, key)| key);
+            let key_of = limit.keys_for(handler).next();
             (key_of.is_some() || limit.keys.is_empty()).then_some((limit, key_of))
         }) else {
             return Ok(None);
         };
-        if !processor.handlers.contains_key(&*task_type) {
-            return Ok(None);
-        }
         let mut key = String::new();
         if let Some(key_of) = key_of {
-            let decoded = foreign.as_ref().map(|it| it.data_at(processor.env.timestamp()));
-            let decoded = decoded.transpose()?;
-            let task = match &decoded {
-                Some((codec, params)) => Encoded::Alone(*codec, params),
-                None => Encoded::InBody(head.codec, &message.body),
-            };
-            key = catch_unwind(AssertUnwindSafe(|| key_of(&task, processor.limits)))
+            key = catch_unwind(AssertUnwindSafe(|| key_of(task)))
                 .map_err(|payload| HandlerError::panicked(panic_message(&*payload)))?
                 .map_err(|error| HandlerError::undecodable(&error))?;
         }
         let [scope, name] = match &limit.name {
             Some(name) => ["", name.as_str()],
-            None => [lane.name.as_str(), limit.keys.iter().map(|(it, _)| *it).min().unwrap_or("")],
+            None => [
+                lane.name.as_str(),
+                limit.keys.iter().map(|(it, _)| it.first_name()).min().unwrap_or(""),
+            ],
         };
         let id = derived_id([lane.tenant.as_str(), scope, name, &key].map(str::as_bytes));
         Ok(Some(Bucket { id, limit: Arc::clone(limit) }))
@@ -132,5 +146,5 @@ pub(super) fn is_for_others(received: &Arc<Envelope>, processor: &TaskProcessor)
         let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
         Some(processor.head(message, foreign.as_ref()).ok()?.task_type.unwrap_or_default())
     };
-    processor.shares_queue && task_type().is_some_and(|it| !processor.handlers.contains_key(&*it))
+    processor.shares_queue && task_type().is_some_and(|it| !processor.handlers.contains(&it))
 }

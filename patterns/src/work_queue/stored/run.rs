@@ -18,7 +18,7 @@ use super::{
     records::{Records, Versioned},
 };
 use crate::{
-    codec::{Codec, CodecError, Limits},
+    codec::{Body, Codec, CodecError, Limits},
     consumer::{
         CompleteKey, Context, Disposition, DurableKey, ProgressCallback, StoreWait, TaskResult,
     },
@@ -278,7 +278,7 @@ impl DurableKey for Inner {
     async fn read(&self) -> Result<Option<CompleteKey>, HandlerError> {
         // The handler is about to change the record.
         self.known().take();
-        let (shared, id) = (Arc::clone(&self.shared), self.id.clone());
+        let (shared, id, codec) = (Arc::clone(&self.shared), self.id.clone(), self.codec);
         let current = patiently(&mut self.wait.clone(), || shared.records.read(&id)).await?;
         let is_open = |it: &Versioned| !it.record.status.is_final() && !it.record.has_cancellation;
         let Some(Versioned { record, version }) = current.filter(is_open) else {
@@ -286,7 +286,8 @@ impl DurableKey for Inner {
             return Err(HandlerError::new(ErrorClass::Cancelled, why));
         };
         Ok(Some(Box::new(move |reply| {
-            let within = |(codec, body)| Output::within(codec, body, shared.max_result_bytes);
+            let within =
+                |(body, _): (Body, _)| Output::within(codec, body.bytes, shared.max_result_bytes);
             let done = record.done(&Ok(reply.map(within).transpose()?), shared.records.now());
             Ok(Some(Changes::new().item(done.put(&id, Some(version))?)))
         })))

@@ -1,0 +1,41 @@
+use postrider_core::Message;
+use serde::de::DeserializeOwned;
+
+use super::{Codec, CodecError, Layout, Limits, opaque};
+
+/// The encoded data of an event, a task or a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Payload<'a> {
+    content_type: Option<&'a str>,
+    body: &'a [u8],
+    /// The envelope that may surround it.
+    layout: Option<&'a Layout>,
+    limits: Limits,
+}
+
+impl<'a> Payload<'a> {
+    pub(crate) fn of(message: &'a Message, layout: &'a Layout, limits: Limits) -> Self {
+        let whole = Self::alone(message.content_type.as_deref(), &message.body, limits);
+        Self { layout: Some(layout), ..whole }
+    }
+
+    pub(crate) const fn alone(
+        content_type: Option<&'a str>,
+        body: &'a [u8],
+        limits: Limits,
+    ) -> Self {
+        Self { content_type, body, layout: None, limits }
+    }
+
+    pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, CodecError> {
+        let Self { content_type, body, layout, limits } = self;
+        match (Codec::find(content_type, body), layout) {
+            (Some(codec), Some(layout)) => layout.read(codec, limits, body),
+            (Some(codec), None) => codec.read(body, limits),
+            (None, _) => {
+                limits.check(body.len())?;
+                opaque::decode(content_type.unwrap_or_default().trim(), body)
+            }
+        }
+    }
+}

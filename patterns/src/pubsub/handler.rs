@@ -1,0 +1,99 @@
+//! The handlers of a subscription, without their types.
+
+use std::{
+    collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
+
+use futures_util::future::BoxFuture;
+
+use super::{EventSet, RawEvent, pattern};
+use crate::{
+    codec::CodecError,
+    consumer::Context,
+    error::HandlerError,
+    version::{Accepts, Tolerance},
+};
+
+pub(super) type Handler =
+    Arc<dyn Fn(RawEvent, Context) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+
+/// Returns the error of decoding an event as a set.
+type Trial = fn(RawEvent, &Arc<Tolerance>) -> Option<CodecError>;
+
+#[derive(Clone)]
+enum Takes {
+    Event(Accepts),
+    /// A hand-written set shows which versions it reads only by decoding.
+    Set(Trial),
+    Pattern,
+}
+
+pub(super) struct RegisteredHandler {
+    /// An event type or a pattern.
+    pub(super) key: String,
+    takes: Takes,
+    pub(super) is_batched: bool,
+    pub(super) handler: Handler,
+}
+
+impl RegisteredHandler {
+    /// Returns one for each name.
+    pub(super) fn of_set<S: EventSet>(handler: &Handler, is_batched: bool) -> Vec<Self> {
+        let (takes, names): (_, BTreeSet<_>) = match S::SINGLE_EVENT {
+            Some(versions) => (Takes::Event(Accepts::of(versions)), versions.names().collect()),
+            None => {
+                let trial: Trial = |event, tolerance| event.into_set::<S>(tolerance).err();
+                (Takes::Set(trial), S::TYPES.iter().copied().collect())
+            }
+        };
+        let register = |key: &str| Self {
+            key: key.to_owned(),
+            takes: takes.clone(),
+            is_batched,
+            handler: Arc::clone(handler),
+        };
+        names.into_iter().map(register).collect()
+    }
+
+    pub(super) fn of_pattern(key: String, handler: Handler) -> Self {
+        Self { key, takes: Takes::Pattern, is_batched: false, handler }
+    }
+
+    /// Returns `false` for an exact event type with a wildcard. The broker would treat it as a pattern, and it
+    /// would never equal the type of an event.
+    pub(super) fn is_valid(&self) -> bool {
+        matches!(self.takes, Takes::Pattern)
+            || !self.key.split('.').any(|word| word == "*" || word == "#")
+    }
+
+    pub(super) fn matches(&self, event_type: &str) -> bool {
+        match self.takes {
+            Takes::Pattern => pattern::matches(&self.key, event_type),
+            _ => self.key == event_type,
+        }
+    }
+
+    pub(super) const fn accepts(&self) -> Option<&Accepts> {
+        if let Takes::Event(accepts) = &self.takes { Some(accepts) } else { None }
+    }
+
+    /// Fails if this is the handler of a set that does not know the version. The handler reports other errors, and panics.
+    pub(super) fn check_set(
+        &self,
+        event: &mut RawEvent,
+        tolerance: &Arc<Tolerance>,
+    ) -> Result<(), CodecError> {
+        let Takes::Set(trial) = self.takes else { return Ok(()) };
+        event.tolerance = Some(Arc::clone(tolerance));
+        // No later release is needed for the first version, so it is decoded only once.
+        if event.version() == 1 || self.key != event.event_type() {
+            return Ok(());
+        }
+        match catch_unwind(AssertUnwindSafe(|| trial(event.clone(), tolerance))) {
+            Ok(Some(error @ CodecError::UnknownVersion { .. })) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

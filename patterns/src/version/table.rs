@@ -1,0 +1,68 @@
+use std::collections::BTreeMap;
+
+use super::{Accepts, Choice, Labelled, Tolerance};
+use crate::codec::CodecError;
+
+/// The handlers of a worker or server. Each message has at most one.
+pub(crate) struct HandlerTable<H> {
+    entries: Vec<(Accepts, H)>,
+    /// Indices of entries, also by their former names.
+    by_name: BTreeMap<String, Vec<usize>>,
+}
+
+impl<H> HandlerTable<H> {
+    pub(crate) const fn new() -> Self {
+        Self { entries: Vec::new(), by_name: BTreeMap::new() }
+    }
+
+    /// The error is a name that has an equally good handler already.
+    pub(crate) fn insert(&mut self, accepts: Accepts, handler: H) -> Result<(), String> {
+        let rank = |it: &Accepts, name| it.rank(name, accepts.version);
+        let is_taken =
+            |name| self.named(name).any(|(it, _)| rank(it, name) == rank(&accepts, name));
+        if let Some(name) = accepts.names().find(|name| is_taken(name)) {
+            return Err(name.to_owned());
+        }
+        for name in accepts.names() {
+            self.by_name.entry(name.to_owned()).or_default().push(self.entries.len());
+        }
+        self.entries.push((accepts, handler));
+        Ok(())
+    }
+
+    /// Returns the current and former names, sorted.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.by_name.keys().map(String::as_str)
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.by_name.contains_key(name)
+    }
+
+    pub(crate) fn entries(&self) -> &[(Accepts, H)] {
+        &self.entries
+    }
+
+    pub(crate) fn handlers_mut(&mut self) -> impl Iterator<Item = &mut H> {
+        self.entries.iter_mut().map(|(_, handler)| handler)
+    }
+
+    pub(crate) fn named<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = &'a (Accepts, H)> + Clone + use<'a, H> {
+        let indices = self.by_name.get(name).map_or(&[][..], Vec::as_slice);
+        indices.iter().map(|index| &self.entries[*index])
+    }
+
+    /// Returns `None` for an unknown name. The error is [`CodecError::UnknownVersion`].
+    pub(crate) fn select(
+        &self,
+        message: Labelled<'_>,
+        tolerance: &Tolerance,
+    ) -> Result<Option<&(Accepts, H)>, CodecError> {
+        let mut named = self.named(message.name);
+        let choice = Choice::among(named.clone().map(|(it, _)| it), message, tolerance)?;
+        Ok(named.find(|(it, _)| choice.includes(it, message.name)))
+    }
+}
