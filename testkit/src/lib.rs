@@ -62,6 +62,8 @@ mod runner;
 #[cfg(feature = "patterns")]
 pub mod saga;
 #[cfg(feature = "patterns")]
+mod samples;
+#[cfg(feature = "patterns")]
 mod services;
 #[cfg(feature = "patterns")]
 pub mod store;
@@ -71,6 +73,8 @@ pub mod wait;
 pub mod world;
 
 use context::{TestConsumer, TestContext};
+#[cfg(feature = "patterns")]
+pub use samples::Samples;
 #[cfg(feature = "patterns")]
 pub use services::Harness;
 

@@ -1,0 +1,69 @@
+use postrider_patterns::Earlier;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::*;
+
+macro_rules! event {
+    ($type:ident $fields:tt, $name:literal $(, $($item:tt)*)?) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $type $fields
+        impl Event for $type { const TYPE: &'static str = $name; $($($item)*)? }
+    };
+}
+
+event!(First { euros: u64, note: String }, "a/price");
+
+/// Returns the problems of `E` after a release with `First`, and the number of files.
+fn after_first<E: Event + Default>(dropped: &str, may_save: bool) -> (String, usize) {
+    let folder = tempfile::tempdir().unwrap();
+    let first = Samples::new(folder.path()).event(&First { euros: 5, note: "sale".into() });
+    assert!(first.problems(true).is_empty());
+    let today = Samples::new(folder.path()).event(&E::default()).dropping(dropped);
+    (today.problems(may_save).concat(), files_below(folder.path()).unwrap().len())
+}
+
+#[test]
+fn compatible_changes_pass_and_add_a_sample() {
+    event!(Aliased { euros: u64, #[serde(alias = "note")] remark: String, sku: Option<u8> }, "a/price");
+    event!(
+        Converted { cents: u64 },
+        "cost",
+        const VERSION: u32 = 2;,
+        const FORMER_NAMES: &'static [&'static str] = &["a/price"];,
+        fn earlier() -> Earlier<Self> {
+            Earlier::event(|old: First| Self { cents: old.euros * 100 })
+        }
+    );
+    assert_eq!(after_first::<First>("", false), (String::new(), 1));
+    assert_eq!(after_first::<Aliased>("", true), (String::new(), 2));
+    assert_eq!(after_first::<Converted>("note", true), (String::new(), 2));
+    assert!(after_first::<Converted>("", true).0.contains(r#"loses {"note"}"#));
+    assert!(after_first::<Aliased>("", false).0.contains("has no sample"));
+}
+
+#[test]
+fn breaking_changes_fail_and_add_no_sample() {
+    event!(Required { euros: u64, note: String, sku: u8 }, "a/price");
+    event!(Optional { euros: u64, remark: Option<String> }, "a/price");
+    event!(Unconverted { euros: u64, note: String }, "a/price", const VERSION: u32 = 2;);
+    event!(Renamed { euros: u64, note: String }, "cost");
+    for ((problem, files), expected) in [
+        (after_first::<Required>("", true), "missing field `sku`"),
+        (after_first::<Optional>("", true), r#"loses {"note"}"#),
+        (after_first::<Unconverted>("", true), "no handler for version 1"),
+        (after_first::<Renamed>("", true), "no example has this name"),
+    ] {
+        assert!(problem.contains(expected) && problem.contains("v1-1.json"), "{problem}");
+        assert_eq!(files, 1);
+    }
+}
+
+#[test]
+fn finds_a_lost_field_of_protobuf() {
+    let message = |bytes| json!({"$encoding": "application/protobuf", "$base64": bytes});
+    // 1: { 1: 1, 2: 2 }, and the same without the last field.
+    let (both, first) = (message("CgQIARAC"), message("CgIIAQ=="));
+    let reread = |it: &Value| Ok(if it.is_null() { Value::Null } else { first.clone() });
+    assert_eq!(Vec::from_iter(fields::lost(&both, true, reread).unwrap()), ["1.2"]);
+}
