@@ -9,6 +9,7 @@ mod outbox_crashes;
 mod postgres;
 mod postgres_guide;
 mod processes;
+mod protobuf;
 mod step_saga;
 mod tag_producers;
 mod user_service;
