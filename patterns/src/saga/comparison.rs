@@ -129,7 +129,11 @@ mod tests {
     use super::{super::journal::Call, *};
 
     fn call(params: &Value) -> StepRequest {
-        StepRequest::new(Action::Call(Call::new("shop", "reserve", params).unwrap().value))
+        StepRequest::new(Action::Call(
+            Call::new("shop", crate::saga::journal::Method::named("reserve"), params)
+                .unwrap()
+                .value,
+        ))
     }
 
     fn sleep(ms: i64) -> StepRequest {
