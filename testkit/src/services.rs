@@ -8,8 +8,8 @@ use postrider_core::{
     Address, Env, Envelope, Message, PublisherExt, PublisherOptions, QueueInfo, Transport,
 };
 use postrider_patterns::{
-    Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Task, WorkQueue, headers,
-    version::Versions,
+    Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Store, Task, WorkQueue, headers,
+    store::InMemoryStore, version::Versions,
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 use serde::{
@@ -69,6 +69,7 @@ pub struct Harness {
     bus: EventBus,
     tasks: WorkQueue,
     client: RpcClient,
+    store: Arc<dyn Store>,
 }
 
 #[allow(clippy::missing_panics_doc, reason = "see the type")]
@@ -88,13 +89,20 @@ impl Harness {
         let bus = EventBus::new(&transport).await.expect("an event bus");
         let tasks = WorkQueue::new(&transport).await.expect("a work queue");
         let client = RpcClient::new(&transport).await.expect("a client");
-        Self { broker, transport, bus, tasks, client }
+        let store = Arc::new(InMemoryStore::new(transport.env().clone()));
+        Self { broker, transport, bus, tasks, client, store }
     }
 
     /// The transport for the services under test.
     #[must_use]
     pub const fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
+    }
+
+    /// A store in memory with the clock of the broker: `Postrider::new(test.transport()).with_store(test.store())`.
+    #[must_use]
+    pub const fn store(&self) -> &Arc<dyn Store> {
+        &self.store
     }
 
     /// Publishes events.

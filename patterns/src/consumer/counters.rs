@@ -191,7 +191,8 @@ impl Counters {
     /// For a queue of a broker.
     pub(crate) fn on(transport: &dyn Transport, queue: &str) -> Self {
         let system = System::of(transport);
-        let is_strict = Defaults::find(transport).is_some_and(|it| it.has_strict_versions);
+        let is_strict =
+            Defaults::find(transport).and_then(Defaults::has_strict_versions) == Some(true);
         let tolerance = Arc::new(Tolerance::new(is_strict));
         Self { queue: metrics::Queue::new(&system, queue), system, tolerance, ..Self::default() }
     }

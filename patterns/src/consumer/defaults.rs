@@ -48,7 +48,7 @@ pub struct Defaults {
     pub(crate) limits: Limits,
     pub(crate) middleware: Vec<Arc<dyn Middleware>>,
     pub(crate) publisher_middleware: Vec<Arc<dyn PublisherMiddleware>>,
-    pub(crate) has_strict_versions: bool,
+    strict_versions: Option<bool>,
     publish_timeout: Option<Duration>,
     tenant: Option<String>,
     dead_letter_check_interval: Option<Duration>,
@@ -93,10 +93,17 @@ impl Defaults {
     }
 
     /// Sets whether handlers receive only the [versions](crate::version) that they know. It also applies to the
-    /// projections of a service. Default: false, so a handler without a conversion receives any version that it can decode.
+    /// projections of a service. Otherwise a handler without a conversion receives any version that it can decode.
+    /// Default: true with the client `Postrider`, and false without it.
     pub fn strict_versions(mut self, is_strict: bool) -> Self {
-        self.has_strict_versions = is_strict;
+        self.strict_versions = Some(is_strict);
         self
+    }
+
+    /// Returns the value of [`strict_versions`](Self::strict_versions), if that was called.
+    #[must_use]
+    pub const fn has_strict_versions(&self) -> Option<bool> {
+        self.strict_versions
     }
 
     /// Sets the maximum size of bodies. Default: 16 MiB.

@@ -35,6 +35,8 @@ mod class;
 pub mod codes;
 mod domain;
 mod handler;
+#[cfg(feature = "axum08")]
+mod http;
 mod publish;
 mod rpc;
 mod saga;

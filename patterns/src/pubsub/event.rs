@@ -12,7 +12,7 @@ use crate::{
     version::{self, Earlier, Labelled, Tolerance, Versions},
 };
 
-/// An event type.
+/// An event type. `postrider::prelude` has a derive for it.
 ///
 /// # Example: an event with a version and an aggregate
 ///
@@ -33,6 +33,10 @@ use crate::{
 ///     }
 /// }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an event",
+    note = "add `#[derive(Serialize, Deserialize, Event)]` and `#[event(\"name\")]` to it"
+)]
 pub trait Event: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Event type on the wire, also used as routing key: words separated by dots.
     const TYPE: &'static str;

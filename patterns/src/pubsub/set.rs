@@ -85,6 +85,10 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an event",
+    note = "add `#[derive(Serialize, Deserialize, Event)]` and `#[event(\"name\")]` to it"
+)]
 pub trait EventSet: Sized + Send + Sync + 'static {
     /// Event types of the variants. List their [former names](Event::FORMER_NAMES) too.
     const TYPES: &'static [&'static str];

@@ -74,7 +74,7 @@ pub use client::{
     Answer, BatchOptions, CallHandle, CallOptions, Gather, GatherFailure, Gathered, ReplyStream,
     RpcClient, RpcClientBuilder, RpcClientStats, StreamOptions,
 };
-pub use request::Request;
+pub use request::{Request, SentTo};
 pub use server::{Completion, MethodDescription, RpcServer, ServiceDescription};
 
 #[doc(hidden)]

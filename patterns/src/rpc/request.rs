@@ -2,7 +2,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::version::{Earlier, Versions};
 
-/// A typed request. Its fields are the parameters of the method.
+/// A typed request. Its fields are the parameters of the method. `postrider::prelude` has derives for it.
 ///
 /// # Example
 ///
@@ -21,9 +21,15 @@ use crate::version::{Earlier, Versions};
 ///     type Reply = UserInfo;
 /// }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a request, a command or a query",
+    note = "add `#[derive(Serialize, Deserialize, Request)]` and `#[request(\"name\", service = \"name\", reply = Type)]` to it, or derive `Command` or `Query`"
+)]
 pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name of the method.
     const METHOD: &'static str;
+    /// Who answers it. Default: [`SentTo::Any`].
+    const SENT_TO: SentTo = SentTo::Any;
     /// Whether the client sends the request again if its outcome is unknown. A server that has
     /// already handled it returns the stored reply. Default: false.
     const IDEMPOTENT: bool = false;
@@ -39,6 +45,39 @@ pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Names the [earlier form](crate::version) of this type, with [`Earlier::request`]. Default: none.
     fn earlier() -> Earlier<Self> {
         Earlier::none()
+    }
+}
+
+/// The receiver of a [`Request`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SentTo {
+    /// The sender chooses it.
+    Any,
+    /// The servers of this service.
+    Service(&'static str),
+    /// The service that handles the command.
+    CommandBus,
+    /// The service that answers the query.
+    QueryBus,
+}
+
+impl SentTo {
+    /// Returns the service.
+    ///
+    /// # Panics
+    ///
+    /// For other receivers. In a constant, that fails the build.
+    #[must_use]
+    pub const fn service(self) -> &'static str {
+        match self {
+            Self::Service(name) => name,
+            Self::Any => {
+                panic!("the request names no service; derive `Request`, or set its `SENT_TO`")
+            }
+            Self::CommandBus => panic!("this is a command; use `send` and `command` for it"),
+            Self::QueryBus => panic!("this is a query; use `ask` and `query` for it"),
+        }
     }
 }
 

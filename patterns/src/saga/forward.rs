@@ -29,6 +29,11 @@ impl Forward {
         self.0.call(service, request).with_decoder(decode_required)
     }
 
+    /// Calls the service that the type of the request [names](Request::SENT_TO), until it succeeds.
+    pub fn request<R: Request>(&self, request: &R) -> Step<'_, R::Reply> {
+        self.0.request(request).with_decoder(decode_required)
+    }
+
     /// Calls a method of a service by its name, until it succeeds.
     pub fn call_named<R: DeserializeOwned>(
         &self,

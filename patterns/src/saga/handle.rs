@@ -53,6 +53,11 @@ impl Saga {
         Step::call(self, Call::new(service, Method::of::<R>(), request), Shape::of(request), decode)
     }
 
+    /// [Calls](Self::call) the service that the type of the request [names](Request::SENT_TO).
+    pub fn request<R: Request>(&self, request: &R) -> Step<'_, Result<R::Reply, HandlerError>> {
+        self.call(const { R::SENT_TO.service() }, request)
+    }
+
     /// Calls a method of a service by its name.
     pub fn call_named<R: DeserializeOwned>(
         &self,

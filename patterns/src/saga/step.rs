@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     error::{HandlerError, codes},
-    rpc::Request,
+    rpc::{Request, SentTo},
 };
 
 /// Converts the result of a step. `None`: the function cannot continue with an error.
@@ -105,10 +105,13 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
         Step { saga: self.saga, request, closure, shape, lossy, slot: None, decode }
     }
 
-    /// Sets the request that undoes this call, to the same service. A command is undone by a command to the same
-    /// aggregate.
+    /// Sets the request that undoes this call, to the same service unless its type [names](Request::SENT_TO) one. A
+    /// command is undone by a command to the same aggregate.
     pub fn undo<U: Request>(self, request: &U) -> Self {
-        self.undo_with(Method::of::<U>(), request)
+        match U::SENT_TO {
+            SentTo::Service(service) => self.undo_at(service, request),
+            _ => self.undo_with(Method::of::<U>(), request),
+        }
     }
 
     /// Sets the method that undoes this call, in the same service, or the type of the command that undoes this command.

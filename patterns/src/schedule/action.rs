@@ -97,6 +97,7 @@ impl<T: Task> Action for Submit<T> {
                 "`SubmitOptions::at` would be the same for all ticks; use a delay",
             ));
         }
+        self.options.refuse_id()?;
         self.options.check(capabilities)
     }
 

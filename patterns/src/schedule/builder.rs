@@ -112,7 +112,7 @@ impl Schedule {
         options: SubmitOptions,
         task: impl Fn(&Tick) -> T + Send + Sync + 'static,
     ) -> Self {
-        self.action(Submit { options, task: Box::new(task) })
+        self.action(Submit { options: options.of::<T>(), task: Box::new(task) })
     }
 
     /// Publishes an event at each tick. Its ID is that of the tick. The middleware of publishers does not run.

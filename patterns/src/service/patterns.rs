@@ -175,7 +175,8 @@ impl Part for Projection {
     }
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {
-        let tolerance = Tolerance::new(Defaults::of(&transport).has_strict_versions);
+        let tolerance =
+            Tolerance::new(Defaults::of(&transport).has_strict_versions() == Some(true));
         let (name, store) = (Self::name(&self).to_owned(), self.store());
         starting(async move {
             Ok(StartedProjection {

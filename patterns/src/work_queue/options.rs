@@ -3,7 +3,10 @@ use std::{borrow::Cow, time::Duration};
 use chrono::{DateTime, Utc};
 use postrider_core::{Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, Result};
 
-use super::stored::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION};
+use super::{
+    Task,
+    stored::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION},
+};
 use crate::consumer::Context;
 
 /// The highest priority that all brokers with priorities accept.
@@ -35,8 +38,10 @@ pub struct SubmitOptions {
     /// Additional headers. Default: none.
     pub headers: Headers,
     /// How long the status and the result are [stored](Self::stored) after the task has ended, in whole seconds from 1 second
-    /// to 100 years. Default: they are not stored.
+    /// to 100 years. Default: a week if the [type is stored](Task::IS_STORED); otherwise they are not stored.
     pub retention: Option<Duration>,
+    /// ID of the task; see [`with_id`](Self::with_id). Default: a random one.
+    pub id: Option<String>,
 }
 
 impl SubmitOptions {
@@ -100,6 +105,26 @@ impl SubmitOptions {
         self
     }
 
+    /// Sets [`id`](Self::id), with 1 to 255 bytes and no control characters. Never give it to another task, of any type or
+    /// tenant. While a [stored](Self::stored) task has the ID, another submission fails with [`ErrorKind::Conflict`].
+    ///
+    /// Schedules, tracked tasks and the submission of several tasks refuse this option.
+    #[must_use]
+    pub fn with_id(mut self, id: impl Into<String>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Adds what the type of the task states.
+    pub(crate) fn of<T: Task>(self) -> Self {
+        if T::IS_STORED && self.retention.is_none() { self.stored() } else { self }
+    }
+
+    pub(crate) fn refuse_id(&self) -> Result<()> {
+        let why = "`SubmitOptions::with_id` is only for a single task without a handle";
+        self.id.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
+    }
+
     /// Sets [`cause`](Self::cause) for the causation ID and correlation ID.
     #[must_use]
     pub fn caused_by(mut self, context: &Context) -> Self {
@@ -141,6 +166,14 @@ impl SubmitOptions {
         }
         if self.unique.as_ref().is_some_and(|key| key.len() > MAX_KEY_BYTES) {
             return refuse(ErrorKind::Invalid, "the unique key is longer than 255 bytes");
+        }
+        if let Some(id) = &self.id
+            && (!(1..=MAX_KEY_BYTES).contains(&id.len()) || id.contains(char::is_control))
+        {
+            return refuse(
+                ErrorKind::Invalid,
+                "the ID of a task must have 1 to 255 bytes, and no control characters",
+            );
         }
         if self.retention.is_some_and(|time| !(MIN_RETENTION..=MAX_RETENTION).contains(&time)) {
             return refuse(ErrorKind::Invalid, "the retention must be from 1 second to 100 years");

@@ -100,6 +100,7 @@ impl WorkQueue {
         task: &T,
         options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
+        let options = options.of::<T>();
         let (id, envelope) = self.inner.envelope(task, &options)?;
         self.inner.submit(T::QUEUE, envelope, &options).await?;
         Ok(id)
@@ -150,8 +151,8 @@ impl WorkQueue {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<(MessageId, Changes), PublishError> {
-        let id = random_id(self.inner.transport.env()).to_string();
-        let changes = self.outbox_as(id.clone(), task, options)?;
+        let id = self.inner.new_id(options);
+        let changes = self.outbox_as(id.clone(), task, &options.clone().of::<T>())?;
         Ok((id.into(), changes))
     }
 
@@ -195,6 +196,8 @@ impl WorkQueue {
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
         options: SubmitOptions,
     ) -> Result<Vec<MessageId>, PublishError> {
+        let options = options.of::<T>();
+        options.refuse_id()?;
         // The queue may have been deleted.
         self.inner.forget(T::QUEUE);
         self.inner.declare(T::QUEUE).await?;
@@ -304,6 +307,10 @@ impl Inner {
         self.envelope_as(None, task, options)
     }
 
+    fn new_id(&self, options: &SubmitOptions) -> String {
+        options.id.clone().unwrap_or_else(|| random_id(self.transport.env()).to_string())
+    }
+
     fn envelope_as<T: Task>(
         &self,
         id: Option<String>,
@@ -328,7 +335,7 @@ impl Inner {
             .check(self.transport.capabilities())
             .map_err(|error| naming_transport(error, &*self.transport))?;
         let env = self.transport.env();
-        let (id, now) = (id.unwrap_or_else(|| random_id(env).to_string()), env.timestamp());
+        let (id, now) = (id.unwrap_or_else(|| self.new_id(options)), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
         let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
         let address = Address::queue(self.naming.task_queue(queue));

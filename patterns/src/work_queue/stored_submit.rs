@@ -28,7 +28,7 @@ impl WorkQueue {
 impl Inner {
     fn stored_tasks(&self) -> Result<&Tasks> {
         self.stored.as_ref().ok_or_else(|| {
-            let why = "stored tasks need a store; set WorkQueueBuilder::store";
+            let why = "stored tasks need a store; set WorkQueueBuilder::store, or use Postrider::connect_with_store";
             Error::new(ErrorKind::Invalid, "submit", why)
         })
     }
@@ -61,7 +61,14 @@ impl Inner {
     async fn dispatch(&self, name: &str, envelopes: &[Envelope]) -> Result<()> {
         let lane = Lane::new(self.tenant.clone(), self.naming.task_queue(name));
         let store = self.stored_tasks()?.store();
-        let dispatch = Dispatch::begin(&*self.transport, store, lane, envelopes).await?;
+        let dispatch = Dispatch::begin(&*self.transport, store, lane, envelopes).await;
+        let dispatch = dispatch.map_err(|error| match error.kind() {
+            ErrorKind::Conflict => {
+                Error::new(error.kind(), "submit", "a stored task has this ID already")
+                    .with_source(error)
+            }
+            _ => error,
+        })?;
         let publishing = async {
             let mut verdicts = self.publisher.publish_all(envelopes).await;
             for (verdict, envelope) in verdicts.iter_mut().zip(envelopes) {

@@ -3,7 +3,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::version::{Earlier, Versions};
 
-/// A task type.
+/// A task type. `postrider::prelude` has a derive for it.
 ///
 /// # Example: two task types in one queue
 ///
@@ -27,6 +27,10 @@ use crate::version::{Earlier, Versions};
 ///     const QUEUE: &'static str = "generate_report";
 /// }
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a task",
+    note = "add `#[derive(Serialize, Deserialize, Task)]` and `#[task(\"name\")]` to it"
+)]
 pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Task type on the wire.
     const TYPE: &'static str;
@@ -36,6 +40,14 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
         [first, ..] => first,
         [] => Self::TYPE,
     };
+
+    /// Whether each task of this type is [stored](crate::SubmitOptions::stored). Its submitters and workers then need a
+    /// store. Default: false.
+    const IS_STORED: bool = false;
+
+    /// Set by the derive, because no bound can require that a type lacks [`TaskWithResult`].
+    #[doc(hidden)]
+    const DECLARES_OUTPUT: bool = false;
 
     /// [Version](crate::version) of the parameters. Default: 1.
     // `VERSION` would be ambiguous for a type that is also an `Event`.
@@ -84,6 +96,10 @@ impl<T: Task> Earlier<T> {
 ///     .on_result(|task: CountWords, _context| async move { Ok(task.text.split(' ').count()) });
 /// # drop(worker);
 /// ```
+#[diagnostic::on_unimplemented(
+    message = "the task `{Self}` has no result",
+    note = "add `output = Type` to its `#[task(…)]`"
+)]
 pub trait TaskWithResult: Task {
     /// Type of the result.
     type Output: Serialize + DeserializeOwned + Send + Sync + 'static;

@@ -53,7 +53,8 @@ impl WorkQueue {
         task: &T,
         options: SubmitOptions,
     ) -> Result<TaskHandle<R>, PublishError> {
-        let inner = &*self.inner;
+        let (inner, options) = (&*self.inner, options.of::<T>());
+        options.refuse_id()?;
         let (id, mut envelope) = inner.envelope(task, &options)?;
         let tracker = inner.tracker().await?;
         let exchange = inner.naming.task_exchange(T::QUEUE);

@@ -54,6 +54,8 @@ pub struct Worker {
     shares_queue: bool,
     rules: Rules,
     problems: Vec<String>,
+    /// A type that needs the store.
+    stored_type: Option<&'static str>,
     pub(crate) overrides: Overrides,
 }
 
@@ -75,6 +77,7 @@ impl Worker {
             shares_queue: false,
             rules: Rules::default(),
             problems: Vec::new(),
+            stored_type: None,
             overrides: Overrides::default(),
         }
     }
@@ -123,6 +126,7 @@ impl Worker {
             );
             self.problems.push(problem);
         }
+        self.stored_type = self.stored_type.or(T::IS_STORED.then_some(T::TYPE));
         if let Err(name) = self.handlers.insert(Accepts::of(Versions::<T>::of_task()), handler) {
             self.problems.push(format!("tasks of type '{name}' have two handlers"));
         }
@@ -295,6 +299,9 @@ impl Worker {
         let mut problems = self.problems.clone();
         problems.extend(self.rules.problems(&self.handlers, self.store.as_ref()));
         problems.extend(self.batching.problem(self.settings, 1));
+        if let Some(name) = self.stored_type.filter(|_| self.store.is_none()) {
+            problems.push(format!("tasks of type '{name}' are stored; use Postrider::connect_with_store, or Worker::store"));
+        }
         if self.handlers.entries().is_empty() {
             problems.push("it has no handlers".to_owned());
         }
