@@ -4,33 +4,27 @@
 //! outbox. [`connect()`] chooses the broker by its URL. All patterns run on RabbitMQ 4, on PostgreSQL and in memory. Other
 //! AMQP 1.0 brokers support no replies, and patterns that need to manage queues do not start there.
 //!
-//! The types that most programs need are at the root of this crate, the others in their modules, for example
-//! [`routing::Splitter`] and [`core::Topology`].
+//! Begin with the client [`Postrider`], and the [`prelude`]. The builders of the patterns, which have their options, are at the
+//! root of this crate or in their modules.
 //!
 //! # Example: call a service
 //!
 //! ```
-//! use postrider::{Context, HandlerError, Request, RpcClient, RpcServer};
+//! use postrider::prelude::*;
 //! use serde::{Deserialize, Serialize};
 //!
-//! #[derive(Serialize, Deserialize)]
+//! #[derive(Serialize, Deserialize, Request)]
+//! #[request("greet", service = "greeter", reply = String)]
 //! struct Greet { name: String }
 //!
-//! impl Request for Greet {
-//!     const METHOD: &'static str = "greet";
-//!     type Reply = String;
+//! async fn greet(request: Greet) -> Result<String, HandlerError> {
+//!     Ok(format!("Hello, {}!", request.name))
 //! }
 //!
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport = postrider::connect("memory://hello").await?;
-//! let _server = RpcServer::new("greeter")
-//!     .method(|greet: Greet, _: Context| async move { Ok(format!("Hello, {}!", greet.name)) })
-//!     .start(&transport)
-//!     .await?;
-//!
-//! let client = RpcClient::new(&transport).await?;
-//! let greeting = client.call("greeter", &Greet { name: "Ada".into() }).await?;
-//! assert_eq!(greeting, "Hello, Ada!");
+//! let post = Postrider::connect("memory://").await?;
+//! let _greeter = post.service("greeter").method(greet).start().await?;
+//! assert_eq!(post.call(&Greet { name: "Ada".into() }).await?, "Hello, Ada!");
 //! # Ok(()) }
 //! ```
 //!
@@ -46,15 +40,17 @@
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
 //! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a
-//! service, and `protobuf` the encoding of that name.
+//! service, and `protobuf` the encoding of that name. `axum08` lets routes of axum take the client and return a [`HandlerError`].
 //!
 //! A program can also depend on `postrider-patterns` and one transport crate, without this one.
 
+pub mod app;
 mod connect;
 #[cfg(feature = "postgres")]
 mod connect_postgres;
 mod deprecated;
 mod open;
+pub mod prelude;
 
 #[cfg(feature = "postgres")]
 pub use postrider_store_postgres as postgres;
@@ -71,7 +67,7 @@ pub use postrider_transport_postgres as transport_postgres;
 
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
 pub use self::connect::connect_with;
-pub use self::{connect::connect, open::store};
+pub use self::{app::Postrider, connect::connect, open::store};
 #[cfg(any(feature = "amqp091", feature = "amqp10"))]
 pub use postrider_amqp::delay::topology as delay_topology;
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]

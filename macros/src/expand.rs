@@ -1,0 +1,94 @@
+//! Writes the implementations that a declaration stands for.
+
+use proc_macro2::TokenStream;
+use quote::quote;
+use syn::DeriveInput;
+
+use crate::attribute::{Declaration, Kind};
+
+impl Declaration {
+    pub(crate) fn expand(&self, item: &DeriveInput) -> TokenStream {
+        let (message, (generics, arguments, bounds)) =
+            (&item.ident, item.generics.split_for_impl());
+        let implement = |name: TokenStream, items: TokenStream| {
+            quote! {
+                #[automatically_derived]
+                impl #generics ::postrider::#name for #message #arguments #bounds { #items }
+            }
+        };
+        let own = match self.kind {
+            Kind::Task => implement(quote!(Task), self.task()),
+            Kind::Event => implement(quote!(Event), self.event()),
+            Kind::Request | Kind::Command | Kind::Query => {
+                implement(quote!(Request), self.request())
+            }
+        };
+        let result =
+            self.output().map(|it| implement(quote!(TaskWithResult), quote!(type Output = #it;)));
+        let encoding = self.option("encoding");
+        quote! { #own #result #(::postrider::encoded!(#encoding: #message);)* }
+    }
+
+    /// Has at most one item, for a repetition in `quote!`.
+    fn option(&self, name: &str) -> impl Iterator<Item = &TokenStream> {
+        self.options.get(name).into_iter()
+    }
+
+    fn output(&self) -> Option<&TokenStream> {
+        self.option("output").find(|it| it.to_string() != "()")
+    }
+
+    fn history(&self, constant: &TokenStream, kind: &TokenStream) -> TokenStream {
+        let [version, earlier, formerly] =
+            ["version", "earlier", "formerly"].map(|it| self.option(it));
+        quote! {
+            #(const #constant: u32 = #version;)*
+            #(const FORMER_NAMES: &'static [&'static str] = &#formerly;)*
+            #(fn earlier() -> ::postrider::Earlier<Self> { ::postrider::Earlier::#kind(#earlier) })*
+        }
+    }
+
+    fn task(&self) -> TokenStream {
+        let (name, queue, stored) = (&self.name, self.option("queue"), self.option("stored"));
+        let (history, has_output) =
+            (self.history(&quote!(PARAMS_VERSION), &quote!(task)), self.output().is_some());
+        quote! {
+            const TYPE: &'static str = #name;
+            const DECLARES_OUTPUT: bool = #has_output;
+            #(const QUEUE: &'static str = #queue;)*
+            #(const IS_STORED: bool = #stored;)*
+            #history
+        }
+    }
+
+    fn event(&self) -> TokenStream {
+        let (name, key) = (&self.name, self.option("key"));
+        let history = self.history(&quote!(VERSION), &quote!(event));
+        quote! {
+            const TYPE: &'static str = #name;
+            #history
+            #(fn aggregate_id(&self) -> ::core::option::Option<::std::borrow::Cow<'_, str>> {
+                ::core::option::Option::Some(::std::string::ToString::to_string(&self.#key).into())
+            })*
+        }
+    }
+
+    fn request(&self) -> TokenStream {
+        let (name, service, idempotent) =
+            (&self.name, self.option("service"), self.option("idempotent"));
+        let reply = self.options.get("reply").cloned().unwrap_or_else(|| quote!(()));
+        let history = self.history(&quote!(PARAMS_VERSION), &quote!(request));
+        let receiver = match self.kind {
+            Kind::Command => quote!(CommandBus),
+            Kind::Query => quote!(QueryBus),
+            _ => quote!(Service(#(#service)*)),
+        };
+        quote! {
+            const METHOD: &'static str = #name;
+            const SENT_TO: ::postrider::rpc::SentTo = ::postrider::rpc::SentTo::#receiver;
+            #(const IDEMPOTENT: bool = #idempotent;)*
+            type Reply = #reply;
+            #history
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Derives for the messages of Postrider. Import them from `postrider::prelude`.
+
+mod attribute;
+mod expand;
+
+use proc_macro::TokenStream;
+
+use self::attribute::{Declaration, Kind};
+
+/// Declares a task: `#[task("resize", output = Thumbnail, stored)]`.
+///
+/// | option | meaning | default |
+/// |---|---|---|
+/// | `output = Type` | the result of its handler | none |
+/// | `stored` | its status and result are kept in the store | they are not |
+/// | `queue = "name"` | its queue | its oldest name |
+/// | `version = 2` | its version | 1 |
+/// | `earlier = Type` | its earlier form, converted by `From`; or a closure that converts it | none |
+/// | `formerly = ["name"]` | its former names, the oldest first | none |
+/// | `encoding = Type` | its encoding, in place of serde's derives | the codec of the sender |
+#[proc_macro_derive(Task, attributes(task))]
+pub fn task(item: TokenStream) -> TokenStream {
+    derive(Kind::Task, item)
+}
+
+/// Declares an event: `#[event("order.placed", key = order_id)]`. The optional `key` is the field by which events are ordered.
+///
+/// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
+#[proc_macro_derive(Event, attributes(event))]
+pub fn event(item: TokenStream) -> TokenStream {
+    derive(Kind::Event, item)
+}
+
+/// Declares a call: `#[request("get_account", service = "billing", reply = Account)]`. The default reply is `()`. With the
+/// option `idempotent`, it is sent again if its outcome is unknown.
+///
+/// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
+#[proc_macro_derive(Request, attributes(request))]
+pub fn request(item: TokenStream) -> TokenStream {
+    derive(Kind::Request, item)
+}
+
+/// Declares a command: `#[command("rename_user", reply = u64)]`. The default reply is `()`. With the option `idempotent`, it
+/// is sent again if its outcome is unknown.
+///
+/// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
+#[proc_macro_derive(Command, attributes(command))]
+pub fn command(item: TokenStream) -> TokenStream {
+    derive(Kind::Command, item)
+}
+
+/// Declares a query: `#[query("get_user", reply = User)]`.
+///
+/// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
+#[proc_macro_derive(Query, attributes(query))]
+pub fn query(item: TokenStream) -> TokenStream {
+    derive(Kind::Query, item)
+}
+
+fn derive(kind: Kind, item: TokenStream) -> TokenStream {
+    let item = syn::parse_macro_input!(item as syn::DeriveInput);
+    let expanded = Declaration::of(kind, &item).map(|declaration| declaration.expand(&item));
+    expanded.unwrap_or_else(syn::Error::into_compile_error).into()
+}

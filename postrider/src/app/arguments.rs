@@ -1,0 +1,118 @@
+//! The arguments of a handler beside its message.
+
+#![allow(unreachable_pub, unnameable_types, reason = "the traits are sealed")]
+
+use std::ops::Deref;
+
+use super::Postrider;
+use crate::{Context, Saga};
+
+/// A clone of the [state of the service](super::ServiceBuilder::state), as an argument of a handler.
+///
+/// With the feature `axum08`, this type and axum's `State` can replace each other, so one import serves routes and handlers.
+#[derive(Debug, Clone, Copy, Default)]
+#[allow(clippy::exhaustive_structs, reason = "handlers destructure it, and their tests create it")]
+pub struct State<S>(pub S);
+
+impl<S> Deref for State<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        &self.0
+    }
+}
+
+/// Distinguishes the other arguments from the message. It does not depend on the state, so that a missing state has an error
+/// of its own.
+pub trait Argument {}
+
+impl<S> Argument for State<S> {}
+impl Argument for Context {}
+impl Argument for Postrider {}
+impl Argument for Saga {}
+
+/// What a pattern passes to its handler beside the message.
+pub trait Scope {
+    fn context(&self) -> Option<&Context> {
+        None
+    }
+}
+
+#[derive(Debug)]
+pub struct InBatch;
+
+#[derive(Debug)]
+pub struct InSaga(pub(super) Option<Saga>);
+
+impl Scope for InBatch {}
+impl Scope for InSaga {}
+
+impl Scope for Context {
+    fn context(&self) -> Option<&Context> {
+        Some(self)
+    }
+}
+
+#[diagnostic::on_unimplemented(
+    message = "this kind of handler cannot take `{Self}`",
+    note = "a batch has a context for each message: use `batch.contexts()`",
+    note = "a saga function takes a `Saga` instead of a `Context`, and is added with `.saga(name, function)`"
+)]
+pub trait Extract<S, C> {
+    fn extract(post: &Postrider, state: &S, scope: &mut C) -> Self;
+}
+
+#[diagnostic::on_unimplemented(
+    message = "the handler takes `State<{T}>`, but the state of the service is `{Self}`",
+    label = "needs `State<{T}>`",
+    note = "call `.state(value)` with a `{T}` before you add the handler"
+)]
+pub trait IsState<T> {
+    fn cloned(&self) -> T;
+}
+
+impl<T: Clone> IsState<T> for T {
+    fn cloned(&self) -> T {
+        self.clone()
+    }
+}
+
+impl<T, S: IsState<T>, C> Extract<S, C> for State<T> {
+    fn extract(_: &Postrider, state: &S, _: &mut C) -> Self {
+        Self(state.cloned())
+    }
+}
+
+impl<S> Extract<S, Self> for Context {
+    fn extract(_: &Postrider, _: &S, context: &mut Self) -> Self {
+        context.clone()
+    }
+}
+
+impl<S, C: Scope> Extract<S, C> for Postrider {
+    fn extract(post: &Self, _: &S, scope: &mut C) -> Self {
+        scope.context().map_or_else(|| post.clone(), |context| post.within(context))
+    }
+}
+
+impl<S> Extract<S, InSaga> for Saga {
+    fn extract(_: &Postrider, _: &S, scope: &mut InSaga) -> Self {
+        scope.0.take().expect("a saga function takes only one `Saga`")
+    }
+}
+
+impl<S, C> Extract<S, C> for () {
+    fn extract(_: &Postrider, _: &S, _: &mut C) {}
+}
+
+macro_rules! tuples {
+    ($(($($argument:ident)+))*) => {$(
+        impl<S, C, $($argument: Extract<S, C>),+> Extract<S, C> for ($($argument,)+) {
+            fn extract(post: &Postrider, state: &S, scope: &mut C) -> Self {
+                ($($argument::extract(post, state, scope),)+)
+            }
+        }
+    )*};
+}
+
+tuples! { (X) (X Y) (X Y Z) }

@@ -1,0 +1,271 @@
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use futures_util::FutureExt;
+use tokio::{sync::OnceCell, task::unconstrained};
+
+use crate::{
+    CommandBus, Context, Defaults, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store,
+    Tasks, Transport, WorkQueue,
+    saga::{RunningSagas, SagasHandle},
+};
+
+/// The client of a program: it sends all kinds of messages, and builds its [service](Self::service).
+///
+/// Clones are cheap, and share their connection. The client of each pattern is created by its first use, which needs the
+/// broker. Handlers have [strict versions](Defaults::strict_versions), unless the transport states otherwise.
+///
+/// # Example
+///
+/// ```
+/// use postrider::prelude::*;
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Serialize, Deserialize, Task)]
+/// #[task("scale", output = u32, stored)]
+/// struct Scale(u32);
+///
+/// async fn scale(State(factor): State<u32>, Scale(number): Scale) -> anyhow::Result<u32> {
+///     Ok(factor * number)
+/// }
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let post = Postrider::connect_with_store("memory://", "memory:").await?;
+/// let _service = post.service("numbers").state(6_u32).task(scale).start().await?;
+/// let id = post.submit(&Scale(7)).await?;
+/// assert_eq!(post.result(&id).await?, 42);
+/// # Ok(()) }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Postrider {
+    clients: Arc<Clients>,
+    /// That of the handler that has received this client.
+    pub(super) cause: Option<Context>,
+}
+
+#[derive(Debug, Clone)]
+struct Clients {
+    transport: Arc<dyn Transport>,
+    store: Option<Arc<dyn Store>>,
+    work_queue: OnceCell<WorkQueue>,
+    event_bus: OnceCell<EventBus>,
+    rpc_client: OnceCell<RpcClient>,
+    command_bus: OnceCell<CommandBus>,
+    query_bus: OnceCell<QueryBus>,
+    /// Not that of the work queue, so that results can be read while the broker is down.
+    tasks: OnceCell<Tasks>,
+    /// By the names of their functions, the latest last.
+    sagas: Arc<Mutex<HashMap<String, Vec<SagasHandle>>>>,
+}
+
+impl Postrider {
+    /// Connects to a broker. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](crate::connect()), which describes the URL.
+    pub async fn connect(broker: &str) -> Result<Self> {
+        Ok(Self::new(&crate::connect(broker).await?))
+    }
+
+    /// Also opens a store, for stored tasks, the outbox, sagas, schedules and limits. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](crate::connect()) and [`store`](crate::store()), which describe the URLs.
+    pub async fn connect_with_store(broker: &str, store: &str) -> Result<Self> {
+        let store = crate::store(store).await?;
+        Ok(Self::connect(broker).await?.with_store(&store))
+    }
+
+    /// Creates a client on a connection, with its [`Defaults`].
+    #[must_use]
+    pub fn new(transport: &Arc<dyn Transport>) -> Self {
+        let defaults = Defaults::of(transport);
+        let is_strict = defaults.has_strict_versions().unwrap_or(true);
+        let transport = defaults.strict_versions(is_strict).on(transport);
+        let (store, work_queue, event_bus, rpc_client, command_bus, query_bus, tasks, sagas) =
+            Default::default();
+        let clients = Clients {
+            transport,
+            store,
+            work_queue,
+            event_bus,
+            rpc_client,
+            command_bus,
+            query_bus,
+            tasks,
+            sagas,
+        };
+        Self { clients: Arc::new(clients), cause: None }
+    }
+
+    /// Sets the store, and forgets the work queue. Earlier clones do not change.
+    #[must_use]
+    pub fn with_store(mut self, store: &Arc<dyn Store>) -> Self {
+        let clients = Arc::make_mut(&mut self.clients);
+        clients.store = Some(Arc::clone(store));
+        (clients.work_queue, clients.tasks, clients.sagas) = Default::default();
+        self
+    }
+
+    /// Uses a work queue with [other options](WorkQueue::builder). Build it on this client's transport and store.
+    #[must_use]
+    pub fn with_work_queue(mut self, queue: WorkQueue) -> Self {
+        Arc::make_mut(&mut self.clients).work_queue = queue.into();
+        self
+    }
+
+    /// Uses an event bus with [other options](EventBus::builder). Build it on this client's [transport](Self::transport).
+    #[must_use]
+    pub fn with_event_bus(mut self, bus: EventBus) -> Self {
+        Arc::make_mut(&mut self.clients).event_bus = bus.into();
+        self
+    }
+
+    /// Uses a client with [other options](RpcClient::builder) for calls, commands and queries.
+    #[must_use]
+    pub fn with_rpc_client(mut self, client: RpcClient) -> Self {
+        let clients = Arc::make_mut(&mut self.clients);
+        clients.rpc_client = client.into();
+        (clients.command_bus, clients.query_bus) = Default::default();
+        self
+    }
+
+    /// Returns a client whose messages continue the conversation and the trace of a handler. Its calls
+    /// [end with the handler](crate::CallOptions::within). A handler that takes a `Postrider` receives such a client.
+    #[must_use]
+    pub fn within(&self, context: &Context) -> Self {
+        Self { clients: Arc::clone(&self.clients), cause: Some(context.clone()) }
+    }
+
+    /// Returns the connection, for the other patterns.
+    #[must_use]
+    pub fn transport(&self) -> &Arc<dyn Transport> {
+        &self.clients.transport
+    }
+
+    /// Returns the store.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unsupported`] if the client has none.
+    pub fn store(&self) -> Result<&Arc<dyn Store>> {
+        self.clients.store.as_ref().ok_or_else(no_store)
+    }
+
+    /// Returns the client for tasks, and creates it if necessary. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::new`]. The next use tries again.
+    pub async fn work_queue(&self) -> Result<&WorkQueue> {
+        created(&self.clients.work_queue, || {
+            let builder = WorkQueue::builder(self.transport());
+            self.clients.store.iter().fold(builder, |builder, store| builder.store(store)).connect()
+        })
+        .await
+    }
+
+    /// Returns the client for events, and creates it if necessary. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`EventBus::new`]. The next use tries again.
+    pub async fn event_bus(&self) -> Result<&EventBus> {
+        created(&self.clients.event_bus, || EventBus::new(self.transport())).await
+    }
+
+    /// Returns the client for calls, and creates it if necessary. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`RpcClient::new`]. The next use tries again.
+    pub async fn rpc_client(&self) -> Result<&RpcClient> {
+        created(&self.clients.rpc_client, || RpcClient::new(self.transport())).await
+    }
+
+    /// Returns the client for commands, and creates it if necessary. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`CommandBus::new`]. The next use tries again.
+    pub async fn command_bus(&self) -> Result<&CommandBus> {
+        created(&self.clients.command_bus, || async {
+            CommandBus::with_client(self.rpc_client().await?.clone()).await
+        })
+        .await
+    }
+
+    /// Returns the client for queries, and creates it if necessary. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`QueryBus::new`]. The next use tries again.
+    pub async fn query_bus(&self) -> Result<&QueryBus> {
+        created(&self.clients.query_bus, || async {
+            QueryBus::with_client(self.rpc_client().await?.clone()).await
+        })
+        .await
+    }
+
+    /// Returns the client for stored tasks of all types. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`store`](Self::store).
+    pub async fn tasks(&self) -> Result<&Tasks> {
+        created(&self.clients.tasks, || async {
+            Ok(Tasks::new(self.store()?).on(self.transport()))
+        })
+        .await
+    }
+
+    /// Returns the sagas that have the function `name`, to signal, cancel or inspect them. Waits while their service starts.
+    /// Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unavailable`] if no service of this client has the function, or if it has not started.
+    pub async fn sagas(&self, name: &str) -> Result<RunningSagas> {
+        let handles = self.saga_handles().get(name).cloned().unwrap_or_default();
+        // A service that was only built for its plan must not hide one that runs.
+        if let Some(sagas) =
+            handles.iter().rev().find_map(|it| unconstrained(it.get()).now_or_never()?.ok())
+        {
+            return Ok(sagas);
+        }
+        let latest = handles.last().ok_or_else(|| {
+            let why = format!("no service of this client has the saga '{name}'; add it with `saga`, and start the service");
+            Error::new(ErrorKind::Unavailable, "start", why)
+        })?;
+        latest.get().await
+    }
+
+    pub(super) fn add_sagas(&self, names: impl Iterator<Item = String>, handle: &SagasHandle) {
+        names.for_each(|name| self.saga_handles().entry(name).or_default().push(handle.clone()));
+    }
+
+    fn saga_handles(&self) -> MutexGuard<'_, HashMap<String, Vec<SagasHandle>>> {
+        self.clients.sagas.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Concurrent first uses wait for one creation.
+async fn created<T, F: Future<Output = Result<T>>>(
+    cell: &OnceCell<T>,
+    create: impl FnOnce() -> F,
+) -> Result<&T> {
+    match cell.get() {
+        Some(client) => Ok(client),
+        // Boxed, because this future is part of that of each message.
+        None => Box::pin(cell.get_or_try_init(create)).await,
+    }
+}
+
+pub(super) fn no_store() -> Error {
+    let why = "the client has no store; create it with Postrider::connect_with_store";
+    Error::new(ErrorKind::Unsupported, "use the store", why)
+}

@@ -1,0 +1,157 @@
+//! The methods of the client for events, requests, sagas and commits.
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::Postrider;
+use crate::{
+    CallOptions, Changes, Event, HandlerError, PublishError, Request, Result, RpcError,
+    error::SagaError, message::MessageId, pubsub::EventSet, rpc::SentTo,
+};
+
+impl Postrider {
+    /// Publishes an event, and waits until the broker has stored it. If the future is dropped, it may have been published.
+    ///
+    /// # Errors
+    ///
+    /// As [`EventBus::publish`](crate::EventBus::publish).
+    pub async fn publish<E: EventSet>(&self, event: &E) -> Result<MessageId, PublishError> {
+        let bus = self.event_bus().await?;
+        match &self.cause {
+            Some(context) => bus.publish_any_from(context, event).await,
+            None => bus.publish_any(event).await,
+        }
+    }
+
+    /// Returns changes that publish an event if they are [committed](Self::commit). A running [service](Self::service) with the
+    /// same store sends it. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`EventBus::outbox`](crate::EventBus::outbox).
+    pub async fn publish_on_commit<E: Event>(&self, event: &E) -> Result<Changes, PublishError> {
+        let bus = self.event_bus().await?;
+        match &self.cause {
+            Some(context) => bus.outbox_from(context, event),
+            None => bus.outbox(event),
+        }
+    }
+
+    /// Calls the service that the type of the request names, and waits for its reply. Dropping the future cancels the call.
+    ///
+    /// # Errors
+    ///
+    /// As [`RpcClient::call`](crate::RpcClient::call).
+    pub async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, RpcError> {
+        self.call_with(request, CallOptions::default()).await
+    }
+
+    /// As [`call`](Self::call), with a timeout, an idempotency key or other options.
+    ///
+    /// # Errors
+    ///
+    /// As [`call`](Self::call).
+    pub async fn call_with<R: Request>(
+        &self,
+        request: &R,
+        options: CallOptions,
+    ) -> Result<R::Reply, RpcError> {
+        let service = const { R::SENT_TO.service() };
+        self.rpc_client().await?.call_with(service, request, self.nested(options)).await
+    }
+
+    /// Sends a command to an aggregate, and waits for its result. If the future is dropped, it may still be handled.
+    ///
+    /// # Errors
+    ///
+    /// As [`CommandBus::send`](crate::CommandBus::send).
+    pub async fn send<C: Request>(
+        &self,
+        aggregate_id: &str,
+        command: &C,
+    ) -> Result<C::Reply, RpcError> {
+        const { assert_command(C::SENT_TO) };
+        let options = self.nested(CallOptions::default());
+        self.command_bus().await?.send_with(aggregate_id, command, &(), options).await
+    }
+
+    /// Sends a query, and waits for its answer. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`QueryBus::ask`](crate::QueryBus::ask).
+    pub async fn ask<Q: Request>(&self, query: &Q) -> Result<Q::Reply, RpcError> {
+        const { assert_query(Q::SENT_TO) };
+        self.query_bus().await?.ask_with(query, self.nested(CallOptions::default())).await
+    }
+
+    /// Starts a saga, unless one with this ID was started before. If the future is dropped, it may have been started.
+    ///
+    /// # Errors
+    ///
+    /// As [`sagas`](Self::sagas) and [`RunningSagas::start_saga`](crate::saga::RunningSagas::start_saga).
+    pub async fn start_saga(&self, name: &str, id: &str, input: &impl Serialize) -> Result<()> {
+        self.sagas(name).await?.start_saga(name, id, input).await
+    }
+
+    /// [Starts](Self::start_saga) a saga, and waits for its result. It continues if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// As [`sagas`](Self::sagas) and [`RunningSagas::run`](crate::saga::RunningSagas::run).
+    pub async fn run_saga<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        id: &str,
+        input: &impl Serialize,
+    ) -> Result<T, SagaError> {
+        self.sagas(name).await?.run(name, id, input).await
+    }
+
+    /// Commits all changes or none. If the future is dropped, they may have been committed.
+    ///
+    /// # Errors
+    ///
+    /// As [`store`](Self::store) and [`Store::commit`](crate::Store::commit).
+    pub async fn commit(&self, changes: Changes) -> Result<()> {
+        self.store()?.commit(changes).await
+    }
+
+    /// Commits changes together with the reply or result of the handler that has received this client, so that a repeated
+    /// message has no second effect. Returns `reply`, for the handler to return. If the future is dropped, they may have been
+    /// committed.
+    ///
+    /// # Errors
+    ///
+    /// As [`Context::completion`](crate::Context::completion) and [`commit`](Self::commit), and
+    /// [`Unsupported`](crate::ErrorClass::Unsupported) for a client that is not [within](Self::within) a handler.
+    pub async fn commit_reply<R: Serialize>(
+        &self,
+        changes: Changes,
+        reply: R,
+    ) -> Result<R, HandlerError> {
+        let why = "this client belongs to no message; take a `Postrider` as an argument of the handler, or call `within`";
+        let context = self.cause.as_ref().ok_or_else(|| HandlerError::unsupported(why))?;
+        let completed = context.completion().await?.reply(&reply)?;
+        self.commit(completed.and(changes)).await?;
+        Ok(reply)
+    }
+
+    fn nested(&self, mut options: CallOptions) -> CallOptions {
+        options.parent = options.parent.or_else(|| self.cause.clone());
+        options
+    }
+}
+
+pub(super) const fn assert_command(receiver: SentTo) {
+    assert!(
+        matches!(receiver, SentTo::CommandBus | SentTo::Any),
+        "this request is not a command; derive `Command` for it"
+    );
+}
+
+pub(super) const fn assert_query(receiver: SentTo) {
+    assert!(
+        matches!(receiver, SentTo::QueryBus | SentTo::Any),
+        "this request is not a query; derive `Query` for it"
+    );
+}

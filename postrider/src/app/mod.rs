@@ -1,0 +1,18 @@
+//! One client for all patterns, and services whose handlers are plain functions.
+//!
+//! This module only connects the clients and builders of the patterns. They do the work, and have the options.
+
+mod arguments;
+#[cfg(feature = "axum08")]
+mod axum08;
+mod client;
+mod handler;
+mod messages;
+mod returns;
+mod service;
+mod task_id;
+mod tasks;
+
+pub use self::{
+    arguments::State, client::Postrider, handler::Handler, service::ServiceBuilder, task_id::TaskId,
+};

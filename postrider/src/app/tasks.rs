@@ -1,0 +1,113 @@
+//! The methods of the client for tasks.
+
+use super::{Postrider, TaskId};
+use crate::{
+    CancelOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result, StoredStatus,
+    SubmitOptions, Task, TaskInfo, TaskWithResult, error::StdHandlerError, version::Versions,
+    work_queue::TaskError,
+};
+
+impl Postrider {
+    /// Submits a task, and waits until the broker has stored it. If the future is dropped, it may have been submitted.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::submit_with`](crate::WorkQueue::submit_with).
+    pub async fn submit<T: Task>(&self, task: &T) -> Result<TaskId<T>, PublishError> {
+        self.submit_with(task, SubmitOptions::default()).await
+    }
+
+    /// As [`submit`](Self::submit), with a delay, a priority, an ID or other options.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit`](Self::submit).
+    pub async fn submit_with<T: Task>(
+        &self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<TaskId<T>, PublishError> {
+        Ok(self.work_queue().await?.submit_with(task, self.caused(options)).await?.into())
+    }
+
+    /// Returns changes that submit a task if they are [committed](Self::commit). A running [service](Self::service) with the same
+    /// store sends it. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::outbox`](crate::WorkQueue::outbox).
+    pub async fn submit_on_commit<T: Task>(
+        &self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<(TaskId<T>, Changes), PublishError> {
+        let (id, changes) = self.work_queue().await?.outbox_with_id(task, &self.caused(options))?;
+        Ok((id.into(), changes))
+    }
+
+    /// Returns the status and the progress of a stored task. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if no stored task of this type has the ID, and the errors of the store.
+    pub async fn status<T: Task>(&self, id: &TaskId<T>) -> Result<TaskInfo> {
+        let task = self.tasks().await?.get(id).await?;
+        let is_own =
+            |task: &TaskInfo| Versions::<T>::of_task().names().any(|name| name == task.task_type);
+        task.filter(is_own).ok_or_else(|| {
+            let advice = if T::IS_STORED { "" } else { "; add `stored` to its `#[task(…)]`" };
+            let why = format!("no stored task of type '{}' has this ID{advice}", T::TYPE);
+            Error::new(ErrorKind::NotFound, "read", why).with_context("task", id.as_str())
+        })
+    }
+
+    /// Waits until a stored task has ended, in any process and without a time limit. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status).
+    pub async fn wait<T: Task>(&self, id: &TaskId<T>) -> Result<TaskInfo> {
+        match self.status(id).await? {
+            task if task.status == StoredStatus::Done => Ok(task),
+            _ => self.tasks().await?.wait(id).await,
+        }
+    }
+
+    /// [Waits](Self::wait) for a stored task, and returns its result. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The error with which the task has failed, [`Conflict`](crate::ErrorClass::Conflict) if it was cancelled or a duplicate,
+    /// and those of [`status`](Self::status). For all details, use [`wait`](Self::wait).
+    pub async fn result<T: TaskWithResult>(
+        &self,
+        id: &TaskId<T>,
+    ) -> Result<T::Output, StdHandlerError> {
+        let result = self.wait(id).await.map_err(TaskError::Store).and_then(|task| task.result());
+        // `?` would turn each `TaskError` into an internal error, and so into the status 500.
+        let classify = |error| match error {
+            TaskError::Failed(error) => error,
+            TaskError::Store(error) => error.into(),
+            TaskError::Cancelled | TaskError::Duplicate => {
+                HandlerError::conflict(error.to_string())
+            }
+            other => other.into(),
+        };
+        result.map_err(classify).map_err(HandlerError::into_std)
+    }
+
+    /// [Cancels](crate::Tasks::cancel) a stored task. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status).
+    pub async fn cancel<T: Task>(&self, id: &TaskId<T>) -> Result<CancelOutcome> {
+        self.status(id).await?;
+        self.tasks().await?.cancel(id).await
+    }
+
+    fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
+        options.cause = options.cause.or_else(|| self.cause.clone());
+        options
+    }
+}

@@ -1,0 +1,192 @@
+use std::{collections::BTreeSet, sync::Arc};
+
+use postrider::{
+    CancelOutcome, Defaults, ErrorKind, Transport,
+    core::{Env, Exchange, Topology},
+    inmemory::{Broker, InMemory},
+    prelude::*,
+    store::InMemoryStore,
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+use crate::connect;
+
+type Log = UnboundedSender<String>;
+type Handled<T = ()> = Result<T, HandlerError>;
+
+#[derive(Serialize, Deserialize, Task, Event, Request)]
+#[task("square", output = u32, stored)]
+#[event("square")]
+#[request("square", service = "math", reply = u32)]
+struct Square(u32);
+
+#[derive(Serialize, Deserialize)]
+struct ByHand;
+
+impl Task for ByHand {
+    const TYPE: &'static str = "by_hand";
+}
+
+async fn square(Square(number): Square) -> std::io::Result<u32> {
+    Ok(number * number)
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_a_handler_name_their_cause() -> Handled {
+    async fn forward(_: ByHand, post: Postrider) -> Handled {
+        post.publish(&Square(1)).await?;
+        post.commit(post.publish_on_commit(&Square(2)).await?).await?;
+        post.submit(&Square(post.call(&Square(3)).await?)).await?;
+        Ok(())
+    }
+    async fn note<R: Default>(context: Context, _: Square, log: State<Log>) -> Handled<R> {
+        log.send(context.message().causation_id.as_deref().unwrap_or_default().to_owned())?;
+        Ok(R::default())
+    }
+    let (post, (log, mut causes)) = (connect().await, unbounded_channel::<String>());
+    let service = post
+        .service("math")
+        .task(forward)
+        .state(log)
+        .event(note::<()>)
+        .task(note::<u32>)
+        .method(note::<u32>);
+    let _service = tokio::spawn(service.start()).await??;
+    let id = post.submit(&ByHand).await?;
+    for _ in 0..4 {
+        assert_eq!(causes.recv().await, Some(id.to_string()));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_queries_and_batches_reach_their_handlers() -> Handled {
+    #[derive(Serialize, Deserialize, Command)]
+    #[command("open", reply = String)]
+    struct Open;
+    #[derive(Serialize, Deserialize, Query)]
+    #[query("count", reply = u8)]
+    struct Count;
+    async fn squares(post: Postrider, batch: Batch<Square>) -> Handled<Vec<Handled<u32>>> {
+        post.publish(&batch[0]).await?;
+        Ok(batch.iter().map(|it| Ok(it.0 * it.0)).collect())
+    }
+    let (post, (log, mut seen)) = (connect().await, unbounded_channel::<String>());
+    let limits = BatchLimits::new(10, Duration::from_secs(1));
+    let service = post
+        .service("math")
+        .state(log)
+        .command(async |_: Open, context: Context| context.command().map(|it| it.aggregate_id))
+        .query(async |_: Count| anyhow::Ok(3_u8))
+        .batch(limits, squares)
+        .ephemeral("log")
+        .event_batch("log", limits, async |log: State<Log>, it: Batch<Square>| {
+            log.send(it[0].0.to_string())
+        });
+    let _service = service.start().await?;
+    assert_eq!((post.send("door", &Open).await?, post.ask(&Count).await?), ("door".into(), 3));
+    assert_eq!(post.result(&post.submit(&Square(4)).await?).await?, 16);
+    assert_eq!(seen.recv().await.as_deref(), Some("4"));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clone_from_before_the_service_runs_its_sagas() -> Handled {
+    async fn twice(State(more): State<u32>, saga: Saga, number: u32) -> Handled<u32> {
+        let once = saga.request(&Square(number)).await?;
+        Ok(saga.pivot().request(&Square(once)).await + more)
+    }
+    let post = connect().await;
+    let early = post.clone();
+    assert!(
+        early
+            .start_saga("twice", "1", &2)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("add it with `saga`")
+    );
+    let service = || post.service("math").state(1_u32).method(square).saga("twice", twice);
+    let _service = service().start().await?;
+    let _only_planned = service().build().await?;
+    assert_eq!(early.run_saga::<u32>("twice", "1", &2).await?, 17);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chosen_id_belongs_to_one_task_of_one_type() -> Handled {
+    let (post, with_id) = (connect().await, |id: &str| SubmitOptions::default().with_id(id));
+    let id = post.submit_with(&Square(3), with_id("order 7")).await?;
+    for (other, reason) in
+        [("order 7", "has this ID already"), ("", "1 to 255"), ("a\0", "control")]
+    {
+        let error = post.submit_with(&Square(4), with_id(other)).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+    assert!(post.work_queue().await?.submit_all_with(&[Square(1)], with_id("all")).await.is_err());
+    let error = post.cancel(&TaskId::<ByHand>::from("order 7")).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NotFound);
+    assert_eq!(post.cancel(&post.submit(&Square(5)).await?).await?, CancelOutcome::Cancelled);
+    let _service = post.service("math").task(square).start().await?;
+    assert_eq!((id.as_str(), post.result(&id).await?), ("order 7", 9));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_way_to_submit_stores_a_stored_type() -> Handled {
+    let broker = Broker::new(Env::simulated(1));
+    let transport: Arc<dyn Transport> = Arc::new(InMemory::connect_to(&broker)?);
+    let store = InMemoryStore::new(transport.env().clone());
+    let post = Postrider::new(&transport).with_store(&(Arc::new(store) as _));
+    let (log, mut stored) = unbounded_channel::<String>();
+    let note = async |log: State<Log>, it: Square, context: Context| {
+        log.send(format!("{} {}", it.0, context.completion().await.is_ok())).map(|()| it.0)
+    };
+    let hourly = Schedule::every("hourly", Duration::from_secs(3_600)).submit(|_| Square(3));
+    let _service = post.service("math").state(log).task(note).schedule(hourly).start().await?;
+    let queue = post.work_queue().await?;
+    queue.submit_all(&[Square(0)]).await?;
+    let _handle = queue.submit_tracked(&Square(1), SubmitOptions::default()).await?;
+    post.commit(queue.outbox(&Square(2), &SubmitOptions::default())?).await?;
+    let mut all = BTreeSet::new();
+    while all.len() < 4 {
+        all.extend(stored.recv().await);
+    }
+    assert_eq!(Vec::from_iter(all), ["0 true", "1 true", "2 true", "3 true"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_missing_store_fails_before_any_work() -> Handled {
+    let post = Postrider::connect("memory://").await?;
+    let hourly = Schedule::every("hourly", Duration::from_secs(3_600)).submit(|_| ByHand);
+    for error in [
+        post.submit(&Square(1)).await.unwrap_err().to_string(),
+        post.service("math").task(square).start().await.unwrap_err().to_string(),
+        post.service("math").saga("square", square).start().await.unwrap_err().to_string(),
+        post.service("math").schedule(hourly).start().await.unwrap_err().to_string(),
+    ] {
+        assert!(error.contains("Postrider::connect_with_store"), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_client_is_created_by_its_first_use() -> Handled {
+    let (post, events) = (connect().await, Topology::new().exchange(Exchange::topic("event_bus")));
+    let missing = post.transport().plan(&events).await?;
+    post.publish(&Square(1)).await?;
+    assert_ne!(post.transport().plan(&events).await?, missing);
+    Ok(())
+}
+
+#[tokio::test]
+async fn versions_are_strict_unless_the_transport_states_otherwise() {
+    let post = connect().await;
+    let lenient = Postrider::new(&Defaults::new().strict_versions(false).on(post.transport()));
+    assert_eq!(
+        [post, lenient].map(|it| Defaults::of(it.transport()).has_strict_versions()),
+        [Some(true), Some(false)]
+    );
+}

@@ -1,0 +1,14 @@
+//! The client, its handlers and the derives.
+
+#![cfg(feature = "inmemory")]
+
+mod client;
+mod derives;
+mod hooks;
+#[cfg(feature = "axum08")]
+mod http;
+mod mistakes;
+
+async fn connect() -> postrider::Postrider {
+    postrider::Postrider::connect_with_store("memory://", "memory:").await.unwrap()
+}
