@@ -4,40 +4,26 @@
 //! - `BROKER=amqp://localhost cargo run --features amqp091` serves other programs over RabbitMQ.
 //! - `BROKER=postgres://user@localhost/database cargo run --features postgres` does so over PostgreSQL.
 
-use std::{env, error::Error, sync::Arc};
+use std::{env, error::Error};
 
-use postrider::{
-    Context, Defaults, HandlerError, Request, RpcClient, RpcServer, Service, SubmitOptions, Task,
-    TaskWithResult, Transport, WorkQueue, Worker,
-};
+use postrider::prelude::*;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("greet", service = "quickstart", reply = String)]
 struct Greet {
     name: String,
 }
 
-impl Request for Greet {
-    const METHOD: &'static str = "greet";
-    type Reply = String;
-}
-
-async fn greet(request: Greet, _: Context) -> Result<String, HandlerError> {
+async fn greet(request: Greet) -> Result<String, HandlerError> {
     Ok(format!("Hello, {}!", request.name))
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("send_email", output = String)]
 struct SendEmail {
     to: String,
-}
-
-impl Task for SendEmail {
-    const TYPE: &'static str = "send_email";
-}
-
-impl TaskWithResult for SendEmail {
-    type Output = String;
 }
 
 /// The first attempt fails. The task is retried.
@@ -48,10 +34,9 @@ async fn send_email(task: SendEmail, context: Context) -> Result<String, Handler
     }
 }
 
-fn service(transport: &Arc<dyn Transport>) -> Service {
-    Service::new("quickstart", &Defaults::of(transport).strict_versions(true).on(transport))
-        .rpc(RpcServer::new("quickstart").method(greet))
-        .worker(Worker::new(SendEmail::QUEUE).on_result(send_email))
+/// Its handlers receive only the versions of messages that they know.
+fn service(post: &Postrider) -> ServiceBuilder {
+    post.service("quickstart").method(greet).task(send_email)
 }
 
 #[tokio::main]
@@ -59,22 +44,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let filter: Targets = env::var("RUST_LOG").as_deref().unwrap_or("info").parse()?;
     tracing_subscriber::registry().with(filter).with(fmt::layer()).init();
     let Ok(broker) = env::var("BROKER") else { return demo().await };
-    let transport = postrider::connect(&broker).await?;
-    service(&transport).start().await?.run_until_signal().await?;
+    service(&Postrider::connect(&broker).await?).run_until_signal().await?;
     Ok(())
 }
 
 async fn demo() -> Result<(), Box<dyn Error>> {
-    let transport = postrider::connect("memory://").await?;
-    let running = service(&transport).start().await?;
+    let post = Postrider::connect_with_store("memory://", "memory:").await?;
+    let running = service(&post).start().await?;
+    println!("reply: {}", post.call(&Greet { name: "Ada".into() }).await?);
 
-    let client = RpcClient::new(&transport).await?;
-    println!("reply: {}", client.call("quickstart", &Greet { name: "Ada".into() }).await?);
-
-    let queue = WorkQueue::new(&transport).await?;
     let task = SendEmail { to: "ada@example.com".into() };
-    let task = queue.submit_for_result(&task, SubmitOptions::default()).await?;
-    println!("task:  {}", task.result().await?);
+    let id = post.submit_with(&task, SubmitOptions::default().stored()).await?;
+    println!("task:  {}", post.result(&id).await?);
 
     running.stop().await;
     Ok(())
@@ -86,12 +67,12 @@ mod tests {
 
     /// On the paused clock, delays take no time.
     #[tokio::test(start_paused = true)]
-    async fn retries_failed_emails() {
-        let transport = postrider::connect("memory://").await.unwrap();
-        let _running = service(&transport).start().await.unwrap();
-        let queue = WorkQueue::new(&transport).await.unwrap();
+    async fn retries_failed_emails() -> Result<(), Box<dyn Error>> {
+        let post = Postrider::connect_with_store("memory://", "memory:").await?;
+        let _running = service(&post).start().await?;
         let task = SendEmail { to: "ada@example.com".into() };
-        let task = queue.submit_for_result(&task, SubmitOptions::default()).await.unwrap();
-        assert_eq!(task.result().await.unwrap(), "sent an email to ada@example.com at attempt 2");
+        let id = post.submit_with(&task, SubmitOptions::default().stored()).await?;
+        assert_eq!(post.result(&id).await?, "sent an email to ada@example.com at attempt 2");
+        Ok(())
     }
 }
