@@ -8,18 +8,45 @@ use markdown::Example;
 
 const ADDITION: &str = "// Add to the first example.\n";
 
+/// The steps of the tutorial, in their order.
+const TUTORIAL: [&str; 5] =
+    ["tutorial_task", "tutorial_transaction", "tutorial_event", "tutorial_saga", "tutorial_deploy"];
+
 fn main() {
     println!("cargo::rerun-if-changed=..");
     println!("cargo::rerun-if-changed=../../README.md");
-    let mut modules = String::new();
+    let mut modules = modules_of_tutorial();
     for path in markdown::tested_pages() {
         let name = path.file_stem().expect("a file").to_string_lossy().to_lowercase();
+        if TUTORIAL.contains(&&*name) {
+            continue;
+        }
         let page = fs::read_to_string(&path).expect("a readable page");
         // A test reports invalid pages, so that they do not break `cargo build`.
         let examples = markdown::examples(&page).unwrap_or_default();
         modules += &modules_of_page(&name.replace('-', "_"), &examples);
     }
     write("examples.rs", &modules);
+}
+
+/// Each step is the program as a reader has it then: a function replaces an earlier one with its name.
+fn modules_of_tutorial() -> String {
+    let function = |item: &str| Some(item.split_once("fn ")?.1.split_once('(')?.0.to_owned());
+    let (mut items, mut modules) = (Vec::<String>::new(), String::new());
+    for name in TUTORIAL {
+        let page = markdown::repository().join(format!("docs/{name}.md"));
+        let page = fs::read_to_string(page).expect("a readable page");
+        for example in markdown::examples(&page).unwrap_or_default() {
+            for item in example.code.replace("\n\n ", "\n ").split("\n\n") {
+                items.retain(|old| function(old).is_none() || function(old) != function(item));
+                items.push(item.to_owned());
+            }
+        }
+        let test = format!("crate::tutorial::run_step(module_path!(), main, {page:?});");
+        let code = format!("{}\n#[test] fn answers_as_shown() {{ {test} }}\n", items.join("\n"));
+        modules += &format!("#[path = {:?}] mod {name};\n", write(&format!("{name}.rs"), &code));
+    }
+    modules
 }
 
 fn modules_of_page(page: &str, examples: &[Example]) -> String {

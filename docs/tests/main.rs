@@ -6,9 +6,11 @@
 //!   label is `rust,no_run`.
 //! - A block that begins with `// Add to the first example.` is appended to the first one of its
 //!   page: alone, and together with the other additions.
+//! - The pages of the tutorial grow one program, which must answer their `curl` commands as they show.
 
 mod markdown;
 mod pages;
+mod tutorial;
 
 // Examples define functions for the reader to call, and are written for brevity.
 #[allow(dead_code, unused_qualifications, clippy::style, clippy::complexity, clippy::pedantic)]
