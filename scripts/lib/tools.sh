@@ -17,6 +17,19 @@ install_deny() {
     fi
 }
 
+# book.toml and book.py depend on the formats of this version.
+install_mdbook() {
+    local version=0.5.2
+    local prefix=$tools/mdbook-$version
+    if [[ $(mdbook --version 2>/dev/null) == "mdbook v$version" ]]; then return; fi
+    echo "installing mdBook" >&2
+    [[ -x $prefix/bin/mdbook ]] ||
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "mdbook=$version" 2>/dev/null ||
+        cargo install --quiet --locked --root "$prefix" "mdbook@$version"
+    mkdir -p "$tools/bin"
+    ln -sf "$prefix/bin/mdbook" "$tools/bin"
+}
+
 # Each version reads the rustdoc output of a few toolchains only.
 install_semver_checks() {
     local version=0.51.0
