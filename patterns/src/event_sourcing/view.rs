@@ -10,7 +10,8 @@ use super::{
 use crate::{
     background::Backoff,
     codec::{Codec, Limits},
-    store::{EventQuery, ItemChange, ItemQuery, Store, kinds::VIEW},
+    error::HandlerError,
+    store::{EventQuery, Expected, ItemChange, ItemQuery, Store, kinds::VIEW},
 };
 
 const MAX_PAGE_SIZE: u64 = 1_000;
@@ -132,6 +133,26 @@ impl<R: Serialize + DeserializeOwned> View<R> {
             refused(reason).with_source(error)
         })?;
         Ok(ItemChange::put(self.kind(), key, data))
+    }
+
+    /// Reads a row, and returns the change that replaces it by the result of `new`. Cancellation safe.
+    ///
+    /// The commit fails with [`ErrorKind::Conflict`] if another one has written the row in between. With [`get`](Self::get)
+    /// and [`put`](Self::put), that write would be lost.
+    ///
+    /// # Errors
+    ///
+    /// The error of `new`, and those of `get` and `put`.
+    pub async fn change(
+        &self,
+        key: &str,
+        new: impl FnOnce(Option<R>) -> Result<R, HandlerError>,
+    ) -> Result<ItemChange, HandlerError> {
+        let item = self.store.item(&self.kind(), key).await?;
+        let expected =
+            item.as_ref().map_or(Expected::Absent, |item| Expected::Version(item.version));
+        let row = item.map(|item| self.decode(key, &item.data)).transpose()?;
+        Ok(self.put(key, &new(row)?)?.expect(expected))
     }
 
     /// Returns the change that deletes a row.

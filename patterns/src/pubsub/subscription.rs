@@ -180,8 +180,8 @@ impl Subscription {
     /// decides about later events of that key.
     ///
     /// When the connection is lost, running handlers are cancelled, because another instance may already handle
-    /// their keys. To change the number of partitions, let the queues run empty, then delete them and the exchange
-    /// of the subscription. Only for durable subscriptions. The guide `docs/events.md` describes the limits of
+    /// their keys. To change the number of partitions, run a [`Migration`](super::Migration).
+    /// Only for durable subscriptions. The guide `docs/events.md` describes the limits of
     /// ordering.
     pub fn ordered_by_key(mut self, partitions: u32) -> Self {
         self.partitions = Some(partitions);

@@ -40,7 +40,7 @@ pub struct SubmitOptions {
     /// How long the status and the result are [stored](Self::stored) after the task has ended, in whole seconds from 1 second
     /// to 100 years. Default: a week if the [type is stored](Task::IS_STORED); otherwise they are not stored.
     pub retention: Option<Duration>,
-    /// ID of the task; see [`with_id`](Self::with_id). Default: a random one.
+    /// ID of the task; see [`with_id`](Self::with_id). Default: a new UUID.
     pub id: Option<String>,
 }
 

@@ -65,7 +65,6 @@ impl Inner {
         let dispatch = dispatch.map_err(|error| match error.kind() {
             ErrorKind::Conflict => {
                 Error::new(error.kind(), "submit", "a stored task has this ID already")
-                    .with_source(error)
             }
             _ => error,
         })?;

@@ -1,4 +1,5 @@
-use postrider_patterns::View;
+use postrider_core::ErrorKind;
+use postrider_patterns::{Changes, View};
 
 use crate::event_sourcing::{deposit, in_memory, withdraw};
 
@@ -14,4 +15,19 @@ async fn rows_of_a_view_change_together_with_the_events() {
     assert_eq!(balances.get("7").await.unwrap(), Some(5));
     accounts.update("7", |account| withdraw(account, 5)).await.unwrap();
     assert_eq!(balances.get("7").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn only_one_of_two_concurrent_changes_of_a_row_commits() {
+    let (store, _) = in_memory();
+    let counts = View::<u8>::new("counts", &store);
+    let add = async || {
+        Changes::new().item(counts.change("a", |it| Ok(it.unwrap_or(0) + 1)).await.unwrap())
+    };
+    for expected in [1, 2] {
+        let (first, second) = (add().await, add().await);
+        store.commit(first).await.unwrap();
+        assert_eq!(store.commit(second).await.unwrap_err().kind(), ErrorKind::Conflict);
+        assert_eq!(counts.get("a").await.unwrap(), Some(expected));
+    }
 }

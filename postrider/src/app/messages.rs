@@ -4,8 +4,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::Postrider;
 use crate::{
-    CallOptions, Changes, Event, HandlerError, PublishError, Request, Result, RpcError,
-    error::SagaError, message::MessageId, pubsub::EventSet, rpc::SentTo,
+    CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
+    RpcError, error::SagaError, message::MessageId, pubsub::EventSet, rpc::SentTo,
 };
 
 impl Postrider {
@@ -69,9 +69,22 @@ impl Postrider {
         aggregate_id: &str,
         command: &C,
     ) -> Result<C::Reply, RpcError> {
+        self.send_with(aggregate_id, command, CallOptions::default()).await
+    }
+
+    /// As [`send`](Self::send), with options. The idempotency key is the ID of the command.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send).
+    pub async fn send_with<C: Request>(
+        &self,
+        aggregate_id: &str,
+        command: &C,
+        options: CallOptions,
+    ) -> Result<C::Reply, RpcError> {
         const { assert_command(C::SENT_TO) };
-        let options = self.nested(CallOptions::default());
-        self.command_bus().await?.send_with(aggregate_id, command, &(), options).await
+        self.command_bus().await?.send_with(aggregate_id, command, &(), self.nested(options)).await
     }
 
     /// Sends a query, and waits for its answer. Cancellation safe.
@@ -80,8 +93,21 @@ impl Postrider {
     ///
     /// As [`QueryBus::ask`](crate::QueryBus::ask).
     pub async fn ask<Q: Request>(&self, query: &Q) -> Result<Q::Reply, RpcError> {
+        self.ask_with(query, CallOptions::default()).await
+    }
+
+    /// As [`ask`](Self::ask), with options.
+    ///
+    /// # Errors
+    ///
+    /// As [`ask`](Self::ask).
+    pub async fn ask_with<Q: Request>(
+        &self,
+        query: &Q,
+        options: CallOptions,
+    ) -> Result<Q::Reply, RpcError> {
         const { assert_query(Q::SENT_TO) };
-        self.query_bus().await?.ask_with(query, self.nested(CallOptions::default())).await
+        self.query_bus().await?.ask_with(query, self.nested(options)).await
     }
 
     /// Starts a saga, unless one with this ID was started before. If the future is dropped, it may have been started.
@@ -89,8 +115,23 @@ impl Postrider {
     /// # Errors
     ///
     /// As [`sagas`](Self::sagas) and [`RunningSagas::start_saga`](crate::saga::RunningSagas::start_saga).
+    /// In all methods of this client, an ID with another name or input is an [`ErrorKind::Conflict`].
     pub async fn start_saga(&self, name: &str, id: &str, input: &impl Serialize) -> Result<()> {
-        self.sagas(name).await?.start_saga(name, id, input).await
+        self.sagas(name).await?.start_saga(name, id, input).await.map_err(taken_id)
+    }
+
+    /// Returns changes that start a saga if they are [committed](Self::commit). Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`sagas`](Self::sagas) and [`RunningSagas::prepare_start`](crate::saga::RunningSagas::prepare_start).
+    pub async fn start_saga_on_commit(
+        &self,
+        name: &str,
+        id: &str,
+        input: &impl Serialize,
+    ) -> Result<Changes> {
+        self.sagas(name).await?.prepare_start(name, id, input).await.map_err(taken_id)
     }
 
     /// [Starts](Self::start_saga) a saga, and waits for its result. It continues if the future is dropped.
@@ -104,7 +145,10 @@ impl Postrider {
         id: &str,
         input: &impl Serialize,
     ) -> Result<T, SagaError> {
-        self.sagas(name).await?.run(name, id, input).await
+        self.sagas(name).await?.run(name, id, input).await.map_err(|error| match error {
+            SagaError::Other(error) => SagaError::Other(taken_id(error)),
+            other => other,
+        })
     }
 
     /// Commits all changes or none. If the future is dropped, they may have been committed.
@@ -129,7 +173,7 @@ impl Postrider {
         changes: Changes,
         reply: R,
     ) -> Result<R, HandlerError> {
-        let why = "this client belongs to no message; take a `Postrider` as an argument of the handler, or call `within`";
+        let why = "`commit_reply` needs the client of a message; take a `Postrider` as an argument of the handler, or call `within`";
         let context = self.cause.as_ref().ok_or_else(|| HandlerError::unsupported(why))?;
         let completed = context.completion().await?.reply(&reply)?;
         self.commit(completed.and(changes)).await?;
@@ -139,6 +183,14 @@ impl Postrider {
     fn nested(&self, mut options: CallOptions) -> CallOptions {
         options.parent = options.parent.or_else(|| self.cause.clone());
         options
+    }
+}
+
+/// A mismatch would count as a fault of the server, although the caller has reused an ID.
+fn taken_id(error: Error) -> Error {
+    match error.kind() {
+        ErrorKind::Mismatch => Error::new(ErrorKind::Conflict, "start", error.message().to_owned()),
+        _ => error,
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::{Postrider, TaskId};
 use crate::{
-    CancelOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result, StoredStatus,
-    SubmitOptions, Task, TaskInfo, TaskWithResult, error::StdHandlerError, version::Versions,
+    CancelOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result, SubmitOptions,
+    Task, TaskInfo, TaskWithResult, error::StdHandlerError, version::Versions,
     work_queue::TaskError,
 };
 
@@ -52,24 +52,18 @@ impl Postrider {
     /// [`ErrorKind::NotFound`] if no stored task of this type has the ID, and the errors of the store.
     pub async fn status<T: Task>(&self, id: &TaskId<T>) -> Result<TaskInfo> {
         let task = self.tasks().await?.get(id).await?;
-        let is_own =
-            |task: &TaskInfo| Versions::<T>::of_task().names().any(|name| name == task.task_type);
-        task.filter(is_own).ok_or_else(|| {
-            let advice = if T::IS_STORED { "" } else { "; add `stored` to its `#[task(…)]`" };
-            let why = format!("no stored task of type '{}' has this ID{advice}", T::TYPE);
-            Error::new(ErrorKind::NotFound, "read", why).with_context("task", id.as_str())
-        })
+        of_type(id, task)
     }
 
-    /// Waits until a stored task has ended, in any process and without a time limit. Cancellation safe.
+    /// Waits until a stored task has ended, without a time limit and also during an outage of the store. Cancellation safe.
     ///
     /// # Errors
     ///
     /// As [`status`](Self::status).
     pub async fn wait<T: Task>(&self, id: &TaskId<T>) -> Result<TaskInfo> {
-        match self.status(id).await? {
-            task if task.status == StoredStatus::Done => Ok(task),
-            _ => self.tasks().await?.wait(id).await,
+        match self.tasks().await?.wait(id).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => of_type(id, None),
+            task => of_type(id, Some(task?)),
         }
     }
 
@@ -83,17 +77,24 @@ impl Postrider {
         &self,
         id: &TaskId<T>,
     ) -> Result<T::Output, StdHandlerError> {
-        let result = self.wait(id).await.map_err(TaskError::Store).and_then(|task| task.result());
-        // `?` would turn each `TaskError` into an internal error, and so into the status 500.
-        let classify = |error| match error {
-            TaskError::Failed(error) => error,
-            TaskError::Store(error) => error.into(),
-            TaskError::Cancelled | TaskError::Duplicate => {
-                HandlerError::conflict(error.to_string())
-            }
-            other => other.into(),
-        };
-        result.map_err(classify).map_err(HandlerError::into_std)
+        self.wait(id)
+            .await
+            .map_err(TaskError::Store)
+            .and_then(|task| task.result())
+            .map_err(classify)
+    }
+
+    /// As [`result`](Self::result), but returns `None` instead of waiting.
+    ///
+    /// # Errors
+    ///
+    /// As [`result`](Self::result).
+    pub async fn try_result<T: TaskWithResult>(
+        &self,
+        id: &TaskId<T>,
+    ) -> Result<Option<T::Output>, StdHandlerError> {
+        let result = |task: TaskInfo| task.status.is_finished().then(|| task.result()).transpose();
+        self.status(id).await.map_err(TaskError::Store).and_then(result).map_err(classify)
     }
 
     /// [Cancels](crate::Tasks::cancel) a stored task. Not cancellation safe, but idempotent.
@@ -110,4 +111,25 @@ impl Postrider {
         options.cause = options.cause.or_else(|| self.cause.clone());
         options
     }
+}
+
+/// An ID from a URL may be that of another type.
+fn of_type<T: Task>(id: &TaskId<T>, task: Option<TaskInfo>) -> Result<TaskInfo> {
+    let is_own =
+        |task: &TaskInfo| Versions::<T>::of_task().names().any(|name| name == task.task_type);
+    task.filter(is_own).ok_or_else(|| {
+        let advice = if T::IS_STORED { "" } else { "; add `stored` to its `#[task(…)]`" };
+        let why = format!("no stored task of type '{}' has this ID{advice}", T::TYPE);
+        Error::new(ErrorKind::NotFound, "read", why).with_context("task", id.as_str())
+    })
+}
+
+/// `?` would turn each `TaskError` into an internal error, and so into the status 500.
+fn classify(error: TaskError) -> StdHandlerError {
+    HandlerError::into_std(match error {
+        TaskError::Failed(error) => error,
+        TaskError::Store(error) => error.into(),
+        TaskError::Cancelled | TaskError::Duplicate => HandlerError::conflict(error.to_string()),
+        other => other.into(),
+    })
 }

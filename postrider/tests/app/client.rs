@@ -110,6 +110,8 @@ async fn a_clone_from_before_the_service_runs_its_sagas() -> Handled {
     let service = || post.service("math").state(1_u32).method(square).saga("twice", twice);
     let _service = service().start().await?;
     let _only_planned = service().build().await?;
+    post.commit(post.start_saga_on_commit("twice", "2", &2).await?).await?;
+    assert_eq!(post.start_saga("twice", "2", &3).await.unwrap_err().kind(), ErrorKind::Conflict);
     assert_eq!(early.run_saga::<u32>("twice", "1", &2).await?, 17);
     Ok(())
 }
@@ -128,8 +130,10 @@ async fn a_chosen_id_belongs_to_one_task_of_one_type() -> Handled {
     let error = post.cancel(&TaskId::<ByHand>::from("order 7")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
     assert_eq!(post.cancel(&post.submit(&Square(5)).await?).await?, CancelOutcome::Cancelled);
+    assert_eq!(post.try_result(&id).await?, None);
     let _service = post.service("math").task(square).start().await?;
     assert_eq!((id.as_str(), post.result(&id).await?), ("order 7", 9));
+    assert_eq!(post.try_result(&id).await?, Some(9));
     Ok(())
 }
 

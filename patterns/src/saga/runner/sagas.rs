@@ -127,7 +127,7 @@ impl Sagas {
     /// Sets whether clients in any language can start a [`StepSaga`] by a message. Their steps can call all services.
     /// Default: false.
     ///
-    /// The guide `docs/sagas.md` has an example, and `docs/wire.md` describes the messages.
+    /// The guide `docs/wire.md` describes the messages.
     pub const fn accept_requests(mut self, accept: bool) -> Self {
         self.options.accepts_requests = accept;
         self

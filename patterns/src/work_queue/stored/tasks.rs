@@ -215,7 +215,7 @@ impl Tasks {
         })
     }
 
-    /// Returns tasks in the order of their IDs, which is that of their submission unless a schedule has chosen them.
+    /// Returns tasks in the order of their IDs, which is that of their submission unless a schedule or a caller has chosen them.
     /// Cancellation safe.
     ///
     /// A call reads at most 10,000 tasks, so a page can be short or empty although it has a [next](TaskPage::next) one.
