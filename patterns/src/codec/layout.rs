@@ -9,7 +9,7 @@ use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor,
 };
 
-use super::{Codec, CodecError, Limits, Scalar, read_or_default, shape::Shape};
+use super::{Codec, CodecError, Limits, Scalar, foreign, read_or_default, shape::Shape};
 
 /// Fields in which other envelopes have their payload.
 const PAYLOAD_NAMES: [&str; 6] =
@@ -37,24 +37,29 @@ impl Layout {
         let body = &*codec.unpack(body, limits)?;
         let plain = || codec.parse_either_form(body, PhantomData::<T>);
         if !codec.is_map(body) {
-            return plain();
+            return foreign::check_list(codec, body, plain());
         }
         let seed = Payload { layout: self, seed: PhantomData::<Option<T>> };
         let enveloped = match codec.parse_either_form(body, seed) {
             Ok(Found { is_marked: true, payload: Some(value) }) => return read_or_default(value),
             found => found.and_then(|found| read_or_default(found.payload.flatten())),
         };
-        match self.choose(codec, body, Shape::of::<T>())? {
-            Reading::Envelope => enveloped,
-            Reading::Plain => plain(),
-            Reading::EnvelopeFirst => enveloped.or_else(|error| plain().map_err(|_| error)),
-            Reading::OnlyValid { key, fits } => match (enveloped, plain()) {
-                (Ok(_), Ok(_)) => Err(self.ambiguous(codec, &key)),
-                (Ok(value), Err(_)) if fits => Ok(value),
+        let scan = KeyScan { layout: self, shape: Shape::of::<T>() };
+        let keys = codec.parse_seed(body, scan)?;
+        let may_be_foreign = keys.has_wrapper && (!keys.has_payload || keys.has_null_payload);
+        let (read, is_whole) = match (self.choose(codec, body, scan, keys), enveloped) {
+            (Err(error), _) => (Err(error), false),
+            (Ok(Reading::Plain), _) => (plain(), true),
+            (Ok(Reading::EnvelopeFirst), Err(error)) => (plain().map_err(|_| error), true),
+            (Ok(Reading::Envelope | Reading::EnvelopeFirst), enveloped) => (enveloped, false),
+            (Ok(Reading::OnlyValid { key, fits }), enveloped) => match (enveloped, plain()) {
+                (Ok(_), Ok(_)) => (Err(self.ambiguous(codec, &key)), false),
+                (Ok(value), Err(_)) if fits => (Ok(value), false),
                 // An empty payload is no substitute for a plain body with an invalid value.
-                (_, plain) => plain,
+                (_, plain) => (plain, true),
             },
-        }
+        };
+        if may_be_foreign { foreign::check_map(codec, body, read, is_whole) } else { read }
     }
 
     /// Returns whether an unpacked body is valid, and has no marker.
@@ -66,9 +71,14 @@ impl Layout {
         keys.is_ok_and(|keys| !keys.is_marked)
     }
 
-    fn choose(&self, codec: Codec, body: &[u8], shape: Shape) -> Result<Reading, CodecError> {
-        let scan = KeyScan { layout: self, shape };
-        let keys = codec.parse_seed(body, scan)?;
+    fn choose(
+        &self,
+        codec: Codec,
+        body: &[u8],
+        scan: KeyScan<'_>,
+        keys: Keys,
+    ) -> Result<Reading, CodecError> {
+        let shape = scan.shape;
         if !keys.has_payload {
             return self.choose_without_payload(codec, keys, shape);
         }
@@ -179,6 +189,8 @@ struct Keys {
     has_null_payload: bool,
     /// One of [`PAYLOAD_NAMES`] that neither the envelope nor the type has.
     other_payload: Option<&'static str>,
+    /// Whether one of [`foreign::WRAPPERS`] has a value.
+    has_wrapper: bool,
     /// Whether any key is a field of the type.
     has_declared: bool,
     /// The start of a key that the type may read, and that the envelope does not have.
@@ -213,6 +225,7 @@ impl<'de> Visitor<'de> for KeyScan<'_> {
             keys.count += 1;
             let key = key.as_text().unwrap_or_default();
             keys.has_declared |= self.shape.declares(key);
+            keys.has_wrapper |= value.is_some() && foreign::WRAPPERS.contains(&key);
             if key == self.layout.marker {
                 keys.is_marked = true;
             } else if key == self.layout.payload {

@@ -30,11 +30,14 @@ mod either_form;
 mod encoding;
 mod error;
 pub(crate) mod exact;
+pub(crate) mod field_error;
 mod finite;
+mod foreign;
 pub(crate) mod json_text;
 mod layout;
 pub(crate) mod notation;
 mod opaque;
+mod outline;
 mod payload;
 mod protobuf;
 mod readable;
@@ -58,8 +61,10 @@ pub(crate) use self::{
     body::{Body, Enclosed},
     checked::to_json_value,
     finite::FiniteJson,
+    foreign::decoder_advice,
     layout::Layout,
     opaque::{AnyEncoding, Either},
+    outline::Outline,
     payload::Payload,
     scalar::Scalar,
     unpack::is_gzip,
@@ -254,7 +259,7 @@ impl Codec {
         }
     }
 
-    fn parse_seed<'de, S: DeserializeSeed<'de>>(
+    pub(crate) fn parse_seed<'de, S: DeserializeSeed<'de>>(
         self,
         body: &'de [u8],
         seed: S,

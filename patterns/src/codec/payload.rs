@@ -1,7 +1,7 @@
 use postrider_core::Message;
 use serde::de::DeserializeOwned;
 
-use super::{Codec, CodecError, Layout, Limits, opaque};
+use super::{Body, Codec, CodecError, Layout, Limits, field_error, opaque};
 
 /// The encoded data of an event, a task or a request.
 #[derive(Clone, Copy)]
@@ -11,6 +11,8 @@ pub(crate) struct Payload<'a> {
     /// The envelope that may surround it.
     layout: Option<&'a Layout>,
     limits: Limits,
+    /// Whether a decoder has taken it out of the received body.
+    is_decoded: bool,
 }
 
 impl<'a> Payload<'a> {
@@ -24,13 +26,18 @@ impl<'a> Payload<'a> {
         body: &'a [u8],
         limits: Limits,
     ) -> Self {
-        Self { content_type, body, layout: None, limits }
+        Self { content_type, body, layout: None, limits, is_decoded: false }
+    }
+
+    pub(crate) fn decoded(data: &'a Body, limits: Limits) -> Self {
+        Self { is_decoded: true, ..Self::alone(Some(&data.content_type), &data.bytes, limits) }
     }
 
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, CodecError> {
-        let Self { content_type, body, layout, limits } = self;
+        let Self { content_type, body, layout, limits, is_decoded } = self;
         match (Codec::find(content_type, body), layout) {
             (Some(codec), Some(layout)) => layout.read(codec, limits, body),
+            (Some(codec), None) if is_decoded => field_error::read(codec, body, limits),
             (Some(codec), None) => codec.read(body, limits),
             (None, _) => {
                 limits.check(body.len())?;

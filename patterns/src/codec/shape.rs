@@ -1,11 +1,16 @@
 //! Finds out which keys of a map a type reads.
 
-use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor, value::Error};
+use serde::de::{
+    DeserializeOwned, Deserializer, Error as _, Visitor,
+    value::{BytesDeserializer, Error, MapDeserializer},
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// The fields of a struct, with their aliases. Numbers, text, lists and `()` have none.
+    /// The fields of a struct, with their aliases. `()` has none.
     Fields(&'static [&'static str]),
+    /// A number, text or a list.
+    Keyless,
     /// A map, or a struct with a flattened field.
     Map,
     /// An enum or an untyped value.
@@ -19,13 +24,27 @@ impl Shape {
         shape
     }
 
+    pub(super) const fn fields(self) -> &'static [&'static str] {
+        if let Self::Fields(fields) = self { fields } else { &[] }
+    }
+
     pub(super) fn declares(self, key: &str) -> bool {
-        matches!(self, Self::Fields(fields) if fields.contains(&key))
+        self.fields().contains(&key)
     }
 
     pub(super) fn may_read(self, key: &str) -> bool {
-        self.declares(key) || !matches!(self, Self::Fields(_))
+        self.declares(key) || matches!(self, Self::Map | Self::Unknown)
     }
+}
+
+/// Returns whether `T` decodes from a map with only `keys`, and discards their values.
+///
+/// A struct with a flattened field does not list its fields. So it is given values that a type for JSON fails to read.
+pub(super) fn ignores<T: DeserializeOwned>(keys: &[&str]) -> bool {
+    let not_json = &b"\xff"[..];
+    let map = MapDeserializer::<_, Error>::new(keys.iter().map(|key| (*key, not_json)));
+    T::deserialize(map).is_ok()
+        && T::deserialize(BytesDeserializer::<Error>::new(not_json)).is_err()
 }
 
 /// Records the first request of a type, and fails.
@@ -75,12 +94,15 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         Shape::Unknown => deserialize_any() deserialize_enum(&'static str, &'static [&'static str])
     }
     record! {
-        Shape::Fields(&[]) => deserialize_bool() deserialize_f32() deserialize_f64()
+        Shape::Fields(&[]) => deserialize_unit() deserialize_unit_struct(&'static str)
+        deserialize_ignored_any()
+    }
+    record! {
+        Shape::Keyless => deserialize_bool() deserialize_f32() deserialize_f64()
         deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
         deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
         deserialize_char() deserialize_str() deserialize_string() deserialize_identifier()
-        deserialize_bytes() deserialize_byte_buf() deserialize_ignored_any()
-        deserialize_unit() deserialize_unit_struct(&'static str)
+        deserialize_bytes() deserialize_byte_buf()
         deserialize_seq() deserialize_tuple(usize) deserialize_tuple_struct(&'static str, usize)
     }
 }

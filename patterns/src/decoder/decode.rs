@@ -5,13 +5,12 @@ use std::{
     sync::Arc,
 };
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, MAX_NAME_BYTES};
 
 use super::{DecodeError, Decoded, Received};
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Body, Codec, Limits},
     consumer::panic_message,
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, format_time},
@@ -49,7 +48,7 @@ pub(crate) struct Foreign {
     /// For handlers: the received message with the decoded type, ID and key. It is never published.
     pub(crate) envelope: Arc<Envelope>,
     pub(crate) message_type: String,
-    data: Result<(Codec, Bytes), HandlerError>,
+    data: Result<Body, HandlerError>,
     pub(crate) version: Option<u32>,
     pub(crate) not_before: Option<DateTime<Utc>>,
     pub(crate) report_queue: Option<String>,
@@ -101,11 +100,12 @@ impl Foreign {
     }
 
     pub(crate) fn codec(&self) -> Codec {
-        self.data.as_ref().map_or(Codec::Json, |(codec, _)| *codec)
+        let data = self.data.as_ref().ok();
+        data.and_then(|it| Codec::find(Some(&it.content_type), &it.bytes)).unwrap_or(Codec::Json)
     }
 
     /// Returns the data, unless it is unreadable or the message has expired.
-    pub(crate) fn data_at(&self, now: DateTime<Utc>) -> Result<(Codec, Bytes), HandlerError> {
+    pub(crate) fn data_at(&self, now: DateTime<Utc>) -> Result<Body, HandlerError> {
         match self.expires.filter(|time| *time <= now) {
             Some(time) => {
                 let why = format!("the message expired at {}", format_time(time));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use serde::Serialize;
 
-use crate::codec::{Codec, Limits};
+use crate::codec::{Body, Codec, Limits};
 
 /// The reason why a [`Decoder`](super::Decoder) cannot read a message. Errors and texts convert into it.
 pub type DecodeError = Box<dyn Error + Send + Sync>;
@@ -14,7 +14,7 @@ pub type DecodeError = Box<dyn Error + Send + Sync>;
 #[must_use = "return it from the decoder"]
 pub struct Decoded {
     pub(super) message_type: String,
-    pub(super) data: Result<(Codec, Bytes), DecodeError>,
+    pub(super) data: Result<Body, DecodeError>,
     pub(super) id: Option<String>,
     pub(super) key: Option<String>,
     pub(super) version: Option<u32>,
@@ -29,7 +29,7 @@ impl Decoded {
     pub fn new(message_type: impl Into<String>) -> Self {
         Self {
             message_type: message_type.into(),
-            data: Ok((Codec::Json, Bytes::from_static(b"null"))),
+            data: Ok(Body::new(Codec::Json, Bytes::from_static(b"null"))),
             id: None,
             key: None,
             version: None,
@@ -53,7 +53,7 @@ impl Decoded {
 
     /// Sets data that is JSON or MessagePack already, such as the body or a part of it.
     pub fn with_encoded_data(mut self, codec: Codec, data: impl Into<Bytes>) -> Self {
-        self.data = Ok((codec, data.into()));
+        self.data = Ok(Body::new(codec, data.into()));
         self
     }
 

@@ -1,7 +1,7 @@
 //! Reads the messages of other systems.
 //!
 //! A [`Decoder`] reads the type, data and ID of a message in another format, for a [`Worker`](crate::Worker) or a
-//! [`Subscription`](crate::Subscription). [`Celery`] and [`NestJs`] read the formats of these frameworks.
+//! [`Subscription`](crate::Subscription). [`Celery`], [`CloudEvents`], [`MassTransit`] and [`NestJs`] are built in.
 //!
 //! The message itself is not changed. Retries, dead letters and redrives have its original body and headers.
 //!
@@ -22,16 +22,24 @@
 //! ```
 
 mod celery;
+mod celery_body;
+pub(crate) mod cloud_events;
 mod decode;
 mod decoded;
+mod json_key;
+mod kombu;
+mod mass_transit;
 mod nestjs;
 mod received;
+mod transcode;
 
 pub(crate) use self::decode::{Decoding, Foreign};
 pub use self::{
     celery::Celery,
+    cloud_events::CloudEvents,
     decode::Decoder,
     decoded::{DecodeError, Decoded},
+    mass_transit::MassTransit,
     nestjs::NestJs,
     received::Received,
 };

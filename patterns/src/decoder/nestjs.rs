@@ -1,7 +1,12 @@
-use serde::Deserialize;
-use serde_json::Value;
+use std::borrow::Cow;
 
-use super::{DecodeError, Decoded, Decoder, Received};
+use serde::{Deserialize, de::IgnoredAny};
+use serde_json::value::RawValue;
+
+use super::{
+    DecodeError, Decoded, Decoder, Received, cloud_events, json_key, transcode::Transcoder,
+};
+use crate::codec::Codec;
 
 /// Reads the events that `ClientProxy.emit` of NestJS sends with its default serializer.
 ///
@@ -26,14 +31,18 @@ pub struct NestJs {
 }
 
 #[derive(Deserialize)]
-struct Packet {
-    #[serde(default)]
-    pattern: Value,
-    #[serde(default)]
-    data: Value,
+struct Head {
+    pattern: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Packet<'a> {
+    #[serde(borrow)]
+    pattern: &'a RawValue,
+    #[serde(borrow)]
+    data: Option<&'a RawValue>,
     /// Only in requests.
-    #[serde(default)]
-    id: Value,
+    id: Option<IgnoredAny>,
 }
 
 impl NestJs {
@@ -62,39 +71,42 @@ impl Decoder for NestJs {
         // Postrider sets both properties, and NestJS neither unless asked to.
         let message = received.message();
         let may_be_own = message.message_type.is_some() && message.content_type.is_some();
-        let Packet { pattern, data, id } = match received.body::<Packet>() {
-            Ok(packet) if !packet.pattern.is_null() => packet,
+        match received.body() {
+            // The data of a binary CloudEvent may have a field of this name.
+            Ok(Head { pattern: Some(_) }) if !(may_be_own && cloud_events::is_binary(received)) => {
+            }
             _ if may_be_own => return Ok(None),
             Ok(_) => return Err("the field 'pattern' of NestJS is missing".into()),
             Err(error) => return Err(error.into()),
-        };
-        let mut decoded = match (pattern, received.address()) {
-            (Value::String(pattern), _) => Decoded::new(pattern),
-            (pattern, address) if address.exchange_name().is_empty() => {
-                Decoded::new(route(&pattern))
-            }
-            // The order of the keys depends on the locale of the publisher, and the type must equal the binding.
-            (_, address) => Decoded::new(address.routing_key()),
-        };
-        decoded = decoded.with_data(&data);
-        if !id.is_null() {
-            decoded = decoded.with_error("the message is a request of NestJS, not an event");
         }
-        let field = |name: &Option<String>| match &data[name.as_deref()?] {
-            Value::Null => None,
-            Value::String(text) => Some(text.clone()),
-            other => Some(route(other)),
+        let body = json(received)?;
+        let Packet { pattern, data, id } = Codec::Json.parse(&body)?;
+        let address = received.address();
+        let mut decoded = if pattern.get().starts_with('"') || address.exchange_name().is_empty() {
+            Decoded::new(json_key::text(pattern))
+        } else {
+            // The order of the keys depends on the locale of the publisher, and the type must equal the binding.
+            Decoded::new(address.routing_key())
         };
-        (decoded.id, decoded.key) = (field(&self.id_field), field(&self.key_field));
-        Ok(Some(decoded))
+        let data = data.map_or("null", RawValue::get).as_bytes();
+        decoded.id = json_key::field(data, self.id_field.as_deref());
+        decoded.key = json_key::field(data, self.key_field.as_deref());
+        Ok(Some(match id {
+            Some(_) => decoded.with_error("the message is a request of NestJS, not an event"),
+            None => decoded.with_encoded_data(Codec::Json, data.to_vec()),
+        }))
     }
 }
 
-/// Returns JSON whose keys are sorted without regard to case.
-fn route(pattern: &Value) -> String {
-    let Value::Object(fields) = pattern else { return pattern.to_string() };
-    let mut fields: Vec<_> = fields.iter().collect();
-    fields.sort_by_cached_key(|(name, _)| (name.to_lowercase(), *name));
-    let field = |(name, value): (&String, _)| format!("{}:{}", Value::from(&**name), route(value));
-    format!("{{{}}}", fields.into_iter().map(field).collect::<Vec<_>>().join(","))
+/// Returns the body as JSON. A custom client may send MessagePack.
+fn json<'a>(received: &Received<'a>) -> Result<Cow<'a, [u8]>, DecodeError> {
+    let message = received.message();
+    let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
+    let body = codec.unpack(&message.body, received.limits())?;
+    if codec == Codec::Json {
+        return Ok(body);
+    }
+    let mut output = Transcoder::new(codec, received.limits());
+    let read = codec.parse_seed(&body, &mut output);
+    output.finish(read).map(Cow::Owned)
 }

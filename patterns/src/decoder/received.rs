@@ -1,7 +1,8 @@
+use chrono::{DateTime, NaiveDateTime, Utc};
 use postrider_core::{Address, Envelope, HeaderValue, Message};
 use serde::de::DeserializeOwned;
 
-use crate::codec::{Codec, CodecError, Limits};
+use crate::codec::{self, Codec, CodecError, Limits};
 
 /// A message that a [`Decoder`](super::Decoder) reads.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +46,10 @@ impl<'a> Received<'a> {
         }
     }
 
+    pub(super) fn media_type(&self) -> String {
+        media_type(self.message().content_type.as_deref().unwrap_or_default())
+    }
+
     /// Decodes the whole body as JSON or MessagePack, by its content type.
     ///
     /// # Errors
@@ -54,4 +59,14 @@ impl<'a> Received<'a> {
         let message = self.message();
         Codec::decode_within(message.content_type.as_deref(), &message.body, self.limits)
     }
+}
+
+/// Returns a content type in lower case and without parameters.
+pub(super) fn media_type(content_type: &str) -> String {
+    codec::media_type(content_type).to_ascii_lowercase()
+}
+
+/// Parses ISO 8601. As in Celery, a time without an offset is UTC.
+pub(super) fn parse_time(text: &str) -> Option<DateTime<Utc>> {
+    text.parse().or_else(|_| text.parse().map(|time: NaiveDateTime| time.and_utc())).ok()
 }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    Event, EventSet, EventVariant, Subscription,
+    CloudEventsMode, Event, EventSet, EventVariant, Subscription,
     gap::{self, GapHandler},
     ordering::{BlockedKeys, Order, PartitionSource, run_in_order},
     partitions,
@@ -53,6 +53,7 @@ pub(super) struct Inner {
     codec: Codec,
     limits: Limits,
     source: Option<String>,
+    cloud_events: Option<CloudEventsMode>,
     tenant: Tenant,
     sent: Arc<SentRoutes>,
 }
@@ -78,7 +79,12 @@ impl EventBus {
 
     /// Returns a builder.
     pub fn builder(transport: &Arc<dyn Transport>) -> EventBusBuilder {
-        EventBusBuilder { transport: Arc::clone(transport), source: None, middleware: Vec::new() }
+        EventBusBuilder {
+            transport: Arc::clone(transport),
+            source: None,
+            cloud_events: None,
+            middleware: Vec::new(),
+        }
     }
 
     /// Publishes an event and waits until the broker has stored it in the queue of each subscription. Also succeeds
@@ -356,24 +362,24 @@ impl Inner {
             None => message.correlation_id = Some(id.clone().into()),
         }
         let data = &Enclosed::new(data);
-        let body = data.encode(
-            self.codec,
-            self.limits,
-            &EventBody {
-                event_id: &id,
-                event_type: &event_type,
-                aggregate_id,
-                data,
-                timestamp: &format_time(time),
-                version,
-                metadata: Metadata {
-                    source: self.source.as_deref(),
-                    correlation_id: message.correlation_id.as_deref(),
-                    causation_id: message.causation_id.as_deref(),
-                },
+        let event = &EventBody {
+            event_id: &id,
+            event_type: &event_type,
+            aggregate_id,
+            data,
+            timestamp: &format_time(time),
+            version,
+            metadata: Metadata {
+                source: self.source.as_deref(),
+                correlation_id: message.correlation_id.as_deref(),
+                causation_id: message.causation_id.as_deref(),
             },
-        )?;
-        if body.content_type != self.codec.content_type() {
+        };
+        let body = match self.cloud_events {
+            Some(mode) => mode.encode(event, &mut message.headers, self.limits)?,
+            None => data.encode(self.codec, self.limits, event)?,
+        };
+        if self.cloud_events.is_none() && body.content_type != self.codec.content_type() {
             version::header::write(&mut message.headers, version);
         }
         (message.content_type, message.body) = (Some(body.content_type), body.bytes);
@@ -525,6 +531,7 @@ fn log_gaps(subscription: String) -> GapHandler {
 pub struct EventBusBuilder {
     pub(crate) transport: Arc<dyn Transport>,
     source: Option<String>,
+    cloud_events: Option<CloudEventsMode>,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
 }
 
@@ -532,6 +539,15 @@ impl EventBusBuilder {
     /// Sets the name of the publishing service in the metadata of events. Default: none.
     pub fn source(mut self, service: impl Into<String>) -> Self {
         self.source = Some(service.into());
+        self
+    }
+
+    /// Sends events as CloudEvents 1.0, also through the outbox. Default: Postrider's envelope.
+    ///
+    /// The data is JSON, unless its type has an [encoding](crate::codec::Encoding). The [source](Self::source) should be a
+    /// URI reference, and is `postrider` if none is set. Subscriptions need no decoder for these events.
+    pub const fn cloud_events(mut self, mode: CloudEventsMode) -> Self {
+        self.cloud_events = Some(mode);
         self
     }
 
@@ -574,6 +590,7 @@ impl EventBusBuilder {
                 codec,
                 limits,
                 source: self.source,
+                cloud_events: self.cloud_events,
             }),
         })
     }

@@ -6,8 +6,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::wire::{self, EventHead};
 use crate::{
-    codec::{Codec, CodecError, Limits, Payload, read_or_default},
-    decoder::Foreign,
+    codec::{self, Codec, CodecError, Limits, Payload, read_or_default},
+    decoder::{Foreign, Received, cloud_events},
     store::EventRecord,
     version::{self, Earlier, Labelled, Tolerance, Versions},
 };
@@ -94,8 +94,7 @@ enum Body {
     Stored(Bytes),
     /// The data alone, from a decoder.
     Decoded {
-        data: Bytes,
-        codec: Codec,
+        data: codec::Body,
         limits: Limits,
     },
 }
@@ -105,14 +104,19 @@ impl RawEvent {
     /// then taken from the message properties or the routing key.
     pub(super) fn read(envelope: &Arc<Envelope>, limits: Limits) -> Result<Self, CodecError> {
         let message = &envelope.message;
+        let version = version::header::read(&message.headers)?;
+        let cloud_data = match version {
+            Some(_) => cloud_events::own_data(&Received::new(envelope, limits))?,
+            None => None,
+        };
         let mut head = match Codec::find(message.content_type.as_deref(), &message.body) {
-            Some(codec) => wire::decode_head(codec, limits, &message.body)?,
-            None => EventHead {
+            Some(codec) if cloud_data.is_none() => wire::decode_head(codec, limits, &message.body)?,
+            _ => EventHead {
                 aggregate_id: message.key.as_deref().map(str::to_owned),
                 ..EventHead::default()
             },
         };
-        head.version = version::header::read(&message.headers)?.or(head.version);
+        head.version = version.or(head.version);
         if head.event_type.is_none() {
             let event_type = message.message_type.as_deref();
             let event_type = event_type.unwrap_or_else(|| envelope.address.routing_key());
@@ -121,14 +125,14 @@ impl RawEvent {
         if head.event_id.is_none() {
             head.event_id = message.message_id.as_deref().map(str::to_owned);
         }
-        Ok(Self {
-            head,
-            body: Body::Message { envelope: Arc::clone(envelope), limits },
-            tolerance: None,
-        })
+        let body = match cloud_data {
+            Some(data) => Body::Decoded { data, limits },
+            None => Body::Message { envelope: Arc::clone(envelope), limits },
+        };
+        Ok(Self { head, body, tolerance: None })
     }
 
-    pub(super) fn decoded(foreign: &Foreign, codec: Codec, data: Bytes, limits: Limits) -> Self {
+    pub(super) fn decoded(foreign: &Foreign, data: codec::Body, limits: Limits) -> Self {
         let message = &foreign.envelope.message;
         let head = EventHead {
             event_id: message.message_id.as_deref().map(str::to_owned),
@@ -136,7 +140,7 @@ impl RawEvent {
             aggregate_id: message.key.as_deref().map(str::to_owned),
             version: foreign.version,
         };
-        Self { head, body: Body::Decoded { data, codec, limits }, tolerance: None }
+        Self { head, body: Body::Decoded { data, limits }, tolerance: None }
     }
 
     /// Creates an event from its JSON data, to test [`EventSet::decode`](super::EventSet::decode) with data of earlier
@@ -195,9 +199,7 @@ impl RawEvent {
             Body::Stored(data) => {
                 Payload::alone(Some(Codec::Json.content_type()), data, Limits::default())
             }
-            Body::Decoded { data, codec, limits } => {
-                Payload::alone(Some(codec.content_type()), data, *limits)
-            }
+            Body::Decoded { data, limits } => Payload::decoded(data, *limits),
         };
         Labelled { name: self.event_type(), version: self.version(), data }
     }

@@ -48,6 +48,7 @@
 
 mod batch;
 mod bus;
+mod cloud_events;
 mod event;
 mod gap;
 mod handler;
@@ -64,6 +65,7 @@ mod wire;
 
 pub(crate) use bus::Identity;
 pub use bus::{EventBus, EventBusBuilder};
+pub use cloud_events::CloudEventsMode;
 pub use event::{Event, RawEvent};
 pub use gap::Gap;
 pub use migration::Migration;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use postrider_core::{DeliveryInfo, Env};
+use postrider_core::{DeliveryInfo, Env, Message};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{RawEvent, handler::RegisteredHandler};
 use crate::{
-    codec::{CodecError, Limits},
+    codec::{CodecError, Limits, decoder_advice},
     consumer::{
         Context, Count, Counters, Disposition, HandlerRunner, KeySource, MiddlewareStack, Process,
         Received, catch_panic,
@@ -41,7 +41,7 @@ impl Process for Subscriber {
         };
         let (envelope, event) = match &foreign {
             Some(foreign) if !self.handlers.iter().any(|it| it.matches(&foreign.message_type)) => {
-                return self.handle_unknown(&foreign.message_type, info);
+                return self.handle_unknown(&foreign.message_type, &foreign.envelope.message, info);
             }
             Some(foreign) => (&foreign.envelope, self.decoded_event(foreign)),
             None => {
@@ -59,7 +59,7 @@ impl Process for Subscriber {
         };
         let handlers = self.handlers.iter().filter(|it| runs(it, &event, choice)).count();
         if handlers == 0 {
-            return self.handle_unknown(event.event_type(), info);
+            return self.handle_unknown(event.event_type(), &envelope.message, info);
         }
         let context = |cancelled: &CancellationToken| {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
@@ -93,8 +93,7 @@ impl Subscriber {
             let why = "the event is not due yet, and only workers can delay messages";
             return Err(HandlerError::unsupported(why));
         }
-        let (codec, data) = foreign.data_at(now)?;
-        Ok(RawEvent::decoded(foreign, codec, data, self.limits))
+        Ok(RawEvent::decoded(foreign, foreign.data_at(now)?, self.limits))
     }
 
     async fn handle(
@@ -111,7 +110,12 @@ impl Subscriber {
         Ok(())
     }
 
-    fn handle_unknown(&self, event_type: &str, info: &DeliveryInfo) -> Disposition {
+    fn handle_unknown(
+        &self,
+        event_type: &str,
+        message: &Message,
+        info: &DeliveryInfo,
+    ) -> Disposition {
         if self.shares_queue {
             return Disposition::Pass;
         }
@@ -120,7 +124,8 @@ impl Subscriber {
             self.counters.add(Count::Ignored);
             return Disposition::Ack;
         }
-        let why = format!("no handler for events of type '{event_type}'");
+        let advice = decoder_advice(message, self.limits);
+        let why = format!("no handler for events of type '{event_type}'{advice}");
         let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_EVENT);
         // No release has a handler for an event without a type.
         if event_type.is_empty() {

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{Task, limit::Permit, report, wire};
 use crate::{
-    codec::{Codec, CodecError, Limits, Payload},
+    codec::{Body, Codec, CodecError, Limits, Payload},
     consumer::Context,
     error::HandlerError,
     version::Versions,
@@ -29,14 +29,14 @@ pub(super) struct Params {
     pub(super) codec: Codec,
     pub(super) version: u32,
     /// Set if a decoder has read them. Otherwise they are in the message.
-    pub(super) decoded: Option<Bytes>,
+    pub(super) decoded: Option<Body>,
     pub(super) limits: Limits,
 }
 
 impl Params {
     pub(super) fn data<'a>(&'a self, message: &'a Message) -> Payload<'a> {
         match &self.decoded {
-            Some(params) => Payload::alone(Some(self.codec.content_type()), params, self.limits),
+            Some(params) => Payload::decoded(params, self.limits),
             None => wire::params(message, self.limits),
         }
     }

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
 use tokio::time::sleep;
@@ -24,7 +23,7 @@ use super::{
     wire::{self, Head},
 };
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Body, Codec, Limits, decoder_advice},
     consumer::{
         Context, Counters, Disposition, HandlerRunner, MAX_HOLD, MiddlewareStack, Received,
         catch_panic,
@@ -118,7 +117,7 @@ impl TaskProcessor {
         let Head { codec, version, task_type, submitted } =
             self.head(message, foreign.as_ref()).map_err(dead)?;
         let name = task_type.as_deref().unwrap_or_default();
-        self.check_type(name, received)?;
+        self.check_type(name, message, received)?;
         let decoded = match &foreign {
             Some(foreign) => Some(self.params_when_due(foreign).await?),
             None => None,
@@ -170,28 +169,33 @@ impl TaskProcessor {
         received.expires.is_some_and(|expires| self.env.now() >= expires)
     }
 
-    fn check_type(&self, name: &str, received: &Received<'_>) -> Result<(), Disposition> {
+    fn check_type(
+        &self,
+        name: &str,
+        message: &Message,
+        received: &Received<'_>,
+    ) -> Result<(), Disposition> {
         match self.handlers.contains(name) {
             false if self.shares_queue => Err(Disposition::Pass),
             _ if self.is_expired(received) => Err(Disposition::DeadLetter(HandlerError::expired())),
             true => Ok(()),
-            false => Err(unknown_type(name)),
+            false => Err(unknown_type(name, &decoder_advice(message, self.limits))),
         }
     }
 
     fn handler(&self, task: Labelled<'_>) -> Result<&Handler, Disposition> {
         match self.handlers.select(task, &self.counters.tolerance) {
             Ok(Some((_, registered))) => Ok(&registered.handler),
-            Ok(None) => Err(unknown_type(task.name)),
+            Ok(None) => Err(unknown_type(task.name, "")),
             Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }
     }
 
     /// Returns the parameters of a decoded task that can start, or otherwise how to settle it.
-    async fn params_when_due(&self, foreign: &Foreign) -> Result<Bytes, Disposition> {
+    async fn params_when_due(&self, foreign: &Foreign) -> Result<Body, Disposition> {
         let now = self.env.timestamp();
         let start = foreign.not_before.map_or(now, |time| time.max(now));
-        let (_, params) = foreign.data_at(start).map_err(Disposition::DeadLetter)?;
+        let params = foreign.data_at(start).map_err(Disposition::DeadLetter)?;
         let wait = (start - now).to_std().unwrap_or_default();
         if wait > MAX_HOLD {
             return Err(Disposition::NotDue(wait));
@@ -314,8 +318,8 @@ impl TaskProcessor {
     }
 }
 
-fn unknown_type(name: &str) -> Disposition {
-    let why = format!("no handler for tasks of type '{name}'");
+fn unknown_type(name: &str, advice: &str) -> Disposition {
+    let why = format!("no handler for tasks of type '{name}'{advice}");
     let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_TASK);
     // No release has a handler for a task without a type.
     if name.is_empty() { Disposition::DeadLetter(error) } else { Disposition::NoHandler(error) }

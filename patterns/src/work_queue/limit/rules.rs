@@ -108,7 +108,7 @@ impl Rules {
             return Ok(None);
         };
         let decoded = foreign.as_ref().map(|it| it.data_at(processor.env.timestamp()));
-        let decoded = decoded.transpose()?.map(|(_, params)| params);
+        let decoded = decoded.transpose()?;
         let params = Params { codec, version, decoded, limits: processor.limits };
         let task = Labelled { name, version, data: params.data(message) };
         let Ok(Some((handler, _))) = processor.handlers.select(task, &processor.counters.tolerance)
