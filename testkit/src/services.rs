@@ -13,7 +13,7 @@ use postrider_patterns::{
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 use serde::{
-    Deserialize,
+    Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
 };
 use tokio::time::sleep;
@@ -211,11 +211,17 @@ impl Harness {
         for envelope in self.broker.recorded() {
             let message = &envelope.message;
             let content_type = message.content_type.as_deref();
+            // A binary CloudEvent has its attributes in headers.
+            let is_data_alone = Codec::of(content_type, &message.body).is_err()
+                || message.headers.get("ce-specversion").is_some();
+            let in_base64 = Codec::decode::<Base64Body>(content_type, &message.body).ok();
             let head = Codec::decode::<Body<IgnoredAny>>(content_type, &message.body);
-            let is_encoded = Codec::of(content_type, &message.body).is_err();
             let (name, version) = match &head {
+                _ if is_data_alone || in_base64.is_some() => {
+                    (message.message_type.as_deref(), None)
+                }
                 Ok(head) => (Some(&*head.message_type), head.version.as_i64()),
-                Err(_) => (message.message_type.as_deref().filter(|_| is_encoded), None),
+                Err(_) => (None, None),
             };
             let version =
                 message.headers.get(headers::VERSION).and_then(|it| it.as_int()).or(version);
@@ -223,9 +229,10 @@ impl Harness {
                 && version.unwrap_or(1) == i64::from(versions.current());
             let is_dead = || DeadMessage::new(envelope.clone()).origin_queue().is_some();
             if is_of_type && is_wanted(&envelope) && !is_dead() {
-                let data = match is_encoded {
-                    true => Codec::decode(content_type, &message.body),
-                    false => Codec::decode(content_type, &message.body).map(|it: Body<T>| it.data),
+                let data = match in_base64 {
+                    _ if is_data_alone => Codec::decode(content_type, &message.body),
+                    Some(body) => Codec::Json.encode(&body).and_then(|it| Codec::decode(None, &it)),
+                    None => Codec::decode(content_type, &message.body).map(|it: Body<T>| it.data),
                 };
                 found.push(data.expect("the message has the data of its type"));
             }
@@ -245,13 +252,21 @@ struct Body<T> {
     version: serde_json::Value,
 }
 
+/// A structured CloudEvent whose data has an encoding. It is written in the form from which such a type reads JSON.
+#[derive(Serialize, Deserialize)]
+struct Base64Body {
+    #[serde(rename(serialize = "$encoding"))]
+    datacontenttype: String,
+    #[serde(rename(serialize = "$base64"))]
+    data_base64: String,
+}
+
 #[cfg(test)]
 mod tests {
     use postrider_patterns::{
         Context, ErrorClass, HandlerError, OutboxRelay, Store, SubmitOptions, Worker,
         store::InMemoryStore, with_state,
     };
-    use serde::Serialize;
 
     use super::*;
 
