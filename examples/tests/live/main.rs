@@ -1,6 +1,7 @@
 //! The examples with RabbitMQ and PostgreSQL.
 
 mod brokers;
+mod cloud_events;
 mod command_bus;
 #[path = "../common/mod.rs"]
 mod common;
