@@ -1,6 +1,9 @@
 //! Finds the fields of a sample, and those that a type does not read.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use postrider_patterns::{CodecError, codec::ReadableBody};
 use serde_json::Value;
@@ -72,14 +75,22 @@ pub(super) fn lost(
     reread: impl Fn(&Value) -> Result<Value, CodecError>,
 ) -> Result<BTreeSet<String>, CodecError> {
     let (today, mut lost) = (reread(sample)?, BTreeSet::new());
+    // A default such as the time differs in each reading, and would hide every loss.
+    let again = contents(&reread(sample)?);
+    let varying = contents(&today)
+        .into_iter()
+        .filter(|it| !again.contains(it) && !it.1.contains("$encoding"));
+    let varying: BTreeSet<_> = varying.map(|(field, _)| field).collect();
+    let stable = |value: &Value| contents(value).into_iter().filter(|it| !varying.contains(&it.0));
     for Leaf { field, pointer, value } in leaves(sample, "", "") {
         let read_with = |other| {
             let mut changed = sample.clone();
             *changed.pointer_mut(&pointer)? = other;
-            reread(&changed).ok()
+            // A conversion may rely on the form of a value.
+            catch_unwind(AssertUnwindSafe(|| reread(&changed))).ok()?.ok()
         };
         let mut readings = others(value).into_iter().filter_map(read_with).peekable();
-        if readings.peek().is_some() && readings.all(|it| contents(&it) == contents(&today)) {
+        if readings.peek().is_some() && readings.all(|it| stable(&it).eq(stable(&today))) {
             lost.insert(field);
         } else if let Some(kept) = today.pointer(&pointer).filter(|_| is_current_version) {
             lost.extend(&protobuf_fields(value, &field) - &protobuf_fields(kept, &field));

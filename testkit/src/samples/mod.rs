@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use postrider_patterns::{
     Codec, CodecError, Event, Request, Task, TaskWithResult, version::Versions,
@@ -17,6 +18,9 @@ use serde_json::Value;
 
 const UNSAFE_IN_FILE_NAMES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 
+/// The extension of the copy in MessagePack.
+const PACKED: &str = "msgpack";
+
 const JSON: &str = Codec::Json.content_type();
 
 /// A test that fails if today's types cannot read what earlier ones have sent, or lose a field of it.
@@ -24,7 +28,8 @@ const JSON: &str = Codec::Json.content_type();
 /// Give it an example of each message, with a value in each field, and of each variant of an enum. It saves the example as
 /// a file whenever its version or its fields are new. Commit those files.
 ///
-/// A field counts as lost if other values in it do not change what today's type reads. That also covers conversions. Of
+/// A field counts as lost if other values in it do not change what today's type reads. That also covers conversions, except for
+/// their enums. Of
 /// Protobuf, the field numbers within one version are compared. Other encodings are only decoded.
 ///
 /// # Example
@@ -46,14 +51,16 @@ pub struct Samples {
     examples: Vec<Example>,
 }
 
-/// Decodes JSON of a version with today's type, and encodes that again.
-type Reread = Box<dyn Fn(u32, &[u8]) -> Result<Value, CodecError>>;
+/// Decodes data of a version with today's type, and encodes that as JSON.
+type Reread = Box<dyn Fn(u32, Codec, &[u8]) -> Result<Value, CodecError>>;
 
 struct Example {
     /// One for each name, beginning with the current one.
     folders: Vec<PathBuf>,
     version: u32,
     value: Result<Value, CodecError>,
+    /// Some types, such as a UUID, have another form in the default codec.
+    packed: Option<Bytes>,
     reread: Reread,
     dropped: Vec<String>,
 }
@@ -103,8 +110,9 @@ impl Samples {
         versions: Versions<T>,
         example: &T,
     ) -> Self {
-        let reread: Reread =
-            Box::new(move |version, json| to_json(&versions.decode(version, JSON, json)?));
+        let reread: Reread = Box::new(move |version, codec, data| {
+            to_json(&versions.decode(version, codec.content_type(), data)?)
+        });
         self.add(kind, versions, example, reread)
     }
 
@@ -123,13 +131,14 @@ impl Samples {
             folders,
             version,
             value: to_json(example),
+            packed: Codec::MessagePack.encode(example).ok(),
             reread,
             dropped: Vec::new(),
         });
         self
     }
 
-    /// Reads all samples, and then saves the new examples. It never changes or deletes a file.
+    /// Reads all samples, and then saves the new examples. It never changes or deletes a sample.
     ///
     /// # Panics
     ///
@@ -169,8 +178,13 @@ impl Samples {
         let example = named.clone().min_by_key(|it| (it.version < version, it.version)).ok_or(
             "no example has this name; add it to the former names of its type, or delete the folder if no such message is left",
         )?;
-        let reread = |sample: &Value| (example.reread)(version, sample.to_string().as_bytes());
+        let reread =
+            |sample: &Value| (example.reread)(version, Codec::Json, sample.to_string().as_bytes());
         let mut lost = fields::lost(&load(file)?, version == example.version, reread)?;
+        let packed = file.with_extension(PACKED);
+        if packed.try_exists()? {
+            (example.reread)(version, Codec::MessagePack, &fs::read(packed)?)?;
+        }
         for dropped in named.flat_map(|it| &it.dropped) {
             lost.retain(|field| field != dropped && !field.starts_with(&format!("{dropped}.")));
         }
@@ -190,7 +204,7 @@ impl Example {
     /// Each file stands for one example, because those of an enum may differ only in a text.
     fn save(&self, unused: &mut BTreeSet<PathBuf>, may_save: bool) -> Result<(), Problem> {
         let (folder, value) = (&self.folders[0], self.value.as_ref().map_err(ToString::to_string)?);
-        (self.reread)(self.version, value.to_string().as_bytes())?;
+        (self.reread)(self.version, Codec::Json, value.to_string().as_bytes())?;
         let own = unused
             .iter()
             .filter(|it| it.starts_with(folder) && version_of(it) == Some(self.version));
@@ -210,15 +224,16 @@ impl Example {
         let mut names =
             (1..=u32::MAX).map(|number| folder.join(format!("v{}-{number}.json", self.version)));
         fs::create_dir_all(folder)?;
-        Ok(fs::write(
-            names.find(|file| !file.exists()).unwrap_or_default(),
-            format!("{value:#}\n"),
-        )?)
+        let file = names.find(|file| !file.exists()).unwrap_or_default();
+        if let Some(packed) = &self.packed {
+            fs::write(file.with_extension(PACKED), packed)?;
+        }
+        Ok(fs::write(file, format!("{value:#}\n"))?)
     }
 }
 
 fn unconverted<T: Serialize + DeserializeOwned>() -> Reread {
-    Box::new(|_, json| to_json(&Codec::decode::<T>(Some(JSON), json)?))
+    Box::new(|_, codec, data| to_json(&Codec::decode::<T>(Some(codec.content_type()), data)?))
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value, CodecError> {

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 macro_rules! event {
-    ($type:ident $fields:tt, $name:literal $(, $($item:tt)*)?) => {
+    ($type:ident $fields:tt, $name:literal $(, { $($item:tt)* })?) => {
         #[derive(Default, Serialize, Deserialize)]
         struct $type $fields
         impl Event for $type { const TYPE: &'static str = $name; $($($item)*)? }
@@ -26,15 +26,13 @@ fn after_first<E: Event + Default>(dropped: &str, may_save: bool) -> (String, us
 #[test]
 fn compatible_changes_pass_and_add_a_sample() {
     event!(Aliased { euros: u64, #[serde(alias = "note")] remark: String, sku: Option<u8> }, "a/price");
-    event!(
-        Converted { cents: u64 },
-        "cost",
-        const VERSION: u32 = 2;,
-        const FORMER_NAMES: &'static [&'static str] = &["a/price"];,
+    event!(Converted { cents: u64 }, "cost", {
+        const VERSION: u32 = 2;
+        const FORMER_NAMES: &'static [&'static str] = &["a/price"];
         fn earlier() -> Earlier<Self> {
             Earlier::event(|old: First| Self { cents: old.euros * 100 })
         }
-    );
+    });
     assert_eq!(after_first::<First>("", false), (String::new(), 1));
     assert_eq!(after_first::<Aliased>("", true), (String::new(), 2));
     assert_eq!(after_first::<Converted>("note", true), (String::new(), 2));
@@ -46,7 +44,9 @@ fn compatible_changes_pass_and_add_a_sample() {
 fn breaking_changes_fail_and_add_no_sample() {
     event!(Required { euros: u64, note: String, sku: u8 }, "a/price");
     event!(Optional { euros: u64, remark: Option<String> }, "a/price");
-    event!(Unconverted { euros: u64, note: String }, "a/price", const VERSION: u32 = 2;);
+    event!(Unconverted { euros: u64, note: String }, "a/price", {
+        const VERSION: u32 = 2;
+    });
     event!(Renamed { euros: u64, note: String }, "cost");
     for ((problem, files), expected) in [
         (after_first::<Required>("", true), "missing field `sku`"),
@@ -66,4 +66,30 @@ fn finds_a_lost_field_of_protobuf() {
     let (both, first) = (message("CgQIARAC"), message("CgIIAQ=="));
     let reread = |it: &Value| Ok(if it.is_null() { Value::Null } else { first.clone() });
     assert_eq!(Vec::from_iter(fields::lost(&both, true, reread).unwrap()), ["1.2"]);
+}
+
+#[test]
+fn neither_a_varying_default_nor_a_panic_hides_a_loss() {
+    let clock = std::cell::Cell::new(0);
+    let reread = |it: &Value| {
+        let number: u8 = it["number"].as_str().unwrap().parse().unwrap();
+        Ok(json!({"number": number, "time": clock.replace(clock.get() + 1)}))
+    };
+    let lost = fields::lost(&json!({"number": "42", "note": "a"}), false, reread);
+    assert_eq!(Vec::from_iter(lost.unwrap()), ["note"]);
+}
+
+#[test]
+fn a_change_that_only_messagepack_shows_fails() {
+    event!(Compact { id: uuid::Uuid }, "user");
+    event!(Text { id: String }, "user");
+    let folder = tempfile::tempdir().unwrap();
+    assert!(
+        Samples::new(folder.path())
+            .event(&Compact { id: uuid::Uuid::max() })
+            .problems(true)
+            .is_empty()
+    );
+    let problem = Samples::new(folder.path()).event(&Text::default()).problems(true).concat();
+    assert!(problem.contains("as msgpack"), "{problem}");
 }
