@@ -14,6 +14,7 @@ use super::{
     forwarder::Forwarder,
     groups::{Ending, GroupDeadline, Groups, Insertion, Outcome, Waiting},
     inbound::Inbound,
+    versions,
 };
 use crate::{
     consumer::{Disposition, HandlerRunner, Process, Received, catch_panic},
@@ -244,6 +245,8 @@ impl AggregatorProcess {
             Some(combine) => combine(group)?,
             None => self.list(group)?,
         };
+        let (parts, is_list) = (group.parts.iter().map(Arc::as_ref), self.spec.combine.is_none());
+        versions::pass_on(parts, &mut message, is_list, &self.defaults)?;
         let mut hop = 0;
         for part in &group.parts {
             hop = hop.max(self.forwarder.next_hop(part)?);

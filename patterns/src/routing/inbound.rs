@@ -100,7 +100,8 @@ impl Inbound {
     }
 
     fn read<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
-        self.codec()?.read(&self.message().body, self.limits)
+        let message = self.message();
+        Codec::decode_within(message.content_type.as_deref(), &message.body, self.limits)
     }
 
     pub(super) fn int(&self, header: &str) -> Option<i64> {

@@ -66,6 +66,7 @@ mod router_process;
 mod splitter;
 mod table;
 mod tap;
+mod versions;
 
 pub use aggregator::{Aggregator, Completion, Group, Incomplete};
 pub use change::Change;

@@ -12,6 +12,7 @@ use super::{
     inbound::Inbound,
     input_queues::InputQueues,
     route::Route,
+    versions,
 };
 use crate::{
     consumer::{
@@ -150,6 +151,7 @@ impl Splitter {
                 counters: Arc::clone(&counters),
             },
             defaults,
+            is_list: self.list.is_some(),
         };
         let running = input.start(transport, &publisher, process, false, None).await?;
         Ok(Flow::new(running, counters, transport.env().clone()))
@@ -168,6 +170,7 @@ impl fmt::Debug for Splitter {
 
 struct SplitterProcess {
     defaults: Defaults,
+    is_list: bool,
     split: Split,
     to: Route,
     max_parts: usize,
@@ -218,6 +221,7 @@ impl SplitterProcess {
         let mut envelopes = Vec::with_capacity(count);
         for (number, part) in parts.into_iter().enumerate() {
             let mut part = of(parent, &inherited, part, number, count);
+            versions::pass_on([parent], &mut part, self.is_list, &self.defaults)?;
             part.headers.set(headers::HOPS, hop);
             part.headers =
                 inherited.republished(&part.headers, &self.forwarder.capabilities).headers;
@@ -232,7 +236,9 @@ impl SplitterProcess {
 
     fn inherited(&self, whole: &Message) -> Message {
         let mut inherited = whole.republished(&Headers::new(), &self.forwarder.capabilities);
-        let is_excluded = |name: &str| name.starts_with("x-") || NOT_INHERITED.contains(&name);
+        let is_excluded = |name: &str| {
+            name.starts_with("x-") || name == headers::VERSION || NOT_INHERITED.contains(&name)
+        };
         inherited.headers.retain(|name, _value| !is_excluded(name));
         inherited
     }

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::{Message, Queue};
 use postrider_patterns::{
-    Codec, codes, headers,
+    Codec, Defaults, codes, headers,
     routing::{Aggregator, Completion, Field, Partitioner, Route, Splitter},
 };
 use serde_json::{Value, json};
@@ -19,6 +19,8 @@ tests! {
         dead_letters_messages_that_cannot_be_split,
         parts_of_messages_with_the_same_id_do_not_mix,
         parts_do_not_inherit_deduplication_keys;
+    in_memory:
+        lists_keep_their_version_and_functions_must_state_it;
 }
 
 async fn split_messages_can_be_aggregated(world: &World) {
@@ -165,4 +167,28 @@ async fn parts_do_not_inherit_deduplication_keys(world: &World) {
         assert!(part.headers.get("tenant").is_some());
     }
     stop(splitter).await;
+}
+
+async fn lists_keep_their_version_and_functions_must_state_it(world: &World) {
+    let transport = world.transport().await;
+    let transport = Defaults::of(&transport).strict_versions(true).on(&transport);
+    world.declare(&*transport, "whole").await;
+    let list = Splitter::list(world.input("orders"), Field::body("data"), world.to("lines"));
+    let silent =
+        Splitter::by(world.input("other"), world.to("lines"), |_| Ok(vec![Message::new("1")]));
+    let pairs = Aggregator::new(world.input("lines"), Completion::Count(2), world.to("whole"));
+    let (_list, silent) =
+        (list.start(&transport).await.unwrap(), silent.start(&transport).await.unwrap());
+    let pairs = pairs.start(&transport).await.unwrap();
+    let event = json!({"event_type": "order", "version": 2, "data": [1, 2]});
+    for queue in ["orders", "other"] {
+        world.put(&*transport, queue, message(Codec::Json, "7", &event)).await;
+    }
+    assert_eq!(int(&world.take(&*transport, "whole").await, headers::VERSION), Some(2));
+    eventually(|| silent.stats(), |it| it.run.dead_lettered == 1).await;
+    for version in ["1", "2"] {
+        let line = message(Codec::Json, version, &json!(1)).with_correlation_id("8");
+        world.put(&*transport, "lines", line.with_header(headers::VERSION, version)).await;
+    }
+    eventually(|| pairs.stats(), |it| it.run.dead_lettered == 2).await;
 }
