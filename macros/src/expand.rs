@@ -50,8 +50,9 @@ impl Declaration {
 
     fn task(&self) -> TokenStream {
         let (name, queue, stored) = (&self.name, self.option("queue"), self.option("stored"));
-        let (history, has_output) =
-            (self.history(&quote!(PARAMS_VERSION), &quote!(task)), self.output().is_some());
+        let has_output = self.output().is_some();
+        let kind = if has_output { quote!(task_with_result) } else { quote!(task) };
+        let history = self.history(&quote!(PARAMS_VERSION), &kind);
         quote! {
             const TYPE: &'static str = #name;
             const DECLARES_OUTPUT: bool = #has_output;

@@ -1,6 +1,7 @@
 //! Derives for the messages of Postrider. Import them from `postrider::prelude`.
 
 mod attribute;
+mod event_set;
 mod expand;
 
 use proc_macro::TokenStream;
@@ -55,6 +56,13 @@ pub fn command(item: TokenStream) -> TokenStream {
 #[proc_macro_derive(Query, attributes(query))]
 pub fn query(item: TokenStream) -> TokenStream {
     derive(Kind::Query, item)
+}
+
+/// Declares an enum whose variants each contain one event. It reads their earlier forms and former names too.
+#[proc_macro_derive(EventSet)]
+pub fn event_set(item: TokenStream) -> TokenStream {
+    let item = syn::parse_macro_input!(item as syn::DeriveInput);
+    event_set::expand(&item).unwrap_or_else(syn::Error::into_compile_error).into()
 }
 
 fn derive(kind: Kind, item: TokenStream) -> TokenStream {

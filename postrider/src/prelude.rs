@@ -6,7 +6,7 @@
 #[doc(no_inline)]
 pub use std::time::Duration;
 
-pub use postrider_macros::{Command, Event, Query, Request, Task};
+pub use postrider_macros::{Command, Event, EventSet, Query, Request, Task};
 
 #[doc(no_inline)]
 pub use crate::{

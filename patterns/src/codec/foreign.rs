@@ -89,17 +89,17 @@ pub(super) fn check_map<T: DeserializeOwned>(
             _ => read,
         };
     };
+    let has_rare_field = fields.iter().any(|it| is_outside(it) && !COMMON_NAMES.contains(it));
     let is_intended = match shape {
         Shape::Fields([]) => true,
         _ if !is_whole => false,
         Shape::Fields(_) if signature.payloads.iter().any(|key| shape.declares(key)) => true,
         Shape::Fields(_) => match payload {
+            // An `id` in both places is more likely that of the payload.
+            _ if !has_rare_field && fields.iter().any(|it| payload.get(it).is_some()) => false,
             Outline::Map(_) => fields.iter().any(is_outside) && !hides_field(payload),
             // The payload has no names to compare.
-            _ => {
-                fields.iter().all(is_outside)
-                    || fields.iter().any(|it| is_outside(it) && !COMMON_NAMES.contains(it))
-            }
+            _ => fields.iter().all(is_outside) || has_rare_field,
         },
         _ => !shape::ignores::<T>(signature.payloads),
     };

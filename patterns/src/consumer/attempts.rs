@@ -172,6 +172,7 @@ impl<'a, P: Process> Attempts<'a, P> {
         };
         if let Disposition::NoHandler(error) = &disposition
             && !self.rules.handler_wait.is_zero()
+            && !self.rules.is_temporary
         {
             let lasted = self.report_missing_handler(error);
             // Otherwise each event of a key would wait for the whole time, one after the other.

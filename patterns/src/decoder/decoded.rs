@@ -81,7 +81,7 @@ impl Decoded {
         self
     }
 
-    /// Sets the [version](crate::RawEvent::version) of an event's data. Default: 1.
+    /// Sets the [version](crate::version) of the data. Default: 1.
     pub const fn with_version(mut self, version: u32) -> Self {
         self.version = Some(version);
         self

@@ -50,7 +50,7 @@ impl<A: Aggregate> Repository<A> {
             decode_snapshot: None,
             effects: Vec::new(),
             view_kinds: Vec::new(),
-            tolerance: Arc::default(),
+            tolerance: Arc::new(Tolerance::of_entities(false)),
         }
     }
 
@@ -66,7 +66,7 @@ impl<A: Aggregate> Repository<A> {
     /// a type without a conversion reads any version that it can decode, with a warning.
     #[must_use]
     pub fn strict_versions(mut self, is_strict: bool) -> Self {
-        self.tolerance = Arc::new(Tolerance::new(is_strict));
+        self.tolerance = Arc::new(Tolerance::of_entities(is_strict));
         self
     }
 

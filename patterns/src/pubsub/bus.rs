@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::{
     CloudEventsMode, Event, EventSet, EventVariant, Subscription,
     gap::{self, GapHandler},
+    handler::warn_of_unused_conversions,
     ordering::{BlockedKeys, Order, PartitionSource, run_in_order},
     partitions,
     subscriber::Subscriber,
@@ -451,6 +452,7 @@ impl Inner {
                 PartitionSource::open(&self.transport, partitions.queues(), &mut settings);
             ordered = Some((opening.await?, losses, partitions));
         }
+        warn_of_unused_conversions(&subscription.handlers, &queue);
         subscription.start_batches(settings);
         let counters = Arc::new(Counters::on(&*self.transport, &queue));
         let limits = subscription.overrides.limits.unwrap_or(self.limits);

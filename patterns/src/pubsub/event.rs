@@ -1,4 +1,7 @@
-use std::{borrow::Cow, sync::Arc};
+use std::{
+    borrow::Cow,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use postrider_core::Envelope;
@@ -82,6 +85,8 @@ pub struct RawEvent {
     body: Body,
     /// Set where an [`EventSet`](super::EventSet) decodes it.
     pub(super) tolerance: Option<Arc<Tolerance>>,
+    /// Records the version that the `decode` of a variant has produced, while its set is checked.
+    pub(super) decoded_as: Option<Arc<OnceLock<u32>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -129,7 +134,7 @@ impl RawEvent {
             Some(data) => Body::Decoded { data, limits },
             None => Body::Message { envelope: Arc::clone(envelope), limits },
         };
-        Ok(Self { head, body, tolerance: None })
+        Ok(Self { head, body, tolerance: None, decoded_as: None })
     }
 
     pub(super) fn decoded(foreign: &Foreign, data: codec::Body, limits: Limits) -> Self {
@@ -140,7 +145,7 @@ impl RawEvent {
             aggregate_id: message.key.as_deref().map(str::to_owned),
             version: foreign.version,
         };
-        Self { head, body: Body::Decoded { data, limits }, tolerance: None }
+        Self { head, body: Body::Decoded { data, limits }, tolerance: None, decoded_as: None }
     }
 
     /// Creates an event from its JSON data, to test [`EventSet::decode`](super::EventSet::decode) with data of earlier
@@ -148,7 +153,7 @@ impl RawEvent {
     pub fn from_json(event_type: impl Into<String>, version: u32, data: impl Into<Bytes>) -> Self {
         let (event_type, version) = (Some(event_type.into()), Some(version));
         let head = EventHead { event_id: None, event_type, aggregate_id: None, version };
-        Self { head, body: Body::Stored(data.into()), tolerance: None }
+        Self { head, body: Body::Stored(data.into()), tolerance: None, decoded_as: None }
     }
 
     pub(crate) fn stored(record: &EventRecord) -> Self {

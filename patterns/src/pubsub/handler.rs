@@ -97,3 +97,17 @@ impl RegisteredHandler {
         }
     }
 }
+
+/// Two handlers may be meant for different work, so that each misses the events of the other.
+pub(super) fn warn_of_unused_conversions(handlers: &[RegisteredHandler], queue: &str) {
+    let typed = || handlers.iter().filter_map(|it| Some((&*it.key, it.accepts()?)));
+    for (event_type, accepts) in typed() {
+        if typed().any(|(name, other)| name == event_type && other.outranks(accepts, name)) {
+            tracing::warn!(
+                queue,
+                event_type,
+                "another handler takes the earlier events of a handler; if both must run, give each its own subscription"
+            );
+        }
+    }
+}

@@ -15,7 +15,7 @@ use crate::{
     version::{Tolerance, Versions},
 };
 
-/// An enum of event types that one handler matches exhaustively.
+/// An enum of event types that one handler matches exhaustively. `postrider::prelude` has a derive for it.
 ///
 /// Each variant is published under its own type and version, so subscriptions to a single event type also receive
 /// it.
@@ -90,7 +90,8 @@ use crate::{
     note = "add `#[derive(Serialize, Deserialize, Event)]` and `#[event(\"name\")]` to it"
 )]
 pub trait EventSet: Sized + Send + Sync + 'static {
-    /// Event types of the variants. List their [former names](Event::FORMER_NAMES) too.
+    /// Event types of the variants. List and decode their [former names](Event::FORMER_NAMES) too, as the derive does:
+    /// projections skip all other types.
     const TYPES: &'static [&'static str];
 
     /// Set if the set is a single [`Event`].
@@ -118,6 +119,9 @@ impl<E: Event> EventSet for E {
             (event.event_type(), event.version(), Versions::<E>::of_event());
         if !has_type::<E>(name) {
             return Ok(None);
+        }
+        if let Some(decoded_as) = &event.decoded_as {
+            decoded_as.get_or_init(|| E::VERSION);
         }
         let decoded = event.convert();
         if let Some(tolerance) = &event.tolerance
@@ -148,14 +152,25 @@ impl RawEvent {
         tolerance: &Arc<Tolerance>,
     ) -> Result<Option<S>, CodecError> {
         self.tolerance = Some(Arc::clone(tolerance));
-        let decoded = S::decode(&self)?;
-        // A set that reads the data itself may convert earlier versions, but cannot know later ones.
-        if let Some(variant) = decoded.as_ref().filter(|_| tolerance.is_strict).map(S::variant)
-            && variant.event_type() == self.event_type()
-            && variant.version() < self.version()
-        {
-            tolerance.admit(self.event_type(), self.version(), variant.version())?;
-        }
+        self.checked_set()
+    }
+
+    /// A hand-written set may read the data itself, and so bypass the versions of its variants.
+    pub(super) fn checked_set<S: EventSet>(&mut self) -> Result<Option<S>, CodecError> {
+        let is_checked = |it: &&Arc<Tolerance>| S::SINGLE_EVENT.is_none() && it.checks_sets;
+        let Some(tolerance) = self.tolerance.as_ref().filter(is_checked) else {
+            return S::decode(self);
+        };
+        let decoded_as = Arc::clone(self.decoded_as.insert(Arc::default()));
+        let (decoded, name, version) = (S::decode(self)?, self.event_type(), self.version());
+        let unchecked = decoded.as_ref().filter(|_| decoded_as.get().is_none()).map(S::variant);
+        match unchecked.filter(|it| it.version() != version && it.0.has_type(name)) {
+        Some(variant) if variant.version() < version => tolerance.admit(name, version, variant.version())?,
+        Some(variant) if variant.0.known_versions().contains(&version) => return Err(Codec::Json.decode_error(format!(
+            "the set has skipped the conversion of version {version} of '{name}'; derive `EventSet`, or call the `decode` of the variant"
+        ))),
+        _ => {}
+    }
         Ok(decoded)
     }
 }
@@ -206,6 +221,10 @@ trait AnyEvent: Send + Sync {
 
     fn version(&self) -> u32;
 
+    fn has_type(&self, name: &str) -> bool;
+
+    fn known_versions(&self) -> Vec<u32>;
+
     fn to_json(&self) -> Result<Bytes, CodecError>;
 
     fn envelope(
@@ -223,6 +242,14 @@ impl<E: Event> AnyEvent for E {
 
     fn version(&self) -> u32 {
         E::VERSION
+    }
+
+    fn has_type(&self, name: &str) -> bool {
+        has_type::<E>(name)
+    }
+
+    fn known_versions(&self) -> Vec<u32> {
+        Versions::<E>::of_event().known()
     }
 
     fn to_json(&self) -> Result<Bytes, CodecError> {

@@ -114,10 +114,10 @@ impl Subscription {
         Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        let handler: Handler = Arc::new(move |raw: RawEvent, context| {
+        let handler: Handler = Arc::new(move |mut raw: RawEvent, context| {
             let handler = Arc::clone(&handler);
             Box::pin(async move {
-                match S::decode(&raw).map_err(|error| HandlerError::undecodable(&error))? {
+                match raw.checked_set().map_err(|error| HandlerError::undecodable(&error))? {
                     Some(event) => handler(event, context).await,
                     None => Err(HandlerError::unsupported(format!(
                         "the enum has no variant for events of type '{}'",

@@ -68,6 +68,11 @@ impl Accepts {
         })
     }
 
+    /// Whether it receives messages that `other` could read too.
+    pub(crate) fn outranks(&self, other: &Self, name: &str) -> bool {
+        self.rank(name, self.version) < other.rank(name, self.version)
+    }
+
     pub(super) fn rank(&self, name: &str, version: u32) -> Option<Rank> {
         self.known.contains(&version).then(|| (self.version, self.name != name))
     }
@@ -142,6 +147,15 @@ mod tests {
         runs.chain(tolerance.notices().iter().map(|_| "notice".to_owned()))
             .collect::<Vec<_>>()
             .join(" ")
+    }
+
+    #[test]
+    fn only_a_conversion_or_a_former_name_is_outranked() {
+        let others = [V1, V2_ALONE, V2, RENAMED].map(Accepts::of);
+        assert_eq!(
+            others.map(|it| Accepts::of(V1).outranks(&it, "old")),
+            [false, false, true, true]
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ const NOTICE_TIME: Duration = Duration::from_secs(24 * 3_600);
 /// Decides whether a handler receives a version that it does not know, and remembers when one has.
 #[derive(Debug, Default)]
 pub(crate) struct Tolerance {
-    pub(crate) is_strict: bool,
+    is_strict: bool,
+    /// The check calls `EventSet::variant`, which a set that is only received may have left unimplemented.
+    pub(crate) checks_sets: bool,
     /// By the names of handlers, so their number is bounded.
     mismatches: Mutex<BTreeMap<String, Mismatch>>,
 }
@@ -32,7 +34,11 @@ struct Mismatch {
 
 impl Tolerance {
     pub(crate) fn new(is_strict: bool) -> Self {
-        Self { is_strict, ..Self::default() }
+        Self { is_strict, checks_sets: is_strict, ..Self::default() }
+    }
+
+    pub(crate) fn of_entities(is_strict: bool) -> Self {
+        Self { checks_sets: true, ..Self::new(is_strict) }
     }
 
     /// Asks whether a message may be read as the version `expected`.

@@ -74,6 +74,22 @@ impl<T: Task> Earlier<T> {
     /// Converts tasks of the type `Old`. Results are not converted; if they change, keep a handler for each version.
     pub fn task<Old: Task>(convert: fn(Old) -> T) -> Self {
         const { Versions::<T>::of_task().assert_follows(Versions::<Old>::of_task()) };
+        const {
+            assert!(
+                !Old::DECLARES_OUTPUT,
+                "the earlier form has an output; declare the same one, or keep a handler for each version"
+            );
+        };
+        Self::new(Versions::of_task(), convert)
+    }
+}
+
+impl<T: TaskWithResult> Earlier<T> {
+    /// As [`task`](Self::task), and checks that both types have the same result.
+    pub fn task_with_result<Old: TaskWithResult<Output = T::Output>>(
+        convert: fn(Old) -> T,
+    ) -> Self {
+        const { Versions::<T>::of_task().assert_follows(Versions::<Old>::of_task()) };
         Self::new(Versions::of_task(), convert)
     }
 }

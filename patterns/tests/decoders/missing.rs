@@ -77,6 +77,7 @@ async fn tasks_are_refused_instead_of_emptied(world: &World) {
     let _running = worker.start(&transport).await.unwrap();
     let cases = [
         (Message::new(CLOUD_EVENT), "decoder::CloudEvents"),
+        (Message::new(CLOUD_EVENT.replace("email", "id")), "decoder::CloudEvents"),
         (Message::new(NEST).with_type("user"), "decoder::NestJs"),
         (Message::new(MASS_TRANSIT), "decoder::MassTransit"),
         (Message::new(CELERY).with_header("task", "user"), "decoder::Celery"),
@@ -84,7 +85,7 @@ async fn tasks_are_refused_instead_of_emptied(world: &World) {
     for (message, _) in &cases {
         publish(&*transport, Address::queue("users"), message.clone()).await;
     }
-    let letters = wait_for_dead_letters(&world.dead_letters(&transport, "users"), 4).await;
+    let letters = wait_for_dead_letters(&world.dead_letters(&transport, "users"), 5).await;
     for (letter, (_, advice)) in letters.iter().zip(cases) {
         assert!(letter.error().unwrap().contains(advice), "{letter:?}");
     }

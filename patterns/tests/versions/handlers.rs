@@ -14,7 +14,7 @@ tests! {
         exactly_one_version_handles_a_message,
         a_lone_handler_gets_what_it_decodes_with_a_notice,
         an_unknown_version_waits_and_its_dead_letter_names_both,
-        a_strict_set_waits_for_a_later_version,
+        a_set_that_reads_data_itself_cannot_bypass_versions,
         batches_convert_what_schedules_send_through_the_outbox,
         parked_tasks_of_all_versions_share_their_limit,
         waiting_and_delayed_messages_survive_a_rename,
@@ -77,8 +77,8 @@ async fn an_unknown_version_waits_and_its_dead_letter_names_both(world: &World) 
     assert_eq!(log.len(), 0);
 }
 
-async fn a_strict_set_waits_for_a_later_version(world: &World) {
-    struct Set(Euros);
+async fn a_set_that_reads_data_itself_cannot_bypass_versions(world: &World) {
+    struct Set(Price);
     impl EventSet for Set {
         const TYPES: &'static [&'static str] = &["price"];
 
@@ -92,11 +92,12 @@ async fn a_strict_set_waits_for_a_later_version(world: &World) {
     }
     let bus = world.bus(&strict(&world.transport().await)).await;
     let running = bus.subscribe(prices().on_any(|_: Set, _| async { Ok(()) })).await.unwrap();
-    bus.publish(&Euros { amount: 1 }).await.unwrap();
-    bus.publish(&Cents { amount: 2 }).await.unwrap();
+    for version in 1..=3 {
+        bus.publish_named("price", version, None, &Price { cents: 1 }).await.unwrap();
+    }
     sleep(SECOND).await;
     let stats = running.stats();
-    assert_eq!((stats.acked, stats.dead_lettered, stats.postponed > 0), (1, 0, true));
+    assert_eq!((stats.acked, stats.dead_lettered, stats.postponed > 0), (1, 1, true));
 }
 
 async fn batches_convert_what_schedules_send_through_the_outbox(world: &World) {

@@ -3,6 +3,7 @@
 use postrider::{
     codec::{Encoding, EncodingError},
     prelude::*,
+    pubsub::{EventSet, RawEvent},
     rpc::SentTo,
     version::Versions,
 };
@@ -45,7 +46,7 @@ fn options_become_items_of_the_traits() {
         (Versions::of_task(), &["cost", "price"], 3, 3),
         (Versions::of_request(), &["price"], 4, 200),
     ] {
-        assert_eq!(Vec::from_iter(versions.names()), names);
+        assert_eq!(versions.names().collect::<Vec<_>>(), names);
         assert_eq!(versions.decode(1, "application/json", b"2").unwrap(), Cents(converted));
         assert_eq!(versions.decode(version, "application/x-byte", &[7]).unwrap(), Cents(7));
     }
@@ -54,4 +55,23 @@ fn options_become_items_of_the_traits() {
         (Cents::QUEUE, Cents::IDEMPOTENT, Cents::SENT_TO),
         ("money", true, SentTo::CommandBus)
     );
+}
+
+#[test]
+fn a_set_has_the_names_and_versions_of_its_variants() {
+    #[derive(EventSet)]
+    enum Latest {
+        Cents(Cents),
+    }
+    #[derive(EventSet)]
+    enum Both {
+        Cents(Cents),
+        Euros(Euros),
+    }
+    assert_eq!(Both::TYPES, ["cost", "price", "price"]);
+    let old = RawEvent::from_json("price", 1, "2");
+    assert!(matches!(Latest::decode(&old), Ok(Some(Latest::Cents(Cents(200))))));
+    assert!(matches!(Both::decode(&old), Ok(Some(Both::Euros(Euros(2))))));
+    assert!(matches!(Both::decode(&RawEvent::from_json("other", 1, "2")), Ok(None)));
+    assert!(Both::decode(&RawEvent::from_json("price", 3, "2")).is_err());
 }

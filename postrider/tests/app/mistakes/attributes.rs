@@ -9,5 +9,6 @@ use postrider::prelude::*;
 #[derive(Event)] #[event("a", earlier = u8)] struct Unversioned; //~ add `version = 2`
 #[derive(Request)] #[request("a")] struct Nowhere; //~ add `service = "name"`
 #[derive(Task)] #[task("a")] struct WithoutSerde; //~ #[derive(serde::
+#[derive(EventSet)] enum Bare { Paid } //~ each contain one event
 
 fn main() {}

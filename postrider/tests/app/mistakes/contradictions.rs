@@ -4,5 +4,5 @@ fn main() {
     service().task(async |_: Count| ok(())); //~ return it from the handler
     service().method(async |_: Clean| ok(())); //~ use `send` and `command`
     service().query(async |_: Count| ok(1_u32)); //~ derive `Query`
-    postrider::Earlier::task(|_: Count| Clean); //~ needs a higher version
+    postrider::Earlier::task(|_: Clean| Count); //~ needs a higher version
 }
