@@ -33,7 +33,7 @@ pub struct Options {
     /// The time limit for operations except publishing, including the wait for a lost connection.
     /// Default: 30 seconds.
     pub operation_timeout: Duration,
-    /// The maximum pause between attempts to reconnect. The pause starts at 100 milliseconds and
+    /// The maximum pause between attempts to reconnect, at least 100 milliseconds. The pause starts there and
     /// doubles. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
     /// Whether an operator creates the queues and exchanges on RabbitMQ, so that the user needs no configure permission.

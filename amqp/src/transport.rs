@@ -6,6 +6,7 @@ use postrider_core::{
     Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, QueueKind, Replies,
     ReplyAddress, ReplyMode, ReplyOptions, Result, Topology, Transport, TransportEvent, check_name,
+    clamp_setting,
 };
 use tokio::time::{sleep, timeout};
 
@@ -44,7 +45,12 @@ async fn connect_first(
 ) -> Result<Arc<dyn Connection>> {
     let env = &options.env;
     let deadline = env.deadline(options.wait_for_broker);
-    let backoff = Backoff::new(FIRST_PAUSE, options.max_reconnect_pause);
+    let max_pause = clamp_setting(
+        "Options::max_reconnect_pause",
+        options.max_reconnect_pause,
+        FIRST_PAUSE..=Duration::MAX,
+    );
+    let backoff = Backoff::new(FIRST_PAUSE, max_pause);
     let (mut resets, mut pauses) = (0, 0_u32);
     loop {
         match connector.connect(1).await {

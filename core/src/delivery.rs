@@ -233,7 +233,9 @@ impl Delivery {
     pub fn settle(self, settlement: Settlement) {
         let Self { envelope, info, settle, .. } = self;
         let settlement = match settlement {
-            Settlement::Retry { after } => Settlement::Retry { after: after.min(MAX_DELAY) },
+            Settlement::Retry { after } => Settlement::Retry {
+                after: crate::clamp_setting("retry delay", after, Duration::ZERO..=MAX_DELAY),
+            },
             other => other,
         };
         // First, so that the transport then holds the only reference to the message.

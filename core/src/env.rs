@@ -12,6 +12,9 @@ use uuid::Uuid;
 /// About 30 years, so that no clock overflows.
 const MAX_TIMEOUT: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
+/// About 1,000 years. Dates outlive the process, but RFC 3339 ends with the year 9999.
+const MAX_DATE_OFFSET: Duration = Duration::from_secs(1_000 * 365 * 24 * 60 * 60);
+
 /// The source of time, random numbers and IDs.
 ///
 /// With [`Env::simulated`], tests on a paused clock are reproducible. Everything that runs on a
@@ -72,7 +75,7 @@ impl Env {
         Instant::now()
     }
 
-    /// Returns the instant after `timeout`.
+    /// Returns the instant after `timeout`. More than 30 years mean "never", and yield the instant in 30 years.
     #[must_use]
     pub fn deadline(&self, timeout: Duration) -> Instant {
         self.now() + timeout.min(MAX_TIMEOUT)
@@ -94,10 +97,10 @@ impl Env {
         }
     }
 
-    /// Returns the date and time after `duration`, which counts as 30 years if it is longer.
+    /// Returns the date and time after `duration`. More than 1,000 years mean "never", and yield the date in 1,000 years.
     #[must_use]
     pub fn timestamp_after(&self, duration: Duration) -> DateTime<Utc> {
-        self.timestamp() + duration.min(MAX_TIMEOUT)
+        self.timestamp() + duration.min(MAX_DATE_OFFSET)
     }
 
     /// Returns a uniformly distributed random number.

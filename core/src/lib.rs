@@ -49,6 +49,7 @@ mod publisher;
 mod replies;
 mod republish;
 mod revocation;
+mod setting;
 mod topology;
 mod transport;
 
@@ -70,6 +71,8 @@ pub use original_address::COPY_HEADERS;
 pub use publisher::{Publisher, PublisherExt, PublisherOptions};
 pub use replies::{Replies, ReplyAddress, ReplyAddressSender, ReplyOptions};
 pub use revocation::Revocation;
+#[doc(hidden)]
+pub use setting::clamp_setting;
 pub use topology::{
     Action, Binding, DeadLetter, Difference, Entity, Exchange, ExchangeKind, Existing, Overflow,
     Plan, Queue, QueueInfo, QueueKind, RetryDelay, Step, Target, Topology,

@@ -104,7 +104,7 @@ pub trait PublisherExt: Publisher {
     }
 
     /// Sends a stream of messages, up to `window` of them unconfirmed, and returns their verdicts
-    /// in order.
+    /// in order. The window is at least 1.
     fn publish_all<'a, S>(
         &'a self,
         envelopes: S,
@@ -121,7 +121,7 @@ pub trait PublisherExt: Publisher {
                     Err(error) => Err(error),
                 }
             })
-            .buffered(window.max(1))
+            .buffered(crate::clamp_setting("window of publish_all", window, 1..=usize::MAX))
     }
 }
 

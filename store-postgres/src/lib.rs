@@ -458,9 +458,9 @@ fn in_saga_group(group: SagaGroup) -> String {
     )
 }
 
-/// Limits the lease to 30 years, because a longer one exceeds the largest date.
+/// Limits the lease to 1,000 years, as `Env::timestamp_after` does, because `Duration::MAX` exceeds the largest date.
 fn seconds(lease: Duration) -> f64 {
-    lease.as_secs_f64().min(1e9)
+    lease.as_secs_f64().min(1_000.0 * 365.0 * 86_400.0)
 }
 
 /// A repeated tenant or lane would select its rows twice.

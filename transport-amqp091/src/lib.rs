@@ -94,7 +94,8 @@ impl Amqp091 {
     /// Connects to a URL such as `amqp://user:password@host:5672/vhost`, inside a tokio runtime. The default virtual
     /// host is `/`. Names in the URL are percent-encoded. Several hosts, separated by commas, are tried in turn.
     ///
-    /// The URL accepts the options `heartbeat` (seconds, default 30), `frame_max`, `channel_max`, `auth_mechanism`, and
+    /// The URL accepts the options `heartbeat` (up to 65,535 seconds, default 30),
+    /// `frame_max`, `channel_max`, `auth_mechanism`, and
     /// those of [`Options`]. Others are errors.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use lapin::uri::AMQPUri;
 use postrider_amqp::{ConnectionUrl, Options};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, clamp_setting};
 
 /// A parsed broker URL.
 pub(crate) struct Uri {
@@ -23,6 +23,7 @@ pub(crate) fn parse(text: &str, options: &mut Options) -> Result<Uri> {
     }
     let query = &mut broker.query;
     let heartbeat = url.heartbeat.unwrap_or_default().as_secs();
+    let heartbeat = clamp_setting("heartbeat in the URL", heartbeat, 0..=u16::MAX.into());
     query.heartbeat = Some(u16::try_from(heartbeat).unwrap_or(u16::MAX));
     for (name, value) in &url.options {
         match &**name {

@@ -66,7 +66,7 @@ impl Amqp10 {
     ///
     /// | option | value | default |
     /// |---|---|---|
-    /// | `heartbeat` | seconds; 1 counts as 2, and 0 is no limit | 30 |
+    /// | `heartbeat` | seconds, from 2 up to 49 days; 0 is no limit | 30 |
     /// | `auth_mechanism` | `plain`, `anonymous`, `external` (client certificate) | `plain` |
     /// | `profile` | `rabbitmq`, `rabbitmq3`, `generic` | detected |
     /// | `topology` | `provisioned` | |

@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use postrider_amqp::{ConnectionUrl, Options};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, clamp_setting};
 
 use crate::profile::{Broker, Profile};
 
 /// The client library announces half of the heartbeat as its idle timeout. Brokers refuse less than one second.
 const MIN_HEARTBEAT: Duration = Duration::from_secs(2);
+
+/// The idle timeout has 32 bits.
+const MAX_HEARTBEAT: Duration = Duration::from_millis(u32::MAX as u64);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mechanism {
@@ -40,7 +43,9 @@ pub(crate) fn parse(text: &str, options: &mut Options) -> Result<Uri> {
 
 impl Uri {
     pub(crate) fn heartbeat(&self) -> Option<Duration> {
-        self.url.heartbeat.map(|heartbeat| heartbeat.max(MIN_HEARTBEAT))
+        self.url.heartbeat.map(|heartbeat| {
+            clamp_setting("heartbeat in the URL", heartbeat, MIN_HEARTBEAT..=MAX_HEARTBEAT)
+        })
     }
 
     fn set_option(&mut self, option: &str, value: &str, options: &mut Options) -> Result<()> {

@@ -10,7 +10,9 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict};
+use postrider_core::{
+    Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting,
+};
 use tokio::sync::watch;
 
 use crate::{
@@ -136,7 +138,8 @@ impl Broker {
     /// It applies to consumers that start later, unless they have their [own](postrider_core::ConsumerOptions::timeout),
     /// or their queue is exclusive or auto-delete.
     pub fn set_consumer_timeout(&self, limit: Duration) {
-        let limit = limit.max(Duration::from_secs(1));
+        let range = Duration::from_secs(1)..=Duration::MAX;
+        let limit = clamp_setting("Broker::set_consumer_timeout", limit, range);
         *self.0.consumer_timeout.lock().unwrap_or_else(PoisonError::into_inner) = Some(limit);
     }
 

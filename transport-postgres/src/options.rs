@@ -11,7 +11,7 @@ pub struct Options {
     /// Half the time after which a silent server or a frozen process is given up, from 100 milliseconds to an hour.
     /// Behind a pooler, this also applies to a killed process. Default: 10 seconds.
     pub heartbeat: Duration,
-    /// The longest pause between attempts to reconnect. Default: 5 seconds.
+    /// The longest pause between attempts to reconnect, at least 1 millisecond. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
     /// Whether connecting creates and updates the tables. Otherwise they must exist. Default: true.
     pub migrate: bool,

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use postrider_core::{ErrorKind, Escaped, TransportEvent};
+use postrider_core::{ErrorKind, Escaped, TransportEvent, clamp_setting};
 use postrider_postgres::Hosts;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -117,10 +117,13 @@ async fn stay_connected(client: &Arc<Client>, hosts: &Hosts, link: &mut Link) {
 
 async fn reconnect(client: &Client, hosts: &Hosts, previous: &Session) -> Session {
     let (options, env) = (&client.options, &client.options.env);
+    let range = Duration::from_millis(1)..=Duration::MAX;
+    let max_pause =
+        clamp_setting("Options::max_reconnect_pause", options.max_reconnect_pause, range);
     let (mut pause, mut refused_since, mut was_refused) = (FIRST_PAUSE, None, false);
     loop {
         // At random, so that the clients of a restarted server do not all come at once.
-        let limit = pause.min(options.max_reconnect_pause.max(Duration::from_millis(1)));
+        let limit = pause.min(max_pause);
         sleep(limit.mul_f64(0.5 + env.random_unit() / 2.0)).await;
         pause = limit.saturating_mul(2);
         let attempt = Session::open(hosts, &previous.schema, options, Some(previous.id));

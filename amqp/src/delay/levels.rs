@@ -9,7 +9,9 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use postrider_core::{Address, Binding, DeadLetter, Exchange, Headers, Overflow, Queue, Topology};
+use postrider_core::{
+    Address, Binding, DeadLetter, Exchange, Headers, Overflow, Queue, Topology, clamp_setting,
+};
 use uuid::Uuid;
 
 use super::headers::{PREFIX, ROUTE};
@@ -195,13 +197,18 @@ impl Levels {
 }
 
 /// Returns the queues, exchanges and bindings that delay messages for `queue` by up to `max_delay`, for an operator who
-/// [provisions](crate::Options::provisioned) them.
+/// [provisions](crate::Options::provisioned) them. A delay is at most 366 days.
 ///
 /// `two_priorities` adds those for high priorities, which RabbitMQ 4.0 to 4.2 needs.
 #[must_use]
 pub fn topology(queue: &str, max_delay: Duration, two_priorities: bool) -> Topology {
     let address = Address::queue(queue.to_owned());
-    let highest = stages(&address, max_delay.min(postrider_core::MAX_DELAY))[0];
+    let max_delay = clamp_setting(
+        "max_delay of delay queues",
+        max_delay,
+        Duration::ZERO..=postrider_core::MAX_DELAY,
+    );
+    let highest = stages(&address, max_delay)[0];
     let mut topology = Topology::new();
     for is_high in [false].into_iter().chain(two_priorities.then_some(true)) {
         let levels = Levels::new(&address, is_high);

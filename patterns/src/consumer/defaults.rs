@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Health, Plan, Publisher, PublisherOptions,
-    QueueInfo, Replies, ReplyOptions, Result, Topology, Transport, TransportEvent,
+    QueueInfo, Replies, ReplyOptions, Result, Topology, Transport, TransportEvent, clamp_setting,
 };
 
 use super::Middleware;
@@ -122,7 +122,9 @@ impl Defaults {
     /// again. Subscriptions and handlers of commands and queries restore deleted bindings as often. Intervals below 100
     /// milliseconds are raised to that. Default: 30 seconds.
     pub fn dead_letter_check_interval(mut self, interval: Duration) -> Self {
-        self.dead_letter_check_interval = Some(interval.max(Duration::from_millis(100)));
+        let range = Duration::from_millis(100)..=Duration::MAX;
+        self.dead_letter_check_interval =
+            Some(clamp_setting("Defaults::dead_letter_check_interval", interval, range));
         self
     }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use postrider_core::{Capabilities, Error, ErrorKind, MAX_DELAY, Overflow, Queue, QueueKind};
+use postrider_core::{
+    Capabilities, Error, ErrorKind, MAX_DELAY, Overflow, Queue, QueueKind, clamp_setting,
+};
 
 use crate::{error::HandlerError, io::is_limited};
 
@@ -180,15 +182,17 @@ pub(super) fn choose(disposition: &Disposition, queue: &QueueRules, history: His
 }
 
 fn retry(delay: Duration, queue: &QueueRules, history: History) -> Action {
+    let at_most = |setting, max| clamp_setting(setting, delay, Duration::ZERO..=max);
     match queue.requeue {
         _ if queue.is_ordered => {
-            Action::Hold(delay.min(MAX_TOTAL_DELAY.saturating_sub(history.held)))
+            let rest = MAX_TOTAL_DELAY.saturating_sub(history.held);
+            Action::Hold(at_most("retry delay of an ordered message", rest))
         }
         Requeue::Counted => Action::Retry(delay),
         Requeue::Copied if history.refusal.is_none() => {
-            Action::Copy { after: Duration::ZERO, delay: delay.min(MAX_DELAY) }
+            Action::Copy { after: Duration::ZERO, delay: at_most("retry delay", MAX_DELAY) }
         }
-        _ => Action::Hold(delay.min(queue.max_retry_hold)),
+        _ => Action::Hold(at_most("HandlerError::retry_after", queue.max_retry_hold)),
     }
 }
 

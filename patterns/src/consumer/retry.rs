@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport};
+use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport, clamp_setting};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -51,12 +51,14 @@ pub struct RetryPolicy {
     pub immediate: u32,
     /// The number of delayed retries after the immediate ones. Default: 5.
     pub delayed: u32,
-    /// The first delay. Default: 1 second.
+    /// The first delay, at most [`max_delay`](Self::max_delay). Default: 1 second.
     #[serde(rename = "first_delay_ms", with = "millis")]
     pub first_delay: Duration,
     /// The factor between successive delays, at least 1. Default: 2.
     pub factor: f64,
     /// The maximum delay. Default: 5 minutes.
+    ///
+    /// A broker delays a retry by at most 366 days. The delays of an ordered message add up to at most 15 minutes.
     #[serde(rename = "max_delay_ms", with = "millis")]
     pub max_delay: Duration,
     /// How delays are randomized. Default: [`Jitter::Full`].
@@ -216,7 +218,9 @@ impl RetryPolicy {
 
     fn delay(&self, number: u32) -> Duration {
         let exponent = i32::try_from(number).unwrap_or(i32::MAX);
-        let seconds = self.first_delay.as_secs_f64() * self.factor.powi(exponent);
+        let range = Duration::ZERO..=self.max_delay;
+        let first = clamp_setting("RetryPolicy::first_delay", self.first_delay, range);
+        let seconds = first.as_secs_f64() * self.factor.powi(exponent);
         Duration::try_from_secs_f64(seconds)
             .map_or(self.max_delay, |delay| delay.min(self.max_delay))
     }

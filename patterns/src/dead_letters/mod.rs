@@ -66,7 +66,7 @@ use std::sync::Arc;
 
 use postrider_core::{
     Address, COPY_HEADERS, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions,
-    QueueInfo, Result, Transport,
+    QueueInfo, Result, Transport, clamp_setting,
 };
 use tokio::time::Instant;
 
@@ -129,10 +129,11 @@ impl DeadLetters {
         }
     }
 
-    /// Sets how many dead letters an operation may hold. It ends when more stay in the queue. Default: 1,000.
+    /// Sets how many dead letters an operation may hold, at least 1. It ends when more stay in the queue.
+    /// Default: 1,000.
     #[must_use]
     pub fn with_window(mut self, letters: u16) -> Self {
-        self.window = letters.max(1);
+        self.window = clamp_setting("DeadLetters::with_window", letters, 1..=u16::MAX);
         self
     }
 

@@ -198,7 +198,8 @@ impl HandlerError {
         self
     }
 
-    /// Sets the minimum time before a retry.
+    /// Sets the minimum time before a retry, at most 366 days. A retry that waits in the process instead of the broker
+    /// waits at most [`max_delay`](crate::RetryPolicy::max_delay), or 15 minutes in total for an ordered message.
     #[must_use]
     pub const fn with_retry_after(mut self, time: Duration) -> Self {
         self.retry_after = Some(time);

@@ -1,7 +1,7 @@
 use std::error::Error;
 
 use bytes::Bytes;
-use postrider_core::{Escaped, Result};
+use postrider_core::{Escaped, Result, clamp_setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ impl<A: Aggregate + Serialize + DeserializeOwned> Repository<A> {
     /// check cannot see fields that `Serialize` leaves out: they have their default value after a snapshot.
     #[must_use]
     pub fn with_snapshots(mut self, every: u64) -> Self {
-        let every = every.max(1);
+        let every = clamp_setting("Repository::with_snapshots", every, 1..=u64::MAX);
         self.decode_snapshot = Some(decode);
         self.with_effect(move |new| {
             let entity = new.entity;

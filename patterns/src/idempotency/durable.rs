@@ -4,7 +4,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use postrider_core::{Env, ErrorKind, Escaped};
+use postrider_core::{Env, ErrorKind, Escaped, clamp_setting};
 use tokio::{runtime::Handle, time::Instant};
 
 use super::{
@@ -74,13 +74,17 @@ impl DurableIdempotencyStore {
         self
     }
 
-    /// Sets how long a key and its reply count after their last change, from 1 second to 100 years. Other values are clamped.
+    /// Sets how long a key and its reply count after their last change, from 1 second to 100 years.
     /// Stored keys keep the retention that they have. Default: a week.
     ///
     /// A message that is repeated later is handled again, so choose more than the longest outage and the longest saga.
     #[must_use]
     pub fn with_retention(mut self, retention: Duration) -> Self {
-        self.retention = retention.clamp(MIN_RETENTION, MAX_RETENTION);
+        self.retention = clamp_setting(
+            "DurableIdempotencyStore::with_retention",
+            retention,
+            MIN_RETENTION..=MAX_RETENTION,
+        );
         self
     }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use postrider_core::Env;
+use postrider_core::{Env, clamp_setting};
 use tokio::{
     sync::{Notify, watch},
     time::sleep_until,
@@ -22,7 +22,8 @@ use crate::{
     error::{ErrorClass, HandlerError},
 };
 
-const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Longer than a process runs, and short enough to add to any instant.
+const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
 type Counts = Arc<dyn Fn(&HandlerError) -> bool + Send + Sync>;
 
@@ -66,14 +67,20 @@ impl CircuitBreaker {
     /// Creates a circuit that opens after this number of consecutive failures, at least 1.
     #[must_use]
     pub fn after_failures(failures: u32) -> Self {
-        Self::new(Threshold::Consecutive(failures.max(1)))
+        let failures = clamp_setting("CircuitBreaker::after_failures", failures, 1..=u32::MAX);
+        Self::new(Threshold::Consecutive(failures))
     }
 
     /// Creates a circuit that opens when the fraction `failed` (0 to 1) of the calls in the last `window` has
     /// failed. It stays closed while the window has fewer than `min_calls` calls.
     #[must_use]
     pub fn at_ratio(failed: f64, window: Duration, min_calls: u32) -> Self {
-        let failed = if failed.is_nan() { 1.0 } else { failed };
+        // A fraction above 1 is never reached, so the circuit stays closed.
+        let failed = if failed > 1.0 {
+            failed
+        } else {
+            clamp_setting("CircuitBreaker::at_ratio", failed, 0.0..=1.0)
+        };
         Self::new(Threshold::Ratio { failed, window: window.min(MAX_DURATION), min_calls })
     }
 

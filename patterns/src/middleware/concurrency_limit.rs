@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use postrider_core::clamp_setting;
 use tokio::sync::Semaphore;
 
 use super::{Middleware, Next};
@@ -29,7 +30,8 @@ impl ConcurrencyLimit {
     /// Allows `handlers` concurrent handlers, at least 1.
     #[must_use]
     pub fn new(handlers: usize) -> Self {
-        Self(Arc::new(Semaphore::new(handlers.clamp(1, Semaphore::MAX_PERMITS))))
+        let handlers = clamp_setting("ConcurrencyLimit::new", handlers, 1..=usize::MAX);
+        Self(Arc::new(Semaphore::new(handlers.min(Semaphore::MAX_PERMITS))))
     }
 
     /// Returns the number of handlers that can still start.

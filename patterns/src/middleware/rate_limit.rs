@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use postrider_core::Env;
+use postrider_core::{Env, clamp_setting};
 use tokio::{
     sync::Mutex,
     time::{Instant, sleep_until},
@@ -15,7 +15,8 @@ use crate::{consumer::Context, error::HandlerError};
 /// Timers are a few milliseconds late. Later messages make up for it, so that high rates are reached.
 const CATCH_UP: Duration = Duration::from_millis(5);
 
-const MAX_PERIOD: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Longer than a process runs, and short enough to add to any instant.
+const MAX_INTERVAL: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
 /// Limits the rate at which handlers start. Clones share the limit.
 ///
@@ -47,14 +48,16 @@ impl RateLimit {
     /// Allows `messages` (at least 1) in each `period`, evenly spread. A period of zero means no limit.
     #[must_use]
     pub fn new(messages: u32, period: Duration) -> Self {
-        let interval = period.min(MAX_PERIOD) / messages.max(1);
+        let messages = clamp_setting("RateLimit::new", messages, 1..=u32::MAX);
+        let interval = (period / messages).min(MAX_INTERVAL);
         Self { interval, burst: Duration::ZERO, used_until: Arc::default() }
     }
 
-    /// Sets how many messages may start at once after an idle time. Default: 1. Call it before cloning.
+    /// Sets how many messages may start at once after an idle time, at least 1. Default: 1. Call it before cloning.
     #[must_use]
     pub fn burst(mut self, messages: u32) -> Self {
-        self.burst = self.interval.saturating_mul(messages.saturating_sub(1));
+        let messages = clamp_setting("RateLimit::burst", messages, 1..=u32::MAX);
+        self.burst = self.interval.saturating_mul(messages - 1);
         self
     }
 

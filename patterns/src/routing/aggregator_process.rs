@@ -1,10 +1,12 @@
 //! If a combined message cannot be published, publishing is retried with the messages in memory. If
 //! they were requeued, they would arrive again one by one.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, stream::BoxStream};
-use postrider_core::{DeliveryInfo, Env, Envelope, HeaderValue, Message, TransportEvent};
+use postrider_core::{
+    DeliveryInfo, Env, Envelope, HeaderValue, Message, TransportEvent, clamp_setting,
+};
 use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::DropGuard;
 
@@ -229,7 +231,10 @@ impl AggregatorProcess {
             match runner.judge(received, catch_panic(self.publish(group)).await, retries) {
                 Disposition::Ack => return Outcome::Done,
                 Disposition::DeadLetter(error) => return Outcome::DeadLettered(error),
-                Disposition::Retry(delay) => sleep(delay.min(runner.policy().max_delay)).await,
+                Disposition::Retry(delay) => {
+                    let range = Duration::ZERO..=runner.policy().max_delay;
+                    sleep(clamp_setting("HandlerError::retry_after", delay, range)).await;
+                }
                 Disposition::Postpone(delay) => {
                     sleep(delay).await;
                     return Outcome::Released;

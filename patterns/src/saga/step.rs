@@ -80,8 +80,8 @@ impl<'a, T> Step<'a, T> {
         self.with(|request| request.key = Some(key.to_string()))
     }
 
-    /// Sets the timeout of each attempt. Default: 5 minutes. A signal has no timeout: race it with [`Saga::sleep`] in
-    /// `select!`.
+    /// Sets the timeout of each attempt, at most a day for a call. Default: 5 minutes. A signal has no timeout: race it with
+    /// [`Saga::sleep`] in `select!`.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if let Some(Ok(StepRequest { action: Action::Signal(_), .. })) = &self.request {
             let why = "a signal has no timeout; race it with `saga.sleep` in `select!`";

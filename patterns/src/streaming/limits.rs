@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, clamp_setting};
 
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(2);
 
@@ -32,8 +32,8 @@ pub(super) fn check_accept_timeout(operation: &'static str, timeout: Duration) -
 const MAX_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Limits a timeout to 30 days, so that it can be added to any time.
-pub(super) const fn bounded(timeout: Duration) -> Duration {
-    if timeout.as_secs() < MAX_TIMEOUT.as_secs() { timeout } else { MAX_TIMEOUT }
+pub(super) fn bounded(setting: &'static str, timeout: Duration) -> Duration {
+    clamp_setting(setting, timeout, Duration::ZERO..=MAX_TIMEOUT)
 }
 
 /// Maximum size of the properties and headers of a chunk's message.

@@ -25,6 +25,7 @@ const SHORT: Duration = Duration::from_millis(100);
 pub(super) fn tests() -> Vec<Test> {
     vec![
         Test::new(claims_the_longest_due_first),
+        Test::new(leases_of_decades_are_not_shortened),
         Test::new(expired_claims_are_taken_over),
         Test::new(renewed_claims_do_not_expire),
         Test::new(concurrent_callers_claim_different_items),
@@ -52,6 +53,16 @@ async fn wait_for_claim(store: &dyn Store, owner: Uuid, lease: Duration) -> Item
             Some(item) => return item,
             None => sleep(Duration::from_millis(5)).await,
         }
+    }
+}
+
+async fn leases_of_decades_are_not_shortened(database: Database) {
+    const YEAR: Duration = Duration::from_secs(365 * 24 * 3_600);
+    let store = &*database.open().await;
+    commit(store, Changes::new().item(due("a", 1)).item(due("b", 2))).await;
+    for lease in [40 * YEAR, Duration::MAX] {
+        let item = claim(store, owner(1), lease, 1).await.remove(0);
+        assert!(item.due > Some(Env::system().timestamp() + 39 * YEAR), "{item:?}");
     }
 }
 

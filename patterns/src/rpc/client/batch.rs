@@ -1,4 +1,5 @@
 use futures_util::{StreamExt, stream};
+use postrider_core::clamp_setting;
 
 use super::{CallOptions, RpcClient};
 use crate::rpc::{Request, RpcError};
@@ -48,6 +49,8 @@ impl RpcClient {
         options: BatchOptions,
     ) -> Vec<Result<R::Reply, RpcError>> {
         let BatchOptions { max_in_flight, mut call } = options;
+        let max_in_flight =
+            clamp_setting("BatchOptions::max_in_flight", max_in_flight, 1..=usize::MAX);
         call.idempotency_key = None;
         let env = self.inner.env();
         let deadline = env.now() + call.effective_timeout(self.inner.timeout);
@@ -60,7 +63,7 @@ impl RpcClient {
             }
         });
         // `buffered` would delay new calls until earlier ones have ended.
-        let calls = stream::iter(calls).buffer_unordered(max_in_flight.max(1));
+        let calls = stream::iter(calls).buffer_unordered(max_in_flight);
         let mut outcomes: Vec<_> = calls.collect().await;
         outcomes.sort_unstable_by_key(|(index, _)| *index);
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()

@@ -11,13 +11,13 @@ use std::{
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
     Error, ErrorKind, Escaped, PublisherOptions, Replies, ReplyMode, ReplyOptions, Result,
-    Transport, TransportEvent,
+    Transport, TransportEvent, clamp_setting,
 };
 
 use super::{
-    RpcClient, availability::AvailabilityCache, control_sender::ControlSender,
-    pending_calls::PendingCalls, published_results::PublishedResults, request_reply::Inner,
-    standby_probe::StandbyProbe,
+    RpcClient, availability::AvailabilityCache, call_options::MAX_TIMEOUT,
+    control_sender::ControlSender, pending_calls::PendingCalls,
+    published_results::PublishedResults, request_reply::Inner, standby_probe::StandbyProbe,
 };
 use crate::{
     background,
@@ -65,7 +65,8 @@ impl RpcClientBuilder {
 
     /// Sets the timeout of calls, at most a day. Default: 30 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout =
+            clamp_setting("RpcClientBuilder::timeout", timeout, Duration::ZERO..=MAX_TIMEOUT);
         self
     }
 

@@ -1,6 +1,6 @@
 use std::{borrow::Cow, time::Duration};
 
-use postrider_core::{HeaderValue, Headers};
+use postrider_core::{HeaderValue, Headers, clamp_setting};
 
 use crate::{consumer::Context, version};
 
@@ -77,7 +77,8 @@ impl CallOptions {
     }
 
     pub(super) fn effective_timeout(&self, default: Duration) -> Duration {
-        let timeout = self.timeout.unwrap_or(default).min(MAX_TIMEOUT);
+        let timeout = self.timeout.unwrap_or(default);
+        let timeout = clamp_setting("timeout of a call", timeout, Duration::ZERO..=MAX_TIMEOUT);
         let remaining = self.parent.as_ref().and_then(Context::time_to_reply);
         remaining.map_or(timeout, |remaining| timeout.min(remaining))
     }

@@ -1,7 +1,9 @@
 use std::{collections::HashSet, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use postrider_core::{Address, Envelope, ErrorKind, Escaped, HeaderValue, Headers, Verdict};
+use postrider_core::{
+    Address, Envelope, ErrorKind, Escaped, HeaderValue, Headers, Verdict, clamp_setting,
+};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout_at};
 
@@ -63,7 +65,15 @@ impl Gather {
     /// Waits for this number of successful answers, or until so many are no longer possible. Zero
     /// counts as 1.
     pub const fn quorum(answers: usize) -> Self {
-        Self::new(Goal::Successes(if answers == 0 { 1 } else { answers }))
+        Self::new(Goal::Successes(answers))
+    }
+
+    /// Separate from `quorum`, because a `const fn` cannot log.
+    fn clamped(mut self) -> Self {
+        if let Goal::Successes(count) = &mut self.goal {
+            *count = clamp_setting("Gather::quorum", *count, 1..=usize::MAX);
+        }
+        self
     }
 
     /// Sets the timeout, at most a day. Default: the timeout of the client.
@@ -190,7 +200,7 @@ impl RpcClient {
         gather: Gather,
     ) -> Result<Gathered<R::Reply>, RpcError> {
         let inner = &*self.inner;
-        let Gather { goal, expected, call: options } = gather;
+        let Gather { goal, expected, call: options } = gather.clamped();
         let options = options.with_version(R::PARAMS_VERSION);
         let call = inner.call(service, R::METHOD, &options)?;
         let mut message = inner.request(&call, request, &options)?;
@@ -248,7 +258,7 @@ impl RpcClient {
         request: &R,
         gather: Gather,
     ) -> Gathered<R::Reply> {
-        let Gather { goal, expected: _, call: options } = gather;
+        let Gather { goal, expected: _, call: options } = gather.clamped();
         let mut calls: FuturesUnordered<_> = services
             .iter()
             .map(|service| {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::Stream;
-use postrider_core::{Envelope, Error, ErrorKind, HeaderValue, Message};
+use postrider_core::{Envelope, Error, ErrorKind, HeaderValue, Message, clamp_setting};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
@@ -38,7 +38,7 @@ const IDLE_CHECKS: u32 = 4;
 pub struct StreamOptions {
     /// The maximum number of items in flight, from 1 to 10,000. Default: 32.
     pub window: u16,
-    /// The maximum time without a message from the server, at most a day. The server sends one at
+    /// The maximum time without a message from the server, from 4 milliseconds to a day. The server sends one at
     /// least every 5 seconds. Default: the timeout of the client. Zero is an error.
     pub idle_timeout: Option<Duration>,
     /// The timeout for the whole stream, at most a day. Default: none.
@@ -176,13 +176,16 @@ impl RpcClient {
     ) -> Result<ReplyStream<T>, RpcError> {
         let inner = &*self.inner;
         let StreamOptions { window, idle_timeout, timeout, parent } = options;
-        let window = u64::from(window.clamp(1, 10_000));
+        let window = u64::from(clamp_setting("StreamOptions::window", window, 1..=10_000));
         if idle_timeout.is_some_and(|timeout| timeout.is_zero()) {
             let why = "the idle timeout must not be zero; use more than 5 seconds";
             return Err(Error::new(ErrorKind::Invalid, "call", why).into());
         }
-        let idle_timeout = idle_timeout.unwrap_or(inner.timeout).min(MAX_TIMEOUT);
-        let idle_timeout = idle_timeout.max(Duration::from_millis(IDLE_CHECKS.into()));
+        let idle_timeout = clamp_setting(
+            "StreamOptions::idle_timeout",
+            idle_timeout.unwrap_or(inner.timeout),
+            Duration::from_millis(IDLE_CHECKS.into())..=MAX_TIMEOUT,
+        );
         let has_deadline =
             timeout.is_some() || parent.as_ref().is_some_and(|parent| parent.deadline().is_some());
         let timeout = timeout.or(Some(MAX_TIMEOUT));

@@ -112,17 +112,17 @@ impl StreamReceiver {
         self
     }
 
-    /// Sets the time without frames from the sender after which a stream fails, at least 6 seconds. Default: 30
+    /// Sets the time without frames from the sender after which a stream fails: 6 seconds to 30 days. Default: 30
     /// seconds.
     pub const fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.idle_timeout = limits::bounded(timeout);
+        self.settings.idle_timeout = timeout;
         self
     }
 
-    /// Sets when missing chunks are requested again, and how often before the stream fails with
+    /// Sets when missing chunks are requested again (after at most 30 days), and how often before the stream fails with
     /// [`StreamError::ChunksMissing`](crate::StreamError::ChunksMissing). Default: 1 second, 5 times.
     pub const fn gaps(mut self, timeout: Duration, rounds: u32) -> Self {
-        (self.settings.gap_timeout, self.settings.gap_rounds) = (limits::bounded(timeout), rounds);
+        (self.settings.gap_timeout, self.settings.gap_rounds) = (timeout, rounds);
         self
     }
 
@@ -181,7 +181,10 @@ impl StreamReceiver {
         let transport = &self.overrides.on(transport);
         Need::STREAM_RECEIVER.check(&**transport)?;
         let (handler, budget) = self.checked()?;
-        let Self { service, settings, queue_kind, sweeps, .. } = self;
+        let Self { service, mut settings, queue_kind, sweeps, .. } = self;
+        settings.idle_timeout =
+            limits::bounded("StreamReceiver::idle_timeout", settings.idle_timeout);
+        settings.gap_timeout = limits::bounded("StreamReceiver::gaps", settings.gap_timeout);
         let naming = Defaults::of(transport).naming;
         let queue = naming.stream_queue(&service);
         let now = transport.env().timestamp().into();

@@ -199,14 +199,14 @@ impl StreamSenderBuilder {
 
     /// Sets how long to wait for a receiver, at most 30 days. Default: 30 seconds.
     pub const fn accept_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.accept_timeout = limits::bounded(timeout);
+        self.settings.accept_timeout = timeout;
         self
     }
 
     /// Sets the time without frames from the receiver after which a transfer fails: 6 seconds to 30 days. Slow
     /// receivers send keepalive frames. Default: 30 seconds.
     pub const fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.idle_timeout = limits::bounded(timeout);
+        self.settings.idle_timeout = timeout;
         self
     }
 
@@ -217,7 +217,11 @@ impl StreamSenderBuilder {
     /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid) for options out of range, and errors of
     /// [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn connect(self) -> Result<StreamSender> {
-        let Self { transport, name, settings } = self;
+        let Self { transport, name, mut settings } = self;
+        settings.accept_timeout =
+            limits::bounded("accept_timeout of a StreamSender", settings.accept_timeout);
+        settings.idle_timeout =
+            limits::bounded("idle_timeout of a StreamSender", settings.idle_timeout);
         Need::STREAM_SENDER.check(transport.as_ref())?;
         let max = transport.capabilities().max_message_size;
         limits::check_chunk_size("connect", settings.chunk_size, max)?;
