@@ -5,8 +5,8 @@ use futures_util::stream::BoxStream;
 use postrider_core::{
     Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, QueueKind, Replies,
-    ReplyAddress, ReplyMode, ReplyOptions, Result, Topology, Transport, TransportEvent, check_name,
-    clamp_setting,
+    ReplyAddress, ReplyMode, ReplyOptions, Result, Topology, Transport, TransportEvent, amqp_rules,
+    check_name, clamp_setting,
 };
 use tokio::time::{sleep, timeout};
 
@@ -344,12 +344,8 @@ impl Transport for AmqpTransport {
         if options.start.is_some() && !self.capabilities().streams {
             return error(ErrorKind::Unsupported, "this broker does not support stream queues");
         }
-        let is_unsupported =
-            !self.capabilities().exclusive_consumers || declared == Some(QueueKind::Quorum);
-        if options.exclusive && is_unsupported {
-            let why = "this queue does not support exclusive consumers; declare it with a single active \
-                       consumer";
-            return error(ErrorKind::Unsupported, why);
+        if options.exclusive {
+            amqp_rules::check_exclusive_consumer(queue, declared, self.capabilities())?;
         }
         if let Some(connection) = self.client().current_connection() {
             connection.check_address("consume", &Address::queue(queue.to_owned()))?;

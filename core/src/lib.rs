@@ -32,6 +32,8 @@
 //! and leaves its queue when it is acknowledged. After a lost connection, unsettled messages are delivered again.
 
 mod address;
+#[doc(hidden)]
+pub mod amqp_rules;
 mod capabilities;
 mod confirm;
 mod consumer;

@@ -38,7 +38,8 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// the [`store`](crate::store()). The tables are created if they are missing.
 ///
 /// `memory://name` is a broker inside this process, shared by all connections with this name.
-/// `memory://` creates a new one.
+/// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, the connection refuses what RabbitMQ refuses
+/// over that protocol, such as a delay together with a time to live.
 ///
 /// # Errors
 ///

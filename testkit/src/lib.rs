@@ -74,6 +74,8 @@ pub mod world;
 
 use context::{TestConsumer, TestContext};
 #[cfg(feature = "patterns")]
+pub use postrider_transport_inmemory::Strictness;
+#[cfg(feature = "patterns")]
 pub use samples::Samples;
 #[cfg(feature = "patterns")]
 pub use services::Harness;

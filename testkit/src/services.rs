@@ -11,7 +11,7 @@ use postrider_patterns::{
     Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Store, Task, WorkQueue, headers,
     store::InMemoryStore, version::Versions,
 };
-use postrider_transport_inmemory::{Broker, InMemory};
+use postrider_transport_inmemory::{Broker, InMemory, Strictness};
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -81,7 +81,24 @@ impl Harness {
 
     /// As [`new`](Self::new), for services that use these defaults.
     pub async fn with_defaults(defaults: Defaults) -> Self {
+        Self::open(None, defaults).await
+    }
+
+    /// As [`new`](Self::new), with a broker that refuses what RabbitMQ refuses, such as a delay together with a time to live.
+    pub async fn strict(strictness: Strictness) -> Self {
+        Self::strict_with_defaults(strictness, Defaults::new()).await
+    }
+
+    /// As [`strict`](Self::strict), for services that use these defaults.
+    pub async fn strict_with_defaults(strictness: Strictness, defaults: Defaults) -> Self {
+        Self::open(Some(strictness), defaults).await
+    }
+
+    async fn open(strictness: Option<Strictness>, defaults: Defaults) -> Self {
         let broker = Broker::new(Env::simulated(7));
+        if let Some(strictness) = strictness {
+            broker.set_strictness(strictness);
+        }
         broker.record();
         let transport = InMemory::connect_to(&broker).expect("a connection");
         let transport: Arc<dyn Transport> = Arc::new(transport);

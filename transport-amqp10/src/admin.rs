@@ -7,7 +7,7 @@ use postrider_amqp::{
 };
 use postrider_core::{
     Address, Binding, Error, ErrorKind, Exchange, HeaderValue, Headers, Queue, QueueInfo,
-    QueueKind, Result, Target,
+    QueueKind, Result, Target, amqp_rules,
 };
 
 use crate::{
@@ -46,12 +46,7 @@ fn number(body: &Option<HeaderValue>, name: &str) -> u64 {
 }
 
 fn path(call: Call, kind: &'static str, name: &str) -> Result<String> {
-    // RabbitMQ resolves these names as path segments, even if they are encoded.
-    if matches!(name, "." | "..") {
-        let why = "over AMQP 1.0, RabbitMQ cannot manage the names '.' and '..'";
-        let error = Error::new(ErrorKind::Unsupported, call.operation, why);
-        return Err(error.with_context("name", name.to_owned()));
-    }
+    amqp_rules::check_amqp10_name(call.operation, name)?;
     Ok(format!("/{kind}/{}", encoded(name)))
 }
 

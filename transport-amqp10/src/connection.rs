@@ -19,6 +19,7 @@ use postrider_amqp::{
 };
 use postrider_core::{
     Address, Capabilities, Env, Envelope, Error, ErrorKind, Plan, ReplyMode, Result, Topology,
+    amqp_rules,
 };
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},
@@ -32,7 +33,6 @@ use crate::{
     error::open_error,
     exclusive_queues::ExclusiveQueues,
     management::Management,
-    message,
     profile::Profile,
     provisioned, publisher, replies, sasl,
     sessions::{Role, SessionSlot, Sessions},
@@ -347,7 +347,7 @@ impl Connection for Amqp10Connection {
     fn check_envelope(&self, operation: &'static str, envelope: &Envelope) -> Result<()> {
         let stated = self.max_message_size.get().copied().flatten();
         if let Some(max) = stated.or_else(|| self.capabilities().max_message_size) {
-            message::check_size(operation, envelope, max)?;
+            amqp_rules::check_amqp10_size(operation, envelope, max)?;
         }
         self.dialect.check(operation, &envelope.address)
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use postrider_amqp::Version;
-use postrider_core::{Address, Capabilities, Error, ErrorKind, Result};
+use postrider_core::{Address, Capabilities, Error, ErrorKind, Result, amqp_rules};
 
 use crate::{
     address,
@@ -97,9 +97,7 @@ impl Dialect {
             Self::Unmanaged(broker) => return broker.capabilities(),
         };
         let mut capabilities = version.capabilities();
-        // Application properties are simple values: part 3, section 3.2.5.
-        capabilities.nested_headers = false;
-        capabilities.exclusive_consumers = false;
+        amqp_rules::restrict_to_amqp10(&mut capabilities);
         capabilities.reply_mode = replies::cheapest_mode(*version);
         capabilities
     }

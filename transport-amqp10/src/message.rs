@@ -12,8 +12,8 @@ use postrider_amqp::{
     set_counters, take_properties,
 };
 use postrider_core::{
-    Address, CAUSATION_ID_HEADER, DEADLINE_HEADER, DeliveryInfo, Envelope, Error, ErrorKind,
-    HeaderValue, Headers, KEY_HEADER, Message, Result,
+    Address, CAUSATION_ID_HEADER, DEADLINE_HEADER, DeliveryInfo, Envelope, HeaderValue, Headers,
+    KEY_HEADER, Message, amqp_rules::AMQP10_OVERHEAD_BYTES,
 };
 
 use crate::{
@@ -42,42 +42,9 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 
 const STREAM_OFFSET: &str = "x-stream-offset";
 
-/// The maximum size of a message without its body, text properties and headers.
-const OVERHEAD_BYTES: usize = 1_024;
-
-/// The broker would end the link if the message is too large.
-pub(crate) fn check_size(
-    operation: &'static str,
-    envelope: &Envelope,
-    max_bytes: u64,
-) -> Result<()> {
-    let message = &envelope.message;
-    let texts = [
-        &message.message_id,
-        &message.correlation_id,
-        &message.causation_id,
-        &message.reply_to,
-        &message.content_type,
-        &message.message_type,
-        &message.key,
-        &message.content_encoding,
-        &message.app_id,
-    ];
-    let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
-    let address = envelope.address.exchange_name().len() + envelope.address.routing_key().len();
-    // Percent-encoding triples an address. `wire_bytes` omits constructors and sizes.
-    let headers = message.headers.wire_bytes() + 4 * message.headers.len();
-    let bytes = (message.body.len() + texts + 3 * address + headers + OVERHEAD_BYTES) as u64;
-    if bytes <= max_bytes {
-        return Ok(());
-    }
-    let why = format!("the encoded message may have {bytes} bytes; the maximum is {max_bytes}");
-    Err(Error::new(ErrorKind::Invalid, operation, why))
-}
-
 pub(crate) fn encode(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
     let message = &envelope.message;
-    let size = message.body.len() + message.headers.wire_bytes() + OVERHEAD_BYTES;
+    let size = message.body.len() + message.headers.wire_bytes() + AMQP10_OVERHEAD_BYTES;
     let mut writer = Writer::with_capacity(size);
     writer.section(Section::Header);
     writer.list(|writer| {

@@ -22,6 +22,7 @@ use crate::{
     queue::{Admission, DeadMessage, Effects, Queue, QueueState, Settled},
     recorder::Recorder,
     registry::Registry,
+    strictness::Strictness,
     timer::Timer,
     weak_list::WeakList,
 };
@@ -76,6 +77,7 @@ pub(crate) struct Shared {
     recorder: Recorder,
     deletions: watch::Sender<()>,
     consumer_timeout: Mutex<Option<Duration>>,
+    strictness: Mutex<Option<Strictness>>,
 }
 
 impl Broker {
@@ -99,6 +101,7 @@ impl Broker {
             recorder: Recorder::default(),
             deletions: watch::Sender::default(),
             consumer_timeout: Mutex::default(),
+            strictness: Mutex::default(),
         }))
     }
 
@@ -141,6 +144,11 @@ impl Broker {
         let range = Duration::from_secs(1)..=Duration::MAX;
         let limit = clamp_setting("Broker::set_consumer_timeout", limit, range);
         *self.0.consumer_timeout.lock().unwrap_or_else(PoisonError::into_inner) = Some(limit);
+    }
+
+    /// Refuses what RabbitMQ refuses. It applies to connections that open later, unless their URL has its own strictness.
+    pub fn set_strictness(&self, strictness: Strictness) {
+        *self.0.strictness.lock().unwrap_or_else(PoisonError::into_inner) = Some(strictness);
     }
 
     /// Returns the memory used by queues in bytes, including overhead; 0 if all queues are empty.
@@ -223,6 +231,10 @@ impl Shared {
         }
         let default = *self.consumer_timeout.lock().unwrap_or_else(PoisonError::into_inner);
         requested.filter(|_| queue.spec.kind == QueueKind::Quorum).or(default)
+    }
+
+    pub(crate) fn strictness(&self) -> Option<Strictness> {
+        *self.strictness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

@@ -18,6 +18,7 @@ use crate::{
     consumer::{ConsumerState, Subscription},
     phase::{AtomicPhase, ConnectionPhase},
     record::TopologyRecord,
+    strictness::Strictness,
     weak_list::WeakList,
 };
 
@@ -32,6 +33,7 @@ pub(crate) struct Connection {
     env: Env,
     broker: Broker,
     capabilities: Capabilities,
+    strictness: Option<Strictness>,
     phase: AtomicPhase,
     /// Held while consumers are added, detached, reattached or ended.
     change: Mutex<()>,
@@ -56,7 +58,12 @@ impl fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) fn open(broker: &Broker, url: String, env: Env) -> Result<Arc<Self>> {
+    pub(crate) fn open(
+        broker: &Broker,
+        url: String,
+        env: Env,
+        strictness: Option<Strictness>,
+    ) -> Result<Arc<Self>> {
         let runtime = Handle::try_current().map_err(|source| {
             Error::new(
                 ErrorKind::Invalid,
@@ -70,12 +77,14 @@ impl Connection {
             return Err(Error::new(ErrorKind::Unavailable, "connect", "the broker is stopped")
                 .with_context("url", url));
         }
+        let strictness = strictness.or_else(|| shared.strictness());
         let connection = Arc::new(Self {
             id: shared.next_connection(),
             url,
             env,
             broker: broker.clone(),
-            capabilities: capabilities(),
+            capabilities: capabilities(strictness),
+            strictness,
             phase: AtomicPhase::new(ConnectionPhase::Up),
             change: Mutex::new(()),
             changed: Notify::new(),
@@ -113,6 +122,10 @@ impl Connection {
 
     pub(crate) const fn capabilities(&self) -> &Capabilities {
         &self.capabilities
+    }
+
+    pub(crate) const fn strictness(&self) -> Option<Strictness> {
+        self.strictness
     }
 
     pub(crate) const fn events(&self) -> &EventSender {
@@ -376,7 +389,7 @@ fn requeue_all(shared: &Shared, subscriptions: &[Arc<Subscription>], failed: boo
     }
 }
 
-fn capabilities() -> Capabilities {
+fn capabilities(strictness: Option<Strictness>) -> Capabilities {
     let mut capabilities = Capabilities::minimal();
     capabilities.topology = true;
     capabilities.delayed_publish = Delay::Native;
@@ -390,5 +403,8 @@ fn capabilities() -> Capabilities {
     capabilities.exclusive_consumers = true;
     capabilities.nested_headers = true;
     capabilities.reject_reason = true;
+    if let Some(strictness) = strictness {
+        strictness.restrict(&mut capabilities);
+    }
     capabilities
 }

@@ -38,6 +38,11 @@
 //! alarm](Broker::raise_alarm), [hold confirms](Broker::hold_confirms), and be
 //! [stopped](Broker::stop) and [started](Broker::start).
 //!
+//! # Refuse what RabbitMQ refuses
+//!
+//! By default the broker accepts a little more than RabbitMQ, such as a delay together with a time to live. With
+//! `memory://?strict=amqp`, that fails in a test too. See [`Strictness`].
+//!
 //! # Limits
 //!
 //! There are no stream queues, and messages are lost when the process ends.
@@ -55,12 +60,14 @@ mod record;
 mod recorder;
 mod registry;
 mod rules;
+mod strictness;
 mod timer;
 mod topology;
 mod transport;
 mod weak_list;
 
 pub use broker::Broker;
+pub use strictness::Strictness;
 pub use transport::InMemory;
 
 /// The crates whose types appear in this API, in the versions that it uses.

@@ -98,6 +98,11 @@ impl InMemoryPublisher {
     }
 
     fn store(&self, mut envelope: Envelope, permit: Option<OwnedSemaphorePermit>) -> Confirm {
+        if let Some(strictness) = self.connection.strictness()
+            && let Some(verdict) = strictness.refusal(&envelope.message.headers)
+        {
+            return Confirm::ready(verdict);
+        }
         let shared = self.connection.broker().shared();
         let (route, spare) = self.route(&envelope);
         let verdict = match route {
@@ -155,7 +160,7 @@ fn reuse(envelope: Envelope, spare: Option<Arc<Envelope>>) -> Arc<Envelope> {
 #[async_trait]
 impl Publisher for InMemoryPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
-        envelope.check("publish", self.connection.capabilities())?;
+        self.connection.check_envelope(&envelope)?;
         // A publisher that never has to wait must not starve other tasks.
         coop::consume_budget().await;
         if self.is_ready() {
@@ -168,7 +173,7 @@ impl Publisher for InMemoryPublisher {
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
         for envelope in &envelopes {
-            envelope.check("publish", self.connection.capabilities())?;
+            self.connection.check_envelope(envelope)?;
         }
         let mut confirms = Vec::with_capacity(envelopes.len());
         for envelope in envelopes {

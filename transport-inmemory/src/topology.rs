@@ -15,6 +15,7 @@ impl Connection {
         operation: &'static str,
         name: &str,
     ) -> Result<Option<Arc<Queue>>> {
+        self.check_managed_name(operation, name)?;
         match registry.queue(name) {
             Some(queue) if queue.owner.is_some_and(|owner| owner != self.id()) => Err(Error::new(
                 ErrorKind::Locked,
@@ -70,6 +71,7 @@ impl Connection {
         };
         let mut steps = Vec::new();
         for wanted in &topology.exchanges {
+            self.check_managed_name("plan", &wanted.name)?;
             let found = registry.exchange(&wanted.name);
             let difference = found.and_then(|found| Difference::of_exchanges(wanted, found));
             let action = action(found.is_some(), difference);
@@ -77,6 +79,7 @@ impl Connection {
         }
         for wanted in &topology.queues {
             rules::check_queue(wanted)?;
+            self.check_auto_delete(wanted)?;
             let found = self.queue(registry, "plan", &wanted.name)?;
             let difference =
                 found.as_ref().and_then(|found| Difference::of_queues(wanted, &found.spec));
@@ -184,6 +187,7 @@ impl Connection {
             }
             for exchange in &topology.exchanges {
                 exchange.check()?;
+                self.check_managed_name("remove", &exchange.name)?;
                 registry.remove_exchange(&exchange.name);
             }
         }

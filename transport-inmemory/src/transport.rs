@@ -10,6 +10,7 @@ use postrider_core::{
 
 use crate::{
     broker::Broker, connection::Connection, consumer::Deliveries, publisher::InMemoryPublisher,
+    strictness::Strictness,
 };
 
 /// A connection to a [`Broker`] inside this process.
@@ -20,7 +21,8 @@ pub struct InMemory(Arc<Connection>);
 
 impl InMemory {
     /// Connects to an in-memory broker. All connections to `memory://shop` share one broker;
-    /// `memory://` creates a new one.
+    /// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, this connection
+    /// [refuses what RabbitMQ refuses](Strictness).
     ///
     /// Must be called in a Tokio runtime, which also runs the broker's timers.
     ///
@@ -39,6 +41,7 @@ impl InMemory {
     ///
     /// See [`connect`](Self::connect).
     pub fn connect_with(url: &str, env: Env) -> Result<Self> {
+        let (url, query) = url.split_once('?').map_or((url, None), |(url, it)| (url, Some(it)));
         let name = url.strip_prefix("memory://").ok_or_else(|| {
             Error::new(
                 ErrorKind::Invalid,
@@ -46,16 +49,17 @@ impl InMemory {
                 "the URL of an in-memory broker is memory://NAME, or memory:// for a new broker",
             )
         })?;
-        if name.contains(['/', '?', '#', '@']) {
+        if name.contains(['/', '#', '@']) {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 "connect",
-                "the URL of an in-memory broker has no path, options or credentials",
+                "the URL of an in-memory broker has no path, fragment or credentials",
             ));
         }
+        let strictness = query.map(Strictness::from_query).transpose()?;
         let broker =
             if name.is_empty() { Broker::new(env.clone()) } else { Broker::named(name, &env) };
-        Connection::open(&broker, url.to_owned(), env).map(Self)
+        Connection::open(&broker, url.to_owned(), env, strictness).map(Self)
     }
 
     /// Connects to the given broker.
@@ -65,7 +69,7 @@ impl InMemory {
     /// See [`connect`](Self::connect).
     pub fn connect_to(broker: &Broker) -> Result<Self> {
         let env = broker.shared().env().clone();
-        Connection::open(broker, "memory://".to_owned(), env).map(Self)
+        Connection::open(broker, "memory://".to_owned(), env, None).map(Self)
     }
 
     /// Returns the broker of this connection.
@@ -174,6 +178,9 @@ impl Transport for InMemory {
                 "a start position needs a stream queue, which the in-memory broker does not support",
             )
             .with_context("queue", queue.to_owned()));
+        }
+        if options.exclusive {
+            self.0.check_exclusive_consumer(queue)?;
         }
         let consumer = self.0.consume(queue, &options)?;
         Ok(Consumer::new(Deliveries::new(self.0.clone(), consumer)))

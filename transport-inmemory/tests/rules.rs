@@ -252,3 +252,14 @@ async fn reports_its_capabilities() {
     expected.reject_reason = true;
     assert_eq!(InMemory::connect("memory://").unwrap().capabilities(), &expected);
 }
+
+#[tokio::test]
+async fn strictness_in_a_url_applies_to_one_connection_of_the_named_broker() {
+    let strict = InMemory::connect("memory://strictness?strict=amqp10").unwrap();
+    let lenient = InMemory::connect("memory://strictness").unwrap();
+    strict.declare(&Topology::new().queue(Queue::classic("q"))).await.unwrap();
+    let exclusive = || ConsumerOptions::default().exclusive();
+    assert_eq!(strict.consumer("q", exclusive()).await.unwrap_err().kind(), ErrorKind::Unsupported);
+    drop(lenient.consumer("q", exclusive()).await.unwrap());
+    assert_eq!(InMemory::connect("memory://?strict=yes").unwrap_err().kind(), ErrorKind::Invalid);
+}

@@ -12,6 +12,7 @@ mod expressions;
 mod failures;
 mod operators;
 mod service;
+mod strict_broker;
 mod ticks;
 
 use std::{

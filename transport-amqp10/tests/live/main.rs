@@ -12,6 +12,7 @@ mod login;
 mod policies;
 mod protocols;
 mod replies;
+mod strict_memory;
 mod tag_foreign;
 #[cfg(feature = "tls")]
 mod tls;
