@@ -6,7 +6,7 @@ pub mod units;
 
 use std::sync::Arc;
 
-use postrider::{Defaults, Transport};
+use postrider::{Defaults, Transport, app::Postrider};
 
 pub use self::traces::Traces;
 
@@ -26,12 +26,30 @@ impl BrokerArgs {
         &self.url
     }
 
+    /// Creates a client with a new connection.
+    ///
+    /// # Errors
+    ///
+    /// See [`Postrider::connect`].
+    pub async fn connect(&self) -> postrider::Result<Postrider> {
+        Ok(Postrider::new(&self.transport().await?))
+    }
+
+    /// Also opens a store.
+    ///
+    /// # Errors
+    ///
+    /// See [`Postrider::connect_with_store`].
+    pub async fn connect_with_store(&self, store: &str) -> postrider::Result<Postrider> {
+        Ok(self.connect().await?.with_store(&postrider::store(store).await?))
+    }
+
     /// Opens a new connection to the broker.
     ///
     /// # Errors
     ///
     /// See [`postrider::connect`].
-    pub async fn connect(&self) -> postrider::Result<Arc<dyn Transport>> {
+    pub async fn transport(&self) -> postrider::Result<Arc<dyn Transport>> {
         // Each connection to `memory://` would get its own broker. A name makes them share one.
         match self.url.as_str() {
             "memory://" => {

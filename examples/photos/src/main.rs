@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with(fmt::layer())
         .with(traces.layer())
         .init();
-    let transport = args.broker.connect().await?;
+    let transport = args.broker.transport().await?;
     let store = postrider::store(&args.store).await?;
     let bus = EventBus::new(&transport).await?;
     let mut service = Service::new("photos", &transport).admin(args.admin);

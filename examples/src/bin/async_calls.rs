@@ -53,7 +53,7 @@ async fn render_report(request: RenderReport, context: Context) -> Result<String
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let server_transport = broker.connect().await?;
+    let server_transport = broker.transport().await?;
     let server = RpcServer::new("reports")
         .method(render_report)
         .stream_method(|request: ExportRows, _context| async move {
@@ -62,7 +62,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .start(&server_transport)
         .await?;
 
-    let client_transport = broker.connect().await?;
+    let client_transport = broker.transport().await?;
     let client = RpcClient::new(&client_transport).await?;
     let render = |name: &str| client.call_async("reports", &RenderReport { name: name.into() });
 

@@ -64,12 +64,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
     let mut servers = Vec::new();
     for _ in 0..3 {
-        let transport = broker.connect().await?;
+        let transport = broker.transport().await?;
         let server = RpcServer::new("math").method(square_root).start(&transport).await?;
         servers.push((server, transport));
     }
 
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let client = RpcClient::new(&transport).await?;
 
     // A hundred calls, ten in flight at a time, shared by the servers. Each has its own result.

@@ -144,7 +144,7 @@ fn query_server(store: &Arc<dyn Store>, cache: &QueryCache) -> RpcServer {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, store, serve } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let store = postrider::store(&store).await?;
     let cache = QueryCache::new(&store).await?;
     let _commands = command_server(&store).start(&transport).await?;

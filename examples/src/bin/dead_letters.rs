@@ -62,7 +62,7 @@ async fn start_worker(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let (output, mut outputs) = mpsc::channel(8);
 
     let worker = start_worker(&transport, &["JPY"], output.clone()).await?;

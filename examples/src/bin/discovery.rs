@@ -67,7 +67,7 @@ impl Checkout {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
 
     let eu = Checkout::start(&transport, "eu", Version::new(1, 4, 0)).await?;
     let us = Checkout::start(&transport, "us", Version::new(2, 0, 0)).await?;

@@ -56,7 +56,7 @@ impl Event for OrderShipped {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let bus = EventBus::new(&transport).await?;
 
     // A durable subscription keeps its events while no instance runs. Instances share the events.

@@ -78,7 +78,7 @@ async fn report(done: mpsc::Sender<Report>, task: Report, _: Context) -> Result<
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
-    let (transport, store) = (args.broker.connect().await?, postrider::store(&args.store).await?);
+    let (transport, store) = (args.broker.transport().await?, postrider::store(&args.store).await?);
     let (reported, mut reports) = mpsc::channel(1);
 
     let per_customer = Limit::per_second(2).by(|task: &Charge| task.customer.clone());

@@ -106,7 +106,7 @@ async fn create_order(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, store, listen } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let store = postrider::store(&store).await?;
     let shop = Shop::new(&transport, &store).await?;
     let listener = TcpListener::bind(listen).await?;

@@ -149,7 +149,7 @@ async fn count_large(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, customers: count } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let [splitter, router, aggregator] = start(&transport).await?;
     let publisher = transport.publisher(PublisherOptions::default()).await?;
     let client = RpcClient::new(&transport).await?;

@@ -39,10 +39,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
 
     // The server usually runs in another process.
-    let server_transport = broker.connect().await?;
+    let server_transport = broker.transport().await?;
     let server = RpcServer::new("bank").method(convert).start(&server_transport).await?;
 
-    let client_transport = broker.connect().await?;
+    let client_transport = broker.transport().await?;
     let client = RpcClient::new(&client_transport).await?;
 
     let request = Convert { cents: 1_000, currency: "JPY".into() };

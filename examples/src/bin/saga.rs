@@ -49,7 +49,7 @@ async fn start_service(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     // With `sqlite:shop.db`, unfinished orders would continue after a restart.
     let store = postrider::store("memory:").await?;
     let _services = [

@@ -59,7 +59,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::registry().with(LevelFilter::INFO).with(traces.layer()).init();
 
     // The services usually run in processes of their own.
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let bus = EventBus::new(&transport).await?;
     let client = RpcClient::new(&transport).await?;
     let queue = WorkQueue::new(&transport).await?;

@@ -70,7 +70,7 @@ async fn generate_report(report: GenerateReport, context: Context) -> Result<Str
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     // This example waits for the output of the handlers.
     let (output, mut outputs) = mpsc::channel(8);
 

@@ -60,7 +60,7 @@ impl Task for Job {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, command, deadline, concurrency, delivery_limit } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     if let Some(Command::Submit { tasks, millis, crash }) = command {
         let job = |number| Job { number, millis, crash: crash == Some(number) };
         let jobs: Vec<_> = (0..tasks).map(job).collect();

@@ -80,7 +80,7 @@ async fn main() -> ExitCode {
 
 async fn run(Args { broker, service, size, command }: Args) -> Result<ExitCode, Box<dyn Error>> {
     let bars = ProgressBars::default();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     if command.is_some() && transport.url().starts_with("memory:") {
         return Err("send and receive run in separate processes and need a shared broker; \
                     set --broker"
@@ -146,7 +146,7 @@ async fn send_to_self(
     let (sender, mut saved_files) = mpsc::channel(1);
     let receiver = receive::start(receiver_transport, &service, inbox, sender, bars).await?;
 
-    let sender_transport = broker.connect().await?;
+    let sender_transport = broker.transport().await?;
     let code = send::send(&sender_transport, &service, &file, env.new_id(), bars).await?;
     if code == ExitCode::SUCCESS {
         bars.println(&saved_files.recv().await.ok_or("the receiver ended")?.to_string());

@@ -120,7 +120,7 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
         live::run(address, &args.broker, &postrider::store(&store_url).await?, input).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let transport = args.broker.connect().await?;
+    let transport = args.broker.transport().await?;
     let transport = Defaults::of(&transport).codec(args.codec).on(&transport);
     let store = postrider::store(&store_url).await?;
     let mut hosts = Vec::new();
@@ -189,7 +189,7 @@ async fn run_service(
     store_url: &str,
     codec: Codec,
 ) -> Result<ExitCode, Box<dyn Error>> {
-    let (transport, store) = (broker.connect().await?, postrider::store(store_url).await?);
+    let (transport, store) = (broker.transport().await?, postrider::store(store_url).await?);
     let transport = Defaults::of(&transport).codec(codec).on(&transport);
     let running = [service.start(&transport, &store).await?];
     println!("{}", processes::READY);

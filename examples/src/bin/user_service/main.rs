@@ -77,7 +77,7 @@ fn method<T: Serialize + Send + 'static>(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, concurrency } = Args::parse();
-    let transport = broker.connect().await?;
+    let transport = broker.transport().await?;
     let users = Arc::new(Users::from_sample());
     let server = RpcServer::new("user_service")
         .method_named("get_user_info", method(&users, User::info))

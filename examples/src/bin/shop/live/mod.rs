@@ -32,18 +32,18 @@ pub(crate) async fn run(
 ) -> Result<(), Box<dyn Error>> {
     // Each service has its own connection, by which the map knows the sender of a message.
     let connect = async || {
-        let transport = broker.connect().await?;
+        let transport = broker.transport().await?;
         Ok::<_, postrider::Error>(
             Defaults::of(&transport).with(Incidents::default()).on(&transport),
         )
     };
-    let console = Console::new().transport(&broker.connect().await?).store(store).bind(address);
+    let console = Console::new().transport(&broker.transport().await?).store(store).bind(address);
     let console = console.start().await?;
     let mut services = vec![loyalty::service(&connect().await?, store).await?.start().await?];
     for service in Service::ALL {
         services.push(service.host(&connect().await?, store).await?.start().await?);
     }
-    let (transport, link) = (broker.connect().await?, console.link());
+    let (transport, link) = (broker.transport().await?, console.link());
     let customers = transport.clone();
     let storefront = postrider::Service::new("storefront", &transport);
     let storefront = storefront.background("customers", |stopped| async move {
