@@ -8,15 +8,15 @@ use std::{
 use axum::{
     Json, Router,
     body::Bytes,
-    extract::{DefaultBodyLimit, Path, Query, Request, State},
+    extract::{DefaultBodyLimit, Path, Query, Request},
     http::{StatusCode, header},
     middleware::{Next, from_fn},
     response::{IntoResponse, Response},
     routing::get,
 };
 use postrider::{
-    EventBus, HandlerError, Page, RpcClient, Store, SubmitOptions, TaskHandle, Transport,
-    WorkQueue,
+    Page, TaskHandle,
+    prelude::*,
     store::ItemChange,
     work_queue::{TaskState, TaskStatus},
 };
@@ -26,34 +26,21 @@ use tracing::{Instrument, info_span};
 use crate::messages::{CreateThumbnail, GetBill, Photo, PhotoUploaded, Search};
 
 struct Api {
-    store: Arc<dyn Store>,
-    bus: EventBus,
-    tasks: WorkQueue,
-    client: RpcClient,
+    post: Postrider,
     /// Thumbnails of the last uploads, by photo.
     thumbnails: Mutex<HashMap<String, TaskHandle>>,
 }
 
 type Shared = State<Arc<Api>>;
 
-pub(crate) async fn routes(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Router> {
-    let api = Api {
-        store: Arc::clone(store),
-        bus: EventBus::new(transport).await?,
-        tasks: WorkQueue::new(transport).await?,
-        client: RpcClient::new(transport).await?,
-        thumbnails: Mutex::default(),
-    };
-    Ok(Router::new()
+pub(crate) fn routes(post: &Postrider) -> Router {
+    Router::new()
         .route("/photos", get(search).put(upload))
         .route("/photos/{id}/thumbnail", get(thumbnail))
         .route("/bills/{owner}", get(bill))
         .layer(DefaultBodyLimit::max(16 << 20))
         .layer(from_fn(traced))
-        .with_state(Arc::new(api)))
+        .with_state(Arc::new(Api { post: post.clone(), thumbnails: Mutex::default() }))
 }
 
 /// Starts a trace, which all messages of the request continue.
@@ -72,9 +59,10 @@ async fn upload(
     let id = photo.id.clone();
     let image = ItemChange::put("image", &*id, image);
     // One commit stores the image and publishes the event.
-    api.store.commit(api.bus.outbox(&PhotoUploaded(photo))?.item(image)).await?;
+    api.post.commit(api.post.publish_on_commit(&PhotoUploaded(photo)).await?.item(image)).await?;
     let task = CreateThumbnail { photo: id.clone() };
-    let handle = api.tasks.submit_tracked(&task, SubmitOptions::default()).await?;
+    let handle =
+        api.post.work_queue().await?.submit_tracked(&task, SubmitOptions::default()).await?;
     let mut thumbnails = api.thumbnails.lock().unwrap_or_else(PoisonError::into_inner);
     if thumbnails.len() >= 1_000 {
         thumbnails.retain(|_, handle| !handle.status().is_final());
@@ -85,7 +73,7 @@ async fn upload(
 
 /// Returns the thumbnail, or the progress of its worker.
 async fn thumbnail(State(api): Shared, Path(id): Path<String>) -> Result<Response, Failure> {
-    if let Some(thumbnail) = api.store.item("thumbnail", &id).await? {
+    if let Some(thumbnail) = api.post.store()?.item("thumbnail", &id).await? {
         return Ok(([(header::CONTENT_TYPE, "image/png")], thumbnail.data).into_response());
     }
     let thumbnails = api.thumbnails.lock().unwrap_or_else(PoisonError::into_inner);
@@ -103,11 +91,11 @@ async fn search(
     State(api): Shared,
     Query(search): Query<Search>,
 ) -> Result<Json<Page<Photo>>, Failure> {
-    Ok(Json(api.client.call("search", &search).await?))
+    Ok(Json(api.post.call(&search).await?))
 }
 
 async fn bill(State(api): Shared, Path(owner): Path<String>) -> Result<Json<u64>, Failure> {
-    Ok(Json(api.client.call("billing", &GetBill { owner }).await?))
+    Ok(Json(api.post.call(&GetBill { owner }).await?))
 }
 
 struct Failure(HandlerError);

@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
-use postrider::{
-    Changes, Context, EventBus, HandlerError, RpcServer, Service, Store, Subscription, View,
-    with_state,
-};
+use postrider::{Store, Subscription, prelude::*};
 
 use crate::messages::{GetBill, PhotoUploaded};
 
 const CENTS_PER_PHOTO: u64 = 5;
 
-pub(crate) fn add_to(service: Service, bus: &EventBus, store: &Arc<dyn Store>) -> Service {
-    let events = Subscription::durable("billing", "photos").on(with_state(store, charge));
-    let server = RpcServer::new("billing").method(with_state(store, get_bill));
-    service.subscription(bus, events).rpc(server)
+pub(crate) fn add_to(service: ServiceBuilder) -> ServiceBuilder {
+    service
+        // The queue has the name of this role, instead of that of the whole service.
+        .subscription("photos", |_| Subscription::durable("billing", "photos"))
+        .event_in("photos", charge)
+        .method(get_bill)
 }
 
 /// A row for each photo.
@@ -23,19 +22,11 @@ fn charges(owner: &str, store: &Arc<dyn Store>) -> View<u64> {
 }
 
 /// An event can arrive twice. The second one writes the same row, so each photo counts once.
-async fn charge(
-    store: Arc<dyn Store>,
-    PhotoUploaded(photo): PhotoUploaded,
-    _: Context,
-) -> Result<(), HandlerError> {
-    let row = charges(&photo.owner, &store).put(photo.id, &CENTS_PER_PHOTO)?;
-    Ok(store.commit(Changes::new().item(row)).await?)
+async fn charge(post: Postrider, PhotoUploaded(photo): PhotoUploaded) -> Result<(), HandlerError> {
+    let row = charges(&photo.owner, post.store()?).put(photo.id, &CENTS_PER_PHOTO)?;
+    Ok(post.commit(Changes::new().item(row)).await?)
 }
 
-async fn get_bill(
-    store: Arc<dyn Store>,
-    request: GetBill,
-    _: Context,
-) -> Result<u64, HandlerError> {
-    Ok(charges(&request.owner, &store).page(1, 1).await?.total * CENTS_PER_PHOTO)
+async fn get_bill(post: Postrider, request: GetBill) -> Result<u64, HandlerError> {
+    Ok(charges(&request.owner, post.store()?).page(1, 1).await?.total * CENTS_PER_PHOTO)
 }

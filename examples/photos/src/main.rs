@@ -9,7 +9,6 @@ mod thumbnails;
 use std::{error::Error, net::SocketAddr};
 
 use clap::{Parser, ValueEnum};
-use postrider::{EventBus, OutboxRelay, Service};
 use postrider_examples::{BrokerArgs, Traces};
 use tokio::net::TcpListener;
 use tracing_subscriber::{filter::LevelFilter, fmt, layer::SubscriberExt, util::SubscriberInitExt};
@@ -49,23 +48,18 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with(fmt::layer())
         .with(traces.layer())
         .init();
-    let transport = args.broker.transport().await?;
-    let store = postrider::store(&args.store).await?;
-    let bus = EventBus::new(&transport).await?;
-    let mut service = Service::new("photos", &transport).admin(args.admin);
+    let post = args.broker.connect_with_store(&args.store).await?;
+    let mut service = post.service("photos").configure(|service| service.admin(args.admin));
     for role in args.roles {
         service = match role {
             Role::Api => {
                 let http = TcpListener::bind(args.listen).await?;
                 tracing::info!("API: http://{}", http.local_addr()?);
-                let http = axum::serve(http, api::routes(&transport, &store).await?);
-                service.outbox(OutboxRelay::new(&store)).background("http", async |shutdown| {
-                    Ok(http.with_graceful_shutdown(shutdown).await?)
-                })
+                service.http(http, api::routes(&post))
             }
-            Role::Thumbnails => service.worker(thumbnails::worker(&store)),
-            Role::Search => search::add_to(service, &bus, &store),
-            Role::Billing => billing::add_to(service, &bus, &store),
+            Role::Thumbnails => thumbnails::add_to(service),
+            Role::Search => search::add_to(service),
+            Role::Billing => billing::add_to(service),
         };
     }
     let service = service.start().await?;

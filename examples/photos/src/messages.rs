@@ -1,6 +1,6 @@
 //! The messages that the services exchange.
 
-use postrider::{Event, Page, Request, Task};
+use postrider::{Page, prelude::*};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -10,42 +10,28 @@ pub(crate) struct Photo {
     pub(crate) title: String,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize, Event)]
+#[event("photo.uploaded")]
 pub(crate) struct PhotoUploaded(pub(crate) Photo);
 
-impl Event for PhotoUploaded {
-    const TYPE: &'static str = "photo.uploaded";
-}
-
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize, Task)]
+#[task("create_thumbnail")]
 pub(crate) struct CreateThumbnail {
     pub(crate) photo: String,
 }
 
-impl Task for CreateThumbnail {
-    const TYPE: &'static str = "create_thumbnail";
-}
-
 /// Finds photos with a word in their title.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("search", service = "search", reply = Page<Photo>)]
 pub(crate) struct Search {
     pub(crate) word: String,
     /// Starts at 1.
     pub(crate) page: u64,
 }
 
-impl Request for Search {
-    const METHOD: &'static str = "search";
-    type Reply = Page<Photo>;
-}
-
-#[derive(Serialize, Deserialize)]
+/// Returns the amount in cents.
+#[derive(Serialize, Deserialize, Request)]
+#[request("get_bill", service = "billing", reply = u64)]
 pub(crate) struct GetBill {
     pub(crate) owner: String,
-}
-
-impl Request for GetBill {
-    const METHOD: &'static str = "get_bill";
-    /// In cents.
-    type Reply = u64;
 }

@@ -1,23 +1,23 @@
 //! Workers that create thumbnails.
 
-use std::{io::Cursor, sync::Arc};
+use std::io::Cursor;
 
 use image::{ImageError, ImageFormat};
-use postrider::{Changes, Context, HandlerError, Store, Worker, store::ItemChange, with_state};
+use postrider::{prelude::*, store::ItemChange};
 use tokio::task::spawn_blocking;
 
 use crate::messages::CreateThumbnail;
 
-pub(crate) fn worker(store: &Arc<dyn Store>) -> Worker {
-    Worker::new("create_thumbnail").concurrency(2).on(with_state(store, create))
+pub(crate) fn add_to(service: ServiceBuilder) -> ServiceBuilder {
+    service.task(create).worker(CreateThumbnail::QUEUE, |worker| worker.concurrency(2))
 }
 
 async fn create(
-    store: Arc<dyn Store>,
+    post: Postrider,
     task: CreateThumbnail,
     context: Context,
 ) -> Result<(), HandlerError> {
-    let Some(photo) = store.item("image", &task.photo).await? else {
+    let Some(photo) = post.store()?.item("image", &task.photo).await? else {
         return Err(HandlerError::not_found("the photo was deleted"));
     };
     let thumbnail = spawn_blocking(move || {
@@ -31,6 +31,6 @@ async fn create(
     // An invalid image is dead-lettered without retries.
     let thumbnail =
         thumbnail.await?.map_err(|error: ImageError| HandlerError::invalid(error.to_string()))?;
-    store.commit(Changes::new().item(ItemChange::put("thumbnail", task.photo, thumbnail))).await?;
+    post.commit(Changes::new().item(ItemChange::put("thumbnail", task.photo, thumbnail))).await?;
     Ok(())
 }
