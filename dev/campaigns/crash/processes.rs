@@ -3,8 +3,8 @@
 use std::{env, process::Stdio, sync::Arc, time::Duration};
 
 use postrider::{
-    Context, HandlerError, RpcServer, Running, Sagas, Store, Transport, core::Env,
-    saga::RunningSagas,
+    Context, HandlerError, OutboxRelay, RpcServer, Running, RunningService, Sagas, Store,
+    Transport, app::Postrider, core::Env, saga::RunningSagas,
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -52,13 +52,24 @@ pub(crate) async fn run_child() -> bool {
     let transport: Arc<dyn Transport> = Arc::new(CrashingTransport { inner, crash: crash.clone() });
     let inner = retry(async || postrider::store(&store).await).await;
     let store: Arc<dyn Store> = Arc::new(CrashingStore { inner, crash, describe });
-    let _running = retry(async || match service {
-        Service::Checkout => start_checkout(&transport, &store).await,
-        _ => service.start(&transport, &store).await,
-    })
-    .await;
-    parent_ended().await;
+    if service == Service::Checkout {
+        let _running = retry(async || start_checkout(&transport, &store).await).await;
+        parent_ended().await;
+    } else {
+        let post = Postrider::new(&transport).with_store(&store);
+        let _running = retry(async || start_with_idle_relay(service, &post).await).await;
+        parent_ended().await;
+    }
     true
+}
+
+/// Only one relay of a store is active. It must be that of checkout, which crashes while it publishes.
+async fn start_with_idle_relay(
+    service: Service,
+    post: &Postrider,
+) -> postrider::Result<RunningService> {
+    let idle = OutboxRelay::new(&postrider::store("memory:").await?);
+    service.builder(post, false).outbox(|_| idle).start().await
 }
 
 /// Does not wait for the sagas, because many of them wait for services that have crashed.

@@ -1,15 +1,15 @@
 //! The customers: place orders, and wait for their e-mails.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
-use postrider::{CallOptions, HandlerError, RpcClient, Store, Transport, WorkQueue};
+use postrider::{Store, prelude::*};
 use tokio::time::sleep;
 
 use crate::services::{
     CONCURRENCY,
-    messages::{GenerateReport, Order, day_id},
+    messages::{GenerateReport, Order, TakeOrder, day_id},
     records,
 };
 
@@ -30,19 +30,17 @@ pub(crate) struct Results {
 
 /// Places the orders of a run, and orders a report for each day that is over.
 pub(crate) async fn place_orders(
-    transport: &Arc<dyn Transport>,
+    post: &Postrider,
     run_id: &str,
     orders: &[Order],
     bar: &ProgressBar,
 ) -> Result<Results, HandlerError> {
-    let client = RpcClient::new(transport).await?;
-    let queue = WorkQueue::new(transport).await?;
     let mut open_orders = BTreeMap::new();
     for order in orders {
         *open_orders.entry(order.day).or_insert(0) += 1;
     }
     let mut results = Results::default();
-    let replies = orders.iter().map(async |order| (order, take_order(&client, order).await));
+    let replies = orders.iter().map(async |order| (order, take_order(post, order).await));
     let mut replies = stream::iter(replies).buffer_unordered(CONCURRENCY);
     while let Some((Order { day, .. }, reply)) = replies.next().await {
         match reply {
@@ -56,7 +54,7 @@ pub(crate) async fn place_orders(
         *open -= 1;
         if *open == 0 {
             let report = GenerateReport { day_id: day_id(run_id, *day) };
-            retry(async || Ok(queue.submit(&report).await.map(drop)?)).await?;
+            retry(async || Ok(post.submit(&report).await.map(drop)?)).await?;
         }
         bar.set_message(day.to_string());
         bar.inc(1);
@@ -64,11 +62,10 @@ pub(crate) async fn place_orders(
     Ok(results)
 }
 
-async fn take_order(client: &RpcClient, order: &Order) -> Result<(), HandlerError> {
-    let options = CallOptions::default().idempotent(true).with_timeout(CALL_TIMEOUT);
-    let call =
-        async || Ok(client.call_named("checkout", "take_order", order, options.clone()).await?);
-    retry(call).await
+async fn take_order(post: &Postrider, order: &Order) -> Result<(), HandlerError> {
+    let options = CallOptions::default().with_timeout(CALL_TIMEOUT);
+    let request = TakeOrder(order.clone());
+    retry(async || Ok(post.call_with(&request, options.clone()).await?)).await
 }
 
 /// Repeats a request after temporary errors. This is safe, because the services recognise orders and days by their ID.

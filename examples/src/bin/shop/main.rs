@@ -20,14 +20,11 @@ mod services;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    error::Error, fs, io::Write, net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc,
-    time::Duration,
-};
+use std::{error::Error, fs, io::Write, net::SocketAddr, path::PathBuf, process::ExitCode};
 
 use clap::Parser;
 use indicatif::ProgressBar;
-use postrider::{Codec, Defaults, HandlerError, Running, Store, Transport, core::Env};
+use postrider::{Codec, Defaults, RunningService, core::Env, prelude::*};
 use postrider_examples::{
     BrokerArgs,
     input::{Input, Purchase},
@@ -39,15 +36,13 @@ use crate::{
     output::{RunInfo, Summary},
     processes::Processes,
     services::{
-        Service, ended,
+        SHUTDOWN_TIMEOUT, Service, ended,
         messages::{Order, day_id},
     },
 };
 
 const SAMPLE: (&str, &[u8]) =
     ("CDNOW_sample.txt", include_bytes!("../../../data/CDNOW_sample.txt"));
-
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The exit code after Ctrl-C.
 const INTERRUPTED: u8 = 130;
@@ -105,7 +100,7 @@ async fn main() -> ExitCode {
 
 async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     if let (Some(service), Some(store_url)) = (args.service, &args.store) {
-        return run_service(service, &args.broker, store_url, args.codec).await;
+        return run_service(service, &connect(&args.broker, store_url, args.codec).await?).await;
     }
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("shop.db");
@@ -120,44 +115,33 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
         live::run(address, &args.broker, &postrider::store(&store_url).await?, input).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let transport = args.broker.transport().await?;
-    let transport = Defaults::of(&transport).codec(args.codec).on(&transport);
-    let store = postrider::store(&store_url).await?;
-    let mut hosts = Vec::new();
+    let post = connect(&args.broker, &store_url, args.codec).await?;
     let (services, _processes) = match args.processes {
         true => {
             (Vec::new(), Some(Processes::start(args.broker.url(), &store_url, args.codec).await?))
         }
-        false if args.observable => {
-            for service in Service::ALL {
-                hosts.push(service.host(&transport, &store).await?.start().await?);
-            }
-            (Vec::new(), None)
-        }
-        false => (start_services(&transport, &store).await?, None),
+        false => (start_services(&post, args.observable).await?, None),
     };
 
-    let env = transport.env();
+    let env = post.transport().env();
     let run_id = new_run_id(env);
     let orders = create_orders(&input, &run_id);
     let started = env.now();
     let bar = output::progress_bar(orders.len() as u64);
     let result = tokio::select! {
-        results = process(&transport, &store, &run_id, &orders, &bar) => {
+        results = process(&post, &run_id, &orders, &bar) => {
             results.map(Some).map_err(|error| error.to_string())
         }
-        Some(error) = ended(&services) => Err(error),
+        error = ended(&services) => Err(error),
         Ok(()) = tokio::signal::ctrl_c() => Ok(None),
     };
     let elapsed = env.now() - started;
     let done = bar.position();
     bar.finish_and_clear();
-    let duplicates = services.iter().map(|service| service.stats().replayed).sum();
+    let parts = services.iter().flat_map(|service| service.monitor().health().parts);
+    let duplicates = parts.map(|part| part.stats.replayed).sum();
     for service in services.into_iter().rev() {
-        service.stop(SHUTDOWN_TIMEOUT).await;
-    }
-    for host in hosts.into_iter().rev() {
-        host.stop().await;
+        service.stop().await;
     }
     let Some(results) = result? else {
         eprintln!("shop: interrupted; processed {done} of {} orders", orders.len());
@@ -169,59 +153,57 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
         days: orders.first().zip(orders.last()).map(|(first, last)| (first.day, last.day)),
         invalid_lines: input.invalid_lines.len() as u64,
         elapsed_ms: u64::try_from(elapsed.as_millis())?,
-        transport: transport.url().to_owned(),
+        transport: post.transport().url().to_owned(),
         // Without the password.
         store: store_url.split(':').next().unwrap_or_default().to_owned(),
     };
-    let summary = Summary::read(&*store, &run_id, &results, info).await?;
+    let summary = Summary::read(&**post.store()?, &run_id, &results, info).await?;
     let text = match args.json {
         true => serde_json::to_string(&WithOldKeys::new(&summary, args.codec, duplicates))? + "\n",
         false => summary.table(),
     };
     std::io::stdout().write_all(text.as_bytes())?;
-    transport.close(SHUTDOWN_TIMEOUT).await?;
+    post.transport().close(SHUTDOWN_TIMEOUT).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run_service(
-    service: Service,
-    broker: &BrokerArgs,
-    store_url: &str,
-    codec: Codec,
-) -> Result<ExitCode, Box<dyn Error>> {
-    let (transport, store) = (broker.transport().await?, postrider::store(store_url).await?);
+async fn connect(broker: &BrokerArgs, store: &str, codec: Codec) -> postrider::Result<Postrider> {
+    let transport = broker.transport().await?;
     let transport = Defaults::of(&transport).codec(codec).on(&transport);
-    let running = [service.start(&transport, &store).await?];
+    Ok(Postrider::new(&transport).with_store(&postrider::store(store).await?))
+}
+
+async fn run_service(service: Service, post: &Postrider) -> Result<ExitCode, Box<dyn Error>> {
+    let running = [service.builder(post, false).start().await?];
     println!("{}", processes::READY);
     tokio::select! {
-        Some(error) = ended(&running) => Err(error.into()),
+        error = ended(&running) => Err(error.into()),
         () = processes::parent_ended() => Ok(ExitCode::SUCCESS),
     }
 }
 
 async fn start_services(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Vec<Running>> {
+    post: &Postrider,
+    is_observable: bool,
+) -> postrider::Result<Vec<RunningService>> {
     let mut services = Vec::new();
     for service in Service::ALL {
-        services.push(service.start(transport, store).await?);
+        services.push(service.builder(post, is_observable).start().await?);
     }
     Ok(services)
 }
 
 /// Places all orders, and waits until the e-mails are sent and the reports are written.
 async fn process(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
+    post: &Postrider,
     run_id: &str,
     orders: &[Order],
     bar: &ProgressBar,
 ) -> Result<Results, HandlerError> {
-    let results = place_orders(transport, run_id, orders, bar).await?;
+    let results = place_orders(post, run_id, orders, bar).await?;
     let days = orders.chunk_by(|a, b| a.day == b.day).count();
     for (kind, count) in [("email", orders.len()), ("report", days)] {
-        wait_for_records(&**store, kind, run_id, count).await?;
+        wait_for_records(&**post.store()?, kind, run_id, count).await?;
     }
     Ok(results)
 }

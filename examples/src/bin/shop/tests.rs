@@ -7,6 +7,7 @@ use postrider::{
     Transport,
     core::{Queue, Topology},
     inmemory::InMemory,
+    prelude::*,
 };
 use postrider_examples::units::{Cents, Day};
 
@@ -38,7 +39,8 @@ async fn lost_connections_do_not_change_the_result() {
     let connection = Arc::new(InMemory::connect("memory://").unwrap());
     let transport: Arc<dyn Transport> = connection.clone();
     let store = postrider::store("memory:").await.unwrap();
-    let _services = start_services(&transport, &store).await.unwrap();
+    let post = Postrider::new(&transport).with_store(&store);
+    let _services = start_services(&post, false).await.unwrap();
     let (orders, bar) = (orders(1_000), ProgressBar::hidden());
     let lose_connections = async {
         for loss in 1..=10 {
@@ -48,8 +50,7 @@ async fn lost_connections_do_not_change_the_result() {
             connection.drop_connection();
         }
     };
-    let (results, ()) =
-        tokio::join!(process(&transport, &store, RUN_ID, &orders, &bar), lose_connections);
+    let (results, ()) = tokio::join!(process(&post, RUN_ID, &orders, &bar), lose_connections);
 
     // Of 25 orders, inventory rejects the 5 with more than 20 CDs, and payment the 2 above $300.
     let results = results.unwrap();
@@ -71,11 +72,10 @@ async fn lost_connections_do_not_change_the_result() {
 
 #[tokio::test]
 async fn reports_the_queue_of_a_failed_service() {
-    let transport = postrider::connect("memory://").await.unwrap();
-    let store = postrider::store("memory:").await.unwrap();
-    let services = start_services(&transport, &store).await.unwrap();
+    let post = Postrider::connect_with_store("memory://", "memory:").await.unwrap();
+    let services = start_services(&post, false).await.unwrap();
     let queue = Topology::new().queue(Queue::classic("rpc_payment"));
-    transport.remove(&queue).await.unwrap();
-    let error = ended(&services).await.unwrap();
+    post.transport().remove(&queue).await.unwrap();
+    let error = ended(&services).await;
     assert!(error.starts_with("the consumer of queue 'rpc_payment' failed:"), "{error}");
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Mutex};
 
-use postrider::{Context, HandlerError, Middleware, Next, reexports::async_trait::async_trait};
+use postrider::{Middleware, Next, prelude::*, reexports::async_trait::async_trait};
 
 /// Counts the messages of each queue and type. A repair is a later message, so it usually succeeds.
 #[derive(Debug, Default)]

@@ -3,21 +3,17 @@
 use std::{collections::HashSet, sync::Arc};
 
 use postrider::{
-    Aggregate, Changes, Context, Event, EventBus, HandlerError, Projection, Recorded, Repository,
-    Service, Store, Subscription, Transport, View, with_state,
+    Aggregate, Projection, Recorded, Repository, RunningService, Store, prelude::*, with_state,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::services::messages::OrderShipped;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Event)]
+#[event("customer.points_earned")]
 struct PointsEarned {
     order: String,
     points: u64,
-}
-
-impl Event for PointsEarned {
-    const TYPE: &'static str = "customer.points_earned";
 }
 
 #[derive(Default)]
@@ -34,22 +30,20 @@ impl Aggregate for Customer {
     }
 }
 
-pub(super) async fn service(
-    transport: &Arc<dyn Transport>,
+pub(super) async fn start(
+    post: &Postrider,
     store: &Arc<dyn Store>,
-) -> postrider::Result<Service> {
-    let subscription = Subscription::durable("loyalty", "points").on(with_state(store, earn));
+) -> postrider::Result<RunningService> {
     let projection = Projection::new("points", store).on(with_state(store, add_up));
-    let bus = EventBus::new(transport).await?;
-    Ok(Service::new("loyalty", transport).subscription(&bus, subscription).projection(projection))
+    let service = post.service("loyalty").state(Repository::<Customer>::new(store));
+    service.event_in("points", earn).configure(|it| it.projection(projection)).start().await
 }
 
 async fn earn(
-    store: Arc<dyn Store>,
+    customers: State<Repository<Customer>>,
     OrderShipped { order }: OrderShipped,
-    _: Context,
 ) -> Result<(), HandlerError> {
-    let (customers, id) = (Repository::<Customer>::new(&store), order.customer.to_string());
+    let id = order.customer.to_string();
     let earned = customers.update(&id, |customer| {
         if !customer.orders.contains(&order.id) {
             customer.record(PointsEarned { order: order.id.clone(), points: order.price.0 / 100 });

@@ -3,9 +3,9 @@
 mod incidents;
 mod loyalty;
 
-use std::{error::Error, net::SocketAddr, sync::Arc, time::Duration};
+use std::{error::Error, net::SocketAddr, sync::Arc};
 
-use postrider::{CallOptions, Defaults, HandlerError, RpcClient, Store, Transport, WorkQueue};
+use postrider::{Defaults, Store, prelude::*};
 use postrider_console::Console;
 use postrider_examples::{BrokerArgs, input::Input};
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
@@ -15,7 +15,7 @@ use crate::{
     create_orders, new_run_id,
     services::{
         Service,
-        messages::{GenerateReport, day_id},
+        messages::{GenerateReport, TakeOrder, day_id},
     },
 };
 
@@ -33,24 +33,23 @@ pub(crate) async fn run(
     // Each service has its own connection, by which the map knows the sender of a message.
     let connect = async || {
         let transport = broker.transport().await?;
-        Ok::<_, postrider::Error>(
-            Defaults::of(&transport).with(Incidents::default()).on(&transport),
-        )
+        let transport = Defaults::of(&transport).with(Incidents::default()).on(&transport);
+        Ok::<_, postrider::Error>(Postrider::new(&transport))
     };
     let console = Console::new().transport(&broker.transport().await?).store(store).bind(address);
     let console = console.start().await?;
-    let mut services = vec![loyalty::service(&connect().await?, store).await?.start().await?];
+    let mut services = vec![loyalty::start(&connect().await?, store).await?];
     for service in Service::ALL {
-        services.push(service.host(&connect().await?, store).await?.start().await?);
+        services.push(service.builder(&connect().await?.with_store(store), true).start().await?);
     }
-    let (transport, link) = (broker.transport().await?, console.link());
-    let customers = transport.clone();
-    let storefront = postrider::Service::new("storefront", &transport);
-    let storefront = storefront.background("customers", |stopped| async move {
-        tokio::select! {
-            result = place_orders(&customers, &input) => result,
-            () = stopped => Ok(()),
-        }
+    let (post, link) = (broker.connect().await?, console.link());
+    let storefront = post.service("storefront").configure(|service| {
+        service.background("customers", |stopped| async move {
+            tokio::select! {
+                result = place_orders(&post, &input) => result,
+                () = stopped => Ok(()),
+            }
+        })
     });
     services.push(storefront.start().await?);
 
@@ -64,9 +63,8 @@ pub(crate) async fn run(
 }
 
 /// Starts again after the last order. The console shows the failures.
-async fn place_orders(transport: &Arc<dyn Transport>, input: &Input) -> Result<(), HandlerError> {
-    let (client, queue) = (RpcClient::new(transport).await?, WorkQueue::new(transport).await?);
-    let (env, open_orders) = (transport.env(), Arc::new(Semaphore::new(MAX_OPEN_ORDERS)));
+async fn place_orders(post: &Postrider, input: &Input) -> Result<(), HandlerError> {
+    let (env, open_orders) = (post.transport().env(), Arc::new(Semaphore::new(MAX_OPEN_ORDERS)));
     let (started, mut reports) = (env.now(), JoinSet::new());
     loop {
         let run_id = new_run_id(env);
@@ -75,20 +73,18 @@ async fn place_orders(transport: &Arc<dyn Transport>, input: &Input) -> Result<(
             for order in day {
                 let rush = 1.0 + 0.5 * ((env.now() - started).as_secs_f64() / 8.0).sin();
                 sleep(Duration::from_secs_f64(1.0 / (ORDERS_PER_SECOND * rush))).await;
-                let (client, permit) = (client.clone(), open_orders.clone().acquire_owned().await?);
-                let order = order.clone();
+                let (post, permit) = (post.clone(), open_orders.clone().acquire_owned().await?);
+                let order = TakeOrder(order.clone());
                 orders.spawn(async move {
                     let _permit = permit;
-                    let options = CallOptions::default().idempotent(true);
-                    let _: Result<(), _> =
-                        client.call_named("checkout", "take_order", &order, options).await;
+                    let _result = post.call(&order).await;
                 });
             }
             let report = GenerateReport { day_id: day_id(&run_id, day[0].day) };
-            let queue = queue.clone();
+            let post = post.clone();
             reports.spawn(async move {
                 orders.join_all().await;
-                queue.submit(&report).await.map(drop)
+                post.submit(&report).await.map(drop)
             });
             while reports.try_join_next().is_some() {}
         }

@@ -1,6 +1,6 @@
 //! The data that the services exchange.
 
-use postrider::{Event, Task};
+use postrider::prelude::*;
 use postrider_examples::units::{Cents, Day};
 use serde::{Deserialize, Serialize};
 
@@ -20,30 +20,53 @@ pub(crate) fn day_id(run_id: &str, day: Day) -> String {
     format!("{run_id}/{day}")
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("take_order", service = "checkout", idempotent)]
+pub(crate) struct TakeOrder(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("create", service = "orders")]
+pub(crate) struct Create(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("cancel", service = "orders")]
+pub(crate) struct Cancel(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("reserve", service = "inventory")]
+pub(crate) struct Reserve(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("release", service = "inventory")]
+pub(crate) struct Release(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("charge", service = "payment")]
+pub(crate) struct Charge(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("refund", service = "payment")]
+pub(crate) struct Refund(pub(crate) Order);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("ship", service = "shipping")]
+pub(crate) struct Ship(pub(crate) Order);
+
+#[derive(Debug, Serialize, Deserialize, Event)]
+#[event("order.shipped")]
 pub(crate) struct OrderShipped {
     pub(crate) order: Order,
 }
 
-impl Event for OrderShipped {
-    const TYPE: &'static str = "order.shipped";
-}
-
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, Event)]
+#[event("order.cancelled")]
 pub(crate) struct OrderCancelled {
     pub(crate) order: Order,
 }
 
-impl Event for OrderCancelled {
-    const TYPE: &'static str = "order.cancelled";
-}
-
 /// Writes the sales report of a day.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, Task)]
+#[task("generate_report")]
 pub(crate) struct GenerateReport {
     pub(crate) day_id: String,
-}
-
-impl Task for GenerateReport {
-    const TYPE: &'static str = "generate_report";
 }

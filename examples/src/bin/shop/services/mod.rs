@@ -10,16 +10,14 @@ pub(crate) mod records;
 mod sales;
 mod shipping;
 
-use std::sync::Arc;
-
 use clap::ValueEnum;
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use postrider::{
-    EventBus, RpcServer, Running, Store, Subscription, Transport, Worker, saga::RunningSagas,
-};
+use postrider::{RunningService, prelude::*, service::PartState};
+use tokio::time::sleep;
 
 /// The number of orders at a time. The store commits changes that arrive at the same time together.
 pub(crate) const CONCURRENCY: usize = 64;
+
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Service {
@@ -45,69 +43,35 @@ impl Service {
         Self::Checkout,
     ];
 
-    pub(crate) async fn start(
-        self,
-        transport: &Arc<dyn Transport>,
-        store: &Arc<dyn Store>,
-    ) -> postrider::Result<Running> {
-        match self.handlers(transport, store).await? {
-            Handlers::Calls(server) | Handlers::Sagas(_, server) => server.start(transport).await,
-            Handlers::Events(bus, subscription) => bus.subscribe(subscription).await,
-            Handlers::Tasks(worker) => worker.start(transport).await,
+    /// An observable service reports to the console, through the broker.
+    pub(crate) fn builder(self, post: &Postrider, is_observable: bool) -> ServiceBuilder {
+        let service = match self {
+            Self::Notification => notification::service(post),
+            Self::Sales => sales::service(post),
+            Self::Orders => orders::service(post),
+            Self::Inventory => inventory::service(post),
+            Self::Payment => payment::service(post),
+            Self::Shipping => shipping::service(post),
+            Self::Checkout => checkout::service(post),
+        };
+        service.configure(|it| it.operations(is_observable).stop_deadline(SHUTDOWN_TIMEOUT))
+    }
+}
+
+/// Waits until a part of one of the services ends, and returns the reason.
+pub(crate) async fn ended(services: &[RunningService]) -> String {
+    loop {
+        for part in services.iter().flat_map(|service| service.monitor().health().parts) {
+            if let PartState::Ended(error) = part.state {
+                let how = error.map_or_else(|| "ended".into(), |error| format!("failed: {error}"));
+                return format!("the consumer of queue '{}' {how}", part.queue);
+            }
         }
-    }
-
-    /// Puts the handlers into a [`postrider::Service`], which reports to the console.
-    pub(crate) async fn host(
-        self,
-        transport: &Arc<dyn Transport>,
-        store: &Arc<dyn Store>,
-    ) -> postrider::Result<postrider::Service> {
-        let service = postrider::Service::new(format!("{self:?}").to_lowercase(), transport);
-        Ok(match self.handlers(transport, store).await? {
-            Handlers::Calls(server) => service.rpc(server),
-            Handlers::Sagas(sagas, server) => service.rpc(server).sagas(&sagas),
-            Handlers::Events(bus, subscription) => service.subscription(&bus, subscription),
-            Handlers::Tasks(worker) => service.worker(worker),
-        })
-    }
-
-    async fn handlers(
-        self,
-        transport: &Arc<dyn Transport>,
-        store: &Arc<dyn Store>,
-    ) -> postrider::Result<Handlers> {
-        match self {
-            Self::Notification => notification::handlers(transport, store).await,
-            Self::Sales => Ok(sales::handlers(store)),
-            Self::Orders => orders::handlers(transport, store).await,
-            Self::Inventory => Ok(inventory::handlers(store)),
-            Self::Payment => Ok(payment::handlers(store)),
-            Self::Shipping => shipping::handlers(transport, store).await,
-            Self::Checkout => checkout::handlers(transport, store).await,
-        }
+        sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// What a service consumes.
-enum Handlers {
-    Calls(RpcServer),
-    /// Calls that run sagas.
-    Sagas(RunningSagas, RpcServer),
-    Events(EventBus, Subscription),
-    Tasks(Worker),
-}
-
-/// Waits until one of the services ends, and returns the reason. Returns `None` without services.
-pub(crate) async fn ended(services: &[Running]) -> Option<String> {
-    let ends = services.iter().map(async |service| match service.ended().await {
-        Ok(()) => format!("the consumer of queue '{}' ended", service.queue()),
-        Err(error) => format!("the consumer of queue '{}' failed: {error}", service.queue()),
-    });
-    ends.collect::<FuturesUnordered<_>>().next().await
-}
-
-/// Creates a server that handles each request once.
-fn server(name: &str, store: &Arc<dyn Store>) -> RpcServer {
-    RpcServer::new(name).idempotent_with(store).concurrency(CONCURRENCY)
+/// Begins a service that answers calls. With the store of the client, it handles each request once.
+fn server(post: &Postrider, name: &str) -> ServiceBuilder {
+    post.service(name).server(name, |server| server.concurrency(CONCURRENCY))
 }

@@ -1,38 +1,23 @@
 //! The order service: keeps the orders.
 
-use std::sync::Arc;
-
-use postrider::{Context, EventBus, HandlerError, Store, Transport, with_state};
+use postrider::prelude::*;
 
 use super::{
-    Handlers,
-    messages::{Order, OrderCancelled},
+    messages::{Cancel, Create, OrderCancelled},
     records::{done, undone},
     server,
 };
 
-pub(super) async fn handlers(
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Handlers> {
-    let bus = EventBus::new(transport).await?;
-    let server = server("orders", store)
-        .method_named("create", with_state(store, create))
-        .method_named("cancel", with_state(&(Arc::clone(store), bus), cancel));
-    Ok(Handlers::Calls(server))
+pub(super) fn service(post: &Postrider) -> ServiceBuilder {
+    server(post, "orders").method(create).method(cancel)
 }
 
-async fn create(store: Arc<dyn Store>, order: Order, context: Context) -> Result<(), HandlerError> {
-    let changes =
-        context.completion().await?.reply(&())?.item(done("order", &order, order.price.0));
-    Ok(store.commit(changes).await?)
+async fn create(post: Postrider, Create(order): Create) -> Result<(), HandlerError> {
+    post.commit_reply(Changes::new().item(done("order", &order, order.price.0)), ()).await
 }
 
-async fn cancel(
-    (store, bus): (Arc<dyn Store>, EventBus),
-    order: Order,
-    context: Context,
-) -> Result<(), HandlerError> {
-    let changes = context.completion().await?.reply(&())?.item(undone("order", &order));
-    Ok(store.commit(changes.and(bus.outbox(&OrderCancelled { order })?)).await?)
+async fn cancel(post: Postrider, Cancel(order): Cancel) -> Result<(), HandlerError> {
+    let record = undone("order", &order);
+    let changes = post.publish_on_commit(&OrderCancelled { order }).await?;
+    post.commit_reply(changes.item(record), ()).await
 }
