@@ -3,11 +3,10 @@
 //!
 //! `cargo run -p postrider-examples --bin approval`
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc};
 
 use postrider::{
-    HandlerError, Saga, Sagas, Store, Transport, core::Env, inmemory::InMemory,
-    store::InMemoryStore,
+    Sagas, Store, Transport, core::Env, inmemory::InMemory, prelude::*, store::InMemoryStore,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -25,6 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let env = Env::simulated(1);
     let transport: Arc<dyn Transport> = Arc::new(InMemory::connect_with("memory://", env.clone())?);
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env));
+    // The sagas run without a service, whose timers would slow down the simulated week.
     let sagas = Sagas::new(&transport, &store).on("approve", approve).start().await?;
     for expense in ["train ticket", "yacht"] {
         sagas.start_saga("approve", expense, &expense).await?;

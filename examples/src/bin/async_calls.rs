@@ -2,13 +2,11 @@
 //!
 //! `cargo run -p postrider-examples --bin async_calls`
 
-use std::{collections::BTreeMap, error::Error, time::Duration};
+use std::{collections::BTreeMap, error::Error};
 
 use clap::Parser;
-use futures_util::{StreamExt, stream};
-use postrider::{
-    CallOptions, Context, HandlerError, Request, RpcClient, RpcServer, rpc::StreamOptions,
-};
+use futures_util::{Stream, StreamExt, stream};
+use postrider::{prelude::*, rpc::StreamOptions};
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -19,25 +17,17 @@ struct Args {
     broker: BrokerArgs,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("render_report", service = "reports", reply = String)]
 struct RenderReport {
     name: String,
 }
 
-impl Request for RenderReport {
-    const METHOD: &'static str = "render_report";
-    type Reply = String;
-}
-
 /// Returns one reply for each row.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("export_rows", service = "reports", reply = String)]
 struct ExportRows {
     count: u32,
-}
-
-impl Request for ExportRows {
-    const METHOD: &'static str = "export_rows";
-    type Reply = String;
 }
 
 async fn render_report(request: RenderReport, context: Context) -> Result<String, HandlerError> {
@@ -50,20 +40,21 @@ async fn render_report(request: RenderReport, context: Context) -> Result<String
     Ok(format!("{}.pdf", request.name))
 }
 
+async fn export_rows(
+    request: ExportRows,
+    _: Context,
+) -> Result<impl Stream<Item = Result<String, HandlerError>>, HandlerError> {
+    Ok(stream::iter(1..=request.count).map(|row| Ok(format!("row {row}"))))
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let server_transport = broker.transport().await?;
-    let server = RpcServer::new("reports")
-        .method(render_report)
-        .stream_method(|request: ExportRows, _context| async move {
-            Ok(stream::iter(1..=request.count).map(|row| Ok(format!("row {row}"))))
-        })
-        .start(&server_transport)
-        .await?;
+    let post = broker.connect().await?;
+    let service = post.service("reports").method(render_report);
+    let service = service.server("reports", |it| it.stream_method(export_rows)).start().await?;
 
-    let client_transport = broker.transport().await?;
-    let client = RpcClient::new(&client_transport).await?;
+    let client = post.rpc_client().await?;
     let render = |name: &str| client.call_async("reports", &RenderReport { name: name.into() });
 
     // All three calls are in flight before the first is awaited.
@@ -95,8 +86,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         client.call_async_named::<_, String>("reports", "render_report", &params, options);
     println!("monthly: {}", monthly.await?);
 
-    server.stop(Duration::from_secs(5)).await;
-    client_transport.close(Duration::from_secs(5)).await?;
-    server_transport.close(Duration::from_secs(5)).await?;
+    service.stop().await;
+    post.transport().close(Duration::from_secs(5)).await?;
     Ok(())
 }

@@ -2,12 +2,12 @@
 //!
 //! `cargo run -p postrider-examples --bin batch_calls`
 
-use std::{borrow::Cow, error::Error, fmt, time::Duration};
+use std::{borrow::Cow, error::Error, fmt};
 
 use clap::Parser;
 use postrider::{
-    CallOptions, Context, HandlerError, Request, RpcClient, RpcServer,
     error::DomainError,
+    prelude::*,
     rpc::{BatchOptions, Gather},
 };
 use postrider_examples::BrokerArgs;
@@ -19,16 +19,11 @@ struct Args {
     broker: BrokerArgs,
 }
 
-#[derive(Serialize, Deserialize)]
+/// It is idempotent, so the client may retry the call.
+#[derive(Serialize, Deserialize, Request)]
+#[request("square_root", service = "math", reply = f64, idempotent)]
 struct SquareRoot {
     number: i64,
-}
-
-impl Request for SquareRoot {
-    const METHOD: &'static str = "square_root";
-    /// The client may retry the call.
-    const IDEMPOTENT: bool = true;
-    type Reply = f64;
 }
 
 /// A domain error, which the client receives as this type.
@@ -51,8 +46,7 @@ impl DomainError for NegativeNumber {
     }
 }
 
-async fn square_root(request: SquareRoot, _context: Context) -> Result<f64, HandlerError> {
-    let SquareRoot { number } = request;
+async fn square_root(SquareRoot { number }: SquareRoot) -> Result<f64, HandlerError> {
     if number < 0 {
         return Err(HandlerError::domain(NegativeNumber { number }));
     }
@@ -62,15 +56,12 @@ async fn square_root(request: SquareRoot, _context: Context) -> Result<f64, Hand
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
+    let post = broker.connect().await?;
     let mut servers = Vec::new();
     for _ in 0..3 {
-        let transport = broker.transport().await?;
-        let server = RpcServer::new("math").method(square_root).start(&transport).await?;
-        servers.push((server, transport));
+        servers.push(post.service("math").method(square_root).start().await?);
     }
-
-    let transport = broker.transport().await?;
-    let client = RpcClient::new(&transport).await?;
+    let client = post.rpc_client().await?;
 
     // A hundred calls, ten in flight at a time, shared by the servers. Each has its own result.
     let options = CallOptions::default().with_timeout(Duration::from_secs(20));
@@ -94,10 +85,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let all = client.gather("math", &SquareRoot { number: 81 }, Gather::all()).await?;
     println!("all: {} answers, {} missing", all.answers.len(), all.missing);
 
-    for (server, transport) in servers {
-        server.stop(Duration::from_secs(5)).await;
-        transport.close(Duration::from_secs(5)).await?;
+    for server in servers {
+        server.stop().await;
     }
-    transport.close(Duration::from_secs(5)).await?;
+    post.transport().close(Duration::from_secs(5)).await?;
     Ok(())
 }

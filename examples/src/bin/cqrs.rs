@@ -2,13 +2,10 @@
 //!
 //! `cargo run -p postrider-examples --bin cqrs -- --store sqlite:users.db`
 
-use std::{error::Error, sync::Arc};
+use std::error::Error;
 
 use clap::Parser;
-use postrider::{
-    Aggregate, CommandBus, Context, Entity, Event, HandlerError, Page, QueryBus, QueryCache,
-    Repository, Request, RpcServer, Store, View, with_state,
-};
+use postrider::{Aggregate, Entity, Page, QueryCache, Repository, prelude::*};
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 
@@ -24,46 +21,31 @@ struct Args {
     serve: bool,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Command)]
+#[command("create_user", reply = String)]
 struct CreateUser {
     email: String,
     name: String,
 }
 
-impl Request for CreateUser {
-    const METHOD: &'static str = "create_user";
-    type Reply = String;
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Query)]
+#[query("get_user", reply = User)]
 struct GetUser {
     user_id: String,
 }
 
-impl Request for GetUser {
-    const METHOD: &'static str = "get_user";
-    type Reply = User;
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Query)]
+#[query("list_users", reply = Page<User>)]
 struct ListUsers {
     page: u64,
     page_size: u64,
 }
 
-impl Request for ListUsers {
-    const METHOD: &'static str = "list_users";
-    type Reply = Page<User>;
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Event)]
+#[event("user.created")]
 struct UserCreated {
     email: String,
     name: String,
-}
-
-impl Event for UserCreated {
-    const TYPE: &'static str = "user.created";
 }
 
 /// The state of a user, and its row in the view.
@@ -92,18 +74,12 @@ fn create(user: &mut Entity<User>, command: CreateUser) -> Result<String, Handle
 
 /// A repeated command receives the recorded result.
 async fn create_user(
-    users: Repository<User>,
+    users: State<Repository<User>>,
     command: CreateUser,
     context: Context,
 ) -> Result<String, HandlerError> {
     let id = context.command()?.aggregate_id;
     users.update_in(&context, &id, |user| create(user, command)).await
-}
-
-fn command_server(store: &Arc<dyn Store>) -> RpcServer {
-    let view = View::new("users", store);
-    let users = Repository::<User>::new(store).with_view(&view, |_id, user| Some(user.clone()));
-    RpcServer::commands("users").idempotent_with(store).method(with_state(&users, create_user))
 }
 
 /// Answers queries from the view, and from the cache until an event changes the answer.
@@ -113,62 +89,62 @@ struct Queries {
     cache: QueryCache,
 }
 
-impl Queries {
-    async fn get_user(self, query: GetUser, context: Context) -> Result<User, HandlerError> {
-        let load = |_| async {
-            println!("reading {}", query.user_id);
-            let user = self.users.get(&query.user_id).await?;
-            user.ok_or_else(|| HandlerError::not_found("there is no such user"))
-        };
-        self.cache.get_in(&context, &query, [User::stream(&query.user_id)], load).await
-    }
-
-    async fn list_users(
-        self,
-        query: ListUsers,
-        context: Context,
-    ) -> Result<Page<User>, HandlerError> {
-        let load = |_| async { Ok(self.users.page(query.page, query.page_size).await?) };
-        // All users.
-        self.cache.get_in(&context, &query, [User::stream("")], load).await
-    }
+async fn get_user(
+    queries: State<Queries>,
+    query: GetUser,
+    context: Context,
+) -> Result<User, HandlerError> {
+    let load = |_| async {
+        println!("reading {}", query.user_id);
+        let user = queries.users.get(&query.user_id).await?;
+        user.ok_or_else(|| HandlerError::not_found("there is no such user"))
+    };
+    queries.cache.get_in(&context, &query, [User::stream(&query.user_id)], load).await
 }
 
-fn query_server(store: &Arc<dyn Store>, cache: &QueryCache) -> RpcServer {
-    let queries = Queries { users: View::new("users", store), cache: cache.clone() };
-    RpcServer::queries("users")
-        .method(with_state(&queries, Queries::get_user))
-        .method(with_state(&queries, Queries::list_users))
+async fn list_users(
+    queries: State<Queries>,
+    query: ListUsers,
+    context: Context,
+) -> Result<Page<User>, HandlerError> {
+    let load = |_| async { Ok(queries.users.page(query.page, query.page_size).await?) };
+    // All users.
+    queries.cache.get_in(&context, &query, [User::stream("")], load).await
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, store, serve } = Args::parse();
-    let transport = broker.transport().await?;
-    let store = postrider::store(&store).await?;
-    let cache = QueryCache::new(&store).await?;
-    let _commands = command_server(&store).start(&transport).await?;
-    let _queries = query_server(&store, &cache).start(&transport).await?;
+    let post = broker.connect_with_store(&store).await?;
+    let store = post.store()?;
+    let view = View::new("users", store);
+    let _service = post
+        .service("users")
+        .state(Repository::<User>::new(store).with_view(&view, |_id, user| Some(user.clone())))
+        .command(create_user)
+        .state(Queries { users: view, cache: QueryCache::new(store).await? })
+        .query(get_user)
+        .query(list_users)
+        .start()
+        .await?;
     if serve {
         println!("ready");
         return Ok(tokio::signal::ctrl_c().await?);
     }
 
-    let commands = CommandBus::new(&transport).await?;
     for (id, name) in [("user-1", "Ann"), ("user-2", "Bob")] {
         let email = format!("{}@example.com", name.to_lowercase());
-        match commands.send(id, &CreateUser { email, name: name.to_owned() }).await {
+        match post.send(id, &CreateUser { email, name: name.to_owned() }).await {
             Ok(created) => println!("{created}"),
             Err(error) => println!("{error}"), // In the second run with the same database.
         }
     }
 
-    let queries = QueryBus::new(&transport).await?;
     for _ in 0..2 {
-        let User { email, name } = queries.ask(&GetUser { user_id: "user-1".into() }).await?;
+        let User { email, name } = post.ask(&GetUser { user_id: "user-1".into() }).await?;
         println!("{name} <{email}>");
     }
-    let users = queries.ask(&ListUsers { page: 1, page_size: 10 }).await?;
+    let users = post.ask(&ListUsers { page: 1, page_size: 10 }).await?;
     let names: Vec<_> = users.items.iter().map(|user| user.name.as_str()).collect();
     println!("{} users: {}", users.total, names.join(", "));
     Ok(())

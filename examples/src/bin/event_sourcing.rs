@@ -3,9 +3,7 @@
 //! `cargo run -p postrider-examples --bin event_sourcing -- --store sqlite:users.db`
 
 use clap::Parser;
-use postrider::{
-    Aggregate, Entity, Event, HandlerError, Repository, View, event_sourcing::ConcurrencyError,
-};
+use postrider::{Aggregate, Entity, Repository, event_sourcing::ConcurrencyError, prelude::*};
 use serde::{Deserialize, Serialize};
 
 #[derive(Parser)]
@@ -15,14 +13,11 @@ struct Args {
     store: String,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Event)]
+#[event("user.changed")]
 enum UserEvent {
     Registered { email: String, name: String },
     Renamed { name: String },
-}
-
-impl Event for UserEvent {
-    const TYPE: &'static str = "user.changed";
 }
 
 #[derive(Default)]

@@ -2,16 +2,11 @@
 //!
 //! `cargo run -p postrider-examples --bin jobs`
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::error::Error;
 
 use chrono::{DateTime, Utc};
 use clap::Parser;
-use postrider::{
-    Batch, BatchLimits, Context, HandlerError, Limit, Schedule, Scheduler, Service, Store,
-    SubmitOptions, Task, TaskWithResult, Tasks, Tick, WorkQueue, Worker,
-    store::{Changes, ItemChange},
-    with_state,
-};
+use postrider::{Tick, prelude::*, store::ItemChange};
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -25,34 +20,21 @@ struct Args {
     store: String,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("charge", output = String, stored)]
 struct Charge {
     customer: String,
     cents: u32,
     not_before: Option<DateTime<Utc>>,
 }
 
-impl Task for Charge {
-    const TYPE: &'static str = "charge";
-}
-
-impl TaskWithResult for Charge {
-    type Output = String;
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("usage")]
 struct Usage(u32);
 
-impl Task for Usage {
-    const TYPE: &'static str = "usage";
-}
-
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("report")]
 struct Report(DateTime<Utc>);
-
-impl Task for Report {
-    const TYPE: &'static str = "report";
-}
 
 async fn charge(task: Charge, context: Context) -> Result<String, HandlerError> {
     let early = task.not_before.and_then(|time| (time - context.env().timestamp()).to_std().ok());
@@ -63,14 +45,14 @@ async fn charge(task: Charge, context: Context) -> Result<String, HandlerError> 
 }
 
 /// One commit for the whole batch.
-async fn record(store: Arc<dyn Store>, batch: Batch<Usage>) -> Result<(), HandlerError> {
+async fn record(post: Postrider, batch: Batch<Usage>) -> Result<(), HandlerError> {
     let rows = batch.iter().map(|Usage(call)| ItemChange::put("usage", call.to_string(), "1 call"));
-    store.commit(rows.fold(Changes::new(), Changes::item)).await?;
+    post.commit(rows.fold(Changes::new(), Changes::item)).await?;
     println!("recorded {} calls at once", batch.len());
     Ok(())
 }
 
-async fn report(done: mpsc::Sender<Report>, task: Report, _: Context) -> Result<(), HandlerError> {
+async fn report(done: State<mpsc::Sender<Report>>, task: Report) -> Result<(), HandlerError> {
     done.try_send(task).ok(); // `main` only waits for the first one.
     Ok(())
 }
@@ -78,47 +60,45 @@ async fn report(done: mpsc::Sender<Report>, task: Report, _: Context) -> Result<
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
-    let (transport, store) = (args.broker.transport().await?, postrider::store(&args.store).await?);
-    let (reported, mut reports) = mpsc::channel(1);
+    let post = args.broker.connect_with_store(&args.store).await?;
+    let (reported, mut reports) = mpsc::channel::<Report>(1);
 
     let per_customer = Limit::per_second(2).by(|task: &Charge| task.customer.clone());
-    let (batches, rows) = (BatchLimits::new(100, Duration::from_secs(1)), Arc::clone(&store));
     let nightly = Schedule::cron("nightly", "30 2 * * mon-fri").time_zone("Europe/Berlin");
     let often = Schedule::every("often", Duration::from_secs(1));
-    let scheduler = Scheduler::new(&store)
+    let service = post
+        .service("billing")
+        .state(reported)
+        .task(charge)
+        .worker(Charge::QUEUE, |worker| worker.limit(per_customer))
+        .batch(BatchLimits::new(100, Duration::from_secs(1)), record)
+        .task(report)
         .schedule(nightly.submit(|tick: &Tick| Report(tick.time)))
-        .schedule(often.submit(|tick: &Tick| Report(tick.time)));
-    let service = Service::new("billing", &transport)
-        .store(&store)
-        .worker(Worker::new("charge").on_result(charge).limit(per_customer))
-        .worker(Worker::new("usage").on_batch(batches, move |it| record(Arc::clone(&rows), it)))
-        .worker(Worker::new("report").on(with_state(&reported, report)))
-        .scheduler(scheduler)
+        .schedule(often.submit(|tick: &Tick| Report(tick.time)))
         .start()
         .await?;
 
-    let queue = WorkQueue::builder(&transport).store(&store).connect().await?;
+    let queue = post.work_queue().await?;
     queue.submit_all(&(0..200).map(Usage).collect::<Vec<_>>()).await?;
 
     // Three of Ada's charges wait for her limit. They do not delay Bob's, which postpones itself.
     let new = |name: &str, cents, not_before| Charge { customer: name.into(), cents, not_before };
     let mut charges: Vec<_> = (1..=5).map(|number| new("Ada", number * 100, None)).collect();
-    charges.push(new("Bob", 900, Some(transport.env().timestamp() + Duration::from_millis(300))));
-    let ids = queue.submit_all_with(&charges, SubmitOptions::default().stored()).await?;
+    let soon = post.transport().env().timestamp() + Duration::from_millis(300);
+    charges.push(new("Bob", 900, Some(soon)));
 
     // Any process can read a result by its ID, also after a restart.
-    let tasks = Tasks::new(&store);
-    for id in &ids {
-        println!("{}", tasks.result::<String>(id).await?);
+    for id in queue.submit_all(&charges).await? {
+        println!("{}", post.result::<Charge>(&id.into()).await?);
     }
-    let tomorrow = SubmitOptions::default().stored().with_delay(Duration::from_secs(24 * 60 * 60));
-    let id = queue.submit_with(&new("Cleo", 700, None), tomorrow).await?;
-    tasks.cancel(&id).await?;
-    println!("Cleo's charge is {}", tasks.wait(&id).await?.status);
+    let tomorrow = SubmitOptions::default().with_delay(Duration::from_secs(24 * 60 * 60));
+    let id = post.submit_with(&new("Cleo", 700, None), tomorrow).await?;
+    post.cancel(&id).await?;
+    println!("Cleo's charge is {}", post.wait(&id).await?.status);
 
     let Report(time) = reports.recv().await.ok_or("the worker ended")?;
     println!("wrote the report of {time}");
     service.stop().await;
-    transport.close(Duration::from_secs(5)).await?;
+    post.transport().close(Duration::from_secs(5)).await?;
     Ok(())
 }

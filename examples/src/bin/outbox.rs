@@ -4,16 +4,15 @@
 //!
 //! `curl localhost:8080/orders --json '{"id": "7", "cents": 1177}'`
 
-use std::{borrow::Cow, error::Error, net::SocketAddr, sync::Arc};
+use std::{error::Error, net::SocketAddr};
 
-use axum::{Json, Router, extract::State, http::StatusCode, routing::post};
+use axum::{Json, Router, http::StatusCode, routing};
 use clap::Parser;
 use postrider::{
-    Context, ErrorClass, Event, EventBus, HandlerError, OutboxRelay, Service, Store, Subscription,
-    Transport,
+    ErrorClass, Subscription,
     middleware::Deduplicate,
+    prelude::*,
     store::{Expected, ItemChange},
-    with_state,
 };
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
@@ -31,67 +30,39 @@ struct Args {
     listen: SocketAddr,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Event)]
+#[event("order.created", key = id)]
 pub(crate) struct OrderCreated {
     pub(crate) id: String,
     pub(crate) cents: u64,
 }
 
-impl Event for OrderCreated {
-    const TYPE: &'static str = "order.created";
-
-    fn aggregate_id(&self) -> Option<Cow<'_, str>> {
-        Some(Cow::Borrowed(&self.id))
-    }
+/// Stores an order and publishes its event, or does neither.
+pub(crate) async fn create(post: &Postrider, order: &OrderCreated) -> Result<(), HandlerError> {
+    let row = ItemChange::put("order", &*order.id, order.cents.to_string());
+    let changes = post.publish_on_commit(order).await?.item(row.expect(Expected::Absent));
+    Ok(post.commit(changes).await?)
 }
 
-#[derive(Clone)]
-pub(crate) struct Shop {
-    bus: EventBus,
-    store: Arc<dyn Store>,
+/// Writes the invoice of an order. If the event is delivered again, it has no second effect.
+async fn write_invoice(post: Postrider, order: OrderCreated) -> Result<(), HandlerError> {
+    let invoice = ItemChange::put("invoice", &*order.id, order.cents.to_string());
+    post.commit_reply(Changes::new().item(invoice), ()).await?;
+    println!("invoice for order {}: {} cents", order.id, order.cents);
+    Ok(())
 }
 
-impl Shop {
-    pub(crate) async fn new(
-        transport: &Arc<dyn Transport>,
-        store: &Arc<dyn Store>,
-    ) -> postrider::Result<Self> {
-        Ok(Self { bus: EventBus::new(transport).await?, store: Arc::clone(store) })
-    }
-
-    /// Stores an order and publishes its event, or does neither.
-    pub(crate) async fn create(&self, order: &OrderCreated) -> Result<(), HandlerError> {
-        let row = ItemChange::put("order", &*order.id, order.cents.to_string());
-        let changes = self.bus.outbox(order)?.item(row.expect(Expected::Absent));
-        Ok(self.store.commit(changes).await?)
-    }
-
-    /// Writes the invoice of an order. If the event is delivered again, it has no second effect.
-    async fn write_invoice(
-        self,
-        order: OrderCreated,
-        context: Context,
-    ) -> Result<(), HandlerError> {
-        let invoice = ItemChange::put("invoice", &*order.id, order.cents.to_string());
-        self.store.commit(context.completion().await?.reply(&())?.item(invoice)).await?;
-        println!("invoice for order {}: {} cents", order.id, order.cents);
-        Ok(())
-    }
-
-    /// The service publishes the events of committed orders, and writes their invoices.
-    pub(crate) fn service(&self, transport: &Arc<dyn Transport>, relay: OutboxRelay) -> Service {
-        let invoices = Subscription::durable("billing", "invoices")
-            .with(Deduplicate::by_message_id().durable(&self.store))
-            .on(with_state(self, Self::write_invoice));
-        Service::new("shop", transport).subscription(&self.bus, invoices).outbox(relay)
-    }
+/// The service publishes the events of committed orders, and writes their invoices.
+pub(crate) fn service(post: &Postrider) -> postrider::Result<ServiceBuilder> {
+    // The queue belongs to billing, which could move to a service of its own.
+    let invoices = Subscription::durable("billing", "invoices")
+        .with(Deduplicate::by_message_id().durable(post.store()?));
+    let shop = post.service("shop").subscription("invoices", |_| invoices);
+    Ok(shop.event_in("invoices", write_invoice))
 }
 
-async fn create_order(
-    State(shop): State<Shop>,
-    Json(order): Json<OrderCreated>,
-) -> (StatusCode, String) {
-    match shop.create(&order).await {
+async fn create_order(post: Postrider, Json(order): Json<OrderCreated>) -> (StatusCode, String) {
+    match create(&post, &order).await {
         Ok(()) => (StatusCode::CREATED, format!("created order {}\n", order.id)),
         Err(error) if error.class() == ErrorClass::Conflict => {
             (StatusCode::CONFLICT, format!("order {} exists\n", order.id))
@@ -106,16 +77,10 @@ async fn create_order(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, store, listen } = Args::parse();
-    let transport = broker.transport().await?;
-    let store = postrider::store(&store).await?;
-    let shop = Shop::new(&transport, &store).await?;
+    let post = broker.connect_with_store(&store).await?;
     let listener = TcpListener::bind(listen).await?;
     println!("listening on http://{}", listener.local_addr()?);
-    let service = shop.service(&transport, OutboxRelay::new(&store));
-    let routes = Router::new().route("/orders", post(create_order)).with_state(shop);
-    let http = axum::serve(listener, routes);
-    let service = service
-        .background("http", async |shutdown| Ok(http.with_graceful_shutdown(shutdown).await?));
-    service.start().await?.run_until_signal().await?;
+    let routes = Router::new().route("/orders", routing::post(create_order));
+    service(&post)?.http(listener, routes.with_state(post)).run_until_signal().await?;
     Ok(())
 }

@@ -9,15 +9,16 @@
 //!
 //! The rule for large purchases is changed while the router runs.
 
-use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, sync::Arc};
 
 use clap::Parser;
 use postrider::{
-    Codec, RpcClient, Transport,
+    Codec, Transport,
     core::{
         Address, ConsumerOptions, Envelope, Message, Publisher, PublisherExt, PublisherOptions,
         Queue, Topology,
     },
+    prelude::*,
     routing::{
         Aggregator, Change, ChangeRules, Completion, Condition, Field, Flow, Inbound, Matching,
         Route, Router, Rule, Splitter,
@@ -149,15 +150,16 @@ async fn count_large(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, customers: count } = Args::parse();
-    let transport = broker.transport().await?;
-    let [splitter, router, aggregator] = start(&transport).await?;
+    let post = broker.connect().await?;
+    let transport = post.transport();
+    let [splitter, router, aggregator] = start(transport).await?;
     let publisher = transport.publisher(PublisherOptions::default()).await?;
-    let client = RpcClient::new(&transport).await?;
+    let client = post.rpc_client().await?;
 
     let customers = read_customers(count);
     let (first_half, second_half) = customers.split_at(customers.len() / 2);
-    process(&*transport, &*publisher, first_half).await?;
-    let large = count_large(&*transport, &router, count_purchases(first_half)).await?;
+    process(&**transport, &*publisher, first_half).await?;
+    let large = count_large(&**transport, &router, count_purchases(first_half)).await?;
     println!("{large} purchases of at least $100");
 
     // Change a rule while the router runs. `if_version` prevents overwriting other changes.
@@ -169,8 +171,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         println!("{error}");
     }
 
-    process(&*transport, &*publisher, second_half).await?;
-    let large = count_large(&*transport, &router, count_purchases(&customers)).await?;
+    process(&**transport, &*publisher, second_half).await?;
+    let large = count_large(&**transport, &router, count_purchases(&customers)).await?;
     println!("{large} purchases of at least $50");
 
     for flow in [splitter, router, aggregator] {

@@ -2,10 +2,10 @@
 //!
 //! `cargo run -p postrider-examples --bin rpc`
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
 
 use clap::Parser;
-use postrider::{Context, HandlerError, Request, RpcClient, RpcError, RpcServer};
+use postrider::{RpcError, prelude::*};
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 
@@ -16,18 +16,14 @@ struct Args {
 }
 
 /// Converts an amount in US cents to another currency.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Request)]
+#[request("convert", service = "bank", reply = u64)]
 struct Convert {
     cents: u64,
     currency: String,
 }
 
-impl Request for Convert {
-    const METHOD: &'static str = "convert";
-    type Reply = u64;
-}
-
-async fn convert(request: Convert, _context: Context) -> Result<u64, HandlerError> {
+async fn convert(request: Convert) -> Result<u64, HandlerError> {
     match request.currency.as_str() {
         "JPY" => Ok(request.cents * 3 / 2),
         other => Err(HandlerError::rejected("UNKNOWN_CURRENCY", format!("no rate for {other}"))),
@@ -37,33 +33,28 @@ async fn convert(request: Convert, _context: Context) -> Result<u64, HandlerErro
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-
-    // The server usually runs in another process.
-    let server_transport = broker.transport().await?;
-    let server = RpcServer::new("bank").method(convert).start(&server_transport).await?;
-
-    let client_transport = broker.transport().await?;
-    let client = RpcClient::new(&client_transport).await?;
+    let post = broker.connect().await?;
+    // The service usually runs in another process.
+    let service = post.service("bank").method(convert).start().await?;
 
     let request = Convert { cents: 1_000, currency: "JPY".into() };
-    let yen = client.call("bank", &request).await?;
+    let yen = post.call(&request).await?;
     println!("$10.00 is {yen} JPY");
 
     // The handler rejected the request. The code is for programs, the message for people.
     let request = Convert { cents: 1_000, currency: "XYZ".into() };
-    match client.call("bank", &request).await {
+    match post.call(&request).await {
         Err(RpcError::Rejected { code, message, .. }) => println!("{code}: {message}"),
         other => println!("unexpected: {other:?}"),
     }
 
     // A call to a missing service fails at once, not after the timeout.
-    match client.call("exchange", &request).await {
+    match post.rpc_client().await?.call("exchange", &request).await {
         Err(error @ RpcError::Unavailable { .. }) => println!("{error}"),
         other => println!("unexpected: {other:?}"),
     }
 
-    server.stop(Duration::from_secs(5)).await;
-    client_transport.close(Duration::from_secs(5)).await?;
-    server_transport.close(Duration::from_secs(5)).await?;
+    service.stop().await;
+    post.transport().close(Duration::from_secs(5)).await?;
     Ok(())
 }

@@ -2,11 +2,12 @@
 //!
 //! `cargo run -p postrider-examples --bin saga`
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::error::Error;
 
 use clap::Parser;
-use postrider::{Context, HandlerError, RpcServer, Running, Saga, Sagas, Store, Transport};
+use postrider::prelude::*;
 use postrider_examples::BrokerArgs;
+use serde::{Deserialize, Serialize};
 
 #[derive(Parser)]
 struct Args {
@@ -14,59 +15,80 @@ struct Args {
     broker: BrokerArgs,
 }
 
+#[derive(Serialize, Deserialize, Request)]
+#[request("create", service = "orders")]
+struct Create(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("cancel", service = "orders")]
+struct Cancel(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("reserve", service = "inventory")]
+struct Reserve(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("release", service = "inventory")]
+struct Release(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("charge", service = "payments")]
+struct Charge(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("refund", service = "payments")]
+struct Refund(u64);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("ship", service = "shipping")]
+struct Ship(u64);
+
 /// Takes an order: all of it or none.
 async fn take_order(saga: Saga, order: u64) -> Result<String, HandlerError> {
-    saga.call_named::<()>("orders", "create", &order).undo_named("cancel", &order).await?;
+    saga.request(&Create(order)).undo(&Cancel(order)).await?;
     tokio::try_join!(
-        saga.call_named::<()>("inventory", "reserve", &order).undo_named("release", &order),
-        saga.call_named::<()>("payments", "charge", &order).undo_named("refund", &order),
+        saga.request(&Reserve(order)).undo(&Release(order)),
+        saga.request(&Charge(order)).undo(&Refund(order)),
     )?;
     let saga = saga.pivot(); // From here on, calls are retried until they succeed.
-    saga.call_named::<()>("shipping", "ship", &order).await;
+    saga.request(&Ship(order)).await;
     Ok(format!("order {order} was shipped"))
 }
 
-/// Starts a service that prints its requests. It recognises repeated ones with the help of the store.
-async fn start_service(
-    name: &'static str,
-    methods: &[&'static str],
-    transport: &Arc<dyn Transport>,
-    store: &Arc<dyn Store>,
-) -> postrider::Result<Running> {
-    let mut server = RpcServer::new(name).idempotent_with(store);
-    for method in methods.iter().copied() {
-        server = server.method_named(method, move |order: u64, _: Context| async move {
-            println!("{name}: {method} {order}");
-            if (method, order) == ("charge", 8) {
-                return Err(HandlerError::rejected("NO_MONEY", "the card was declined"));
-            }
-            Ok(())
-        });
+/// Simulates the work of a service.
+async fn work(step: &str, order: u64) -> Result<(), HandlerError> {
+    println!("{step} {order}");
+    if (step, order) == ("payments: charge", 8) {
+        return Err(HandlerError::rejected("NO_MONEY", "the card was declined"));
     }
-    server.start(transport).await
+    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.transport().await?;
     // With `sqlite:shop.db`, unfinished orders would continue after a restart.
-    let store = postrider::store("memory:").await?;
-    let _services = [
-        start_service("orders", &["create", "cancel"], &transport, &store).await?,
-        start_service("inventory", &["reserve", "release"], &transport, &store).await?,
-        start_service("payments", &["charge", "refund"], &transport, &store).await?,
-        start_service("shipping", &["ship"], &transport, &store).await?,
-    ];
-
-    let sagas = Sagas::new(&transport, &store).on("take_order", take_order).start().await?;
+    let post = broker.connect_with_store("memory:").await?;
+    // The four services usually run in processes of their own. They recognise repeated requests by the store.
+    let service = post
+        .service("shop")
+        .method(|Create(order)| work("orders: create", order))
+        .method(|Cancel(order)| work("orders: cancel", order))
+        .method(|Reserve(order)| work("inventory: reserve", order))
+        .method(|Release(order)| work("inventory: release", order))
+        .method(|Charge(order)| work("payments: charge", order))
+        .method(|Refund(order)| work("payments: refund", order))
+        .method(|Ship(order)| work("shipping: ship", order))
+        .saga("take_order", take_order)
+        .start()
+        .await?;
     for order in [7, 8] {
         // The ID identifies the order: if this is repeated, the saga runs only once.
-        match sagas.run::<String>("take_order", &format!("order-{order}"), &order).await {
+        match post.run_saga::<String>("take_order", &format!("order-{order}"), &order).await {
             Ok(shipped) => println!("{shipped}"),
             Err(error) => println!("order {order} failed: {error}"),
         }
     }
-    sagas.stop(Duration::from_secs(5)).await;
+    service.stop().await;
     Ok(())
 }

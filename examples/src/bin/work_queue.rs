@@ -2,13 +2,13 @@
 //!
 //! `cargo run -p postrider-examples --bin work_queue`
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
 
 use clap::Parser;
 use postrider::{
-    Context, DeadLetters, HandlerError, RetryPolicy, SubmitOptions, Task, TaskWithResult,
-    WorkQueue, Worker,
+    DeadLetters,
     dead_letters::DeadLetterFilter,
+    prelude::*,
     work_queue::{TaskError, TaskStatus},
 };
 use postrider_examples::BrokerArgs;
@@ -21,38 +21,31 @@ struct Args {
     broker: BrokerArgs,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("send_email")]
 struct SendEmail {
     to: String,
     subject: String,
 }
 
-impl Task for SendEmail {
-    const TYPE: &'static str = "send_email";
-}
-
 /// A task with a result, for the same workers.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("generate_report", queue = "send_email", output = String)]
 struct GenerateReport {
     name: String,
     pages: u32,
 }
 
-impl Task for GenerateReport {
-    const TYPE: &'static str = "generate_report";
-    const QUEUE: &'static str = SendEmail::QUEUE;
-}
-
-impl TaskWithResult for GenerateReport {
-    type Output = String;
-}
-
 /// The kind of error decides whether a task is retried.
-fn send_email(email: &SendEmail, context: &Context) -> Result<String, HandlerError> {
-    match (email.to.as_str(), context.attempt()) {
+async fn send_email(
+    output: State<mpsc::Sender<String>>,
+    SendEmail { to, subject }: SendEmail,
+    context: Context,
+) -> Result<(), HandlerError> {
+    match (to.as_str(), context.attempt()) {
         ("nobody", _) => Err(HandlerError::invalid("nobody is not an address")),
         ("bob@example.com", 1) => Err(HandlerError::transient("the mail server is busy")),
-        (to, attempt) => Ok(format!("sent '{}' to {to} (attempt {attempt})", email.subject)),
+        (_, n) => Ok(output.send(format!("sent '{subject}' to {to} (attempt {n})")).await?),
     }
 }
 
@@ -70,21 +63,15 @@ async fn generate_report(report: GenerateReport, context: Context) -> Result<Str
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker } = Args::parse();
-    let transport = broker.transport().await?;
+    let post = broker.connect().await?;
     // This example waits for the output of the handlers.
-    let (output, mut outputs) = mpsc::channel(8);
+    let (output, mut outputs) = mpsc::channel::<String>(8);
 
-    let worker = Worker::new(SendEmail::QUEUE)
-        .on(move |email: SendEmail, context| {
-            let output = output.clone();
-            async move { Ok(output.send(send_email(&email, &context)?).await?) }
-        })
-        .on_result(generate_report)
-        .retry(RetryPolicy::default().with_immediate(2).with_delayed(0))
-        .start(&transport)
-        .await?;
+    let retry = RetryPolicy::default().with_immediate(2).with_delayed(0);
+    let service = post.service("office").state(output).task(send_email).task(generate_report);
+    let service = service.worker(SendEmail::QUEUE, |worker| worker.retry(retry)).start().await?;
 
-    let queue = WorkQueue::new(&transport).await?;
+    let queue = post.work_queue().await?;
     let email = |to: &str| SendEmail { to: to.into(), subject: "Welcome".into() };
     queue.submit_all(&["ada@example.com", "bob@example.com", "nobody"].map(email)).await?;
     for _ in 0..2 {
@@ -92,7 +79,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let options = SubmitOptions::default().with_delay(Duration::from_millis(500));
-    queue.submit_with(&email("late@example.com"), options).await?;
+    post.submit_with(&email("late@example.com"), options).await?;
     println!("{}", outputs.recv().await.ok_or("the worker ended")?);
 
     // A handle reports the progress and the result of a task.
@@ -116,14 +103,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     // An invalid task is not retried. It is in the dead-letter queue with its error.
-    let dead_letters = DeadLetters::of(&transport, worker.queue());
+    let dead_letters = DeadLetters::of(post.transport(), SendEmail::QUEUE);
     for dead in dead_letters.peek(10).await? {
         println!("dead letter: {}", dead.error().unwrap_or("unknown error"));
     }
     let report = dead_letters.discard(&DeadLetterFilter::all()).await?;
     println!("discarded: {}", report.done);
 
-    worker.stop(Duration::from_secs(5)).await;
-    transport.close(Duration::from_secs(5)).await?;
+    service.stop().await;
+    post.transport().close(Duration::from_secs(5)).await?;
     Ok(())
 }

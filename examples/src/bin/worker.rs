@@ -5,10 +5,10 @@
 //!
 //! `cargo run -p postrider-examples --bin worker -- --broker amqp://…`
 
-use std::{error::Error, process, time::Duration};
+use std::{error::Error, process};
 
 use clap::{Parser, Subcommand};
-use postrider::{RetryPolicy, Service, Task, WorkQueue, Worker};
+use postrider::prelude::*;
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,8 @@ enum Command {
     },
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Task)]
+#[task("job")]
 struct Job {
     number: u32,
     millis: u64,
@@ -53,44 +54,42 @@ struct Job {
     crash: bool,
 }
 
-impl Task for Job {
-    const TYPE: &'static str = "job";
+async fn run(job: Job) -> Result<(), HandlerError> {
+    println!("started {}", job.number);
+    if job.crash {
+        process::abort();
+    }
+    tokio::time::sleep(Duration::from_millis(job.millis)).await;
+    println!("finished {}", job.number);
+    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, command, deadline, concurrency, delivery_limit } = Args::parse();
-    let transport = broker.transport().await?;
+    let post = broker.connect().await?;
     if let Some(Command::Submit { tasks, millis, crash }) = command {
         let job = |number| Job { number, millis, crash: crash == Some(number) };
         let jobs: Vec<_> = (0..tasks).map(job).collect();
-        WorkQueue::new(&transport).await?.submit_all(&jobs).await?;
+        post.work_queue().await?.submit_all(&jobs).await?;
         println!("submitted {tasks} tasks");
-        transport.close(Duration::from_secs(5)).await?;
+        post.transport().close(Duration::from_secs(5)).await?;
         return Ok(());
     }
-    let worker = Worker::new(Job::QUEUE)
-        .on(|job: Job, _context| async move {
-            println!("started {}", job.number);
-            if job.crash {
-                process::abort();
-            }
-            tokio::time::sleep(Duration::from_millis(job.millis)).await;
-            println!("finished {}", job.number);
-            Ok(())
+    let retry = RetryPolicy::never().with_immediate(2);
+    let service = post
+        .service("worker")
+        .task(run)
+        .worker(Job::QUEUE, |it| {
+            it.concurrency(concurrency).retry(retry).delivery_limit(delivery_limit)
         })
-        .concurrency(concurrency)
-        .retry(RetryPolicy::never().with_immediate(2))
-        .delivery_limit(delivery_limit);
-    let service = Service::new("worker", &transport)
-        .worker(worker)
-        .stop_deadline(Duration::from_secs(deadline))
+        .configure(|service| service.stop_deadline(Duration::from_secs(deadline)))
         .start()
         .await?;
     println!("ready");
     let report = service.run_until_signal().await?;
     let jobs = &report.parts[0].report;
     println!("stopped: {} finished, {} requeued", jobs.finished, jobs.released);
-    transport.close(Duration::from_secs(1)).await?;
+    post.transport().close(Duration::from_secs(1)).await?;
     Ok(())
 }

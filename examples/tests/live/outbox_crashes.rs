@@ -18,9 +18,9 @@ use std::{
 };
 
 use crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingStore, CrashingTransport};
-use outbox::{OrderCreated, Shop};
+use outbox::OrderCreated;
 use postrider::{
-    Changes, EventBus, OutboxRelay, Result, Store, Subscription, Transport, core::Env,
+    Changes, EventBus, Result, Store, Subscription, Transport, app::Postrider, core::Env,
     pubsub::RawEvent, store::ItemQuery,
 };
 use tokio::{
@@ -89,15 +89,16 @@ async fn run_child() -> bool {
     let transport: Arc<dyn Transport> = Arc::new(CrashingTransport { inner, crash: crash.clone() });
     let inner = postrider::store(&store).await.expect("a database");
     let store: Arc<dyn Store> = Arc::new(CrashingStore { inner, crash, describe });
-    let shop = Shop::new(&transport, &store).await.expect("a shop");
-    let relay = OutboxRelay::new(&store).lease(Duration::from_secs(1));
-    let service = shop.service(&transport, relay).start().await.expect("a service");
+    let post = Postrider::new(&transport).with_store(&store);
+    let shop = outbox::service(&post).expect("a store");
+    let shop = shop.outbox(|relay| relay.lease(Duration::from_secs(1)));
+    let service = shop.start().await.expect("a service");
     let process = Env::system().new_id();
     // Until the crash. The relay may need few commits for many orders.
     let orders = if variable(CRASH_AT).is_empty() { 0 } else { u64::MAX };
     for cents in 1..=orders {
         let order = OrderCreated { id: format!("{process}/{cents}"), cents };
-        shop.create(&order).await.expect("the order is stored");
+        outbox::create(&post, &order).await.expect("the order is stored");
         println!("{CREATED}{}", order.id);
     }
     // Until the parent process ends.

@@ -7,19 +7,14 @@
 
 mod users;
 
-use std::{
-    error::Error,
-    future::{Ready, ready},
-    sync::Arc,
-    time::Duration,
-};
+use std::{error::Error, sync::Arc};
 
 use clap::Parser;
-use postrider::{Context, HandlerError, RpcServer, Service};
+use postrider::prelude::*;
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 
-use crate::users::{User, Users};
+use crate::users::{Info, Orders, Preferences, Profile, User, Users};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,14 +27,30 @@ struct Args {
     concurrency: usize,
 }
 
+#[derive(Serialize, Deserialize, Request)]
+#[request("get_user_info", service = "user_service", reply = Info)]
+struct GetInfo(UserParams);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("get_user_profile", service = "user_service", reply = Profile)]
+struct GetProfile(UserParams);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("get_user_orders", service = "user_service", reply = Orders)]
+struct GetOrders(UserParams);
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("get_user_preferences", service = "user_service", reply = Preferences)]
+struct GetPreferences(UserParams);
+
 /// The parameters of each method.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct UserParams {
     user_id: UserId,
 }
 
 /// Some clients send numbers as strings.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
 enum UserId {
     Number(u32),
@@ -57,42 +68,36 @@ impl UserId {
     }
 }
 
-/// Returns a method that looks up a user and replies with `view`.
-fn method<T: Serialize + Send + 'static>(
-    users: &Arc<Users>,
-    view: impl Fn(&User) -> T + Send + Sync + 'static,
-) -> impl Fn(UserParams, Context) -> Ready<Result<T, HandlerError>> + Send + Sync + 'static {
-    let users = Arc::clone(users);
-    move |params, _context| {
-        ready(params.user_id.parse().and_then(|id| {
-            match users.get(id) {
-                Some(user) => Ok(view(user)),
-                None => Err(HandlerError::not_found(format!("user {id} does not exist"))
-                    .with_code("USER_NOT_FOUND")),
-            }
-        }))
-    }
+/// Looks up a user and replies with `view`.
+async fn find<T>(
+    users: State<Arc<Users>>,
+    params: UserParams,
+    view: fn(&User) -> T,
+) -> Result<T, HandlerError> {
+    let id = params.user_id.parse()?;
+    users.get(id).map(view).ok_or_else(|| {
+        HandlerError::not_found(format!("user {id} does not exist")).with_code("USER_NOT_FOUND")
+    })
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, concurrency } = Args::parse();
-    let transport = broker.transport().await?;
-    let users = Arc::new(Users::from_sample());
-    let server = RpcServer::new("user_service")
-        .method_named("get_user_info", method(&users, User::info))
-        .method_named("get_user_profile", method(&users, User::profile))
-        .method_named("get_user_orders", method(&users, User::orders))
-        .method_named("get_user_preferences", method(&users, User::preferences))
-        .concurrency(concurrency);
-    let service = Service::new("user_service", &transport)
-        .rpc(server)
-        .stop_deadline(SHUTDOWN_TIMEOUT)
+    let post = broker.connect().await?;
+    let service = post
+        .service("user_service")
+        .state(Arc::new(Users::from_sample()))
+        .method(|users, GetInfo(params)| find(users, params, User::info))
+        .method(|users, GetProfile(params)| find(users, params, User::profile))
+        .method(|users, GetOrders(params)| find(users, params, User::orders))
+        .method(|users, GetPreferences(params)| find(users, params, User::preferences))
+        .server("user_service", |server| server.concurrency(concurrency))
+        .configure(|service| service.stop_deadline(SHUTDOWN_TIMEOUT))
         .start()
         .await?;
     println!("ready");
     // Runs until Ctrl-C or SIGTERM.
     service.run_until_signal().await?;
-    transport.close(SHUTDOWN_TIMEOUT).await?;
+    post.transport().close(SHUTDOWN_TIMEOUT).await?;
     Ok(())
 }

@@ -6,7 +6,7 @@ use postrider_examples::{
     input::{Input, Purchase},
     units::Cents,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 const SAMPLE: &[u8] = include_bytes!("../../../data/CDNOW_sample.txt");
 
@@ -20,7 +20,7 @@ pub(crate) struct User {
     purchases: Vec<Purchase>,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Info {
     user_id: u32,
     first_order: String,
@@ -28,7 +28,7 @@ pub(crate) struct Info {
     orders: usize,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Profile {
     user_id: u32,
     orders: usize,
@@ -37,20 +37,20 @@ pub(crate) struct Profile {
     returning: bool,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Orders {
     user_id: u32,
     orders: Vec<Order>,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Order {
     date: String,
     cds: u32,
     cents: u64,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Preferences {
     user_id: u32,
     /// The most frequent number of CDs per order; the smaller one if several are equally frequent.
