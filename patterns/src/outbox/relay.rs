@@ -82,7 +82,8 @@ impl OutboxRelay {
 
     /// Lets the relay rest while the outbox of a store in memory is empty. Renewing its leases would take minutes for
     /// each year of virtual time.
-    pub(crate) const fn resting(mut self) -> Self {
+    #[doc(hidden)]
+    pub const fn resting(mut self) -> Self {
         self.may_rest = true;
         self
     }

@@ -79,7 +79,7 @@ impl Postrider {
             sagas: store.map(|store| Sagas::new(self.transport(), store)),
             saga_names: Vec::new(),
             has_sagas: false,
-            relay: store.map(OutboxRelay::new),
+            relay: store.map(|store| OutboxRelay::new(store).resting()),
             schedules: Vec::new(),
         };
         ServiceBuilder { state: (), parts }
