@@ -14,7 +14,7 @@ fn creates_a_service_that_cargo_accepts() {
     assert!(fail(1, &["new", path]).contains("cannot create the folder"));
 
     let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap();
-    assert!(read("src/main.rs").contains("Service::new(\"billing\", transport)"));
+    assert!(read("src/main.rs").contains("post.service(\"billing\")"));
     assert!(read("Dockerfile").ends_with("CMD [\"billing\"]\n"));
     // With the versions of this workspace, which are available offline.
     fs::copy(Path::new(CLONE).join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();

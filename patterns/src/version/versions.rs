@@ -93,7 +93,7 @@ impl<T> Versions<T> {
         assert!(old.current < self.current, "a type needs a higher version than its earlier form");
         assert!(
             self.has_names(&[old.name]) && self.has_names(old.former_names),
-            "the earlier form has another name; add that to the former names of the later type"
+            "the earlier form has another name; add that to `formerly`, or `FORMER_NAMES`, of the later type"
         );
     }
 

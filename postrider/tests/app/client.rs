@@ -194,3 +194,17 @@ async fn versions_are_strict_unless_the_transport_states_otherwise() {
         [Some(true), Some(false)]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_reaches_both_services_if_only_the_last_relays_it() -> Handled {
+    let (post, (log, seen)) = (connect().await, unbounded_channel::<String>());
+    post.commit(post.publish_on_commit(&Square(2)).await?).await?;
+    let note = async |log: State<Log>, it: Square| log.send(it.0.to_string());
+    let service = |name| post.service(name).state(log.clone()).event(note);
+    let _first = service("first").without_outbox().start().await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let _second = service("second").start().await?;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(seen.len(), 2);
+    Ok(())
+}
