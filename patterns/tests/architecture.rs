@@ -74,7 +74,8 @@ fn imports(source: &str) -> Vec<(usize, String)> {
     let source = source.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let code: Vec<_> =
         source.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
-    let code = code.join("\n");
+    // The paths of an exported macro are resolved in the crate that uses it.
+    let code = code.join("\n").replace("$crate::", "");
     let mut found = Vec::new();
     for (start, path) in code.match_indices("crate::") {
         let rest = &code[start + path.len()..];

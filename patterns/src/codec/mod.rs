@@ -433,7 +433,7 @@ mod tests {
         for msgpack in ["application/msgpack", "application/x-msgpack", "application/vnd.msgpack"] {
             assert_eq!(of(msgpack), Some(Codec::MessagePack), "{msgpack}");
         }
-        for unknown in ["text/html", "application/octet-stream", "+json", "json"] {
+        for unknown in ["text/html", "application/protobuf", "+json", "json"] {
             assert_eq!(of(unknown), None, "{unknown}");
         }
     }

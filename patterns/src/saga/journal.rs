@@ -133,8 +133,8 @@ pub enum Action {
 }
 
 /// A call to a method of a service.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(from = "StoredCall<String, Value>")]
 #[non_exhaustive]
 pub struct Call {
     /// The service.
@@ -144,11 +144,39 @@ pub struct Call {
     /// The parameters.
     pub params: Value,
     /// The [version](crate::version) of the parameters, unless it is 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// A replay also accepts these in the journal.
-    #[serde(skip)]
     pub(super) former_names: &'static [&'static str],
+}
+
+/// Precedes the version in a stored method. Earlier releases would reject a new field, and must not send the call as
+/// version 1.
+const VERSION_MARK: &str = "#postrider-version=";
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Call", deny_unknown_fields)]
+struct StoredCall<T, P> {
+    service: T,
+    method: T,
+    params: P,
+}
+
+impl Serialize for Call {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self { service, method, params, .. } = self;
+        let marked = self.version.map(|version| format!("{method}{VERSION_MARK}{version}"));
+        StoredCall { service, method: marked.as_ref().unwrap_or(method), params }.serialize(to)
+    }
+}
+
+impl From<StoredCall<String, Value>> for Call {
+    fn from(StoredCall { service, method, params }: StoredCall<String, Value>) -> Self {
+        let marked = method.rsplit_once(VERSION_MARK);
+        let marked =
+            marked.and_then(|(name, version)| Some((name.to_owned(), Some(version.parse().ok()?))));
+        let (method, version) = marked.unwrap_or((method, None));
+        Self { service, method, params, version, former_names: &[] }
+    }
 }
 
 impl PartialEq for Call {

@@ -4,7 +4,7 @@ use futures_util::StreamExt;
 use postrider_patterns::{
     CallOptions, CommandBus, Gather, QueryBus, RpcClient, RpcServer, Saga, Sagas, StreamOptions,
     codes,
-    saga::{Execution, SagaFunction},
+    saga::{Action, Execution, SagaFunction},
 };
 
 use super::{Cents, Euros, Money, Renamed, answer, store, strict};
@@ -44,6 +44,10 @@ async fn each_way_to_call_sends_its_version(world: &World) {
     );
     let sagas = sagas.start().await.unwrap();
     assert_eq!(sagas.run::<[u64; 3]>("buy", "1", request).await.unwrap(), [5; 3]);
+    let stored = sagas.history("1").await.unwrap();
+    let Action::Call(call) = &stored[0].steps[0].action else { panic!("{stored:?}") };
+    assert_eq!((&*call.method, call.version), ("price", Some(2)));
+    assert_eq!(serde_json::json!(call)["method"], "price#postrider-version=2");
 }
 
 async fn a_caller_learns_both_versions(world: &World) {
