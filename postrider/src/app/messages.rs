@@ -42,7 +42,9 @@ impl Postrider {
     ///
     /// As [`RpcClient::call`](crate::RpcClient::call).
     pub async fn call<R: Request>(&self, request: &R) -> Result<R::Reply, RpcError> {
-        self.call_with(request, CallOptions::default()).await
+        // Not through `call_with`, because each layer copies the large future of a call.
+        let (service, client) = (const { R::SENT_TO.service() }, self.rpc_client().await?);
+        client.call_with(service, request, self.nested(CallOptions::default())).await
     }
 
     /// As [`call`](Self::call), with a timeout, an idempotency key or other options.

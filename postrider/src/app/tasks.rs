@@ -14,7 +14,8 @@ impl Postrider {
     ///
     /// As [`WorkQueue::submit_with`](crate::WorkQueue::submit_with).
     pub async fn submit<T: Task>(&self, task: &T) -> Result<TaskId<T>, PublishError> {
-        self.submit_with(task, SubmitOptions::default()).await
+        let queue = self.work_queue().await?;
+        Ok(queue.submit_with(task, self.caused(SubmitOptions::default())).await?.into())
     }
 
     /// As [`submit`](Self::submit), with a delay, a priority, an ID or other options.

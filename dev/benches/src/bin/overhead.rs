@@ -125,10 +125,9 @@ impl<M: Task + Event + Request<Reply = M>> Candidate<M> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let order = Order { number: 7_000_000, note: "x".repeat(200), cents: vec![1_250; 10] };
-    let builders = Candidate::with_builders(order.clone()).await?;
     let client = Candidate::with_client(order.clone(), Codec::default()).await?;
     let json = Candidate::with_client(order.clone(), Codec::Json).await?;
-    let protobuf = Candidate::with_client(ProtobufOrder(order), Codec::default()).await?;
+    let protobuf = Candidate::with_client(ProtobufOrder(order.clone()), Codec::default()).await?;
     let metrics = || PATTERNS.map(|name| Metric::new(name, 0)).into();
     let mut clients = Comparison::new("clients", metrics(), ["Postrider", "builders"])
         .with_targets(PATTERNS.map(|name| Target::at_least("builders", name, 0.98)));
@@ -136,6 +135,9 @@ async fn main() -> Result<()> {
         Comparison::new("encodings", metrics(), ["Protobuf", "JSON", "MessagePack"])
             .with_targets(PATTERNS.map(|name| Target::at_least("JSON", name, 1.0)));
     for round in 0..ROUNDS {
+        // New ones, because a lucky place in memory would favour one of them in all rounds.
+        let client = Candidate::with_client(order.clone(), Codec::default()).await?;
+        let builders = Candidate::with_builders(order.clone()).await?;
         for index in [round % 2, 1 - round % 2] {
             clients.record(index, [&client, &builders][index].rates().await?);
         }
