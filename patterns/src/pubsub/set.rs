@@ -91,7 +91,7 @@ use crate::{
 )]
 pub trait EventSet: Sized + Send + Sync + 'static {
     /// Event types of the variants. List and decode their [former names](Event::FORMER_NAMES) too, as the derive does:
-    /// projections skip all other types.
+    /// projections skip all other types. With strict versions, and in entities, a variant with an unlisted name fails to decode.
     const TYPES: &'static [&'static str];
 
     /// Set if the set is a single [`Event`].
@@ -155,24 +155,34 @@ impl RawEvent {
         self.checked_set()
     }
 
-    /// A hand-written set may read the data itself, and so bypass the versions of its variants.
+    /// A hand-written set may read the data itself, and so bypass the versions and former names of its variants.
     pub(super) fn checked_set<S: EventSet>(&mut self) -> Result<Option<S>, CodecError> {
         let is_checked = |it: &&Arc<Tolerance>| S::SINGLE_EVENT.is_none() && it.checks_sets;
         let Some(tolerance) = self.tolerance.as_ref().filter(is_checked) else {
             return S::decode(self);
         };
         let decoded_as = Arc::clone(self.decoded_as.insert(Arc::default()));
-        let (decoded, name, version) = (S::decode(self)?, self.event_type(), self.version());
-        let unchecked = decoded.as_ref().filter(|_| decoded_as.get().is_none()).map(S::variant);
-        match unchecked.filter(|it| it.version() != version && it.0.has_type(name)) {
-        Some(variant) if variant.version() < version => tolerance.admit(name, version, variant.version())?,
-        Some(variant) if variant.0.known_versions().contains(&version) => return Err(Codec::Json.decode_error(format!(
-            "the set has skipped the conversion of version {version} of '{name}'; derive `EventSet`, or call the `decode` of the variant"
-        ))),
-        _ => {}
+        let Some(decoded) = S::decode(self)? else { return Ok(None) };
+        let variant = decoded.variant();
+        if let Some(name) = variant.0.former_names().iter().find(|it| !S::TYPES.contains(it)) {
+            let why = format!("the set lacks the former name '{name}', so it skips those events");
+            return Err(faulty_set(&why));
+        }
+        let (name, version) = (self.event_type(), self.version());
+        if decoded_as.get().is_none() && variant.0.has_type(name) {
+            if version > variant.version() {
+                tolerance.admit(name, version, variant.version())?;
+            } else if version < variant.version() && variant.0.known_versions().contains(&version) {
+                let why = format!("the set skips the conversion of version {version} of '{name}'");
+                return Err(faulty_set(&why));
+            }
+        }
+        Ok(Some(decoded))
     }
-        Ok(decoded)
-    }
+}
+
+fn faulty_set(why: &str) -> CodecError {
+    Codec::Json.decode_error(format!("{why}; derive `EventSet`, and rebuild its projections"))
 }
 
 /// The event inside a value of an [`EventSet`].
@@ -223,6 +233,8 @@ trait AnyEvent: Send + Sync {
 
     fn has_type(&self, name: &str) -> bool;
 
+    fn former_names(&self) -> &'static [&'static str];
+
     fn known_versions(&self) -> Vec<u32>;
 
     fn to_json(&self) -> Result<Bytes, CodecError>;
@@ -246,6 +258,10 @@ impl<E: Event> AnyEvent for E {
 
     fn has_type(&self, name: &str) -> bool {
         has_type::<E>(name)
+    }
+
+    fn former_names(&self) -> &'static [&'static str] {
+        E::FORMER_NAMES
     }
 
     fn known_versions(&self) -> Vec<u32> {

@@ -2,7 +2,10 @@
 
 use std::{marker::PhantomData, sync::Arc};
 
-use postrider_patterns::{Aggregate, Projection, Recorded, Repository, Service, Store};
+use postrider_patterns::{
+    Aggregate, CodecError, EventSet, EventVariant, Projection, RawEvent, Recorded, Repository,
+    Service, Store,
+};
 use tokio::time::sleep;
 
 use super::{Cents, Euros, Money, Price, Renamed, store, strict};
@@ -11,7 +14,8 @@ use crate::support::{Log, SECOND, World, tests};
 tests! {
     in_memory:
         entities_convert_earlier_events_and_refuse_later_ones,
-        a_strict_projection_reads_former_names_and_stops_at_a_later_version;
+        a_strict_projection_reads_former_names_and_stops_at_a_later_version,
+        a_set_without_a_former_name_stops_its_projection;
 }
 
 struct Sum<T>(u64, PhantomData<T>);
@@ -66,4 +70,32 @@ async fn a_strict_projection_reads_former_names_and_stops_at_a_later_version(wor
     assert_eq!(log.items(), [500]);
     let problems = service.monitor().health().problems;
     assert!(problems.iter().any(|it| it.message.contains("version 2")), "{problems:?}");
+}
+
+async fn a_set_without_a_former_name_stops_its_projection(world: &World) {
+    struct Set(Renamed);
+    impl EventSet for Set {
+        const TYPES: &'static [&'static str] = &["cost"];
+
+        fn decode(event: &RawEvent) -> Result<Option<Self>, CodecError> {
+            Ok(Renamed::decode(event)?.map(Self))
+        }
+
+        fn variant(&self) -> EventVariant<'_> {
+            EventVariant::of(&self.0)
+        }
+    }
+    let store = store(world).await;
+    append(&store, Euros { amount: 5 }).await;
+    append(&store, Renamed { amount: 1 }).await;
+    let projection =
+        Projection::new("sums", &store).on(move |_: Vec<Recorded<Set>>, checkpoint| {
+            let store = Arc::clone(&store);
+            async move { Ok(store.commit(checkpoint).await?) }
+        });
+    let service = Service::new("shop", &strict(&world.transport().await)).projection(projection);
+    let service = service.start().await.unwrap();
+    sleep(60 * SECOND).await;
+    let problems = service.monitor().health().problems;
+    assert!(problems.iter().any(|it| it.message.contains("former name 'price'")), "{problems:?}");
 }
