@@ -82,6 +82,9 @@ impl History {
             add(&mut total.backlog, queue.waiting.map(|count| count as f64));
             dead_letters.extend(queue.dead_letters.map(|count| (&queue.dead_letter_queue, count)));
         }
+        for part in overview.services.iter().flat_map(|service| &service.parts) {
+            add(&mut total.backlog, part.parked_tasks.map(|count| count as f64));
+        }
         for count in dead_letters.into_values() {
             add(&mut total.dead_letters, Some(count as f64));
         }

@@ -1,5 +1,6 @@
 use std::{
     env, fmt, fs,
+    panic::AssertUnwindSafe,
     sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
@@ -38,7 +39,11 @@ pub struct Env(Source);
 enum Source {
     System,
     Simulated(Arc<Simulation>),
+    /// Another source, with another clock.
+    Clocked(Arc<(Env, AssertUnwindSafe<Clock>)>),
 }
+
+type Clock = Box<dyn Fn() -> Option<DateTime<Utc>> + Send + Sync>;
 
 struct Simulation {
     seed: u64,
@@ -69,6 +74,33 @@ impl Env {
         })))
     }
 
+    /// Returns a source whose [timestamps](Self::timestamp) come from `clock`, or from this source while that returns `None`.
+    /// Durations, random numbers and IDs do not change.
+    ///
+    /// # Example: test an instance whose clock is a day ahead
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use postrider_core::Env;
+    ///
+    /// let day = Duration::from_secs(86_400);
+    /// let wrong = Env::system().with_clock(move || Some(Env::system().timestamp_after(day)));
+    /// assert!(wrong.timestamp() > Env::system().timestamp_after(day / 2));
+    /// ```
+    #[must_use]
+    pub fn with_clock(
+        &self,
+        clock: impl Fn() -> Option<DateTime<Utc>> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Source::Clocked(Arc::new((self.clone(), AssertUnwindSafe(Box::new(clock))))))
+    }
+
+    /// Whether its timestamps are [simulated](Self::simulated). The clock of a database does not replace those.
+    #[must_use]
+    pub const fn has_simulated_clock(&self) -> bool {
+        matches!(self.0, Source::Simulated(_))
+    }
+
     /// Returns the current instant of tokio's clock, to measure durations.
     #[must_use]
     pub fn now(&self) -> Instant {
@@ -86,6 +118,7 @@ impl Env {
     pub fn timestamp(&self) -> DateTime<Utc> {
         match &self.0 {
             Source::System => Utc::now(),
+            Source::Clocked(source) => (source.1.0)().unwrap_or_else(|| source.0.timestamp()),
             Source::Simulated(simulation) => {
                 let start = DateTime::from_timestamp_millis(SIMULATED_START_MS).unwrap_or_default();
                 let elapsed = Instant::now().duration_since(simulation.started);
@@ -108,6 +141,7 @@ impl Env {
     pub fn random(&self) -> u64 {
         match &self.0 {
             Source::System => rand::rng().next_u64(),
+            Source::Clocked(source) => source.0.random(),
             Source::Simulated(simulation) => simulation.random().next_u64(),
         }
     }
@@ -126,6 +160,7 @@ impl Env {
         match &self.0 {
             Source::System => HOST.get_or_init(host_name),
             Source::Simulated(_) => "simulated",
+            Source::Clocked(source) => source.0.host(),
         }
     }
 
@@ -134,6 +169,7 @@ impl Env {
     pub fn new_id(&self) -> Uuid {
         match &self.0 {
             Source::System => Uuid::now_v7(),
+            Source::Clocked(source) => source.0.new_id(),
             Source::Simulated(simulation) => {
                 let mut bytes = [0; 10];
                 simulation.random().fill_bytes(&mut bytes);
@@ -170,6 +206,7 @@ impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Source::System => f.write_str("Env::system"),
+            Source::Clocked(source) => write!(f, "{:?}.with_clock", source.0),
             Source::Simulated(simulation) => write!(f, "Env::simulated({})", simulation.seed),
         }
     }

@@ -61,11 +61,12 @@ install_eslint() {
         "eslint@$version" @eslint/js@10.0.1 >&2
 }
 
-install_shellcheck() {
-    if command -v shellcheck >/dev/null; then return; fi
-    echo "installing shellcheck" >&2
-    { apt-get update -qq && apt-get install -qq --yes shellcheck; } >/dev/null ||
-        { echo "shellcheck is missing; install it with your package manager" >&2; return 1; }
+# install_package PROGRAM PACKAGE... installs packages of Debian, unless the program exists.
+install_package() {
+    if command -v "$1" >/dev/null; then return; fi
+    echo "installing ${*:2}" >&2
+    { apt-get update -qq && apt-get install -qq --yes --no-install-recommends "${@:2}"; } >/dev/null ||
+        { echo "$1 is missing; install it with your package manager (on Debian: ${*:2})" >&2; return 1; }
 }
 
 # Only unpacks the program, because installing Debian's package `prometheus` would start a server.
@@ -88,11 +89,4 @@ unpack_promtool() {
     if apt-cache show promtool >/dev/null 2>&1; then package=promtool; fi
     (cd "$1" && apt-get download -qq "$package" && dpkg-deb --extract "$package"_*.deb .) &&
         mv "$1/usr/bin/promtool" "$tools/bin"
-}
-
-install_chromium() {
-    if command -v chromedriver >/dev/null; then return; fi
-    echo "installing Chromium" >&2
-    { apt-get update -qq && apt-get install -qq --yes --no-install-recommends chromium chromium-driver; } >/dev/null ||
-        { echo "chromedriver is missing; install it and Chromium with your package manager" >&2; return 1; }
 }

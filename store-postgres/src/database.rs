@@ -15,6 +15,8 @@ use tokio::{
 };
 use tokio_postgres::{Row, error::SqlState};
 
+use crate::clock::Reading;
+
 const MAX_CONNECTIONS: usize = 8;
 
 /// Longer than the timeout of the server, which keeps the connection.
@@ -42,6 +44,7 @@ struct State {
     /// The writable server that was reached last.
     primary: Option<ServerId>,
     last_disk_full: Option<DateTime<Utc>>,
+    clock: Option<Reading>,
 }
 
 impl State {
@@ -79,7 +82,25 @@ impl Database {
         sql: &str,
         values: &[&dyn Value],
     ) -> Result<Vec<Row>, Failure> {
-        self.run(async |connection| connection.query(&self.schema, sql, values).await).await
+        self.run(async |connection| {
+            if self.state().clock.is_none_or(|clock| clock.is_outdated()) {
+                Box::pin(self.read_clock(connection)).await?;
+            }
+            connection.query(&self.schema, sql, values).await
+        })
+        .await
+    }
+
+    pub(crate) async fn read_clock(&self, connection: &Connection) -> Result<(), Failure> {
+        let next = Reading::take(connection, &self.schema).await?;
+        let mut state = self.state();
+        state.clock = Some(state.clock.map_or(next, |last| last.followed_by(next)));
+        Ok(())
+    }
+
+    /// Returns the time of the server.
+    pub(crate) fn clock(&self) -> Option<DateTime<Utc>> {
+        self.state().clock.as_ref().map(Reading::now)
     }
 
     /// Frees the space of deleted messages. The server does it once a minute at most, and the table would grow until

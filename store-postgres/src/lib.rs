@@ -120,6 +120,7 @@
 //! The guide `docs/stores.md` describes the parameters, permissions, backups, poolers and failover.
 
 mod changes;
+mod clock;
 mod database;
 mod migrations;
 mod writer;
@@ -179,6 +180,7 @@ impl PostgresStore {
         let mut connection =
             database.connect().await.map_err(|failure| failure.explain("connect"))?;
         TABLES.apply(&mut connection.client, &database.schema).await?;
+        database.read_clock(&connection).await.map_err(|failure| failure.explain("connect"))?;
         database.keep(connection);
         let work = watch::Sender::default();
         let writer = Writer::start(Arc::clone(&database), work.clone());
@@ -319,6 +321,10 @@ impl Store for PostgresStore {
 
     fn subscribe(&self) -> watch::Receiver<()> {
         self.work.subscribe()
+    }
+
+    fn clock(&self) -> Option<DateTime<Utc>> {
+        self.database.clock()
     }
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {

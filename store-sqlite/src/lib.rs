@@ -101,6 +101,7 @@
 //! keeps a transaction open at that time, they stay readable until later writes have replaced the log.
 
 mod call;
+mod clock;
 mod connection;
 mod error;
 mod group;

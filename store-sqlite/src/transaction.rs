@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension, Params, Row, params};
 use uuid::Uuid;
 
 use crate::{
-    connection,
+    clock, connection,
     error::{explain, is_disk_full},
     lanes, to_integer,
 };
@@ -184,6 +184,7 @@ impl<'a> Transaction<'a> {
             where kind = ?1 and key = ?2 returning key, version, data, due, owner";
         let keys = keys.map_err(|error| explain("claim", &error))?;
         self.count_write();
+        clock::observe(self, now).map_err(|error| self.explain(&error))?;
         let claim = |key| self.find(sql, params![kind, key, due, owner], read_item).transpose();
         keys.iter().filter_map(claim).collect()
     }

@@ -14,6 +14,7 @@ mod json_input;
 mod messages;
 mod migrate;
 mod output;
+mod parked;
 mod pause;
 mod projections;
 mod publish;
@@ -46,10 +47,12 @@ pub(crate) enum Command {
     Console(console::Arguments),
     /// List sagas, and help those that are stuck
     Sagas(sagas::Arguments),
-    /// List schedules with their next and last run; run, pause or remove one
+    /// List schedules with their next and last run; set, run, pause or remove one
     Schedules(schedules::Arguments),
     /// List stored tasks; show, await or cancel one
     Tasks(tasks::Arguments),
+    /// List the tasks that wait for a limit, or drop them
+    Parked(parked::Arguments),
     /// List dead letters, redrive or discard them
     DeadLetters(dead_letters::Arguments),
     /// List projections with their lag, skip a failing event, or rebuild one
@@ -88,6 +91,7 @@ impl Command {
             Self::Sagas(arguments) => sagas::run(arguments).await,
             Self::Schedules(arguments) => schedules::run(arguments).await,
             Self::Tasks(arguments) => tasks::run(arguments).await,
+            Self::Parked(arguments) => parked::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,

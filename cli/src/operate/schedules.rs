@@ -1,12 +1,18 @@
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use clap::{Args, Subcommand};
-use postrider::{Schedules, Store, operations::shell_word, schedule::ScheduleInfo};
+use clap::{ArgGroup, Args, Subcommand};
+use postrider::{
+    Schedule, Schedules, Store, WorkQueue, operations::shell_word, schedule::ScheduleInfo,
+    store::Tenant,
+};
 use serde_json::json;
 
 use super::{
     connection::StoreOption,
+    json_input,
     output::{self, printable, short, table},
+    services::Services,
+    submit::TaskArguments,
     tenants::TenantOption,
 };
 use crate::Result;
@@ -29,14 +35,16 @@ pub(crate) struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// List schedules with their next and last run
-    List,
+    List(Paging),
+    /// Create or change a schedule that submits a task. A service with `run_time_schedules` runs it
+    Set(Box<Set>),
     /// Run a schedule once now, also if it is paused
     Run(Name),
     /// Stop a schedule on all instances. Its ticks during the pause are not made up
     Pause(Name),
     /// Let a paused schedule run again, from its next tick on
     Resume(Name),
-    /// Forget a schedule that no running instance defines
+    /// Forget a schedule that no running instance defines, or delete one that was set at run time
     Remove(Name),
 }
 
@@ -46,20 +54,47 @@ struct Name {
     name: String,
 }
 
+#[derive(Args)]
+struct Paging {
+    /// List only the schedules that were set at run time, after this name
+    #[arg(long, value_name = "NAME", allow_hyphen_values = true)]
+    after: Option<String>,
+    /// Maximum number of the schedules that were set at run time, for each tenant
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    max: u32,
+}
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("times").required(true))]
+struct Set {
+    #[command(flatten)]
+    services: Services,
+    /// Name of the schedule
+    name: String,
+    #[command(flatten)]
+    task: TaskArguments,
+    /// Its times, as in a crontab
+    #[arg(long, value_name = "EXPRESSION", group = "times")]
+    cron: Option<String>,
+    /// Its interval
+    #[arg(long, value_name = "SECONDS", group = "times")]
+    every: Option<u64>,
+    /// Time zone of the cron expression, such as Europe/Berlin. Default: UTC
+    #[arg(long, value_name = "ZONE", conflicts_with = "every")]
+    time_zone: Option<String>,
+}
+
 pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
     let store = store.open().await?;
-    let listed = match tenant.get() {
-        Some(tenant) => Schedules::new(&store, tenant).list().await?,
-        None => Schedules::list_all(&store).await?,
+    let name = match command {
+        Command::List(paging) => return list_all(&store, tenant.get(), &paging, json).await,
+        Command::Set(arguments) => return set(&store, tenant.get(), *arguments, json).await,
+        Command::Run(ref it)
+        | Command::Pause(ref it)
+        | Command::Resume(ref it)
+        | Command::Remove(ref it) => &it.name,
     };
-    let (Command::Run(Name { name })
-    | Command::Pause(Name { name })
-    | Command::Resume(Name { name })
-    | Command::Remove(Name { name })) = &command
-    else {
-        return if json { output::json(&listed) } else { Ok(list(&listed)) };
-    };
-    let schedules = find(&store, &listed, name)?;
+    let schedules = find(&store, tenant.get(), name).await?;
     let (done, run_id) = match command {
         Command::Run(_) => {
             let id = schedules.run_now(name).await?;
@@ -75,10 +110,84 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
     Ok(format!("{} {done}\n", printable(name)))
 }
 
+async fn set(
+    store: &Arc<dyn Store>,
+    tenant: Option<Tenant>,
+    arguments: Set,
+    json: bool,
+) -> Result<String> {
+    let Set { services, name, task, cron, every, time_zone } = arguments;
+    let params = json_input::read(&task.json_params)?;
+    let schedule = match cron {
+        Some(expression) => {
+            time_zone.into_iter().fold(Schedule::cron(&name, expression), Schedule::time_zone)
+        }
+        None => Schedule::every(&name, Duration::from_secs(every.unwrap_or(0))),
+    };
+    services
+        .with(async |transport, naming| {
+            let own = Tenant::of(transport);
+            if tenant.is_some_and(|tenant| tenant != own) {
+                return Err(format!(
+                    "--broker and --prefix select the tenant '{own}'; leave out --tenant"
+                )
+                .into());
+            }
+            task.check_queue(&**transport, naming).await?;
+            let (schedules, queue) =
+                (Schedules::new(store, own), WorkQueue::builder(transport).store(store));
+            let kind = (&*task.queue, task.task_type());
+            schedules
+                .set_named(&queue.connect().await?, schedule, kind, &params, task.options())
+                .await?;
+            let info = schedules.get(&name).await?;
+            if json {
+                output::json(&json!({ "schedule": info }))
+            } else {
+                Ok(list(info.as_slice()))
+            }
+        })
+        .await
+}
+
+async fn tenants(store: &Arc<dyn Store>, selected: Option<Tenant>) -> Result<BTreeSet<Tenant>> {
+    if let Some(tenant) = selected {
+        return Ok(BTreeSet::from([tenant]));
+    }
+    let defined = Schedules::list_all(store).await?.into_iter().map(|it| it.tenant);
+    Ok(defined.chain(Schedules::run_time_tenants(store).await?).collect())
+}
+
+async fn list_all(
+    store: &Arc<dyn Store>,
+    tenant: Option<Tenant>,
+    paging: &Paging,
+    json: bool,
+) -> Result<String> {
+    let (mut listed, mut more) = (Vec::new(), String::new());
+    for tenant in tenants(store, tenant).await? {
+        let schedules = Schedules::new(store, tenant.clone());
+        if paging.after.is_none() {
+            listed.extend(schedules.list().await?);
+        }
+        let page = schedules.list_run_time(paging.after.as_deref(), paging.max as usize).await?;
+        listed.extend(page.schedules);
+        if let Some(next) = page.next {
+            let [tenant, next] =
+                [tenant.as_str(), &next].map(|it| shell_word(&printable(it)).to_string());
+            more += &format!("For more, add: --tenant {tenant} --after {next}\n");
+        }
+    }
+    if json { output::json(&listed) } else { Ok(list(&listed) + &more) }
+}
+
 /// Returns the schedules of the only tenant that has this name.
-fn find(store: &Arc<dyn Store>, listed: &[ScheduleInfo], name: &str) -> Result<Schedules> {
-    let tenants: Vec<_> = listed.iter().filter(|it| it.name == name).map(|it| &it.tenant).collect();
-    match tenants[..] {
+async fn find(store: &Arc<dyn Store>, selected: Option<Tenant>, name: &str) -> Result<Schedules> {
+    let mut tenants = Vec::new();
+    for tenant in self::tenants(store, selected).await? {
+        tenants.extend(Schedules::new(store, tenant).get(name).await?.map(|it| it.tenant));
+    }
+    match &tenants[..] {
         [tenant] => Ok(Schedules::new(store, tenant.clone())),
         [] => Err(format!("there is no schedule '{name}'; see `postrider schedules list`").into()),
         _ => {

@@ -1,7 +1,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{
-    Context, Schedule, Scheduler, Store, Task, Tick, Transport, Worker, schedule::RunningScheduler,
+    Context, Postrider, Schedule, Scheduler, Store, Task, Tick, Transport, Worker,
+    schedule::RunningScheduler,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -89,4 +90,26 @@ async fn a_name_that_several_tenants_use_needs_the_tenant() {
     let (eu, us) = list.split_once("\ntenant schedules-us\n").unwrap();
     assert!(eu.contains(" active ") && us.contains(" paused "), "{list}");
     assert!(!run(&with(&["list", "--tenant", "schedules-eu"])).contains("paused"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_and_removes_schedules_that_were_set_at_run_time() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", folder.path().join("shop.db").display());
+    let post = Postrider::connect_with_store("memory://", &url).await.unwrap();
+    for name in ["a", "b c", "d"] {
+        post.set_schedule(Schedule::cron(name, "0 2 29 2 *"), &Report).await.unwrap();
+    }
+    let with = |arguments: &[&'static str]| [&["schedules", "--store", &url], arguments].concat();
+
+    let list = run(&with(&["list", "--max", "2"]));
+    assert!(list.contains("run_time_schedules") && list.ends_with(" --after 'b c'\n"), "{list}");
+    let rest: Value =
+        serde_json::from_str(&run(&with(&["list", "--after", "b c", "--json"]))).unwrap();
+    assert_eq!(
+        (rest.as_array().unwrap().len(), &rest[0]["is_set_at_run_time"]),
+        (1, &Value::Bool(true))
+    );
+    assert_eq!(run(&with(&["remove", "b c"])), "b c removed\n");
+    assert!(!run(&with(&["list"])).contains("b c"));
 }

@@ -1,9 +1,10 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{
-    Context, HandlerError, Running, Store, SubmitOptions, Task, TaskWithResult, Transport,
+    Context, HandlerError, Limit, Running, Store, SubmitOptions, Task, TaskWithResult, Transport,
     WorkQueue, Worker,
 };
+use postrider_testkit::wait::eventually;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -132,4 +133,33 @@ async fn lists_tasks_by_page_queue_and_tenant() {
     fail(2, &world.with(&["list", "--max", "0"]));
     fail(2, &world.with(&["result", &ids[0], "--timeout", "1"]));
     assert!(fail(2, &["submit", "echo", "--stored"]).contains("no store"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_and_drops_parked_tasks() {
+    let world = World::new().await;
+    let worker =
+        Worker::new("echo").store(&world.store).limit(Limit::per(1, Duration::from_secs(3_600)));
+    let worker = worker.on(|_: Echo, _| async { Ok(()) }).start(&world.transport).await.unwrap();
+    for text in ["a", "b", "c", "d"] {
+        world.submit(text).await;
+    }
+    eventually(|| worker.stats(), |stats| stats.acked + stats.postponed == 4).await;
+    worker.stop(Duration::from_secs(60)).await;
+    let parked =
+        |arguments: &[&str]| run(&[&["parked", "--store", &world.url], arguments].concat());
+
+    assert!(parked(&["list"]).ends_with(" 3\n"));
+    assert!(parked(&["list", "echo", "--max", "2"]).contains("For more, add: --after "));
+    let page: Value = serde_json::from_str(&parked(&["list", "echo", "--json"])).unwrap();
+    let id = page["tasks"][0]["id"].as_str().unwrap();
+    fail(2, &["parked", "--store", &world.url, "drop", "echo"]);
+    assert!(
+        fail(1, &["parked", "--store", &world.url, "drop", "echo", &id[..8]])
+            .contains("0 of 1 tasks dropped")
+    );
+    assert_eq!(parked(&["drop", "echo", id]), "1 dropped\n");
+    assert!(run(&["tasks", "--store", &world.url, "status", id]).contains("cancelled"));
+    assert_eq!(parked(&["drop", "echo", "--all"]), "2 dropped\n");
+    assert_eq!(parked(&["list", "--json"]), "[]\n");
 }

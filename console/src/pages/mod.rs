@@ -5,6 +5,7 @@ mod dead_letters;
 mod events;
 mod outbox;
 mod overview;
+mod parked;
 mod projections;
 mod sagas;
 mod schedules;
@@ -22,6 +23,7 @@ pub(crate) fn routes() -> Router<App> {
         .merge(events::routes())
         .merge(outbox::routes())
         .merge(overview::routes())
+        .merge(parked::routes())
         .merge(projections::routes())
         .merge(sagas::routes())
         .merge(schedules::routes())

@@ -14,7 +14,7 @@ use postrider_patterns::{
 };
 use serde::Deserialize;
 
-use super::stored::read;
+use super::stored::{ROWS, read};
 use crate::{
     app::App,
     change::{Change, Done},
@@ -36,14 +36,44 @@ pub(super) fn routes() -> Router<App> {
 struct List {
     schedules: Vec<ScheduleInfo>,
     has_tenants: bool,
+    /// The links to further schedules that were set at run time, with their tenants.
+    more: Vec<(Tenant, String)>,
     now: DateTime<Utc>,
 }
 
-async fn list(State(app): State<App>) -> Result<Page, Failure> {
-    let mut schedules = read(Schedules::list_all(&app.store()?)).await?;
+/// A later page of the schedules that were set at run time.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Position {
+    tenant: Option<Tenant>,
+    after: Option<String>,
+}
+
+async fn list(
+    State(app): State<App>,
+    Query(Position { tenant, after }): Query<Position>,
+) -> Result<Page, Failure> {
+    let (store, mut more) = (app.store()?, Vec::new());
+    let (mut schedules, tenants) = match tenant.filter(|_| after.is_some()) {
+        Some(tenant) => (Vec::new(), vec![tenant]),
+        None => (
+            read(Schedules::list_all(&store)).await?,
+            read(Schedules::run_time_tenants(&store)).await?,
+        ),
+    };
+    for tenant in tenants {
+        let page =
+            read(Schedules::new(&store, tenant.clone()).list_run_time(after.as_deref(), ROWS))
+                .await?;
+        schedules.extend(page.schedules);
+        let next = page
+            .next
+            .map(|next| link("/schedules", &[("tenant", tenant.as_str()), ("after", &next)]));
+        more.extend(next.map(|next| (tenant, next)));
+    }
     schedules.sort_by_key(|info| info.state != ScheduleState::Failing);
     let has_tenants = schedules.windows(2).any(|pair| pair[0].tenant != pair[1].tenant);
-    Ok(Page::new("Schedules", &List { schedules, has_tenants, now: app.now() })?.live())
+    Ok(Page::new("Schedules", &List { schedules, has_tenants, more, now: app.now() })?.live())
 }
 
 fn tone(info: &ScheduleInfo) -> &'static str {
@@ -112,8 +142,17 @@ async fn remove(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let consequence = "Its last run and its pause are forgotten. If a service defines it again, it starts as a new \
-                       schedule, without making up missed ticks.";
+    let consequence = if it
+        .schedules(&app)?
+        .get(&it.name)
+        .await?
+        .is_some_and(|it| it.is_set_at_run_time)
+    {
+        "It is deleted with its task, and does not run again."
+    } else {
+        "Its last run and its pause are forgotten. If a service defines it again, it starts as a new schedule, without \
+         making up missed ticks."
+    };
     change.confirm(format!("Remove {}?", it.describe()), consequence, "Remove")?;
     it.schedules(&app)?.remove(&it.name).await?;
     Ok(Done::new(format!("Removed {}.", it.describe()), "/schedules"))

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{
-    HandlerError, Schedule, Scheduler, Store, SubmitOptions, Task, TaskWithResult, Tasks, Tick,
-    WorkQueue, Worker, store::InMemoryStore,
+    HandlerError, Limit, Postrider, Schedule, Scheduler, Store, SubmitOptions, Task,
+    TaskWithResult, Tasks, Tick, WorkQueue, Worker, store::InMemoryStore,
 };
 use postrider_console::Console;
 use serde::{Deserialize, Serialize};
@@ -90,4 +90,48 @@ async fn shows_and_cancels_tasks() {
     assert_eq!(site.confirm(&format!("/tasks/cancel?id={done}"), &[]).await.status, 409);
     assert_eq!(site.get("/tasks/show?id=%00").await.status, 404);
     assert_eq!(site.get("/tasks?status=lost").await.status, 400);
+}
+
+#[tokio::test]
+async fn pages_and_removes_schedules_that_were_set_at_run_time() {
+    let (store, site) = start().await;
+    let post = Postrider::new(&transport()).with_store(&store);
+    for number in 0..51 {
+        let schedule = Schedule::cron(format!("customer {number:02}"), "0 2 29 2 *");
+        post.set_schedule(schedule, &Echo(String::new())).await.unwrap();
+    }
+    let page = site.get("/schedules").await;
+    assert!(
+        page.text().contains("set at run time") && page.body.contains("after=customer"),
+        "{}",
+        page.body
+    );
+    let last = "/schedules?tenant=%2F&after=customer+49";
+    site.get(last).await.assert_has("customer 50");
+    site.confirm("/schedules/remove?tenant=%2F&name=customer+50", &[]).await;
+    site.get(last).await.assert_has("No schedules");
+}
+
+#[tokio::test]
+async fn lists_and_drops_parked_tasks() {
+    let ((store, site), transport) = (start().await, transport());
+    site.get("/tasks/parked").await.assert_has("No parked tasks");
+    let worker = Worker::new("echo").store(&store).limit(Limit::per(1, Duration::from_secs(3_600)));
+    let _worker =
+        worker.concurrency(1).on(|_: Echo, _| async { Ok(()) }).start(&transport).await.unwrap();
+    let queue = WorkQueue::new(&transport).await.unwrap();
+    for id in ["first", "<b>", "third", "fourth"] {
+        queue
+            .submit_with(&Echo(String::new()), SubmitOptions::default().with_id(id))
+            .await
+            .unwrap();
+    }
+    let page = site.wait_for("/tasks/parked?tenant=%2F&queue=echo", "fourth echo").await;
+    assert!(page.text().contains("<b> echo") && !page.body.contains("<b>"), "{}", page.body);
+    let drop = "/tasks/parked/drop?tenant=%2F&queue=echo&id=%3Cb%3E";
+    site.confirm(drop, &[]).await.assert_has("echo / 2");
+    assert_eq!(site.confirm(drop, &[]).await.status, 409);
+    site.confirm("/tasks/parked/drop-all?tenant=%2F&queue=echo", &[])
+        .await
+        .assert_has("No parked tasks");
 }

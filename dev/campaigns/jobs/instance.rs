@@ -15,6 +15,7 @@ use postrider::{
     reexports::chrono::{DateTime, Utc},
     schedule::Missed,
 };
+use postrider_compat_jobs::service::READY;
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -28,9 +29,6 @@ use crate::{
 
 /// The variable of child processes with their [`Program`] as JSON.
 pub(crate) const PROGRAM: &str = "POSTRIDER_JOBS_PROGRAM";
-
-/// The line that an instance prints after its start.
-pub(crate) const READY: &str = "instance is ready";
 
 /// Long enough for runs to overlap, and for kills to meet them.
 const WORK: Duration = Duration::from_millis(80);

@@ -1,14 +1,18 @@
 //! Kills instances that run schedules and tasks, and then compares the stored statuses with what the handlers have done.
 //!
 //! Two programs use the same names in one database. Each has three instances, and a virtual host or a schema for its queues.
+//!
+//! The [`incidents`] add purges, wrong clocks and rollbacks.
 
 mod checks;
 #[path = "../../../examples/tests/common/mod.rs"]
 mod common;
+mod incidents;
 mod instance;
 mod job;
 mod processes;
 mod record;
+mod silence;
 mod submitter;
 
 use std::{env, time::Duration};
@@ -38,6 +42,9 @@ mod tag_campaign {
         if let Some(program) = Program::of_this_process() {
             return program.serve().await;
         }
+        if let Some(deployment) = incidents::of_this_process() {
+            return deployment.serve().await;
+        }
         let hosts =
             [VirtualHost::new(Protocol::Amqp091).await, VirtualHost::new(Protocol::Amqp091).await];
         let brokers = hosts.each_ref().map(VirtualHost::program_url);
@@ -49,6 +56,12 @@ mod tag_campaign {
 
     mod tag_slow {
         use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn no_job_stops_in_silence() {
+            let protocols = [Protocol::Amqp091, Protocol::Amqp10, Protocol::Postgres];
+            futures_util::future::join_all(protocols.map(incidents::run_all)).await;
+        }
 
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn jobs_survive_killed_instances_with_postgres_alone() {

@@ -3,6 +3,7 @@
 use std::{env, process::Stdio, time::Duration};
 
 use postrider::core::Env;
+use postrider_compat_jobs::service::READY;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -11,7 +12,7 @@ use tokio::{
 
 use crate::{
     MAX_WAIT, TEST,
-    instance::{PROGRAM, Program, READY},
+    instance::{PROGRAM, Program},
 };
 
 /// Each kill of this many ends all instances, so that ticks are missed and limits start cold.
@@ -30,11 +31,7 @@ impl Instances {
     pub(crate) async fn start(program: Program, random: Env) -> Self {
         let mut processes = [(); 3].map(|()| spawn(&program));
         for process in &mut processes {
-            let mut lines = BufReader::new(process.stdout.as_mut().expect("its output")).lines();
-            let ready = async {
-                while !lines.next_line().await.expect("text").expect("it starts").contains(READY) {}
-            };
-            timeout(MAX_WAIT, ready).await.expect("the instance is ready");
+            until_ready(process).await;
         }
         Self { program, random, processes, kills: 0 }
     }
@@ -66,10 +63,25 @@ impl Instances {
     }
 }
 
+pub(crate) async fn until_ready(process: &mut Child) {
+    let mut lines = BufReader::new(process.stdout.as_mut().expect("its output")).lines();
+    let ready = async {
+        while !lines.next_line().await.expect("text").expect("it starts").contains(READY) {}
+    };
+    timeout(MAX_WAIT, ready).await.expect("the instance is ready");
+}
+
 fn spawn(program: &Program) -> Child {
+    start(this_program().env(PROGRAM, serde_json::to_string(program).expect("JSON")))
+}
+
+pub(crate) fn this_program() -> Command {
     let mut command = Command::new(env::current_exe().expect("this program"));
     command.args(["--exact", TEST, "--nocapture"]);
-    command.env(PROGRAM, serde_json::to_string(program).expect("JSON"));
+    command
+}
+
+pub(crate) fn start(command: &mut Command) -> Child {
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -78,7 +90,7 @@ fn spawn(program: &Program) -> Child {
         .expect("a process")
 }
 
-async fn kill(process: &mut Child) {
+pub(crate) async fn kill(process: &mut Child) {
     assert_eq!(process.try_wait().expect("its status"), None, "an instance has ended by itself");
     process.kill().await.expect("SIGKILL");
 }

@@ -17,7 +17,7 @@ use super::{Format, KeySource, Received, TaskResult, store_wait::Pauses};
 use crate::{
     deprecated::TraceSlot,
     error::HandlerError,
-    message::{derived_id, headers},
+    message::{derived_id, headers, tick_of},
     telemetry::forward_trace,
 };
 
@@ -305,6 +305,13 @@ impl Context {
     #[must_use]
     pub fn idempotency_key(&self) -> Option<Uuid> {
         self.0.idempotency_key
+    }
+
+    /// The scheduled time of a task whose schedule was [set at run time](crate::Schedules::set), also if it is late. For a
+    /// manual run, the time of the request.
+    #[must_use]
+    pub fn tick(&self) -> Option<DateTime<Utc>> {
+        tick_of(self.message())
     }
 
     /// The time after which the result is no longer needed.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use postrider_core::{Delivery, Env, Transport};
+use tokio_util::sync::CancellationToken;
 
 use super::{Defaults, LastFailure, Obstacles, PausedQueues, vanished::Vanished};
 use crate::{
@@ -155,6 +156,7 @@ pub(crate) struct Counters {
     is_sequential: AtomicBool,
     /// The tasks of all instances that wait for a limit. Unset until they are counted.
     parked: OnceLock<AtomicU64>,
+    pub(crate) demand: Demand,
     /// Whether a standby queue replaces the queue.
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,
@@ -165,6 +167,18 @@ pub(crate) struct Counters {
     pub(crate) last_dead_letter: LastFailure,
     /// Unset for loops that consume no queue, such as projections.
     pub(crate) consumed: OnceLock<Vec<ConsumedQueue>>,
+}
+
+/// Starts the work that a worker does in its store. Its service watches the store for all of its workers, so that one without
+/// stored tasks or limits costs nothing.
+#[derive(Debug, Default)]
+pub(crate) struct Demand {
+    /// The name of the lane of its parked tasks. Unset for a loop that is no worker with a store.
+    pub(crate) lane: OnceLock<String>,
+    /// Cancelled when its queue has stored tasks.
+    pub(crate) stored: CancellationToken,
+    /// Cancelled when its queue has parked tasks.
+    pub(crate) parked: CancellationToken,
 }
 
 /// A queue that a loop consumes.

@@ -98,7 +98,7 @@ impl Settings {
         })
     }
 
-    pub(super) fn capacity(self) -> u64 {
+    pub(crate) fn capacity(self) -> u64 {
         self.concurrency.min(self.prefetch().into()) as u64
     }
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     error::HandlerError,
-    store::{Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY},
+    store::{Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY, with_clock_of},
 };
 
 const MIN_RETENTION: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ const MAX_RETENTION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps idempotency keys and replies in a [`Store`], by default for a week. They survive a restart, and several processes
-/// can share them. The clocks of these processes should differ by less than 3 seconds.
+/// can share them. Without a [clock of the store](Store::clock), those of the processes should differ by less than 3 seconds.
 ///
 /// Each [`Tenant`] has its own keys. Keys without a tenant, such as those of earlier releases, count for all.
 ///
@@ -55,22 +55,23 @@ pub struct DurableIdempotencyStore {
 }
 
 impl DurableIdempotencyStore {
-    /// Creates a store of keys that uses the system clock.
+    /// Creates a store of keys that uses the [clock of the store](Store::clock), or else that of the system.
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
         Self {
             store: Arc::clone(store),
-            env: Env::system(),
+            env: with_clock_of(store, &Env::system()),
             tenant: Tenant::default(),
             retention: RETENTION,
             next_cleanup: Arc::default(),
         }
     }
 
-    /// Sets the clock, for example the one of a transport.
+    /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
+    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn with_env(mut self, env: Env) -> Self {
-        self.env = env;
+        self.env = with_clock_of(&self.store, &env);
         self
     }
 
@@ -178,7 +179,10 @@ impl IdempotencyStore for DurableIdempotencyStore {
     async fn claim(&self, claim: &Claim, lease: Duration) -> Result<ClaimStatus, HandlerError> {
         // Most requests arrive once, so their keys need not be read.
         let unknown = self.unknown(claim.key);
-        let change = |key: &mut _, now| KeyState::claim(key, claim, lease, now);
+        let change = |key: &mut Option<KeyState>, now| {
+            key.iter_mut().for_each(|state| state.distrust_future(claim, now));
+            KeyState::claim(key, claim, lease, now)
+        };
         self.update_from(unknown, claim.key, change).await
     }
 

@@ -5,6 +5,9 @@ use uuid::Uuid;
 
 use super::{Claim, ClaimStatus, StoredReply, Withdrawal};
 
+/// A time that is further in the future comes from a wrong clock.
+const MAX_SKEW: Duration = Duration::from_secs(60);
+
 /// The state of a key. `None` means that the key is unknown. Times are measured from any fixed instant.
 ///
 /// A claim keeps the earlier result, which is valid again after the claim was released or its lease has expired.
@@ -12,6 +15,9 @@ use super::{Claim, ClaimStatus, StoredReply, Withdrawal};
 pub(crate) struct KeyState {
     pub(super) owner: Uuid,
     pub(super) leased_until: Option<Duration>,
+    /// Tells a long lease from one of a clock that was ahead. Older releases do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) leased_at: Option<Duration>,
     /// The last result and its time.
     pub(super) result: Option<(KeyResult, Duration)>,
 }
@@ -40,8 +46,22 @@ impl KeyState {
             state.result.or_else(|| has_crashed.then_some((KeyResult::Failed, now)))
         });
         let leased_until = Some(now.saturating_add(lease));
-        *state = Some(Self { owner: claim.owner, leased_until, result });
+        *state = Some(Self { owner: claim.owner, leased_until, leased_at: Some(now), result });
         ClaimStatus::Claimed
+    }
+
+    /// Ends a lease, and ages a result, that a clock has written which was ahead. They would block the key until their time.
+    pub(super) fn distrust_future(&mut self, claim: &Claim, now: Duration) {
+        let latest = now.saturating_add(MAX_SKEW);
+        if self.leased_until.is_some() && self.leased_at > Some(latest) {
+            self.leased_until = Some(now);
+        }
+        if let Some((_, at)) = &mut self.result
+            && *at > latest
+            && claim.max_age.is_some()
+        {
+            *at = Duration::ZERO;
+        }
     }
 
     /// Returns why a key cannot be claimed.
@@ -73,7 +93,7 @@ impl KeyState {
     ) {
         if state.as_ref().is_none_or(|state| state.obstacle(claim, now).is_none()) {
             let result = Some((KeyResult::Completed(reply.map(Box::new)), now));
-            *state = Some(Self { owner: claim.owner, leased_until: None, result });
+            *state = Some(Self { owner: claim.owner, leased_until: None, leased_at: None, result });
         }
     }
 
@@ -112,7 +132,7 @@ impl KeyState {
             },
         };
         let result = Some((KeyResult::Withdrawn(withdrawal), now));
-        *state = Some(Self { owner: Uuid::nil(), leased_until: None, result });
+        *state = Some(Self { owner: Uuid::nil(), leased_until: None, leased_at: None, result });
         withdrawal
     }
 
@@ -200,6 +220,18 @@ mod tests {
         KeyState::release(&mut reclaimed, &claim(2), false, after);
         for mut state in [state, reclaimed] {
             assert_eq!(KeyState::withdraw(&mut state, after), Withdrawal::Handled);
+        }
+    }
+
+    #[test]
+    fn times_of_a_clock_that_was_ahead_block_no_key() {
+        let (unique, earlier) = (claim(2).with_max_age(LEASE), NOW / 2);
+        let mut leased = None;
+        KeyState::claim(&mut leased, &claim(1), LEASE, NOW);
+        for mut state in [leased, completed(Headers::new())] {
+            assert_ne!(KeyState::claim(&mut state, &unique, LEASE, earlier), ClaimStatus::Claimed);
+            state.as_mut().unwrap().distrust_future(&unique, earlier);
+            assert_eq!(KeyState::claim(&mut state, &unique, LEASE, earlier), ClaimStatus::Claimed);
         }
     }
 

@@ -31,6 +31,8 @@ struct Record {
     expires: Option<Duration>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     others: Vec<Entry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    leased_at: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,10 +70,10 @@ impl StoredKey {
 
     /// Takes the contents of the item. `tenants` is only asked if other tenants alone have used the key.
     pub(super) async fn load(&mut self, item: Item, tenants: &Tenants) -> Result<(), HandlerError> {
-        let Record { owner, leased_until, result, tenant, expires, others } =
+        let Record { owner, leased_until, leased_at, result, tenant, expires, others } =
             rmp_serde::from_slice(&item.data)?;
         self.entries = others;
-        let state = KeyState { owner, leased_until, result };
+        let state = KeyState { owner, leased_until, leased_at, result };
         self.entries.insert(0, Entry { tenant, state, expires });
         let now = since_epoch(self.env.timestamp());
         self.entries.retain(|entry| entry.expires.is_none_or(|expires| now < expires));
@@ -157,9 +159,16 @@ impl StoredKey {
         let last = entries.iter().filter_map(|entry| entry.expires).max().unwrap_or_default();
         let due = DateTime::UNIX_EPOCH + TimeDelta::from_std(last)?;
         let Entry { tenant, state, expires } = entries.remove(0);
-        let KeyState { owner, leased_until, result } = state;
-        let data =
-            encode(&Record { owner, leased_until, result, tenant, expires, others: entries })?;
+        let KeyState { owner, leased_until, leased_at, result } = state;
+        let data = encode(&Record {
+            owner,
+            leased_until,
+            leased_at,
+            result,
+            tenant,
+            expires,
+            others: entries,
+        })?;
         Ok(ItemChange::put(IDEMPOTENCY_KEY, &self.key, data).due_at(due))
     }
 }

@@ -12,19 +12,20 @@ use crate::{
 /// When the delay of a stored message ends. A header, so that every store keeps it and older relays ignore it.
 const DUE: &str = "postrider-outbox-due";
 
-/// Returns changes that publish a message on `transport` after their commit.
+/// Returns changes that publish a message on `transport` after their commit. `clock` is the one that the relay has.
 ///
 /// # Errors
 ///
 /// Those of [`Envelope::check`], because the relay could only set such a message aside.
 pub(crate) fn to_outbox(
     transport: &dyn Transport,
+    clock: &Env,
     tenant: &Tenant,
     key: impl Into<String>,
     mut envelope: Envelope,
 ) -> Result<Changes> {
     if !envelope.delay.is_zero() {
-        let due = transport.env().timestamp_after(envelope.delay);
+        let due = clock.timestamp_after(envelope.delay);
         envelope.message.headers.set(DUE, HeaderValue::Timestamp(due));
     }
     envelope.check("commit", transport.capabilities())?;

@@ -59,6 +59,8 @@ pub const INSTANCE: &str = "postrider-instance";
 
 /// The key of a unique task.
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
+/// The scheduled time of a task whose schedule was [set at run time](crate::Schedules::set), in milliseconds since 1970.
+pub const TICK: &str = "postrider-tick";
 /// Marks a [stored](crate::SubmitOptions::stored) task, with the text `true`.
 pub const STORED: &str = "postrider-stored";
 /// How long a stored task is kept after its end, unless that is a week.

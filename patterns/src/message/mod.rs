@@ -20,7 +20,7 @@ mod naming;
 mod route;
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use postrider_core::{Delivery, Escaped};
+use postrider_core::{Delivery, Escaped, Message};
 
 pub(crate) use self::{
     abbreviation::abbreviates,
@@ -39,6 +39,11 @@ pub use self::{
 /// RFC 3339 with milliseconds and `Z`.
 pub(crate) fn format_time(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+/// Returns the header [`TICK`](headers::TICK).
+pub(crate) fn tick_of(message: &Message) -> Option<DateTime<Utc>> {
+    DateTime::from_timestamp_millis(message.headers.get(headers::TICK)?.as_int()?)
 }
 
 /// Drops malformed messages. For queues without dead letters.

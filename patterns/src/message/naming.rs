@@ -261,6 +261,13 @@ impl Naming {
         self.name(NameTemplate::TaskExchange, &[("{queue}", queue)])
     }
 
+    /// As [`task_exchange`](Self::task_exchange), for a name that [`task_queue`](Self::task_queue) has returned.
+    pub(crate) fn exchange_of_task_queue(&self, name: &str) -> Option<String> {
+        let template = self.task_queue("\0");
+        let (before, after) = template.split_once('\0')?;
+        Some(self.task_exchange(name.strip_prefix(before)?.strip_suffix(after)?))
+    }
+
     /// The queue of the worker `id` of a task queue.
     #[must_use]
     pub fn task_instance_queue(&self, queue: &str, id: &str) -> String {

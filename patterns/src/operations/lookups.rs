@@ -41,7 +41,8 @@ pub(super) async fn look_up(link: &Link, overview: &mut Overview, deadline: Inst
             let waiting = infos.map(|info| info.ready).reduce(u64::saturating_add);
             // The backlog of sagas is in their store.
             if part.name != "sagas" {
-                part.backlog = waiting.or(part.backlog);
+                let parked = part.parked_tasks.unwrap_or(0);
+                part.backlog = waiting.map(|it| it.saturating_add(parked)).or(part.backlog);
             }
         }
     }

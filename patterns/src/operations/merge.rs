@@ -86,6 +86,7 @@ fn add_part(
         merged.instances += 1;
         merged.is_paused |= part.is_paused;
         merged.backlog = merged.backlog.max(part.backlog);
+        merged.parked_tasks = merged.parked_tasks.max(part.parked_tasks);
         add_counters(&mut merged.counters, &part.counters);
     }
     for (index, queue) in part.queues.iter().take(MAX_PARTS).enumerate() {

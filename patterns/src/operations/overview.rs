@@ -143,6 +143,9 @@ pub struct PartOverview {
     pub handles: Vec<Route>,
     /// The work that waits, if it is known.
     pub backlog: Option<u64>,
+    /// The part of the backlog that waits in a store for a [limit](crate::Limit).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parked_tasks: Option<u64>,
     /// The latest failure on any instance.
     pub last_error: Option<LastError>,
     /// The sums of the counters of its instances. They fall when an instance stops.

@@ -12,7 +12,10 @@ use crate::{
     outbox::OutboxStatus,
     saga::SagaClient,
     service::{Problem, ProblemKind, Severity, remote::wire::Link},
-    store::{Store, Tenant, Tenants, stranded},
+    store::{
+        Store, Tenant, Tenants, has_run_time_scheduler, kinds::PARKED_TASK, stranded,
+        with_clock_of, with_run_time_schedules, without_worker,
+    },
 };
 
 /// Sagas that are listed one by one.
@@ -29,7 +32,7 @@ pub(super) async fn read(
             sagas(store),
             projections(store),
             outbox(store),
-            absent_tenants(store, link)
+            unattended_work(store, link)
         )
     };
     let (severity, message) = match timeout(limit, reading).await {
@@ -50,10 +53,14 @@ pub(super) fn unreported(mut found: Vec<FleetProblem>, overview: &Overview) -> V
         if let Some(own) = &own.reassignment {
             return !reported.iter().flat_map(|it| &it.reassignment).any(|it| it.from == own.from);
         }
-        let is_like = |severity| own.kind != ProblemKind::Outbox || severity == own.severity;
+        let is_like = |other: &Problem| match own.kind {
+            ProblemKind::Outbox => other.severity == own.severity,
+            ProblemKind::Backlog => other.part == own.part,
+            _ => true,
+        };
         let mut of_kind =
             reported.iter().filter(|it| it.kind == own.kind && it.reassignment.is_none());
-        !of_kind.any(|it| it.subject == own.subject && is_like(it.severity))
+        !of_kind.any(|it| it.subject == own.subject && is_like(it))
     });
     for problem in &mut found {
         let mut owners = overview.services.iter().filter(|service| {
@@ -96,10 +103,10 @@ async fn projections(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
     Ok(failing.collect())
 }
 
-async fn absent_tenants(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<FleetProblem>> {
+async fn unattended_work(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<FleetProblem>> {
     let Link { transport, naming } = link;
     let mut own = Tenant::of(&Defaults::of(transport).naming(naming.clone()).on(transport));
-    let env = transport.env();
+    let env = &with_clock_of(store, transport.env());
     let listed = Tenants::new(store).with_env(env.clone()).list().await?;
     // The in-memory broker of a tool is never that of a program.
     let running: Vec<_> = listed.iter().filter(|it| it.is_running).collect();
@@ -107,9 +114,20 @@ async fn absent_tenants(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<Fleet
         own = only.tenant.clone();
     }
     let absent = stranded(&**store, listed, &own, env.timestamp()).await?;
-    let problem =
-        |it| FleetProblem { service: None, ..FleetProblem::of("", Problem::stranded(it, &own)) };
-    Ok(absent.iter().map(problem).collect())
+    let mut problems: Vec<_> = absent.iter().map(|it| Problem::stranded(it, &own)).collect();
+    let mut parked = store.backlog(PARKED_TASK).await?;
+    parked.retain(|it| it.lane.tenant == own);
+    let parked = without_worker(store, parked, env.timestamp()).await?;
+    problems.extend(parked.iter().map(Problem::parked_without_worker));
+    for tenant in with_run_time_schedules(&**store).await? {
+        if !has_run_time_scheduler(store, &tenant, env.timestamp()).await? {
+            problems.push(Problem::schedules_without_scheduler(&tenant));
+        }
+    }
+    Ok(problems
+        .into_iter()
+        .map(|it| FleetProblem { service: None, ..FleetProblem::of("", it) })
+        .collect())
 }
 
 async fn outbox(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {

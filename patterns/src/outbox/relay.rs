@@ -9,7 +9,7 @@ use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
     store::{
         Identity, Lane, Membership, Offer, OutboxQuery, Store, Tenant, Tenants, Work,
-        kinds::OUTBOX, needs_polling,
+        kinds::OUTBOX, needs_polling, with_clock_of,
     },
 };
 
@@ -131,7 +131,7 @@ impl OutboxRelay {
         if !hold.is_released() && !may_have_backlog(&*store, &tenant).await {
             hold.release();
         }
-        let env = transport.env().clone();
+        let env = with_clock_of(&store, transport.env());
         let tenants = Tenants::new(&store).with_env(env.clone());
         let lanes = [Lane::new(tenant.clone(), "")];
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());

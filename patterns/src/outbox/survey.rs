@@ -8,7 +8,7 @@ use std::{
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio::time::Instant;
 
-use crate::store::{Backlog, Presence, Tenant, kinds::OUTBOX};
+use crate::store::{Backlog, Presence, Tenant, is_ahead, kinds::OUTBOX};
 
 /// A virtual host whose relays were absent for this time no longer prevents publishing messages without a tenant.
 const FORGOTTEN_AFTER: TimeDelta = TimeDelta::days(7);
@@ -44,6 +44,7 @@ impl Survey {
         let since = find(own).map_or(now, |own| own.first_seen).max(now - FORGOTTEN_AFTER);
         let rival = presences.iter().find(|other| {
             !other.lane.tenant.shares_virtual_host(own)
+                && !is_ahead(other.last_seen, now)
                 && (other.last_seen > since || other.is_recent(now))
         });
         let mut survey = Self {

@@ -168,7 +168,13 @@ impl EventBus {
     /// Returns changes that publish a message on the transport of this bus.
     pub(crate) fn to_outbox(&self, key: &str, envelope: Envelope) -> Result<Changes> {
         self.inner.sent.add_envelope(RouteKind::Event, &envelope);
-        to_outbox(&*self.inner.transport, &self.inner.tenant, key, envelope)
+        to_outbox(
+            &*self.inner.transport,
+            self.inner.transport.env(),
+            &self.inner.tenant,
+            key,
+            envelope,
+        )
     }
 
     /// Encodes an event that has an ID already.
@@ -402,7 +408,7 @@ impl Inner {
         telemetry::write_current(&mut envelope.message);
         // Without an aggregate, an event waits for no other.
         let key = event.aggregate_id().map_or_else(|| id.to_string(), Cow::into_owned);
-        Ok(to_outbox(&*self.transport, &self.tenant, key, envelope)?)
+        Ok(to_outbox(&*self.transport, self.transport.env(), &self.tenant, key, envelope)?)
     }
 
     fn queues(&self, subscription: &Subscription) -> Result<(SubscriptionQueues, Topology)> {

@@ -21,6 +21,9 @@ use crate::{
 /// Ticks are committed also while the broker is down, so they wait no longer for their queue.
 const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
 
+pub(super) const NOT_STORED: &str =
+    "submit the task with `SubmitOptions::stored`, so that its end is known";
+
 /// The clients that the actions of a scheduler share. Each is connected by the first action that needs it.
 pub(super) struct Clients {
     pub(super) transport: Arc<dyn Transport>,
@@ -35,7 +38,28 @@ impl Clients {
         Self { transport, store, queue: OnceCell::new(), bus: OnceCell::new() }
     }
 
-    async fn queue(&self) -> Result<&WorkQueue> {
+    /// Declares the queue of a task. That does not happen at the start, because its worker may start later and have other limits.
+    pub(super) async fn prepare_queue(&self, name: &str, is_stored: bool) {
+        if self.transport.health().state != ConnectionState::Connected {
+            return;
+        }
+        let declare = async {
+            let queue = self.queue().await?;
+            queue.declare(name).await?;
+            // The task, or that of an earlier tick, may expire while no worker runs.
+            if is_stored { queue.maintain(name).await } else { Ok(()) }
+        };
+        if let Ok(Err(error)) = timeout(DECLARE_TIMEOUT, declare).await {
+            tracing::warn!(queue = name, error = %Escaped(&error), "queue of a schedule not declared");
+        }
+    }
+
+    pub(super) async fn is_task_unfinished(&self, id: Uuid) -> Result<bool> {
+        let task = self.queue().await?.tasks()?.get(&id.to_string().into()).await?;
+        Ok(task.is_some_and(|task| !task.status.is_finished()))
+    }
+
+    pub(super) async fn queue(&self) -> Result<&WorkQueue> {
         self.queue
             .get_or_try_init(|| WorkQueue::builder(&self.transport).store(&self.store).connect())
             .await
@@ -92,38 +116,20 @@ impl<T: Task> Action for Submit<T> {
     }
 
     fn check(&self, capabilities: &Capabilities) -> Result<()> {
-        if self.options.at.is_some() {
-            return Err(invalid(
-                "`SubmitOptions::at` would be the same for all ticks; use a delay",
-            ));
-        }
-        self.options.refuse_id()?;
+        check_options(&self.options)?;
         self.options.check(capabilities)
     }
 
     fn overlap_refusal(&self) -> Option<&'static str> {
-        let advice = "submit the task with `SubmitOptions::stored`, so that its end is known";
-        self.options.retention.is_none().then_some(advice)
+        self.options.retention.is_none().then_some(NOT_STORED)
     }
 
     async fn start(&self, clients: &Clients) -> Result<()> {
         clients.queue().await.map(drop)
     }
 
-    /// The queue is not declared at the start, because its worker may start later and have other limits.
     async fn prepare(&self, clients: &Clients) {
-        if clients.transport.health().state != ConnectionState::Connected {
-            return;
-        }
-        let declare = async {
-            let queue = clients.queue().await?;
-            queue.declare(T::QUEUE).await?;
-            // The task, or that of an earlier tick, may expire while no worker runs.
-            if self.options.retention.is_some() { queue.maintain(T::QUEUE).await } else { Ok(()) }
-        };
-        if let Ok(Err(error)) = timeout(DECLARE_TIMEOUT, declare).await {
-            tracing::warn!(queue = T::QUEUE, error = %Escaped(&error), "queue of a schedule not declared");
-        }
+        clients.prepare_queue(T::QUEUE, self.options.retention.is_some()).await;
     }
 
     async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
@@ -132,8 +138,7 @@ impl<T: Task> Action for Submit<T> {
     }
 
     async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
-        let task = clients.queue().await?.tasks()?.get(&id.to_string().into()).await?;
-        Ok(task.is_some_and(|task| !task.status.is_finished()))
+        clients.is_task_unfinished(id).await
     }
 }
 
@@ -214,11 +219,18 @@ impl<I: Serialize + Send + Sync> Action for StartSaga<I> {
     }
 }
 
+pub(super) fn check_options(options: &SubmitOptions) -> Result<()> {
+    if options.at.is_some() {
+        return Err(invalid("`SubmitOptions::at` would be the same for all ticks; use a delay"));
+    }
+    options.refuse_single()
+}
+
 fn invalid(reason: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, "start", reason)
 }
 
-fn flatten(error: PublishError) -> Error {
+pub(super) fn flatten(error: PublishError) -> Error {
     match error {
         PublishError::Transport(error) => error,
         PublishError::Codec(error) => Error::new(ErrorKind::Invalid, "encode", error.to_string()),

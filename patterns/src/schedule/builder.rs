@@ -10,6 +10,7 @@ use super::{
     action::{Action, Publish, StartSaga, Submit},
     info::Definition,
     policy::{MAX_CATCH_UP, Missed, Overlap},
+    run_time::{Stored, StoredTask},
     tick::Tick,
     timing::{Timing, describe_interval},
 };
@@ -23,8 +24,8 @@ const MAX_NAME_BYTES: usize = 200;
 
 /// A task, event or saga that recurs. Add it to a [`Scheduler`](super::Scheduler), whose start reports all mistakes.
 ///
-/// The name identifies the schedule among those of all programs of a [tenant](crate::store::Tenant). It has 1 to 200 bytes,
-/// and no control characters.
+/// The name identifies the schedule among those of its [service](crate::Service). It has 1 to 200 bytes, and no control
+/// characters. Services of one [tenant](crate::store::Tenant) that give a name the same [definition](Definition) share its ticks.
 ///
 /// The function that creates the task, event or input may run on several instances for one tick, so it must have no
 /// effects. If it panics, or if its value cannot be encoded, the tick is retried and the schedule shows as failing.
@@ -32,6 +33,7 @@ const MAX_NAME_BYTES: usize = 200;
 #[must_use = "add it to a scheduler"]
 pub struct Schedule {
     name: String,
+    former_names: Vec<String>,
     times: Times,
     time_zone: Option<String>,
     actions: Vec<Arc<dyn Action>>,
@@ -49,11 +51,19 @@ enum Times {
 /// A schedule without mistakes.
 pub(super) struct Checked {
     pub(super) name: String,
+    pub(super) former_names: Vec<String>,
     pub(super) definition: Definition,
     pub(super) timing: Timing,
     pub(super) action: Arc<dyn Action>,
     pub(super) missed: Missed,
     pub(super) overlap: Overlap,
+}
+
+impl Checked {
+    /// The oldest first.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.former_names.iter().chain([&self.name]).map(String::as_str)
+    }
 }
 
 impl Schedule {
@@ -89,7 +99,22 @@ impl Schedule {
 
     fn new(name: String, times: Times) -> Self {
         let (missed, overlap) = (Missed::default(), Overlap::default());
-        Self { name, times, time_zone: None, actions: Vec::new(), missed, overlap }
+        Self {
+            name,
+            former_names: Vec::new(),
+            times,
+            time_zone: None,
+            actions: Vec::new(),
+            missed,
+            overlap,
+        }
+    }
+
+    /// Adds a name that the schedule had before, the oldest first. It then keeps its ticks, their IDs and its pause, and shares
+    /// them with the releases that still have that name. So neither a rolling deploy nor a rollback repeats a tick.
+    pub fn formerly(mut self, name: impl Into<String>) -> Self {
+        self.former_names.push(name.into());
+        self
     }
 
     /// Sets the time zone of the cron expression, by its IANA name such as `Europe/Berlin`. Default: `UTC`.
@@ -190,8 +215,8 @@ impl Schedule {
     }
 
     fn try_check(&self) -> Result<Checked, String> {
-        let Self { name, missed, overlap, .. } = self.clone();
-        check_name(&name)?;
+        let Self { name, former_names, missed, overlap, .. } = self.clone();
+        former_names.iter().chain([&name]).try_for_each(|name| check_name(name))?;
         let (timing, definition) = self.timing()?;
         let [action] = &self.actions[..] else {
             return Err("call exactly one of `submit`, `publish` and `start_saga`".to_owned());
@@ -203,15 +228,60 @@ impl Schedule {
             return Err(format!("cannot apply `Overlap::{overlap:?}`: {reason}"));
         }
         let definition = Definition { action: action.describe(), ..definition };
-        Ok(Checked { name, definition, timing, action: Arc::clone(action), missed, overlap })
+        Ok(Checked {
+            name,
+            former_names,
+            definition,
+            timing,
+            action: Arc::clone(action),
+            missed,
+            overlap,
+        })
     }
 
-    fn invalid(&self, reason: String) -> Error {
+    /// Returns the schedule in the form in which it is set at run time, with `task` as its action.
+    pub(super) fn to_stored(&self, task: StoredTask) -> Result<Stored> {
+        if !self.actions.is_empty() || !self.former_names.is_empty() {
+            let why = "a schedule that is set at run time has neither a function nor a former name; pass its task to `set`";
+            return Err(self.invalid(why.to_owned()));
+        }
+        let (interval, cron) = match &self.times {
+            Times::Every(interval) => (Some(*interval), None),
+            #[cfg(feature = "cron")]
+            Times::Cron(expression) => (None, Some(expression.clone())),
+        };
+        let Self { time_zone, missed, overlap, .. } = self.clone();
+        Ok(Stored { interval, cron, time_zone, missed, overlap, task })
+    }
+
+    /// The reverse of [`to_stored`](Self::to_stored).
+    pub(super) fn check_stored(name: &str, stored: &Stored) -> Result<Checked, String> {
+        let Stored { interval, cron, time_zone, missed, overlap, task } = stored.clone();
+        let times = match (interval, cron) {
+            (Some(interval), _) => Times::Every(interval),
+            #[cfg(feature = "cron")]
+            (None, Some(expression)) => Times::Cron(expression),
+            _ => {
+                return Err(
+                    "this instance cannot read its times; enable the feature `cron`".to_owned()
+                );
+            }
+        };
+        Self { time_zone, missed, overlap, ..Self::new(name.to_owned(), times) }
+            .action(task)
+            .try_check()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn invalid(&self, reason: String) -> Error {
         Error::new(ErrorKind::Invalid, "start", reason).with_context("schedule", self.name.clone())
     }
 }
 
-pub(super) fn check_name(name: &str) -> Result<(), String> {
+fn check_name(name: &str) -> Result<(), String> {
     if (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control) {
         return Ok(());
     }

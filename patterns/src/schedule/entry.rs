@@ -5,7 +5,7 @@ use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
 use super::{
@@ -13,14 +13,15 @@ use super::{
     builder::Checked,
     info::{Definition, Run, Skip, SkipReason},
     policy::{MAX_LATENESS, Missed, Overlap},
-    presence::Instances,
+    presence::{FasterClocks, Instances},
     record::{Record, Request},
+    slot::Slot,
     tick::{Tick, tick_id},
 };
 use crate::{
     background::Backoff,
     consumer::{Count, Counters, brief, panic_message},
-    store::{Changes, Item, Tenant, kinds::SCHEDULE},
+    store::{Changes, Tenant},
 };
 
 const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
@@ -38,8 +39,12 @@ const RUN: &str = "run schedule";
 pub(super) struct Shared {
     pub(super) clients: Clients,
     pub(super) tenant: Tenant,
+    pub(super) service: Option<String>,
+    /// With the clock of the store.
     pub(super) env: Env,
     pub(super) counters: Arc<Counters>,
+    pub(super) presence_key: String,
+    pub(super) faster_clocks: FasterClocks,
 }
 
 /// Why a schedule does not run as this instance defines it.
@@ -48,12 +53,19 @@ pub(crate) enum Trouble {
     Failing(String),
     /// Other instances run this definition.
     Waiting(Definition),
+    /// Its ticks wait or are skipped, because this run has not ended.
+    Overlapping(Uuid),
 }
+
+/// The troubles of schedules, with their names.
+pub(crate) type Troubles = watch::Receiver<Vec<(String, Trouble)>>;
 
 /// A schedule in a running instance.
 pub(super) struct Entry {
     pub(super) schedule: Checked,
-    pub(super) key: String,
+    pub(super) slot: Slot,
+    /// Whether the slot has had this definition since it was chosen.
+    pub(super) is_settled: bool,
     pub(super) trouble: Option<Trouble>,
     backoff: Backoff,
     /// When this instance tries a failed tick again.
@@ -61,9 +73,25 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(schedule: Checked, tenant: &Tenant) -> Self {
-        let key = tenant.item_key(&schedule.name);
-        Self { schedule, key, trouble: None, backoff: FAILURE_BACKOFF, retry_at: None }
+    pub(super) fn new(schedule: Checked) -> Self {
+        let slot = Slot::new(&schedule.name, &schedule.name);
+        Self {
+            schedule,
+            slot,
+            is_settled: false,
+            trouble: None,
+            backoff: FAILURE_BACKOFF,
+            retry_at: None,
+        }
+    }
+
+    pub(super) fn key(&self, shared: &Shared) -> String {
+        shared.tenant.item_key(&self.slot.name)
+    }
+
+    /// The name for operators.
+    pub(super) fn listed_as(&self) -> &str {
+        self.slot.label.as_ref().unwrap_or(&self.slot.name)
     }
 
     /// Brings the record up to date and, if `may_run`, commits what is due. Returns the time until there is more to do.
@@ -74,54 +102,90 @@ impl Entry {
     pub(super) async fn turn(
         &mut self,
         shared: &Shared,
-        item: Option<&Item>,
+        record: &mut Record,
         may_run: bool,
     ) -> Result<Duration> {
-        let mut record = match Record::decode(item) {
-            Ok(record) => record,
-            Err(error) => {
-                self.report(Some(Trouble::Failing(error.to_string())));
-                return Ok(Duration::MAX);
-            }
-        };
-        if let Some(other) = self.register(shared, &mut record).await? {
-            self.report(Some(Trouble::Waiting(other)));
-            return Ok(Duration::MAX);
+        if let Some(trouble) = self.register(shared, record).await? {
+            // A crash is noticed only by looking again.
+            let wait = if matches!(trouble, Trouble::Waiting(_)) {
+                Duration::MAX
+            } else {
+                OVERLAP_INTERVAL
+            };
+            self.report(Some(trouble));
+            return Ok(wait);
         }
         let mut wait = Duration::MAX;
         if may_run {
             if let Some(request) = record.requested {
-                self.run_manually(shared, &mut record, request).await?;
+                self.run_manually(shared, record, request).await?;
             }
             if !record.is_paused {
-                wait = self.run_due(shared, &mut record).await?;
+                wait = self.run_due(shared, record).await?;
             }
         }
-        self.report(record.failure.filter(|_| !record.is_paused).map(Trouble::Failing));
+        let overlapping = self.overlapping_run(record, shared.env.timestamp()).filter(|_| may_run);
+        let trouble =
+            record.failure.clone().map(Trouble::Failing).or(overlapping.map(Trouble::Overlapping));
+        self.report(trouble.filter(|_| !record.is_paused));
         Ok(wait)
     }
 
-    /// Puts the own definition in force, unless a running instance has the stored one. Returns that one then.
+    /// Returns the run that has held up the latest tick, unless it is young.
+    fn overlapping_run(&self, record: &Record, now: DateTime<Utc>) -> Option<Uuid> {
+        let is_skipped =
+            |skip: &Skip| skip.reason == SkipReason::Overlap && Some(skip.time) == record.handled;
+        let is_held_up = match self.schedule.overlap {
+            Overlap::Allow => false,
+            Overlap::Skip => record.last_skip.as_ref().is_some_and(is_skipped),
+            Overlap::Wait => record.next.is_some_and(|next| now - next > MAX_LATENESS),
+        };
+        let run = record
+            .last_run
+            .as_ref()
+            .filter(|run| is_held_up && now - run.committed_at > MAX_LATENESS)?;
+        Some(*record.overtaken_runs.first().unwrap_or(&run.id))
+    }
+
+    /// Puts the own definition in force, unless a running instance has the stored one. Returns why it cannot run yet.
     ///
     /// So the releases of a rolling deploy never both run, and neither needs to know which is newer.
-    async fn register(&self, shared: &Shared, record: &mut Record) -> Result<Option<Definition>> {
+    async fn register(&mut self, shared: &Shared, record: &mut Record) -> Result<Option<Trouble>> {
+        let Shared { clients, tenant, service, env, presence_key, faster_clocks, .. } = shared;
         let Checked { name, definition, timing, .. } = &self.schedule;
-        let (now, before) = (shared.env.timestamp(), record.clone());
+        let (store, now, before) = (&*clients.store, env.timestamp(), record.clone());
         if before.definition.as_ref() != Some(definition) {
             if let Some(other) = &before.definition {
                 let instances =
-                    Instances::read(&*shared.clients.store, &shared.tenant, now).await?;
-                if instances.definitions(name).any(|it| it == other) {
-                    return Ok(before.definition);
+                    Instances::read(store, tenant, now).await?.of_service(service.as_ref());
+                if instances.definitions(&self.slot.name).any(|it| it == other) {
+                    return Ok(Some(Trouble::Waiting(other.clone())));
                 }
+            } else if let Some(first) = self.slot.first.clone().filter(|_| record.version == 0) {
+                *record = first;
             }
             record.redefine(definition);
         }
+        if record.is_ahead(timing, now) {
+            if record.stored.is_none()
+                && faster_clocks.are_running(store, tenant, presence_key, env).await?
+            {
+                let why = "the clock of another instance is more than a minute ahead, and decides its ticks; synchronise the clocks";
+                return Ok(Some(Trouble::Failing(why.to_owned())));
+            }
+            tracing::warn!(schedule = name, next = ?record.next, "schedule set back; a clock was wrong");
+            record.rewind(now);
+        }
         record.plan(timing, now);
-        if *record != before {
-            self.commit(shared, record, Changes::new()).await?;
+        if !self.is_settled {
+            record.label.clone_from(&self.slot.label);
+        }
+        let services = self.slot.services.clone().into_iter().fold(Changes::new(), Changes::item);
+        if *record != before || !services.is_empty() {
+            self.commit(shared, record, services).await?;
             tracing::info!(schedule = name, %definition, next = ?record.next, "schedule planned");
         }
+        (self.is_settled, self.slot.services) = (true, None);
         Ok(None)
     }
 
@@ -167,7 +231,7 @@ impl Entry {
                 skip = Some(Skip { time, reason: SkipReason::Overlap });
             }
             passed.last_skip = skip.clone().or(passed.last_skip);
-            let tick = self.tick(tick_id(tenant, name, time), time, false);
+            let tick = self.tick(tick_id(tenant, &self.slot.name, time), time, false);
             if is_too_late || overlaps {
                 self.commit(shared, &mut passed, Changes::new()).await?;
                 *record = passed;
@@ -217,7 +281,7 @@ impl Entry {
         let Shared { clients, env, counters, .. } = shared;
         let &Tick { id, time, is_manual, .. } = tick;
         passed.last_run = Some(Run { id, time, committed_at: env.timestamp(), is_manual });
-        passed.failure = None;
+        (passed.failure, passed.label) = (None, self.slot.label.clone());
         if !is_manual {
             passed.overtaken_runs.clear();
         }
@@ -233,9 +297,15 @@ impl Entry {
         if error.is_retryable() {
             return Err(error);
         }
-        let stored = clients.store.item(SCHEDULE, &self.key).await?;
+        let stored = clients.store.item(record.kind(), &self.key(shared)).await?;
         if stored.is_none_or(|item| item.version != record.version) {
             return Err(Error::new(ErrorKind::Conflict, "commit", "another instance was faster"));
+        }
+        // A clock that was ahead has committed this task or saga already.
+        if error.kind() == ErrorKind::Conflict && record.ahead >= Some(time) {
+            self.commit(shared, &mut passed, Changes::new()).await?;
+            *record = passed;
+            return Ok(true);
         }
         counters.add(Count::Received);
         counters.add(Count::Retried);
@@ -254,7 +324,11 @@ impl Entry {
     }
 
     async fn commit(&self, shared: &Shared, record: &mut Record, run: Changes) -> Result<()> {
-        shared.clients.store.commit(Changes::new().item(record.put(&self.key)).and(run)).await?;
+        shared
+            .clients
+            .store
+            .commit(Changes::new().item(record.put(&self.key(shared))).and(run))
+            .await?;
         record.version += 1;
         Ok(())
     }
@@ -271,6 +345,9 @@ impl Entry {
                 schedule, other = %Escaped(other),
                 "another definition of the schedule is in force until its instances stop"
             ),
+            Some(Trouble::Overlapping(run)) => {
+                tracing::warn!(schedule, %run, "schedule is held up by an unfinished run");
+            }
             None => {}
         }
         self.trouble = trouble;

@@ -14,15 +14,18 @@ use crate::store::Tenant;
 pub struct ScheduleInfo {
     /// Whose schedule it is.
     pub tenant: Tenant,
-    /// The name.
+    /// The name. It ends with `@` and the name of its service if another service has a schedule of that name, too.
     pub name: String,
     /// The definition that is in force.
     pub definition: Definition,
+    /// Whether it was [set at run time](super::Schedules::set), and not by the code of a program.
+    pub is_set_at_run_time: bool,
     /// Whether it runs.
     pub state: ScheduleState,
     /// Whether an operator has paused it, also if no instance defines it.
     pub is_paused: bool,
-    /// The number of running instances with this definition. One that has crashed counts for up to a minute.
+    /// The number of running instances with this definition. One that has crashed counts for up to a minute. For a
+    /// schedule that was set at run time, it is 1 if any instance runs those.
     pub instances: usize,
     /// Other definitions of running instances. One of them takes over when [`instances`](Self::instances) is 0.
     pub waiting_definitions: Vec<Definition>,
@@ -47,7 +50,9 @@ impl ScheduleInfo {
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.problem.clone());
-        if self.state == ScheduleState::Undefined {
+        if self.state == ScheduleState::Undefined && self.is_set_at_run_time {
+            notes.push("no running service calls `run_time_schedules`".to_owned());
+        } else if self.state == ScheduleState::Undefined {
             notes.push("no running instance defines it".to_owned());
         }
         if self.is_late && self.problem.is_none() {
@@ -60,6 +65,16 @@ impl ScheduleInfo {
         }));
         notes
     }
+}
+
+/// A page of [`Schedules::list_run_time`](super::Schedules::list_run_time).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct SchedulePage {
+    /// The schedules, in the order of their names.
+    pub schedules: Vec<ScheduleInfo>,
+    /// The name after which the next page begins. `None` on the last page.
+    pub next: Option<String>,
 }
 
 /// When a schedule runs, and what. Instances whose definitions are equal share the ticks.

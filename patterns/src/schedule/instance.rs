@@ -12,13 +12,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    entry::{Entry, Shared, Trouble},
+    entry::{Entry, Shared, Trouble, Troubles},
     presence::{Presence, delete_stopped},
+    record::Record,
+    slot::{Records, Slot},
 };
 use crate::{
     background::Backoff,
     consumer::PauseSwitch,
-    store::{Changes, ItemQuery, PRESENCE_INTERVAL, kinds::SCHEDULE, needs_polling},
+    store::{Changes, Item, ItemQuery, PRESENCE_INTERVAL, Tenant, kinds::SCHEDULE, needs_polling},
 };
 
 /// How often to look for the changes of operators and of other instances.
@@ -38,24 +40,21 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(1);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Instance {
-    shared: Shared,
+    shared: Arc<Shared>,
     entries: Vec<Entry>,
     pause: PauseSwitch,
     troubles: watch::Sender<Vec<(String, Trouble)>>,
-    presence_key: String,
     /// `None` before the first one.
     next_presence: Option<Instant>,
 }
 
 impl Instance {
-    pub(super) fn new(shared: Shared, entries: Vec<Entry>) -> Self {
-        let presence_key = shared.tenant.item_key(&shared.env.new_id().to_string());
+    pub(super) fn new(shared: &Arc<Shared>, entries: Vec<Entry>) -> Self {
         let (pause, troubles) = (PauseSwitch::current(), watch::Sender::default());
-        Self { shared, entries, pause, troubles, presence_key, next_presence: None }
+        Self { shared: Arc::clone(shared), entries, pause, troubles, next_presence: None }
     }
 
-    /// The troubles of schedules, with their names.
-    pub(super) fn troubles(&self) -> watch::Receiver<Vec<(String, Trouble)>> {
+    pub(super) fn troubles(&self) -> Troubles {
         self.troubles.subscribe()
     }
 
@@ -97,7 +96,7 @@ impl Instance {
     /// Lets another definition take over at once.
     pub(super) async fn leave(&self) {
         // Nothing claims it, but a due item notifies the subscribers of the store.
-        let left = Presence::default().put(&self.presence_key).due_at(DateTime::UNIX_EPOCH);
+        let left = Presence::default().put(&self.shared.presence_key).due_at(DateTime::UNIX_EPOCH);
         let commit = self.shared.clients.store.commit(Changes::new().item(left));
         if !matches!(timeout(LEAVE_TIMEOUT, commit).await, Ok(Ok(()))) {
             tracing::debug!("end of the scheduler not recorded; its presence expires");
@@ -106,14 +105,17 @@ impl Instance {
 
     /// Returns the time until the next pass.
     async fn pass(&mut self, may_run: bool) -> Result<Duration> {
-        // First, so that no other instance takes a definition of this one for abandoned.
-        let next_presence = self.record_presence().await?;
-        let shared = &self.shared;
+        let shared = Arc::clone(&self.shared);
         let query = ItemQuery::new(SCHEDULE, usize::MAX).with_prefix(shared.tenant.item_key(""));
         let items = shared.clients.store.items(&query).await?;
-        let turns = self.entries.iter_mut().map(|entry| {
-            let found = items.binary_search_by(|item| item.key.cmp(&entry.key));
-            entry.turn(shared, found.ok().map(|index| &items[index]), may_run)
+        self.choose_slots(&items).await?;
+        // Before any change, so that no other instance takes a definition of this one for abandoned.
+        let next_presence = self.record_presence().await?;
+        let turns = self.entries.iter_mut().map(async |entry| {
+            let key = entry.key(&shared);
+            let found = items.binary_search_by(|item| item.key.cmp(&key));
+            let mut record = Record::decode(found.ok().map(|index| &items[index]))?;
+            entry.turn(&shared, &mut record, may_run).await
         });
         let (start, turns) = (shared.env.now(), join_all(turns).await);
         let (mut wake, mut outage) = (next_presence, None);
@@ -137,22 +139,49 @@ impl Instance {
         outage.map_or_else(|| Ok(wake.saturating_duration_since(self.shared.env.now())), Err)
     }
 
+    /// Chooses again for each schedule whose record has another definition, which may be that of another service.
+    async fn choose_slots(&mut self, items: &[Item]) -> Result<()> {
+        let decode = |item| Record::decode(Some(item)).ok().filter(|it| it.definition.is_some());
+        let records = items
+            .iter()
+            .filter_map(|item| Some((Tenant::split_item_key(&item.key).1, decode(item)?)));
+        let (records, mut taken): (Records<'_>, _) = (records.collect(), None);
+        for index in 0..self.entries.len() {
+            let Entry { schedule, slot, is_settled, .. } = &self.entries[index];
+            let stored = records.get(&*slot.name).and_then(|record| record.definition.as_ref());
+            if *is_settled && stored == Some(&schedule.definition) {
+                continue;
+            }
+            let names = self.entries.iter().map(|entry| entry.schedule.name.clone());
+            let taken = taken.get_or_insert_with(|| names.collect());
+            let chosen = Slot::choose(&self.shared, schedule, &records, taken).await?;
+            if chosen.name != slot.name {
+                self.next_presence = self.next_presence.map(|_| self.shared.env.now());
+            }
+            (self.entries[index].slot, self.entries[index].is_settled) = (chosen, false);
+        }
+        Ok(())
+    }
+
     /// Returns when to do so again.
     async fn record_presence(&mut self) -> Result<Instant> {
-        let Shared { clients, tenant, env, .. } = &self.shared;
+        let Shared { clients, tenant, service, env, .. } = &*self.shared;
         if let Some(next) = self.next_presence.filter(|next| *next > env.now()) {
             return Ok(next);
         }
         let store = &*clients.store;
         let interval =
             if needs_polling(store) { PRESENCE_INTERVAL } else { PRESENCE_INTERVAL_IN_MEMORY };
-        let schedules = self.entries.iter().map(|entry| &entry.schedule);
+        let schedules =
+            self.entries.iter().map(|it| (it.slot.name.clone(), it.schedule.definition.clone()));
         let presence = Presence {
             until: env.timestamp_after(interval * PRESENCE_FACTOR),
-            schedules: schedules.map(|it| (it.name.clone(), it.definition.clone())).collect(),
+            at: Some(env.timestamp()),
+            service: service.clone(),
+            schedules: schedules.collect(),
         };
         let next = env.deadline(interval);
-        store.commit(Changes::new().item(presence.put(&self.presence_key))).await?;
+        store.commit(Changes::new().item(presence.put(&self.shared.presence_key))).await?;
         if self.next_presence.replace(next).is_none()
             && let Err(error) = delete_stopped(store, tenant, env.timestamp()).await
         {
@@ -164,7 +193,7 @@ impl Instance {
     fn publish_troubles(&self) {
         let troubles = self.entries.iter();
         let troubles =
-            troubles.filter_map(|it| Some((it.schedule.name.clone(), it.trouble.clone()?)));
+            troubles.filter_map(|it| Some((it.listed_as().to_owned(), it.trouble.clone()?)));
         let troubles: Vec<_> = troubles.collect();
         if *self.troubles.borrow() != troubles {
             self.troubles.send_replace(troubles);

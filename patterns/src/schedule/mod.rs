@@ -2,7 +2,7 @@
 //!
 //! Each instance of a program runs a [`Scheduler`] with the same [schedules](Schedule). A [`Tick`] is committed to the
 //! store together with its task, event or saga, so exactly one instance succeeds. [`Schedules`] lists, pauses and runs
-//! them from any process. Cron expressions need the feature `cron`. The guide is `docs/schedules.md`.
+//! them from any process, and [sets](Schedules::set) further ones at run time. Cron expressions need the feature `cron`. The guide is `docs/schedules.md`.
 //!
 //! # Example
 //!
@@ -36,21 +36,24 @@ mod builder;
 mod client;
 #[cfg(feature = "cron")]
 mod cron;
+mod describe;
 mod entry;
 mod info;
 mod instance;
 mod policy;
 mod presence;
 mod record;
+mod run_time;
 mod scheduler;
+mod slot;
 mod tick;
 mod timing;
 
-pub(crate) use self::entry::Trouble;
+pub(crate) use self::entry::{Trouble, Troubles};
 pub use self::{
     builder::Schedule,
     client::Schedules,
-    info::{Definition, Run, ScheduleInfo, ScheduleState, Skip, SkipReason},
+    info::{Definition, Run, ScheduleInfo, SchedulePage, ScheduleState, Skip, SkipReason},
     policy::{Missed, Overlap},
     scheduler::{RunningScheduler, Scheduler},
     tick::Tick,

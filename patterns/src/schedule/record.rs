@@ -8,9 +8,14 @@ use uuid::Uuid;
 
 use super::{
     info::{Definition, Run, Skip},
+    policy::MAX_LATENESS,
+    run_time::Stored,
     timing::Timing,
 };
-use crate::store::{Expected, Item, ItemChange, kinds::SCHEDULE};
+use crate::store::{
+    Expected, Item, ItemChange, Lane, Tenant,
+    kinds::{RUN_TIME_SCHEDULE, SCHEDULE},
+};
 
 /// A release raises it if older ones must not change its records.
 const FORMAT: u32 = 1;
@@ -38,6 +43,15 @@ pub(super) struct Record {
     pub(super) overtaken_runs: Vec<Uuid>,
     pub(super) last_skip: Option<Skip>,
     pub(super) failure: Option<String>,
+    /// The name by which it is listed, if that is not the one in its key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) label: Option<String>,
+    /// The latest tick that was handled before the clock was set back, until the ticks have reached it again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ahead: Option<DateTime<Utc>>,
+    /// Only a schedule that was set at run time has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) stored: Option<Stored>,
 }
 
 /// A manual run that is not committed yet.
@@ -70,7 +84,27 @@ impl Record {
             0 => Expected::Absent,
             version => Expected::Version(version),
         };
-        ItemChange::put(SCHEDULE, key, json.expect("JSON can represent a record")).expect(expected)
+        let put = ItemChange::put(self.kind(), key, json.expect("JSON can represent a record"));
+        if self.stored.is_none() {
+            return put.expect(expected);
+        }
+        let due = match self.next {
+            _ if self.requested.is_some() => Some(DateTime::UNIX_EPOCH),
+            _ if self.is_paused => None,
+            next => Some(next.unwrap_or(DateTime::UNIX_EPOCH)),
+        };
+        let lane = Lane::new(Tenant::split_item_key(key).0, "");
+        ItemChange { due, ..put.expect(expected).in_lane(lane) }
+    }
+
+    pub(super) const fn kind(&self) -> &'static str {
+        if self.stored.is_some() { RUN_TIME_SCHEDULE } else { SCHEDULE }
+    }
+
+    /// Returns the first state of a schedule that has shared this record so far.
+    pub(super) fn split_off(&self) -> Self {
+        let Self { handled, next, since, is_paused, .. } = *self;
+        Self { handled, next, since, is_paused, ..Self::default() }
     }
 
     /// Returns the data of a schedule whose `old` item is taken over after the `new` one was stored.
@@ -98,8 +132,28 @@ impl Record {
         (self.definition, self.failure) = (Some(definition.clone()), None);
     }
 
+    /// Whether a clock that was ahead has handled or planned a tick.
+    pub(super) fn is_ahead(&self, timing: &Timing, now: DateTime<Utc>) -> bool {
+        let horizon = now + MAX_LATENESS;
+        let is_too_far = |next| timing.next_after(horizon).is_some_and(|first| next > first);
+        self.handled > Some(horizon)
+            || self.next.filter(|next| *next > horizon).is_some_and(is_too_far)
+    }
+
+    /// Lets the ticks go on from now, although the record [is ahead](Self::is_ahead).
+    pub(super) fn rewind(&mut self, now: DateTime<Utc>) {
+        self.ahead = self.ahead.max(self.handled.take_if(|handled| *handled > now + MAX_LATENESS));
+        (self.next, self.since) = (None, None);
+    }
+
     /// Computes the next tick if it is unknown.
     pub(super) fn plan(&mut self, timing: &Timing, now: DateTime<Utc>) {
+        // If the clock has jumped forward again, the wrong one was that which went back. The ticks in between have run.
+        if let Some(ahead) = self.ahead.filter(|ahead| *ahead <= now + MAX_LATENESS)
+            && self.next.is_some_and(|next| next <= ahead && now - next > MAX_LATENESS)
+        {
+            self.pass(ahead, timing);
+        }
         if self.next.is_none() {
             let since = self.since.take().map_or(now, |since| since.min(now));
             self.next = timing.next_after(self.handled.map_or(since, |handled| handled.max(since)));
@@ -109,5 +163,6 @@ impl Record {
     /// Moves on after a tick that is run or skipped.
     pub(super) fn pass(&mut self, tick: DateTime<Utc>, timing: &Timing) {
         (self.handled, self.next) = (Some(tick), timing.next_after(tick));
+        self.ahead.take_if(|ahead| *ahead <= tick);
     }
 }

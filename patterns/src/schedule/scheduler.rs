@@ -1,16 +1,20 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use futures_util::future::{OptionFuture, join};
 use postrider_core::{Error, ErrorKind, Exchange, Result, Topology, Transport};
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     action::Clients,
     builder::{Checked, Schedule},
     client::Schedules,
-    entry::{Entry, Shared, Trouble},
+    entry::{Entry, Shared, Troubles},
     instance::Instance,
+    presence::FasterClocks,
     record::Record,
+    run_time::Runner,
+    slot::qualified,
 };
 use crate::{
     consumer::{
@@ -18,7 +22,7 @@ use crate::{
         StopReport,
     },
     outbox::{Hold, OutboxRelay},
-    store::{Identity, Membership, Offer, Store, Tenant, Work},
+    store::{Identity, Membership, Offer, Store, StoreFeature, Tenant, Work, with_clock_of},
 };
 
 /// A store that takes longer does not delay the start.
@@ -33,12 +37,19 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Scheduler {
     store: Arc<dyn Store>,
     schedules: Vec<Schedule>,
+    has_run_time_schedules: bool,
+    service: Option<String>,
 }
 
 impl Scheduler {
     /// Creates a scheduler without schedules.
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        Self { store: Arc::clone(store), schedules: Vec::new() }
+        Self {
+            store: Arc::clone(store),
+            schedules: Vec::new(),
+            has_run_time_schedules: false,
+            service: None,
+        }
     }
 
     /// Adds a schedule.
@@ -47,16 +58,31 @@ impl Scheduler {
         self
     }
 
+    /// Also commits the ticks of all schedules of the tenant that are [set at run time](Schedules::set), whichever program has
+    /// set them. The store needs the feature [`Tenants`](StoreFeature::Tenants). Default: it does not.
+    pub const fn run_time_schedules(mut self) -> Self {
+        self.has_run_time_schedules = true;
+        self
+    }
+
+    pub(crate) fn of_service(self, name: &str) -> Self {
+        Self { service: Some(name.to_owned()), ..self }
+    }
+
     fn check(&self, transport: &Arc<dyn Transport>) -> Result<Vec<Checked>> {
+        if self.has_run_time_schedules && !self.store.supports(StoreFeature::Tenants) {
+            let reason = "schedules that are set at run time need a store with the feature Tenants";
+            return Err(Error::new(ErrorKind::Unsupported, "start", reason));
+        }
         let mut names = HashSet::new();
         let check = |schedule: &Schedule| {
             let checked = schedule
                 .check(transport.capabilities())
                 .map_err(|error| crate::io::naming_transport(error, transport.as_ref()))?;
-            if names.insert(checked.name.clone()) {
+            let Some(name) = checked.names().find(|name| !names.insert((*name).to_owned())) else {
                 return Ok(checked);
-            }
-            let reason = format!("two schedules have the name '{}'", checked.name);
+            };
+            let reason = format!("two schedules have the name '{name}'");
             Err(Error::new(ErrorKind::Invalid, "start", reason))
         };
         self.schedules.iter().map(check).collect()
@@ -72,8 +98,8 @@ impl Scheduler {
         Ok(plan.using([Arc::clone(&self.store)]))
     }
 
-    /// Stores the schedules and starts to commit their ticks. Time comes from the [`Env`](postrider_core::Env) of the
-    /// transport. A new schedule begins with its next tick. While the store is unavailable, the scheduler waits for it.
+    /// Stores the schedules and starts to commit their ticks. Time comes from the [clock of the store](Store::clock), or else from
+    /// the transport. A new schedule begins with its next tick. While the store is unavailable, the scheduler waits for it.
     ///
     /// Not cancellation safe: if the future is dropped, the schedules may be stored, and count as defined for a minute.
     ///
@@ -89,26 +115,46 @@ impl Scheduler {
         for schedule in self.check(transport)? {
             let started = schedule.action.start(&clients).await;
             started.map_err(|error| error.with_context("schedule", schedule.name.clone()))?;
-            entries.push(Entry::new(schedule, &tenant));
+            entries.push(Entry::new(schedule));
         }
-        let names = entries.iter().map(|entry| entry.schedule.name.clone());
+        if self.has_run_time_schedules {
+            clients.queue().await?;
+        }
+        let names = entries.iter().flat_map(|entry| entry.schedule.names()).flat_map(|name| {
+            [Some(name.to_owned()), self.service.as_ref().map(|service| qualified(name, service))]
+        });
+        // No schedule has an empty name.
+        let names = names.flatten().chain(self.has_run_time_schedules.then(String::new));
         let offer = Offer::new(Work::Schedules(Record::merge), names);
         let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
         let relay = OutboxRelay::new(&self.store).resting();
         let relay = relay.start_after(transport, Hold::new(Duration::ZERO)).await?;
-        let (env, counters) = (transport.env().clone(), Arc::new(Counters::new("schedules")));
-        let schedules = Schedules::new(&self.store, tenant.clone()).with_env(&env);
-        let shared = Shared { clients, tenant, env, counters: Arc::clone(&counters) };
-        let mut instance = Instance::new(shared, entries);
+        let (env, service) = (with_clock_of(&self.store, transport.env()), self.service);
+        let counters = Arc::new(Counters::new("schedules"));
+        let mut schedules = Schedules::new(&self.store, tenant.clone()).on(transport);
+        schedules = service.iter().fold(schedules, |it, service| it.of_service(service));
+        let shared = Arc::new(Shared {
+            presence_key: tenant.item_key(&env.new_id().to_string()),
+            faster_clocks: FasterClocks::default(),
+            counters: Arc::clone(&counters),
+            clients,
+            tenant,
+            service,
+            env,
+        });
+        let (mut instance, runner) = (Instance::new(&shared, entries), Runner::new(&shared));
         if let Ok(Err(error)) = timeout(REGISTER_TIMEOUT, instance.register()).await
             && !error.is_retryable()
         {
             return Err(error);
         }
-        let (troubles, control) = (instance.troubles(), LoopControl::default());
+        let (troubles, control) =
+            ([instance.troubles(), runner.troubles()], LoopControl::default());
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
-            abort.run_until_cancelled(instance.run(&stop)).await;
+            let run_time =
+                OptionFuture::from(self.has_run_time_schedules.then(|| runner.run(&stop)));
+            abort.run_until_cancelled(join(instance.run(&stop), run_time)).await;
             state.send_replace(State::Ended(None));
             instance.leave().await;
         };
@@ -125,7 +171,7 @@ pub struct RunningScheduler {
     relay: Running,
     membership: Membership,
     schedules: Schedules,
-    troubles: watch::Receiver<Vec<(String, Trouble)>>,
+    troubles: [Troubles; 2],
 }
 
 impl RunningScheduler {
@@ -160,7 +206,8 @@ impl RunningScheduler {
         vec![self.ticks.gauge(), self.relay.gauge()]
     }
 
-    pub(crate) fn troubles(&self) -> watch::Receiver<Vec<(String, Trouble)>> {
+    /// Those of the program's schedules, and of the ones that were set at run time.
+    pub(crate) fn troubles(&self) -> [Troubles; 2] {
         self.troubles.clone()
     }
 }

@@ -92,7 +92,8 @@ fn part(
             part.backlog = outbox(stores).map(|outbox| outbox.waiting);
         }
         None if !part.queues.is_empty() => {
-            part.backlog = part.queues.iter().map(|queue| queue.waiting).sum();
+            let waiting: Option<u64> = part.queues.iter().map(|queue| queue.waiting).sum();
+            part.backlog = waiting.map(|waiting| waiting + part.parked_tasks.unwrap_or(0));
         }
         _ => {}
     }

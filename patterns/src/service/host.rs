@@ -116,6 +116,7 @@ impl Service {
     /// Adds schedules, named `scheduler`. They start after the workers, subscriptions and sagas. A schedule that fails is
     /// a problem of the service, which stays ready.
     pub fn scheduler(self, scheduler: Scheduler) -> Self {
+        let scheduler = scheduler.of_service(&self.name);
         self.add(scheduler)
     }
 

@@ -54,6 +54,8 @@ pub(super) struct StoreEntry {
     probe: Sample<()>,
     pub(super) outbox: Sample<OutboxSnapshot>,
     absent_tenants: Sample<()>,
+    clock: Sample<()>,
+    jobs: Sample<()>,
 }
 
 impl Inventory {
@@ -78,6 +80,8 @@ impl Inventory {
             StoreEntry {
                 outbox: sampler.outbox(store, relay),
                 absent_tenants: sampler.absent_tenants(store),
+                clock: sampler.clock(store),
+                jobs: sampler.jobs(store, users.clone().flat_map(loops_of).collect()),
                 parts: users.map(|part| part.plan.part.clone()).collect(),
                 probe: sampler.probe(service, store),
             }
@@ -118,6 +122,10 @@ fn contains(stores: &[Arc<dyn Store>], store: &Arc<dyn Store>) -> bool {
     stores.iter().any(|it| Arc::ptr_eq(it, store))
 }
 
+fn loops_of(part: &RunningPart) -> impl Iterator<Item = (String, Gauge)> {
+    part.gauges().into_iter().map(|gauge| (part.plan.part.clone(), gauge))
+}
+
 fn relay_of(part: &RunningPart) -> Option<Gauge> {
     part.gauges().into_iter().find(|gauge| is_relay(part.phase, gauge))
 }
@@ -134,6 +142,8 @@ impl StoreEntry {
         }
         problems.extend(self.outbox.problems());
         problems.extend(self.absent_tenants.problems());
+        problems.extend(self.clock.problems());
+        problems.extend(self.jobs.problems());
         problems
     }
 }

@@ -63,6 +63,7 @@ mod sampling;
 mod signals;
 mod snapshot;
 mod stranded;
+mod unattended;
 mod validation;
 
 pub use crate::message::{Route, RouteKind};

@@ -69,8 +69,8 @@ pub struct PartSnapshot {
     pub last_error: Option<LastError>,
     /// The error of the latest message that this instance has dead-lettered.
     pub last_dead_letter: Option<LastError>,
-    /// The work that waits: messages in queues or the outbox, unfinished sagas, or events that a projection has not handled.
-    /// All instances share it. `None` if it is unknown.
+    /// The work that waits: messages in queues or the outbox, parked tasks, unfinished sagas, or events that a projection has
+    /// not handled. All instances share it. `None` if it is unknown.
     pub backlog: Option<u64>,
     /// For a projection, the number of positions between its checkpoint and the newest event.
     pub projection_lag: Option<u64>,
@@ -188,7 +188,7 @@ pub enum ProblemKind {
     NoInstance,
     /// The broker is unreachable, or blocks publishers.
     Broker,
-    /// The store is unreachable, or refuses changes.
+    /// The store is unreachable, refuses changes, or has another time than the instance.
     Store,
     /// A queue, exchange or consumer is missing.
     Missing,
@@ -200,13 +200,13 @@ pub enum ProblemKind {
     Saga,
     /// Messages stay in the outbox, or could not be published.
     Outbox,
-    /// Messages wait in a queue for a long time.
+    /// Messages wait for a long time in a queue, or for a limit.
     Backlog,
     /// A queue has dead letters.
     DeadLetters,
     /// An operator has paused a part.
     Paused,
-    /// A schedule fails, or instances define it differently.
+    /// A schedule fails or does not run, or instances define it differently.
     Schedule,
     /// A kind of a later version.
     #[default]

@@ -22,7 +22,8 @@ pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 /// The status and result of a stored task, by its ID. It is due when it must be deleted.
 pub(crate) const TASK: &str = "postrider.task";
 
-/// The messages of stored tasks that are being submitted. It is due if their submitter has crashed.
+/// The messages of stored tasks that are being submitted. It is due if their submitter has crashed, or when the quiet time of
+/// a debounced task ends.
 pub(crate) const TASK_DISPATCH: &str = "postrider.task_dispatch";
 
 /// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
@@ -31,8 +32,20 @@ pub(crate) const TASK_KEY: &str = "postrider.task_key";
 /// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.
 pub(crate) const TASK_WORKER: &str = "postrider.task_worker";
 
+/// Exists for each queue that has had a stored task, in its lane.
+pub(crate) const TASK_QUEUE: &str = "postrider.task_queue";
+
+/// The answer of a worker to a roll call, by the IDs of both. It is due when it must be deleted.
+pub(crate) const TASK_ANSWER: &str = "postrider.task_answer";
+
 /// The state of a schedule, by its tenant and name.
 pub(crate) const SCHEDULE: &str = "postrider.schedule";
+
+/// The services that share a schedule, under the key of that. It changes only together with the schedule.
+pub(crate) const SCHEDULE_SERVICES: &str = "postrider.schedule_services";
+
+/// A schedule that was set at run time, by its tenant and name. It is due at its next tick.
+pub(crate) const RUN_TIME_SCHEDULE: &str = "postrider.run_time_schedule";
 
 /// The schedules that an instance defines, by its tenant and ID.
 pub(crate) const SCHEDULER: &str = "postrider.scheduler";

@@ -33,6 +33,7 @@
 //! ```
 
 mod changes;
+mod clock;
 mod due;
 mod envelope;
 mod event;
@@ -48,6 +49,7 @@ mod stranded;
 mod takeover;
 mod tenant;
 mod tenants;
+mod unattended;
 
 use std::{any::Any, fmt, time::Duration};
 
@@ -70,12 +72,14 @@ pub use self::{
     tenants::{TenantInfo, Tenants},
 };
 pub(crate) use self::{
+    clock::{is_ahead, with_clock_of},
     due::{delete_due, delete_due_with},
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
+    unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
 };
 
 /// An ability that a [`Store`] need not have. The stores of this project have all of them.
@@ -197,9 +201,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         Duration::from_millis(400)
     }
 
-    /// Returns the current time for clients that have no transport. Default: that of the system.
+    /// Returns the current time of the database server, without I/O. Default: none, as for a store without a server.
+    ///
+    /// Patterns then use it in place of the clock of their instance, for all times that they share in the store.
+    fn clock(&self) -> Option<DateTime<Utc>> {
+        None
+    }
+
+    /// Returns the current time for clients that have no transport. Default: that of [`clock`](Self::clock), or else of the
+    /// system.
     fn timestamp(&self) -> DateTime<Utc> {
-        Env::system().timestamp()
+        self.clock().unwrap_or_else(|| Env::system().timestamp())
     }
 
     /// Returns when a change has last failed because the disk was full, without I/O. Default: never.

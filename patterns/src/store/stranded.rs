@@ -7,13 +7,13 @@ use postrider_core::Result;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
-    ABSENT_AFTER, Item, ItemQuery, Store, Tenant, TenantInfo,
+    ABSENT_AFTER, Item, ItemQuery, Lane, Store, Tenant, TenantInfo,
     kinds::{LIMIT_LINE, SCHEDULER},
 };
 
 const PAGE: usize = 1_000;
 
-/// The tenant of a line costs a query, so only this many of each page are looked up. Their order is that of hashes.
+/// The tenant of a line costs a query, so only this many of each page are looked up, and one of each queue. Their order is that of hashes.
 const SAMPLES: usize = 20;
 
 /// Returns the absent tenants other than `own`, with only the work that nothing runs.
@@ -31,7 +31,7 @@ pub(crate) async fn stranded(
         if info.last_seen.is_none() && info.tenant.shares_virtual_host(own) {
             info.messages = 0;
         }
-        if !late.contains(&info.tenant) {
+        if late.iter().all(|lane| lane.tenant != info.tenant) {
             info.parked_tasks = 0;
         }
     }
@@ -39,18 +39,25 @@ pub(crate) async fn stranded(
     Ok(listed)
 }
 
-/// Returns the tenants with parked tasks that no worker has looked at in time. Workers of earlier releases record no presence.
-async fn with_late_tasks(store: &dyn Store, now: DateTime<Utc>) -> Result<BTreeSet<Tenant>> {
-    let (mut query, mut tenants) = (ItemQuery::new(LIMIT_LINE, PAGE), BTreeSet::new());
+/// Returns the lanes with parked tasks that no worker has looked at in time. Workers of earlier releases record no presence.
+pub(super) async fn with_late_tasks(
+    store: &dyn Store,
+    now: DateTime<Utc>,
+) -> Result<BTreeSet<Lane>> {
+    let (mut query, mut lanes) = (ItemQuery::new(LIMIT_LINE, PAGE), BTreeSet::new());
     loop {
         let page = store.items(&query).await?;
         let late = page.iter().filter(|it| it.due.is_some_and(|due| due < now - ABSENT_AFTER));
-        for line in late.take(SAMPLES) {
-            tenants.insert(store.lane(LIMIT_LINE, &line.key).await?.tenant);
+        // The key of a line ends with its queue.
+        let mut queues = BTreeSet::new();
+        for (index, line) in late.enumerate() {
+            if queues.insert(line.key.rsplit('.').next()) || index < SAMPLES {
+                lanes.insert(store.lane(LIMIT_LINE, &line.key).await?);
+            }
         }
         match page.last() {
             Some(last) if page.len() == PAGE => query.after.clone_from(&last.key),
-            _ => return Ok(tenants),
+            _ => return Ok(lanes),
         }
     }
 }

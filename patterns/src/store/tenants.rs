@@ -7,11 +7,15 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{
-    Backlog, Changes, Expected, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
-    encode,
-    kinds::{MEMBER, OUTBOX, PARKED_TASK, PRESENCE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR},
+    Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant,
+    decode, encode, is_ahead,
+    kinds::{
+        MEMBER, OUTBOX, PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER,
+        SUCCESSOR,
+    },
     members::{Member, Members, has_unknown_parts},
     stranded::{is_defined_schedule, with_schedulers},
+    with_clock_of,
 };
 use crate::background::Failures;
 
@@ -20,6 +24,8 @@ pub(crate) const PRESENCE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A lane without a recorded presence for this time has no instance.
 pub(crate) const ABSENT_AFTER: Duration = Duration::from_secs(60);
+
+const MOVED_AT_ONCE: usize = 100;
 
 /// Lists the [tenants](Tenant) of a store, and moves work between them. In a shell, use `postrider tenants`.
 ///
@@ -62,7 +68,7 @@ pub struct TenantInfo {
     pub sagas: u64,
     /// The number of tasks that wait for a [limit](crate::Limit).
     pub parked_tasks: u64,
-    /// The number of schedules.
+    /// The number of schedules that programs define.
     pub schedules: u64,
     /// When a relay, the sagas or a worker with limits of this tenant last ran, to 20 seconds. `None` if they never have.
     pub last_seen: Option<DateTime<Utc>>,
@@ -92,20 +98,22 @@ impl Presence {
 
     pub(crate) fn is_recent(&self, now: DateTime<Utc>) -> bool {
         now - self.last_seen < TimeDelta::from_std(ABSENT_AFTER).unwrap_or_default()
+            && !is_ahead(self.last_seen, now)
     }
 }
 
 impl Tenants {
-    /// Creates a client that uses the system clock.
+    /// Creates a client that uses the [clock of the store](Store::clock), or else that of the system.
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        Self { store: Arc::clone(store), env: Env::system() }
+        Self { store: Arc::clone(store), env: with_clock_of(store, &Env::system()) }
     }
 
-    /// Sets the clock, for example the one of a transport.
+    /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
+    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn with_env(mut self, env: Env) -> Self {
-        self.env = env;
+        self.env = with_clock_of(&self.store, &env);
         self
     }
 
@@ -213,7 +221,32 @@ impl Tenants {
         for scheduler in self.store.items(&schedulers).await? {
             changes = changes.item(ItemChange::delete(SCHEDULER, scheduler.key));
         }
+        self.move_run_time_schedules(from, to).await?;
         Ok(changes.and(self.move_schedules(from, to).await?))
+    }
+
+    /// Commits the moves at once, because there can be many.
+    async fn move_run_time_schedules(&self, from: &Tenant, to: &Tenant) -> Result<()> {
+        let query = ItemQuery::new(RUN_TIME_SCHEDULE, MOVED_AT_ONCE).with_prefix(from.item_key(""));
+        loop {
+            let mut changes = Changes::new();
+            for Item { key: old, version, data, due, .. } in self.store.items(&query).await? {
+                let key = to.item_key(Tenant::split_item_key(&old).1);
+                if self.store.item(RUN_TIME_SCHEDULE, &key).await?.is_none() {
+                    let put =
+                        ItemChange::put(RUN_TIME_SCHEDULE, key, data).expect(Expected::Absent);
+                    changes =
+                        changes.item(ItemChange { due, ..put.in_lane(Lane::new(to.clone(), "")) });
+                }
+                changes = changes.item(
+                    ItemChange::delete(RUN_TIME_SCHEDULE, old).expect(Expected::Version(version)),
+                );
+            }
+            if changes.is_empty() {
+                return Ok(());
+            }
+            self.store.commit(changes).await?;
+        }
     }
 
     /// The tenant of a schedule is a part of its key, which [`Store::reassign`] does not change.
@@ -260,7 +293,7 @@ impl Tenants {
         let mut changes = Changes::new();
         for lane in lanes {
             let earlier = known.iter().find(|known| known.kind == kind && known.lane == *lane);
-            let first_seen = earlier.map_or(now, |earlier| earlier.first_seen);
+            let first_seen = earlier.map_or(now, |earlier| earlier.first_seen.min(now));
             let has_members = earlier.is_none_or(|earlier| earlier.has_members);
             let (kind, lane) = (kind.to_owned(), lane.clone());
             let presence = Presence { kind, lane, first_seen, last_seen: now, has_members };

@@ -1,16 +1,18 @@
-//! Cancellation of tasks.
+//! Cancellation of tasks, and the other message that all workers of a queue receive.
 
 use std::{
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
     time::Duration,
 };
 
 use postrider_core::{
     Address, Binding, Consumer, Envelope, Escaped, Exchange, Message, Queue, Topology,
 };
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::stored::Attendee;
 use crate::{
     consumer::Context,
     io::RecentIds,
@@ -18,6 +20,7 @@ use crate::{
 };
 
 const CANCEL: &str = "postrider.task.cancel";
+const ROLL_CALL: &str = "postrider.task.roll_call";
 const TTL: Duration = Duration::from_secs(60);
 
 /// The oldest cancellations are dropped.
@@ -25,14 +28,25 @@ const MAX_WAITING: u64 = 10_000;
 
 const MAX_IDS: usize = 10_000;
 
+/// Further roll calls get no answer.
+const MAX_ANSWERS: usize = 256;
+
 pub(super) fn exchange(name: &str) -> Topology {
     Topology::new().exchange(Exchange::fanout(name.to_owned()))
 }
 
 /// Any worker may have the task.
 pub(super) fn cancel(exchange: String, id: String) -> Envelope {
+    to_all(exchange, CANCEL, id)
+}
+
+pub(super) fn roll_call(exchange: String, call: Uuid) -> Envelope {
+    to_all(exchange, ROLL_CALL, call.to_string())
+}
+
+fn to_all(exchange: String, kind: &'static str, id: String) -> Envelope {
     let message =
-        Message::new("").with_type(CANCEL).with_correlation_id(id).with_ttl(TTL).transient();
+        Message::new("").with_type(kind).with_correlation_id(id).with_ttl(TTL).transient();
     Envelope::new(Address::exchange(exchange, ""), message)
 }
 
@@ -52,8 +66,10 @@ pub(super) fn topology(naming: &Naming, queue: &str, id: &str) -> Topology {
 pub(super) async fn listen(
     mut consumer: Consumer,
     cancelled_tasks: Weak<CancelledTasks>,
+    attendee: Option<Arc<Attendee>>,
     ended: CancellationToken,
 ) {
+    let mut answering = JoinSet::new();
     while let Some(Some(received)) = ended.run_until_cancelled(consumer.recv()).await {
         let delivery = match received {
             Ok(delivery) => delivery,
@@ -65,10 +81,16 @@ pub(super) async fn listen(
         let Some(cancelled_tasks) = cancelled_tasks.upgrade() else { return };
         let Some(delivery) = well_formed(delivery) else { continue };
         let message = delivery.message();
-        if message.message_type.as_deref() == Some(CANCEL)
-            && let Some(id) = message.correlation_id.as_deref()
-        {
-            cancelled_tasks.add(id);
+        match (message.message_type.as_deref(), message.correlation_id.as_deref()) {
+            (Some(CANCEL), Some(id)) => cancelled_tasks.add(id),
+            (Some(ROLL_CALL), Some(call)) => {
+                while answering.try_join_next().is_some() {}
+                let attendee = attendee.clone().filter(|_| answering.len() < MAX_ANSWERS);
+                if let Some((attendee, call)) = attendee.zip(call.parse().ok()) {
+                    answering.spawn(async move { attendee.answer(call).await });
+                }
+            }
+            _ => {}
         }
         delivery.ack();
     }

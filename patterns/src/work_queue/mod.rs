@@ -63,6 +63,7 @@ mod status;
 mod stored;
 mod stored_submit;
 mod task;
+mod template;
 mod tracked_submit;
 mod tracker;
 mod unique;
@@ -70,11 +71,12 @@ mod wire;
 mod worker;
 
 pub use handle::TaskHandle;
-pub use limit::Limit;
+pub use limit::{Limit, ParkedPage, ParkedTask, ParkedTasks};
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
+pub use stored_submit::Submitted;
 pub use task::{Task, TaskWithResult};
 pub use worker::Worker;
 

@@ -1,11 +1,13 @@
 use std::{borrow::Cow, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, Result};
+use postrider_core::{
+    Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, MAX_DELAY, Result,
+};
 
 use super::{
     Task,
-    stored::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION},
+    stored::{DEFAULT_RETENTION, Debounce, MAX_RETENTION, MIN_RETENTION},
 };
 use crate::consumer::Context;
 
@@ -42,6 +44,15 @@ pub struct SubmitOptions {
     pub retention: Option<Duration>,
     /// ID of the task; see [`with_id`](Self::with_id). Default: a new UUID.
     pub id: Option<String>,
+    pub(super) merge: Option<Merge>,
+}
+
+/// How a submission is merged with an earlier task that has its key.
+#[derive(Debug, Clone)]
+pub(super) enum Merge {
+    UntilEnded(Cow<'static, str>),
+    UntilStarted(Cow<'static, str>),
+    Debounce { key: Cow<'static, str>, times: Debounce },
 }
 
 impl SubmitOptions {
@@ -81,11 +92,60 @@ impl SubmitOptions {
     /// - A [`Worker`](super::Worker) skips a task while it handles another one with the key, and a task that was
     ///   submitted before another one was completed. Failed tasks do not count.
     ///
-    /// Workers share their keys only through a common [store](super::Worker::idempotency_store). Times are compared by
-    /// the clocks of both processes. [Stored](Self::stored) tasks have keys of their own, which all workers share.
+    /// So a change that is submitted while the task runs is not handled. If it must be, use
+    /// [`unique_until_started`](Self::unique_until_started).
+    ///
+    /// Workers share their keys if they have a [store](super::Worker::store). Times are compared by its clock, or else by
+    /// those of both processes. [Stored](Self::stored) tasks have keys of their own.
     #[must_use]
     pub fn unique(mut self, key: impl Into<Cow<'static, str>>) -> Self {
         self.unique = Some(key.into());
+        self
+    }
+
+    /// Does not submit the task while another one of its type with this key waits for its first start. The submission then
+    /// returns the ID of that one. So each submission is followed by a start, and a handler that reads its data sees the change.
+    ///
+    /// The task is [stored](Self::stored). It can run beside the one before it, unless a [`Limit`](crate::Limit) prevents that.
+    /// If the broker refuses it, the submission fails with [`ErrorKind::Unknown`], and the task is published later.
+    ///
+    /// Only a single task without a handle can have this option, and neither the outbox nor a schedule.
+    #[must_use]
+    pub fn unique_until_started(self, key: impl Into<Cow<'static, str>>) -> Self {
+        self.merged(Merge::UntilStarted(key.into()))
+    }
+
+    /// Keeps the task in the store until none of its type with this key was submitted for the time `quiet`, but at most for
+    /// `max_wait`, up to 366 days. Each submission in that time replaces the payload and the headers, and returns the same ID.
+    ///
+    /// The task is [stored](Self::stored). If its submitter has ended, it is published up to 15 seconds late. The middleware of
+    /// publishers does not run. It cannot have a delay, a time to live or a chosen ID, and has the other restrictions of
+    /// [`unique_until_started`](Self::unique_until_started).
+    #[must_use]
+    pub fn debounce(
+        self,
+        key: impl Into<Cow<'static, str>>,
+        quiet: Duration,
+        max_wait: Duration,
+    ) -> Self {
+        self.merged(Merge::Debounce { key: key.into(), times: Debounce { quiet, max_wait } })
+    }
+
+    /// Turns a [`unique`](Self::unique()) key into one that is also checked at the submission.
+    pub(super) fn checked_at_submission(self) -> Result<Self> {
+        match (&self.merge, self.unique.clone()) {
+            (Some(_), _) => Ok(self),
+            (None, Some(key)) => Ok(self.merged(Merge::UntilEnded(key))),
+            (None, None) => {
+                let why = "the task has no key; set `unique`, `unique_until_started` or `debounce` in its options";
+                Err(Error::new(ErrorKind::Invalid, "submit", why))
+            }
+        }
+    }
+
+    fn merged(mut self, merge: Merge) -> Self {
+        self.retention.get_or_insert(DEFAULT_RETENTION);
+        self.merge = Some(merge);
         self
     }
 
@@ -120,7 +180,16 @@ impl SubmitOptions {
         if T::IS_STORED && self.retention.is_none() { self.stored() } else { self }
     }
 
-    pub(crate) fn refuse_id(&self) -> Result<()> {
+    /// The keys that are checked at a submission need to read the store.
+    pub(super) fn refuse_merge(&self) -> Result<()> {
+        let why = "`unique_until_started` and `debounce` are only for a single task without a handle, and neither for \
+                   the outbox nor for a schedule";
+        self.merge.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
+    }
+
+    /// Refuses the options that are only for a single task without a handle.
+    pub(crate) fn refuse_single(&self) -> Result<()> {
+        self.refuse_merge()?;
         let why = "`SubmitOptions::with_id` is only for a single task without a handle";
         self.id.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
     }
@@ -144,11 +213,31 @@ impl SubmitOptions {
     }
 
     /// Rounds up to whole milliseconds.
-    pub(super) fn delay_from(&self, now: DateTime<Utc>) -> Duration {
+    pub(super) fn delay_from(&self, now: impl FnOnce() -> DateTime<Utc>) -> Duration {
         let Some(at) = self.at else { return self.delay.unwrap_or_default() };
-        let left = (at - now).to_std().unwrap_or_default();
+        let left = (at - now()).to_std().unwrap_or_default();
         let millis = left.as_nanos().div_ceil(1_000_000);
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+    }
+
+    fn merge_problem(&self) -> Option<&'static str> {
+        let is_timed = self.delay.is_some() || self.at.is_some() || self.ttl.is_some();
+        match self.merge.as_ref()? {
+            _ if self.retention.is_none() => Some("a task with this kind of key must be stored"),
+            Merge::UntilEnded(_) => None,
+            _ if self.unique.is_some() => Some(
+                "`unique` would skip the task that `unique_until_started` or `debounce` submits; set only one",
+            ),
+            Merge::UntilStarted(_) => None,
+            Merge::Debounce { .. } if is_timed || self.id.is_some() => {
+                Some("a debounced task cannot have a delay, a time, a time to live or a chosen ID")
+            }
+            Merge::Debounce { times: Debounce { quiet, max_wait }, .. } => {
+                (quiet > max_wait || *max_wait > MAX_DELAY).then_some(
+                    "the maximum wait of a debounced task must be from its quiet time to 366 days",
+                )
+            }
+        }
     }
 
     pub(crate) fn check(&self, capabilities: &Capabilities) -> Result<()> {
@@ -163,6 +252,9 @@ impl SubmitOptions {
                 ErrorKind::Unsupported,
                 "this broker cannot delay messages (capability `delayed_publish`); submit the task later",
             );
+        }
+        if let Some(problem) = self.merge_problem() {
+            return refuse(ErrorKind::Invalid, problem);
         }
         if self.unique.as_ref().is_some_and(|key| key.len() > MAX_KEY_BYTES) {
             return refuse(ErrorKind::Invalid, "the unique key is longer than 255 bytes");
@@ -228,7 +320,7 @@ mod tests {
         let now = DateTime::UNIX_EPOCH;
         let until = |nanos| {
             let at = now + chrono::TimeDelta::nanoseconds(nanos);
-            SubmitOptions::default().at(at).delay_from(now).as_millis()
+            SubmitOptions::default().at(at).delay_from(|| now).as_millis()
         };
         assert_eq!(until(1_000_000), 1);
         assert_eq!(until(1_000_001), 2);

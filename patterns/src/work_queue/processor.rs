@@ -45,6 +45,8 @@ pub(super) struct TaskProcessor {
     pub(super) middleware: MiddlewareStack,
     pub(super) handler_runner: HandlerRunner,
     pub(super) env: Env,
+    /// For the times that a submitter has written; it has the clock of the store, too.
+    pub(super) clock: Env,
     pub(super) counters: Arc<Counters>,
     pub(super) reports: Arc<Reports>,
     pub(super) cancelled_tasks: Arc<CancelledTasks>,
@@ -75,7 +77,7 @@ impl TaskProcessor {
         let Admitted { envelope, handler, params, listeners, mut claim } =
             match self.admit(received).await {
                 Ok(task) => task,
-                Err(disposition) => return disposition,
+                Err(disposition) => return self.not_started(received, disposition),
             };
         let envelope = envelope.as_ref().unwrap_or(received.envelope);
         let (running_task, mut result) = (self.cancelled_tasks.enter(), None);
@@ -107,6 +109,18 @@ impl TaskProcessor {
             Ok(()) => self.complete(&envelope.message, &listeners, claim, result).await,
             Err(disposition) => disposition,
         }
+    }
+
+    /// Notes a task that returns to its queue after a delay, although its record has not changed.
+    pub(super) fn not_started(&self, received: &Received<'_>, how: Disposition) -> Disposition {
+        if let (
+            Some(recorder),
+            Disposition::Pass | Disposition::NoHandler(_) | Disposition::Postpone(_),
+        ) = (&self.recorder, &how)
+        {
+            recorder.pass(&received.envelope.message, self.env.now());
+        }
+        how
     }
 
     /// Returns how to settle a task that must not run.
@@ -253,7 +267,7 @@ impl TaskProcessor {
         unless_cancelled(None)?;
         let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
         let Some(key) = key else { return Ok(None) };
-        let age = submitted.and_then(|time| (self.env.timestamp() - time).to_std().ok());
+        let age = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
         let (store, wait) = (&*self.idempotency_store, self.middleware.store_wait());
         let claiming = unique::claim(store, &info.queue, key, id, age.unwrap_or_default(), wait);
         match Box::pin(claiming).await {

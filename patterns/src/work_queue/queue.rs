@@ -6,8 +6,8 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Capability, Envelope, ErrorKind, PublisherOptions, Queue, Result, Topology, Transport,
-    Verdict,
+    Address, Capability, Env, Envelope, Error, ErrorKind, PublisherOptions, Queue, Result,
+    Topology, Transport, Verdict,
 };
 use serde::Serialize;
 
@@ -21,7 +21,7 @@ use crate::{
         random_id, status_queue,
     },
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
-    store::{Changes, Store, Tenant},
+    store::{Changes, Store, Tenant, with_clock_of},
     telemetry, version,
 };
 
@@ -38,6 +38,8 @@ pub struct WorkQueue {
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) transport: Arc<dyn Transport>,
+    /// That of the store, if it has one.
+    pub(super) clock: Env,
     pub(super) publisher: InstrumentedPublisher,
     pub(super) naming: Naming,
     pub(super) limits: Limits,
@@ -102,8 +104,7 @@ impl WorkQueue {
     ) -> Result<MessageId, PublishError> {
         let options = options.of::<T>();
         let (id, envelope) = self.inner.envelope(task, &options)?;
-        self.inner.submit(T::QUEUE, envelope, &options).await?;
-        Ok(id)
+        Ok(self.inner.submit(T::QUEUE, envelope, &options).await?.unwrap_or(id))
     }
 
     /// As [`submit_with`](Self::submit_with), for a task whose [queue](Task::QUEUE) and [type](Task::TYPE) are known only
@@ -121,8 +122,7 @@ impl WorkQueue {
     ) -> Result<MessageId, PublishError> {
         let task_type = task_type.to_owned().into();
         let (id, envelope) = self.inner.named_envelope(None, queue, task_type, params, &options)?;
-        self.inner.submit(queue, envelope, &options).await?;
-        Ok(id)
+        Ok(self.inner.submit(queue, envelope, &options).await?.unwrap_or(id))
     }
 
     /// Returns changes that submit a task after their commit; see [`outbox`](crate::outbox). Start a worker first: the
@@ -163,12 +163,9 @@ impl WorkQueue {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<Changes, PublishError> {
-        let inner = &*self.inner;
-        let (id, mut envelope) = inner.envelope_as(Some(id), task, options)?;
-        telemetry::write_current(&mut envelope.message);
-        let record = options.retention.map(|_| inner.record(&envelope)).transpose()?;
-        let message = to_outbox(&*inner.transport, &inner.tenant, id.to_string(), envelope)?;
-        Ok(message.and(record.unwrap_or_default()))
+        options.refuse_merge()?;
+        let (_id, envelope) = self.inner.envelope_as(Some(id), task, options)?;
+        Ok(self.inner.to_outbox(envelope)?)
     }
 
     /// Submits tasks in order, and waits for all confirms at the end.
@@ -197,7 +194,7 @@ impl WorkQueue {
         options: SubmitOptions,
     ) -> Result<Vec<MessageId>, PublishError> {
         let options = options.of::<T>();
-        options.refuse_id()?;
+        options.refuse_single()?;
         // The queue may have been deleted.
         self.inner.forget(T::QUEUE);
         self.inner.declare(T::QUEUE).await?;
@@ -271,17 +268,30 @@ impl Inner {
         self.declared.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 
+    /// Returns the ID of the earlier task that stands for this one, if any.
     pub(super) async fn submit(
         &self,
         queue: &str,
         envelope: Envelope,
         options: &SubmitOptions,
-    ) -> Result<()> {
-        match options.retention {
-            // Boxed, because this future is part of that of each submitted task.
-            Some(_) => Box::pin(self.submit_stored(queue, [Ok(envelope)].into_iter())).await,
-            None => self.publish(queue, envelope).await,
+    ) -> Result<Option<MessageId>> {
+        // Boxed, because this future is part of that of each submitted task.
+        match (&options.merge, options.retention) {
+            (Some(merge), _) => return Box::pin(self.submit_merged(queue, envelope, merge)).await,
+            (None, Some(_)) => {
+                Box::pin(self.submit_stored::<Error>(queue, [Ok(envelope)].into_iter())).await?;
+            }
+            (None, None) => self.publish(queue, envelope).await?,
         }
+        Ok(None)
+    }
+
+    /// Returns the changes that submit a task, and record it if it is stored.
+    pub(super) fn to_outbox(&self, mut envelope: Envelope) -> Result<Changes> {
+        telemetry::write_current(&mut envelope.message);
+        let record = self.record(&envelope)?;
+        let key = envelope.message.message_id.clone().unwrap_or_default();
+        Ok(to_outbox(&*self.transport, &self.clock, &self.tenant, key, envelope)?.and(record))
     }
 
     pub(super) async fn publish(&self, queue: &str, envelope: Envelope) -> Result<()> {
@@ -323,7 +333,7 @@ impl Inner {
         Ok((id, envelope))
     }
 
-    fn named_envelope<P: Serialize>(
+    pub(super) fn named_envelope<P: Serialize>(
         &self,
         id: Option<String>,
         queue: &str,
@@ -334,7 +344,7 @@ impl Inner {
         options
             .check(self.transport.capabilities())
             .map_err(|error| naming_transport(error, &*self.transport))?;
-        let env = self.transport.env();
+        let env = &self.clock;
         let (id, now) = (id.unwrap_or_else(|| self.new_id(options)), env.timestamp());
         let priority = options.priority.unwrap_or(DEFAULT_PRIORITY);
         let body = wire::encode(self.codec, self.limits, &task_type, params, now, priority)?;
@@ -347,7 +357,7 @@ impl Inner {
             .with_timestamp(now)
             .with_priority(priority);
         message.headers = options.headers.clone();
-        let delay = options.delay_from(now);
+        let delay = options.delay_from(|| self.transport.env().timestamp());
         if let Some(ttl) = options.ttl {
             let end = env.timestamp_after(delay.saturating_add(ttl));
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
@@ -433,8 +443,10 @@ impl WorkQueueBuilder {
         let publisher = around_publisher(&*self.transport, &self.middleware, publisher);
         let publisher =
             InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
+        let env = self.transport.env();
         Ok(WorkQueue {
             inner: Arc::new(Inner {
+                clock: self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, env)),
                 tenant: Tenant::of(&self.transport),
                 stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
                 sent: SentRoutes::of(&self.transport),

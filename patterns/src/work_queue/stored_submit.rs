@@ -1,15 +1,65 @@
 //! The methods of [`WorkQueue`] for stored tasks.
 
+use std::{slice, time::Duration};
+
 use postrider_core::{Envelope, Error, ErrorKind, Result};
+use tokio::time::sleep;
 
 use super::{
-    Tasks, WorkQueue,
+    SubmitOptions, Task, Tasks, WorkQueue,
+    options::Merge,
     queue::Inner,
-    stored::{Dispatch, Submission},
+    stored::{Dispatch, Recorder, Submission, SubmissionKey},
 };
-use crate::store::{Changes, Lane};
+use crate::{
+    background::Backoff,
+    error::PublishError,
+    message::MessageId,
+    store::{Changes, ItemChange, Lane},
+    telemetry,
+};
+
+const CONFLICT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
+
+/// What [`WorkQueue::submit_unique`] has done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Submitted<Id = MessageId> {
+    /// The ID of the task that does the work: the new one, or the first one with its key.
+    pub id: Id,
+    /// Whether an earlier task stands for this one. A debounced task has replaced the payload of that one.
+    pub is_duplicate: bool,
+}
+
+impl<Id> Submitted<Id> {
+    /// Converts the ID.
+    pub fn map<Other>(self, convert: impl FnOnce(Id) -> Other) -> Submitted<Other> {
+        Submitted { id: convert(self.id), is_duplicate: self.is_duplicate }
+    }
+}
 
 impl WorkQueue {
+    /// Submits a task with a key, and returns whether it is a duplicate. Otherwise like [`submit_with`](Self::submit_with).
+    ///
+    /// The key is that of [`unique_until_started`](SubmitOptions::unique_until_started), [`debounce`](SubmitOptions::debounce)
+    /// or [`unique`](SubmitOptions::unique()). With the last, the task is a duplicate until the first one that this method has
+    /// submitted has ended. The task is [stored](SubmitOptions::stored) in any case.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit_with`](Self::submit_with), and [`ErrorKind::Invalid`] without a key.
+    pub async fn submit_unique<T: Task>(
+        &self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<Submitted, PublishError> {
+        let options = options.of::<T>().checked_at_submission()?;
+        let (id, envelope) = self.inner.envelope(task, &options)?;
+        let earlier = self.inner.submit(T::QUEUE, envelope, &options).await?;
+        Ok(Submitted { is_duplicate: earlier.is_some(), id: earlier.unwrap_or(id) })
+    }
+
     /// Returns the client for the [stored](super::SubmitOptions::stored) tasks of this tenant.
     ///
     /// # Errors
@@ -48,26 +98,65 @@ impl Inner {
             bytes += envelope.message.body.len();
             group.push(envelope);
             if group.len() == Dispatch::MAX_TASKS || bytes >= Dispatch::MAX_BYTES {
-                self.dispatch(name, &group).await?;
+                self.dispatch(name, &group, None).await.map_err(id_taken)?;
                 (group, bytes) = (Vec::new(), 0);
             }
         }
         if !group.is_empty() {
-            self.dispatch(name, &group).await?;
+            self.dispatch(name, &group, None).await.map_err(id_taken)?;
         }
         Ok(())
     }
 
-    async fn dispatch(&self, name: &str, envelopes: &[Envelope]) -> Result<()> {
-        let lane = Lane::new(self.tenant.clone(), self.naming.task_queue(name));
-        let store = self.stored_tasks()?.store();
-        let dispatch = Dispatch::begin(&*self.transport, store, lane, envelopes).await;
-        let dispatch = dispatch.map_err(|error| match error.kind() {
-            ErrorKind::Conflict => {
-                Error::new(error.kind(), "submit", "a stored task has this ID already")
+    /// Returns the ID of the earlier task with its key, unless it has submitted this one.
+    pub(super) async fn submit_merged(
+        &self,
+        name: &str,
+        mut task: Envelope,
+        merge: &Merge,
+    ) -> Result<Option<MessageId>> {
+        let (tasks, lane) = (self.stored_tasks()?, self.lane(name));
+        task.check("submit", self.transport.capabilities())?;
+        self.declare(name).await?;
+        tasks.maintain(&lane.name).await?;
+        if matches!(merge, Merge::Debounce { .. }) {
+            telemetry::write_current(&mut task.message);
+        }
+        let id = task.message.message_id.as_deref().unwrap_or_default();
+        let mut backoff = CONFLICT_BACKOFF;
+        loop {
+            let key = SubmissionKey::read(tasks, &self.tenant, &task, merge).await?;
+            let earlier = match merge {
+                Merge::Debounce { times, .. } => times.submit(tasks, &lane, &key, &task).await,
+                _ if key.holder.is_some() => Ok(key.holder),
+                _ => {
+                    let key = Some(key.take(id, task.delay)?);
+                    self.dispatch(name, slice::from_ref(&task), key).await.map(|()| None)
+                }
+            };
+            match earlier {
+                // Each conflict on the key is the success of another submission.
+                Err(error) if error.kind() == ErrorKind::Conflict && !tasks.has_id(id).await? => {
+                    sleep(backoff.next_delay().mul_f64(self.clock.random_unit())).await;
+                }
+                earlier => return Ok(earlier.map_err(id_taken)?.map(MessageId::from)),
             }
-            _ => error,
-        })?;
+        }
+    }
+
+    fn lane(&self, name: &str) -> Lane {
+        Lane::new(self.tenant.clone(), self.naming.task_queue(name))
+    }
+
+    async fn dispatch(
+        &self,
+        name: &str,
+        envelopes: &[Envelope],
+        key: Option<ItemChange>,
+    ) -> Result<()> {
+        let tasks = self.stored_tasks()?;
+        let dispatch =
+            Dispatch::begin(&*self.transport, tasks, self.lane(name), (envelopes, key)).await?;
         let publishing = async {
             let mut verdicts = self.publisher.publish_all(envelopes).await;
             for (verdict, envelope) in verdicts.iter_mut().zip(envelopes) {
@@ -82,12 +171,24 @@ impl Inner {
         dispatch.end(verdicts).await
     }
 
-    /// Returns the changes that record a task of the outbox.
+    /// Returns the changes that record a task of the outbox. They are empty if it is not stored.
     pub(super) fn record(&self, envelope: &Envelope) -> Result<Changes> {
+        if !Recorder::is_stored(&envelope.message) {
+            return Ok(Changes::new());
+        }
         // The task may expire while no worker runs.
         if let Some(tasks) = &self.stored {
             tasks.maintain_soon(envelope.address.routing_key());
         }
         Ok(Changes::new().item(Submission(envelope).record(&self.tenant)?))
+    }
+}
+
+fn id_taken(error: Error) -> Error {
+    match error.kind() {
+        ErrorKind::Conflict => {
+            Error::new(error.kind(), "submit", "a stored task has this ID already")
+        }
+        _ => error,
     }
 }

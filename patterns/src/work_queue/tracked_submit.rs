@@ -54,7 +54,7 @@ impl WorkQueue {
         options: SubmitOptions,
     ) -> Result<TaskHandle<R>, PublishError> {
         let (inner, options) = (&*self.inner, options.of::<T>());
-        options.refuse_id()?;
+        options.refuse_single()?;
         let (id, mut envelope) = inner.envelope(task, &options)?;
         let tracker = inner.tracker().await?;
         let exchange = inner.naming.task_exchange(T::QUEUE);

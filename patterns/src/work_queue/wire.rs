@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use crate::{
     codec::{Body, Codec, CodecError, Enclosed, Layout, Limits, Payload, Scalar},
-    message::format_time,
+    message::{format_time, tick_of},
     version,
 };
 
@@ -80,7 +80,9 @@ pub(super) fn decode_head(
         (field, property) => field.or(property),
     };
     let in_body = head.timestamp.as_text().and_then(|text| DateTime::parse_from_rfc3339(text).ok());
-    let submitted = in_body.map(|moment| moment.to_utc()).or(message.timestamp);
+    // The body of a tick is as old as its schedule.
+    let submitted =
+        tick_of(message).or(in_body.map(|moment| moment.to_utc())).or(message.timestamp);
     Ok(Head { codec, version, task_type: task_type.map(str::to_owned), submitted })
 }
 

@@ -29,11 +29,11 @@ use crate::{
     decoder::{Decoder, Decoding},
     deprecated::Overrides,
     error::HandlerError,
-    idempotency::{IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
+    idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
     io::{BackgroundPublisher, Need, declare, declare_if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
-    store::{Store, Tenant},
+    store::{Store, StoreFeature, Tenant, with_clock_of},
     version::{Accepts, HandlerTable, Versions},
 };
 
@@ -45,8 +45,10 @@ pub struct Worker {
     pub(super) settings: Settings,
     pub(super) retry: RetryPolicy,
     queue_limits: QueueLimits,
-    idempotency_store: Arc<dyn IdempotencyStore>,
+    idempotency_store: Option<Arc<dyn IdempotencyStore>>,
     pub(super) store: Option<Arc<dyn Store>>,
+    /// Whether the store is only the default of its service, which then reports the demand for it.
+    is_store_default: bool,
     max_result_bytes: usize,
     pub(super) handlers: HandlerTable<Registered>,
     pub(super) batching: Batching,
@@ -68,9 +70,10 @@ impl Worker {
             settings: Settings::default(),
             retry: RetryPolicy::default(),
             queue_limits: QueueLimits::default(),
-            idempotency_store: Arc::new(InMemoryIdempotencyStore::default()),
+            idempotency_store: None,
             handlers: HandlerTable::new(),
             store: None,
+            is_store_default: false,
             max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
             batching: Batching::default(),
             decoding: Decoding::default(),
@@ -171,7 +174,7 @@ impl Worker {
         self
     }
 
-    /// Adds a limit over all instances. It needs a [store](Self::store). A task type can have one limit. Default: none.
+    /// Adds a limit over all instances. It needs a [store](Self::store). A task starts when all of its limits allow it. Default: none.
     ///
     /// Tasks that were parked by a limit still run after it is changed or removed, as long as the worker keeps its store.
     pub fn limit(mut self, limit: Limit) -> Self {
@@ -229,21 +232,22 @@ impl Worker {
         self
     }
 
-    /// Sets the store for the keys of [unique tasks](crate::SubmitOptions::unique()). Default: an
-    /// [`InMemoryIdempotencyStore`], not shared with other workers.
+    /// Sets the store for the keys of [unique tasks](crate::SubmitOptions::unique()). Default: the
+    /// [store](Self::store) of the worker, or else an [`InMemoryIdempotencyStore`] that other workers do not share.
     ///
     /// While the store is unavailable, unique tasks wait without using up their retries.
     pub fn idempotency_store(mut self, store: Arc<dyn IdempotencyStore>) -> Self {
-        self.idempotency_store = store;
+        self.idempotency_store = Some(store);
         self
     }
 
-    /// Sets the store in which the worker records [stored](crate::SubmitOptions::stored) tasks. Other tasks do not use it.
-    /// Default: the first [store of its service](crate::Service::store), if any.
+    /// Sets the store in which the worker records [stored](crate::SubmitOptions::stored) tasks, limits and unique keys.
+    /// Default: the first [store of its service](crate::Service::store), if any. A worker uses that default only once its
+    /// queue has such tasks.
     ///
     /// While the store is unavailable, stored tasks wait without using up their retries.
     pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
-        self.store = Some(Arc::clone(store));
+        (self.store, self.is_store_default) = (Some(Arc::clone(store)), false);
         self
     }
 
@@ -257,7 +261,38 @@ impl Worker {
     }
 
     pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
-        self.store.get_or_insert_with(|| Arc::clone(store));
+        if self.store.is_none() {
+            (self.store, self.is_store_default) = (Some(Arc::clone(store)), true);
+        }
+    }
+
+    /// The store that has the keys of unique tasks, if it is another one than that of the worker.
+    fn store_of_keys(&self) -> Option<Arc<dyn Store>> {
+        self.idempotency_store.as_ref()?.backing_store()
+    }
+
+    fn unique_keys(&self, transport: &Arc<dyn Transport>) -> Arc<dyn IdempotencyStore> {
+        let keys = match (&self.idempotency_store, &self.store) {
+            (Some(keys), _) => Arc::clone(keys),
+            (None, Some(store)) => {
+                Arc::new(DurableIdempotencyStore::new(store).with_env(transport.env().clone()))
+            }
+            (None, None) => Arc::new(InMemoryIdempotencyStore::default()),
+        };
+        of_tenant(keys, &Tenant::of(transport))
+    }
+
+    /// Starts the work in the store that is known to be needed.
+    fn state_demand(&self, counters: &Counters) {
+        let Some(store) = &self.store else { return };
+        counters.demand.lane.get_or_init(|| self.queue.clone());
+        let is_watched = self.is_store_default && store.supports(StoreFeature::Tenants);
+        if !is_watched || self.stored_type.is_some() {
+            counters.demand.stored.cancel();
+        }
+        if !is_watched || !self.rules.is_empty() {
+            counters.demand.parked.cancel();
+        }
     }
 
     pub(crate) fn queue(&self) -> &str {
@@ -274,7 +309,7 @@ impl Worker {
         let plan = ConsumerPlan::new(topology, vec![queue], self.settings)
             .with_retry(&self.retry)
             .handling(self.handlers.names().map(|task| Route::new(RouteKind::Task, task, &address)))
-            .using(self.idempotency_store.backing_store())
+            .using(self.store_of_keys())
             .using(self.store.clone())
             .using(self.middleware.stores(&defaults.middleware));
         Ok(match RetryMode::of_durable_queue(capabilities) {
@@ -352,20 +387,26 @@ impl Worker {
         let cancelled_tasks = Arc::new(CancelledTasks::default());
         let background = BackgroundPublisher::start(transport).await?;
         let ended = CancellationToken::new();
+        self.state_demand(&counters);
+        let recorder = match &self.store {
+            Some(store) => {
+                let (load, max_bytes) =
+                    ((&counters, self.settings.capacity()), self.max_result_bytes);
+                Some(
+                    Recorder::start(transport, store, &queue, &cancelled_tasks, load, max_bytes)
+                        .await?,
+                )
+            }
+            None => None,
+        };
         if is_cancellable {
             let instance_queue = naming.task_instance_queue(&self.queue, &id);
             let cancellations =
                 transport.consumer(&instance_queue, ConsumerOptions::default()).await?;
-            let tasks = Arc::downgrade(&cancelled_tasks);
-            tokio::spawn(cancellation::listen(cancellations, tasks, ended.clone()));
+            let (tasks, attendee) =
+                (Arc::downgrade(&cancelled_tasks), recorder.as_ref().map(Recorder::attendee));
+            tokio::spawn(cancellation::listen(cancellations, tasks, attendee, ended.clone()));
         }
-        let recorder = match &self.store {
-            Some(store) => {
-                let max_bytes = self.max_result_bytes;
-                Some(Recorder::start(transport, store, &queue, &cancelled_tasks, max_bytes).await?)
-            }
-            None => None,
-        };
         let reports = Reports {
             publisher: Arc::clone(&publisher),
             background,
@@ -385,8 +426,9 @@ impl Worker {
         self.start_batches();
         let dead_letters = DeadLetterWriter::new(transport, publisher, naming, &queue, &counters);
         let own_queue = (&*self.queue, self.queue_limits.delivery_limit);
+        let stores = self.store.clone().into_iter().chain(self.store_of_keys());
+        let idempotency_store = self.unique_keys(transport);
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
-        let stores = self.store.clone().into_iter().chain(self.idempotency_store.backing_store());
         let process = TaskProcessor {
             handlers: self.handlers,
             decoding: self.decoding,
@@ -400,12 +442,13 @@ impl Worker {
                 RetryMode::of_durable_queue(capabilities),
                 self.settings.handler_timeout,
             ),
+            clock: self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, &env)),
             env,
             counters,
             reports: Arc::new(reports),
             cancelled_tasks,
             recorder,
-            idempotency_store: of_tenant(self.idempotency_store, &Tenant::of(transport)),
+            idempotency_store,
             lacks_store: Once::new(),
             _listening: ended.drop_guard(),
         };

@@ -6,11 +6,16 @@ mod test_store;
 mod actions;
 #[cfg(feature = "cron")]
 mod calendar;
+mod clocks;
 mod deploys;
 #[cfg(feature = "cron")]
 mod expressions;
 mod failures;
+mod names;
 mod operators;
+mod purges;
+mod run_time;
+mod server_store;
 mod service;
 mod strict_broker;
 mod ticks;
@@ -76,7 +81,10 @@ impl Site {
     }
 
     fn without_worker() -> Self {
-        let env = Env::simulated(1);
+        Self::with_env(Env::simulated(1))
+    }
+
+    fn with_env(env: Env) -> Self {
         let (broker, memory) =
             (Broker::new(env.clone()), Arc::new(InMemoryStore::new(env.clone())));
         Self {
@@ -93,8 +101,13 @@ impl Site {
 
     fn worker(&self) -> Worker {
         let reports = Arc::clone(&self.reports);
-        Worker::new(Report::QUEUE).on(move |report: Report, context| {
-            assert_eq!(context.message_id(), Some(&*report.id));
+        Worker::new(Report::QUEUE).on(move |mut report: Report, context| {
+            // The task of a schedule that was set at run time is the same for all ticks.
+            if let Some(time) = context.tick() {
+                report.time = time;
+            } else {
+                assert_eq!(context.message_id(), Some(&*report.id));
+            }
             reports.lock().unwrap().push(report);
             async { Ok(()) }
         })

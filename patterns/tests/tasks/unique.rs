@@ -2,7 +2,8 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::Transport;
 use postrider_patterns::{
-    HandlerError, SubmitOptions, TaskError, TaskHandle, TaskStatus, WorkQueue,
+    HandlerError, Store, SubmitOptions, TaskError, TaskHandle, TaskStatus, WorkQueue,
+    store::InMemoryStore,
 };
 use tokio::time::sleep;
 
@@ -20,7 +21,8 @@ tests! {
         runs_the_next_task_after_the_first_has_finished,
         failed_task_releases_its_key,
         does_not_submit_a_task_whose_key_is_queued,
-        rejects_duplicates_while_a_task_runs;
+        rejects_duplicates_while_a_task_runs,
+        workers_with_a_store_share_their_keys;
     in_memory:
         completed_task_sends_its_result_after_a_connection_loss;
 }
@@ -125,5 +127,19 @@ async fn rejects_duplicates_while_a_task_runs(world: &World) {
     gate.open(1);
     assert_eq!(in_time(first.result()).await.unwrap(), 1);
     eventually(|| running.stats(), |stats| stats.acked == 2).await;
+    assert_eq!(gate.started(), [1]);
+}
+
+async fn workers_with_a_store_share_their_keys(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let start =
+        async || gate.handle(single_worker(world).store(&store)).start(&transport).await.unwrap();
+    let (_busy, queue) = (start().await, world.work_queue(&transport).await);
+    submit_untracked(&queue, 1).await;
+    gate.wait_for(1).await;
+    let other = start().await;
+    submit_untracked(&queue, 2).await;
+    eventually(|| other.stats(), |stats| stats.duplicates == 1).await;
     assert_eq!(gate.started(), [1]);
 }

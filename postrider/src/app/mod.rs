@@ -9,6 +9,7 @@ mod client;
 mod handler;
 mod messages;
 mod returns;
+mod schedules;
 mod service;
 mod task_id;
 mod tasks;

@@ -3,8 +3,10 @@
 use super::{Postrider, TaskId};
 use crate::{
     CancelOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result, SubmitOptions,
-    Task, TaskInfo, TaskWithResult, error::StdHandlerError, version::Versions,
-    work_queue::TaskError,
+    Task, TaskInfo, TaskWithResult,
+    error::StdHandlerError,
+    version::Versions,
+    work_queue::{Submitted, TaskError},
 };
 
 impl Postrider {
@@ -29,6 +31,25 @@ impl Postrider {
         options: SubmitOptions,
     ) -> Result<TaskId<T>, PublishError> {
         Ok(self.work_queue().await?.submit_with(task, self.caused(options)).await?.into())
+    }
+
+    /// As [`submit_with`](Self::submit_with), for a task with a unique key. Returns whether it is a duplicate, with the ID of
+    /// the first task then. It needs a store.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::submit_unique`](crate::WorkQueue::submit_unique).
+    pub async fn submit_unique<T: Task>(
+        &self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<Submitted<TaskId<T>>, PublishError> {
+        Ok(self
+            .work_queue()
+            .await?
+            .submit_unique(task, self.caused(options))
+            .await?
+            .map(TaskId::from))
     }
 
     /// Returns changes that submit a task if they are [committed](Self::commit). A running [service](Self::service) with the same

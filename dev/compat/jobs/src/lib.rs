@@ -5,5 +5,6 @@
 
 pub mod broker;
 pub mod instance;
+pub mod service;
 pub mod store;
 mod support;

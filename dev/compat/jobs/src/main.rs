@@ -2,7 +2,7 @@
 
 use std::{env, io, process::ExitCode, thread};
 
-use postrider_compat_jobs::{broker, instance, store};
+use postrider_compat_jobs::{broker, instance, service::Deployment, store};
 use tokio::sync::mpsc;
 
 /// Reads commands and prints reports, as lines of JSON, until the standard input ends.
@@ -26,9 +26,10 @@ async fn main() -> ExitCode {
         ["write-broker", url] => broker::write(url).await,
         ["resume-broker", url] => broker::resume(url).await,
         ["serve", broker, store] => serve(broker, store).await,
+        ["deploy", json] => serde_json::from_str::<Deployment>(json).unwrap().serve().await,
         _ => {
             eprintln!(
-                "usage: old-jobs (write|resume STORE | write-broker|resume-broker BROKER | serve BROKER STORE)"
+                "usage: old-jobs (write|resume STORE | write-broker|resume-broker BROKER | serve BROKER STORE | deploy JSON)"
             );
             return ExitCode::from(2);
         }

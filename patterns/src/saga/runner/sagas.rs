@@ -26,7 +26,7 @@ use crate::{
     pubsub::EventBus,
     rpc::RpcClient,
     saga::{Saga, SagaFunction, steps::StepSaga},
-    store::{Identity, Lane, Membership, Offer, Store, Tenant, Work},
+    store::{Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
 
 /// The scope of the idempotency keys. It must be the same in all instances.
@@ -210,7 +210,7 @@ impl Sagas {
         if has_relay {
             tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
         }
-        let env = transport.env().clone();
+        let env = with_clock_of(&store, transport.env());
         let abort = CancellationToken::new();
         let counters = Arc::new(Counters::new("sagas"));
         let instance = Arc::new(Instance {
@@ -220,7 +220,7 @@ impl Sagas {
             membership,
             functions,
             options,
-            steps: StepRunner::new(client, env.clone(), counters.last_failure.clone()),
+            steps: StepRunner::new(client, transport.env().clone(), counters.last_failure.clone()),
             env,
             bus,
             slots: Arc::default(),

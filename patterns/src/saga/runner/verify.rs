@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     saga::{Execution, SagaFunction},
-    store::{Lane, Store, Tenant, Tenants},
+    store::{Lane, Store, Tenant, Tenants, with_clock_of},
 };
 
 struct Verifier<'a> {
@@ -33,7 +33,8 @@ pub(super) async fn verify(
         client: SagaClient::new(store),
         functions,
         lanes: Lanes::new(Tenant::of(transport), functions.keys()),
-        attendance: Attendance::read(&Tenants::new(store), transport.env()).await?,
+        attendance: Attendance::read(&Tenants::new(store), &with_clock_of(store, transport.env()))
+            .await?,
     };
     let (mut stuck, mut after) = (Vec::new(), String::new());
     loop {

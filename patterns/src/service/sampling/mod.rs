@@ -2,6 +2,8 @@
 //!
 //! Each queue and store has a loop of its own. One that does not answer therefore delays no other.
 
+mod clock;
+mod jobs;
 mod outbox;
 mod queues;
 mod store_probe;

@@ -13,7 +13,7 @@ use crate::{
         problems::counted,
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
-    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants, stranded},
+    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants, stranded, with_clock_of},
 };
 
 /// A message that is the oldest for this time is not being published.
@@ -32,7 +32,8 @@ impl Sampler {
         store: &Arc<dyn Store>,
         relay: Option<(String, Gauge)>,
     ) -> Sample<OutboxSnapshot> {
-        let (env, tenant) = (self.transport.env().clone(), Tenant::of(&self.transport));
+        let (env, tenant) =
+            (with_clock_of(store, self.transport.env()), Tenant::of(&self.transport));
         let store = Arc::clone(store);
         self.add(|output| async move {
             let problem = |severity, message| Problem {
@@ -76,7 +77,7 @@ impl Sampler {
     }
 
     pub(in crate::service) fn absent_tenants(&mut self, store: &Arc<dyn Store>) -> Sample<()> {
-        let (env, own) = (self.transport.env().clone(), Tenant::of(&self.transport));
+        let (env, own) = (with_clock_of(store, self.transport.env()), Tenant::of(&self.transport));
         let tenants = Tenants::new(store).with_env(env.clone());
         let (has_tenants, store) = (store.supports(StoreFeature::Tenants), Arc::clone(store));
         self.add(|output| async move {

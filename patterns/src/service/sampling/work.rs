@@ -3,17 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::Env;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{INTERVAL, Output, Reading, Sample, Sampler, pause, read};
 use crate::{
     consumer::{Gauge, PauseSwitch, brief},
     event_sourcing::{Projection, ProjectionFailure, ProjectionStatus},
     saga::{SagaInfo, SagaStatus, SagaTrouble, SagaWatch},
-    schedule::Trouble,
+    schedule::{Trouble, Troubles},
     service::{
         problems::counted,
         snapshot::{Problem, ProblemKind, Severity},
@@ -34,7 +31,7 @@ const MAX_SAGAS: usize = 10;
 pub(in crate::service) enum Work {
     Projection(ProjectionWork),
     Sagas(SagaWatch),
-    Schedules(watch::Receiver<Vec<(String, Trouble)>>),
+    Schedules([Troubles; 2]),
 }
 
 pub(in crate::service) struct ProjectionWork {
@@ -156,7 +153,7 @@ fn describe_saga(saga: &SagaInfo) -> String {
 
 async fn follow_schedules(
     part: &str,
-    mut troubles: watch::Receiver<Vec<(String, Trouble)>>,
+    [mut own, mut run_time]: [Troubles; 2],
     output: &Output<Progress>,
 ) {
     let problem = |(name, trouble): &(String, Trouble)| {
@@ -166,14 +163,23 @@ async fn follow_schedules(
                 Severity::Notice,
                 format!("runs as '{other}' until the instances with that definition stop"),
             ),
+            Trouble::Overlapping(run) => (
+                Severity::Notice,
+                format!("is held up by its unfinished run {run}; cancel that if it will not end"),
+            ),
         };
         let message = format!("schedule '{name}' {what}");
         Problem::new(severity, ProblemKind::Schedule, message).of_part(part).about(name)
     };
     loop {
-        let problems = troubles.borrow_and_update().iter().map(problem).collect();
+        let mut problems: Vec<_> = own.borrow_and_update().iter().map(problem).collect();
+        problems.extend(run_time.borrow_and_update().iter().map(problem));
         output.send_replace(Reading { value: None, problems });
-        if troubles.changed().await.is_err() {
+        let changed = tokio::select! {
+            changed = own.changed() => changed,
+            changed = run_time.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

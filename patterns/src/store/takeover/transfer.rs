@@ -155,9 +155,9 @@ impl Transfer<'_> {
 
     async fn move_rest(&self) -> Result<()> {
         self.check_absence().await?;
-        self.log("messages and other items", self.store().reassign(self.from, self.to()).await?);
-        // Last, so that the takeover is repeated after a crash.
+        // Committed last, so that the takeover is repeated after a crash.
         let mut changes = self.candidate.tenants.forget(self.from, self.to()).await?;
+        self.log("messages and other items", self.store().reassign(self.from, self.to()).await?);
         for member in self.members.0.iter().filter(|member| !member.item.key.is_empty()) {
             let unchanged = Expected::Version(member.item.version);
             changes = changes.item(ItemChange::delete(MEMBER, &member.item.key).expect(unchanged));

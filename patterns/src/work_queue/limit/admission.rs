@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Rules,
     buckets::Buckets,
+    further::Further,
     lines::{Lines, NewLines},
     parked::{Parked, Parking},
     permit::Permit,
@@ -24,7 +25,7 @@ use crate::{
     background::Failures,
     consumer::{Disposition, HandlerRunner, MiddlewareStack, Process, Received},
     error::HandlerError,
-    store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE},
+    store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE, with_clock_of},
     work_queue::{expiry, processor::TaskProcessor},
 };
 
@@ -33,6 +34,9 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 
 /// What was decided when a parked task was resumed: its permit if it has a limit, or why it is dead-lettered.
 pub(super) type Admission = Result<Option<Permit>, HandlerError>;
+
+/// The first bucket of a task, and its further ones.
+type Limits<'a> = (&'a Bucket, &'a [Bucket]);
 
 /// The admission of a resumed task, until its first attempt takes it.
 pub(super) struct Admitted(pub(super) std::sync::Mutex<Option<Admission>>);
@@ -70,7 +74,7 @@ impl Limiter {
     ) -> Option<(Arc<Self>, NewLines)> {
         let store = store.filter(|store| store.supports(StoreFeature::Tenants))?;
         let (lines, new_lines) = Lines::new(queue);
-        let buckets = Buckets::new(Arc::clone(store), transport.env().clone(), lines);
+        let buckets = Buckets::new(Arc::clone(store), with_clock_of(store, transport.env()), lines);
         let parking = Parking::new(&buckets, Lane::new(Tenant::of(transport), queue));
         let (stopping, claim_failures, queueing, suspect, suspect_settled) = Default::default();
         let limiter = Self {
@@ -88,7 +92,7 @@ impl Limiter {
     }
 
     /// Returns `None` if the task must be parked.
-    async fn try_admit(&self, bucket: &Bucket, line: &str) -> Result<Option<Permit>> {
+    async fn try_admit(&self, (bucket, further): Limits<'_>, line: &str) -> Result<Option<Permit>> {
         let buckets = &self.buckets;
         // No task overtakes those that wait. A busy bucket also serves a line faster, because it grants many permits at once.
         if buckets.lines.is_active(line)
@@ -101,7 +105,13 @@ impl Limiter {
         if turn.usage.share(line, bucket.limit.bounds) == 0 {
             return Ok(None);
         }
-        match turn.grant(&bucket.limit, 1, Changes::new()).await {
+        let granted = async {
+            match Further::open(buckets, further, false).await? {
+                Ok(further) => further.grant((turn, bucket), 1, Changes::new()).await,
+                Err(_full) => Ok(Vec::new()),
+            }
+        };
+        match granted.await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
             permits => Ok(permits?.pop()),
         }
@@ -110,15 +120,15 @@ impl Limiter {
     /// Returns `None` if the task was parked. `parked` keeps its key between attempts.
     async fn admit_or_park(
         &self,
-        bucket: &Bucket,
+        limits: Limits<'_>,
         received: &Received<'_>,
         parked: &mut Option<Parked>,
     ) -> Result<Option<Permit>> {
         let task = match parked {
             Some(task) => task,
             None => {
-                let line = self.buckets.lines.of(bucket.id);
-                if let Some(permit) = self.try_admit(bucket, &line).await? {
+                let line = self.buckets.lines.of(limits.0.id);
+                if let Some(permit) = self.try_admit(limits, &line).await? {
                     return Ok(Some(permit));
                 }
                 parked.insert(self.parking.record(&line, received)?)
@@ -129,13 +139,13 @@ impl Limiter {
 
     async fn admit(
         &self,
-        bucket: &Bucket,
+        limits: Limits<'_>,
         task: &Received<'_>,
         middleware: &MiddlewareStack,
     ) -> Result<Permit, Disposition> {
         let (mut wait, mut parked) = (middleware.store_wait(), None);
         loop {
-            let error = match self.admit_or_park(bucket, task, &mut parked).await {
+            let error = match self.admit_or_park(limits, task, &mut parked).await {
                 Ok(permit) => return permit.ok_or(Disposition::Parked),
                 Err(error) => error,
             };
@@ -159,11 +169,16 @@ impl Limiter {
             Some(admission) => admission,
             // It must neither use up a start nor be parked.
             None if inner.is_expired(received) => Ok(None),
-            None => match self.rules.bucket_of(received.envelope, inner, &self.parking.lane) {
-                Ok(Some(bucket)) => match self.admit(&bucket, received, &inner.middleware).await {
-                    Ok(permit) => Ok(Some(permit)),
-                    Err(disposition) => return disposition,
-                },
+            None => match self.rules.buckets_of(received.envelope, inner, &self.parking.lane) {
+                Ok(buckets) if !buckets.is_empty() => {
+                    match self
+                        .admit((&buckets[0], &buckets[1..]), received, &inner.middleware)
+                        .await
+                    {
+                        Ok(permit) => Ok(Some(permit)),
+                        Err(disposition) => return inner.not_started(received, disposition),
+                    }
+                }
                 other => other.map(|_| None),
             },
         };
@@ -192,7 +207,7 @@ impl Process for Limited {
     }
 
     fn expiry(&self, delivery: &Delivery) -> Option<Instant> {
-        expiry::of(delivery, self.inner.queue_ttl, &self.inner.env)
+        expiry::of(delivery, self.inner.queue_ttl, &self.inner.clock)
     }
 
     async fn dead_lettered(

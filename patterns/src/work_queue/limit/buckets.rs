@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::{
     Limit,
     definition::DEFAULT_LEASE,
+    further::AllWaiters,
     lines::Lines,
     permit::{Holding, Permit},
     rules::Bucket,
@@ -49,6 +50,7 @@ pub(super) struct Buckets {
     pub(super) env: Env,
     pub(super) worker: Uuid,
     pub(super) lines: Lines,
+    pub(super) waiters: AllWaiters,
     /// A stop waits for these tasks.
     pub(super) tasks: TaskTracker,
     holdings: Mutex<HashMap<Uuid, Arc<Holding>>>,
@@ -57,7 +59,15 @@ pub(super) struct Buckets {
 impl Buckets {
     pub(super) fn new(store: Arc<dyn Store>, env: Env, lines: Lines) -> Arc<Self> {
         let (worker, tasks, holdings) = (env.new_id(), TaskTracker::new(), Mutex::default());
-        Arc::new(Self { store, env, worker, lines, tasks, holdings })
+        Arc::new(Self {
+            store,
+            env,
+            worker,
+            lines,
+            waiters: AllWaiters::default(),
+            tasks,
+            holdings,
+        })
     }
 
     fn holdings(&self) -> MutexGuard<'_, HashMap<Uuid, Arc<Holding>>> {
@@ -92,6 +102,7 @@ impl Buckets {
     pub(super) async fn open_for(self: &Arc<Self>, bucket: &Bucket) -> Result<Turn<'_>> {
         let mut turn = self.open(bucket.id).await?;
         turn.usage.adopt(bucket.limit.bounds, turn.now);
+        turn.is_corrected |= turn.usage.cap(bucket.limit.bounds, turn.now);
         Ok(turn)
     }
 
@@ -107,7 +118,7 @@ impl Buckets {
             None => (Usage::default(), Expected::Absent),
         };
         let (read_at, now) = (self.env.now(), self.env.timestamp().timestamp_millis());
-        usage.expire(now);
+        let is_corrected = usage.advance_to(now);
         let held = place.0.state();
         let own = Own {
             limit: held.limit.clone(),
@@ -127,6 +138,7 @@ impl Buckets {
             bucket,
             usage,
             now,
+            is_corrected,
             read_at,
             expected,
             own,
@@ -245,6 +257,8 @@ pub(super) struct Turn<'a> {
     bucket: Uuid,
     pub(super) usage: Usage,
     pub(super) now: i64,
+    /// Whether the times of the usage were those of a wrong clock.
+    is_corrected: bool,
     read_at: Instant,
     expected: Expected,
     own: Own,
@@ -256,6 +270,11 @@ impl Turn<'_> {
     /// Commits the usage together with `changes`.
     pub(super) async fn commit(mut self, changes: Changes) -> Result<()> {
         self.write(changes, 0).await.map(drop)
+    }
+
+    /// Commits the usage if its times were corrected. They would otherwise begin again with each read.
+    pub(super) async fn keep_correction(self) -> Result<()> {
+        if self.is_corrected { self.commit(Changes::new()).await } else { Ok(()) }
     }
 
     /// As [`commit`](Self::commit), and takes `count` permits. If it fails or is dropped, the permits are given back.
@@ -284,7 +303,7 @@ impl Turn<'_> {
     }
 
     async fn write(&mut self, changes: Changes, permits: u32) -> Result<Vec<Permit>> {
-        let Buckets { store, env, lines, .. } = self.buckets;
+        let Buckets { store, env, lines, waiters, .. } = self.buckets;
         let (guard, of_guard) = match self.expected {
             Expected::Absent => ((env.new_id(), 1), Expected::Absent),
             _ => {
@@ -311,6 +330,7 @@ impl Turn<'_> {
         let permits = (0..permits).map(|_| Permit::new(holding, &mut held, limit, env)).collect();
         drop(held);
         if self.usage.free(limit.bounds) > 0 {
+            waiters.of(self.bucket).iter().for_each(|it| it.freed.notify_one());
             for line in self.usage.waiting() {
                 if lines.is_own(line) {
                     lines.wake(line);

@@ -15,6 +15,8 @@ const MAX_TIME: Duration = Duration::from_secs(366 * 24 * 3_600);
 
 pub(super) type KeyOf = Arc<dyn Fn(Labelled<'_>) -> Result<String, CodecError> + Send + Sync>;
 
+type NumberOf = Arc<dyn Fn(&str) -> Option<u32> + Send + Sync>;
+
 /// Limits how often, and how many at once, tasks run in all instances together.
 ///
 /// Add it with [`Worker::limit`](crate::Worker::limit). A task over the limit is parked in the worker's store. It does not
@@ -41,6 +43,8 @@ pub struct Limit {
     pub(super) name: Option<String>,
     /// By task type. Empty if all tasks have one key.
     pub(super) keys: Vec<(Accepts, KeyOf)>,
+    rate_for: Option<NumberOf>,
+    at_once_for: Option<NumberOf>,
     /// Notifies the other workers of this process that have a clone.
     pub(super) freed: Arc<Notify>,
 }
@@ -48,7 +52,14 @@ pub struct Limit {
 impl Limit {
     fn new(rate: Option<Rate>, at_once: Option<u32>) -> Self {
         let bounds = Bounds { rate, at_once, lease: DEFAULT_LEASE };
-        Self { bounds, name: None, keys: Vec::new(), freed: Arc::default() }
+        Self {
+            bounds,
+            name: None,
+            keys: Vec::new(),
+            rate_for: None,
+            at_once_for: None,
+            freed: Arc::default(),
+        }
     }
 
     /// Allows `tasks` starts in any second.
@@ -87,11 +98,43 @@ impl Limit {
         self
     }
 
+    /// Gives some [keys](Self::by) another number of starts in the period, such as the customers of a larger plan. With `None`,
+    /// a key has the number of the limit. Zero counts as 1.
+    ///
+    /// `tasks` runs for each task, so it must not block. Its result may change, and then applies from the next start. If it
+    /// panics, the task is dead-lettered.
+    pub fn rate_for(mut self, tasks: impl Fn(&str) -> Option<u32> + Send + Sync + 'static) -> Self {
+        self.rate_for = Some(Arc::new(tasks));
+        self
+    }
+
+    /// As [`rate_for`](Self::rate_for), for the number of running handlers.
+    pub fn at_once_for(
+        mut self,
+        tasks: impl Fn(&str) -> Option<u32> + Send + Sync + 'static,
+    ) -> Self {
+        self.at_once_for = Some(Arc::new(tasks));
+        self
+    }
+
+    /// Returns the limit with the numbers of one key.
+    pub(super) fn for_key(self: &Arc<Self>, key: &str) -> Arc<Self> {
+        let number = |of: &Option<NumberOf>| Some(of.as_ref()?(key)?.max(1));
+        let (starts, slots) = (number(&self.rate_for), number(&self.at_once_for));
+        if starts.is_none() && slots.is_none() {
+            return Arc::clone(self);
+        }
+        let Bounds { rate, at_once, lease } = self.bounds;
+        let rate = rate.map(|rate| Rate { tasks: starts.unwrap_or(rate.tasks), ..rate });
+        let bounds = Bounds { rate, at_once: slots.or(at_once), lease };
+        Arc::new(Self { bounds, ..Self::clone(self) })
+    }
+
     /// Shares the limit with all workers of the same store and [`Tenant`](crate::store::Tenant) that use this name. Give
     /// them the same numbers. Default: only the workers of one queue share it.
     ///
     /// The name is also the identity of the limit across deploys. Without one, adding or removing a call of
-    /// [`by`](Self::by) can make it count from zero.
+    /// [`by`](Self::by) can make it count from zero, and so can the order of several limits for one task type.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -125,6 +168,12 @@ impl Limit {
             Some("the period of a limit must be from 1 millisecond to 366 days")
         } else if !(MIN_LEASE..=MAX_TIME).contains(&lease) {
             Some("the lease of a limit must be from 1 second to 366 days")
+        } else if self.keys.is_empty() && (self.rate_for.is_some() || self.at_once_for.is_some()) {
+            Some("a limit has numbers for keys, but no key; call Limit::by")
+        } else if self.rate_for.is_some() && rate.is_none() {
+            Some("Limit::rate_for needs a rate; begin with Limit::per or Limit::per_second")
+        } else if self.at_once_for.is_some() && at_once.is_none() {
+            Some("Limit::at_once_for needs a number for the other keys; call Limit::and_at_once")
         } else {
             None
         }

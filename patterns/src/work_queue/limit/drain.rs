@@ -9,15 +9,16 @@ use std::{
 use postrider_core::{Envelope, ErrorKind, Escaped, Result};
 use tokio::{
     sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use super::{
     Limit, Limited, Limiter,
     buckets::{BACKOFF, Turn},
     definition::DEFAULT_LEASE,
+    further::{First, Full, Further},
     lines,
-    parked::Parked,
+    parked::{Parked, parked_envelope},
     resumed::{Resumed, is_suspect},
     rules::{Bucket, is_for_others},
     usage::{Bounds, millis},
@@ -47,9 +48,6 @@ const GRACE: Duration = Duration::from_secs(2);
 /// A line that must wait longer waits in the store.
 const MAX_SLEEP: Duration = Duration::from_secs(2);
 
-/// Even then it is looked at after this time, because a deploy may have changed its limit.
-const MAX_ALARM: Duration = Duration::from_secs(300);
-
 pub(super) struct Drain {
     pub(super) limiter: Arc<Limiter>,
     pub(super) inlet: Inlet<Limited>,
@@ -61,34 +59,49 @@ enum Round {
     Closed,
     /// With a signal that ends the wait early.
     Blocked(Duration, Option<Arc<Notify>>),
+    /// A further limit of the next task has no permit.
+    Behind(Full),
     /// Only other workers of a shared queue have handlers for the next tasks.
     ForOthers,
     /// The worker stops or is paused.
     Halted,
 }
 
-/// A parked task, with the bucket that the limits of this worker give it. That can differ from the bucket of its line.
+/// A parked task, with the buckets that the limits of this worker give it. They can differ from the bucket of its line.
 struct Candidate {
     item: Item,
     task: Parked,
     envelope: Arc<Envelope>,
-    bucket: Result<Option<Bucket>, HandlerError>,
+    buckets: Result<Vec<Bucket>, HandlerError>,
 }
 
 impl Candidate {
-    fn bucket(&self) -> Option<&Bucket> {
-        self.bucket.as_ref().ok()?.as_ref()
+    fn buckets(&self) -> &[Bucket] {
+        self.buckets.as_deref().unwrap_or_default()
     }
+}
+
+/// The open turns at all buckets of a task.
+struct Turns<'a> {
+    first: (Turn<'a>, &'a Bucket),
+    further: Further<'a>,
 }
 
 impl Drain {
     pub(super) async fn run(self, woken: Arc<Notify>) {
         let Limiter { buckets, stopping, .. } = &*self.limiter;
         let (lines, line, mut backoff) = (&buckets.lines, &self.line, BACKOFF);
-        let failures = Failures::default();
+        let (failures, mut place) = (Failures::default(), None);
         while !stopping.is_cancelled() && !self.inlet.is_paused() {
             let was_touched = lines.take_touched(line);
-            let round = self.round().await;
+            let round = match self.round(place.is_some()).await {
+                Ok(Round::Behind(full)) if self.wait_behind(full, &mut place).await => continue,
+                round => round,
+            };
+            // After a conflict, it is still this line's turn.
+            if !round.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
+                place = None;
+            }
             if round.is_ok() {
                 backoff = BACKOFF;
                 failures.end();
@@ -99,7 +112,8 @@ impl Drain {
                 {
                     break;
                 }
-                Ok(Round::Progress) => {}
+                Ok(Round::Behind(_)) if self.set_alarm(POLL).await => break,
+                Ok(Round::Progress | Round::Behind(_)) => {}
                 Ok(Round::Closed) if lines.retire(line) => return,
                 Ok(Round::Closed) => {}
                 // Its alarm is still set.
@@ -112,7 +126,7 @@ impl Drain {
                 Ok(Round::Blocked(wait, signal)) => {
                     // While tasks arrive, each would start another drain.
                     if (lines.is_crowded() || (wait > MAX_SLEEP && !was_touched))
-                        && self.set_alarm(wait.min(MAX_ALARM)).await
+                        && self.set_alarm(lines.alarm_after(line, wait, buckets.env.now())).await
                         && lines.retire(line)
                     {
                         return;
@@ -148,12 +162,38 @@ impl Drain {
         lines.remove(line);
     }
 
+    /// Waits for the first `place` at a further bucket, or in that place for a permit. Returns false if the line should make room.
+    async fn wait_behind(&self, full: Full, place: &mut Option<First>) -> bool {
+        let Limiter { buckets, stopping, .. } = &*self.limiter;
+        if let Some(first) = place.as_ref().filter(|first| first.bucket == full.bucket) {
+            let freed = timeout(full.wait.min(MAX_SLEEP), first.waiters.freed.notified());
+            stopping.run_until_cancelled(freed).await;
+            return true;
+        }
+        *place = None;
+        // Lines without this limit may wait for room.
+        let crowded = async {
+            sleep(MAX_SLEEP).await;
+            while buckets.lines.room() > 0 {
+                sleep(MAX_SLEEP).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stopping.cancelled() => {}
+            first = buckets.waiters.join(full.bucket) => *place = Some(first),
+            () = crowded => return false,
+        }
+        true
+    }
+
     async fn set_alarm(&self, time: Duration) -> bool {
         let alarm = self.limiter.parking.alarm(&self.line, time);
         self.limiter.buckets.store.commit(Changes::new().item(alarm)).await.is_ok()
     }
 
-    async fn round(&self) -> Result<Round> {
+    /// `is_first` is whether the line has the first place at a further bucket.
+    async fn round(&self, is_first: bool) -> Result<Round> {
         let Limiter { buckets, parking, stopping, queueing, suspect, suspect_settled, .. } =
             &*self.limiter;
         let slot = async {
@@ -183,16 +223,21 @@ impl Drain {
         let Ok(alone) = alone.transpose() else {
             return Ok(Round::Blocked(POLL, Some(Arc::clone(suspect_settled))));
         };
-        let bucket = first.bucket().cloned();
-        let (turn, share) = match &bucket {
-            Some(bucket) => {
+        let limits = first.buckets().to_vec();
+        let (turns, share) = match limits.split_first() {
+            Some((bucket, further)) => {
                 let turn = buckets.open_for(bucket).await?;
                 let share = turn.usage.share(&self.line, bucket.limit.bounds);
                 if share == 0 {
                     drop(slot);
                     return self.wait(turn, &bucket.limit).await;
                 }
-                (Some(turn), MAX_TASKS.min(share as usize))
+                let further = match Further::open(buckets, further, is_first).await? {
+                    Ok(further) => further,
+                    Err(full) => return Ok(Round::Behind(full)),
+                };
+                let share = MAX_TASKS.min(share.min(further.free()) as usize);
+                (Some(Turns { first: (turn, bucket), further }), share)
             }
             None => (None, MAX_TASKS),
         };
@@ -201,24 +246,24 @@ impl Drain {
         let mut candidates = vec![first];
         if slots.len() > 1 {
             let items = self.own_tasks(slots.len(), is_mixed).await?;
-            let id = bucket.as_ref().map(|bucket| bucket.id);
             let readable = items.into_iter().map_while(|item| self.candidate(item).ok());
             let fits = |it: &Candidate| {
-                it.bucket().map(|bucket| bucket.id) == id && !is_suspect(&self.limiter, &it.task)
+                it.buckets().iter().map(|it| it.id).eq(limits.iter().map(|it| it.id))
+                    && !is_suspect(&self.limiter, &it.task)
             };
             candidates = readable.take_while(fits).collect();
         }
         if !candidates.is_empty() {
             slots.truncate(candidates.len());
-            self.resume(candidates, turn.zip(bucket), slots, alone).await?;
+            self.resume(candidates, turns, slots, alone).await?;
         }
         Ok(Round::Progress)
     }
 
     fn is_for_others(&self, item: &Item) -> bool {
         let processor = &self.inlet.process().inner;
-        let envelope = || decode_envelope(&decode::<Parked>(&item.data)?.envelope);
-        processor.shares_queue && envelope().is_ok_and(|it| is_for_others(&Arc::new(it), processor))
+        processor.shares_queue
+            && parked_envelope(item).is_ok_and(|it| is_for_others(&Arc::new(it), processor))
     }
 
     /// Returns up to `max` tasks that are not for other workers. If the line `is_mixed`, it looks further ahead.
@@ -232,31 +277,31 @@ impl Drain {
         let task: Parked = decode(&item.data)?;
         let envelope = Arc::new(decode_envelope(&task.envelope)?);
         let Limiter { rules, parking, .. } = &*self.limiter;
-        let bucket = rules.bucket_of(&envelope, &self.inlet.process().inner, &parking.lane);
-        Ok(Candidate { item, task, envelope, bucket })
+        let buckets = rules.buckets_of(&envelope, &self.inlet.process().inner, &parking.lane);
+        Ok(Candidate { item, task, envelope, buckets })
     }
 
     /// Takes tasks out of the line, in the commit that grants their permits.
     async fn resume(
         &self,
         candidates: Vec<Candidate>,
-        limited: Option<(Turn<'_>, Bucket)>,
+        turns: Option<Turns<'_>>,
         slots: Vec<OwnedSemaphorePermit>,
         mut alone: Option<OwnedMutexGuard<()>>,
     ) -> Result<()> {
         let buckets = &self.limiter.buckets;
-        let lease = limited.as_ref().map_or(DEFAULT_LEASE, |(_, bucket)| bucket.limit.bounds.lease);
+        let lease = turns.as_ref().map_or(DEFAULT_LEASE, |it| it.first.1.limit.bounds.lease);
         let (mut changes, mut taken) = (Changes::new(), Vec::new());
-        for Candidate { item, task, envelope, bucket } in candidates {
+        for Candidate { item, task, envelope, buckets } in candidates {
             let (resumed, take) = Resumed::take(&self.limiter, item, task, lease, alone.take());
             changes = changes.and(take);
-            taken.push((resumed, envelope, bucket.err()));
+            taken.push((resumed, envelope, buckets.err()));
         }
-        let permits = match limited {
-            Some((mut turn, bucket)) => {
+        let permits = match turns {
+            Some(Turns { first: (mut turn, bucket), further }) => {
                 turn.usage.leave(&self.line);
                 turn.usage.wait(&self.line, turn.now + millis(GRACE));
-                turn.grant(&bucket.limit, taken.len() as u32, changes).await
+                further.grant((turn, bucket), taken.len() as u32, changes).await
             }
             None => buckets.store.commit(changes).await.map(|()| Vec::new()),
         };

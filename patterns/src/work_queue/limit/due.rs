@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Escaped, Result};
 use tokio::{sync::Notify, time::sleep};
 
-use super::{Limited, Limiter, buckets, drain::Drain, lines::NewLines, resumed};
+use super::{Limited, Limiter, buckets, drain::Drain, lines::NewLines, resumed, wrong_clock};
 use crate::{
     consumer::Inlet,
     store::{
@@ -50,6 +50,10 @@ pub(in crate::work_queue) async fn resume_parked(
     inlet: Inlet<Limited>,
 ) {
     let (tasks, has_lines) = (&limiter.buckets.tasks, Notify::new());
+    let demand = inlet.counters().demand.parked.cancelled();
+    if limiter.stopping.run_until_cancelled(demand).await.is_none() {
+        return;
+    }
     let draining = async {
         while let Some((line, woken)) = new_lines.recv().await {
             has_lines.notify_one();
@@ -192,6 +196,7 @@ async fn count(limiter: &Limiter, inlet: &Inlet<Limited>, has_lines: &Notify) ->
             let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
             inlet.counters().set_parked(own.map_or(0, |backlog| backlog.count));
             is_idle = own.is_none();
+            log(vec![wrong_clock::repair(limiter).await]);
             let total: u64 = lanes.iter().map(|backlog| backlog.count).sum();
             let factor = u32::try_from(1 + total / TASKS_PER_INTERVAL).unwrap_or(u32::MAX);
             interval = COUNT_INTERVAL.saturating_mul(factor).min(MAX_COUNT_INTERVAL);

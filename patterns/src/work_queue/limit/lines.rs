@@ -4,12 +4,22 @@ use std::{
     collections::HashMap,
     mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    time::Duration,
 };
 
-use tokio::sync::{Notify, mpsc};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::Instant,
+};
 use uuid::Uuid;
 
 use crate::message::derived_id;
+
+/// Each line is looked at after this time, because a deploy may have changed its limit.
+pub(super) const MAX_ALARM: Duration = Duration::from_secs(300);
+
+/// One line is looked at sooner, because only a missed alarm shows that a queue has lost its workers.
+const EARLY_ALARM: Duration = Duration::from_secs(30);
 
 /// Bounds the memory and the polling, however many keys wait.
 const MAX_LINES: usize = 128;
@@ -24,6 +34,8 @@ pub(super) struct Lines {
     active: Mutex<HashMap<String, Active>>,
     /// Set when a line was left to other workers.
     pub(super) has_left: AtomicBool,
+    /// The line with the early alarm, and when that is due.
+    early: Mutex<Option<(String, Instant)>>,
     new: mpsc::UnboundedSender<(String, Arc<Notify>)>,
 }
 
@@ -39,15 +51,41 @@ pub(super) fn bucket_of(line: &str) -> Uuid {
     line.split('.').next().and_then(|bucket| bucket.parse().ok()).unwrap_or_default()
 }
 
+/// Returns the end of the keys of a queue's lines.
+pub(super) fn suffix_of(queue: &str) -> String {
+    format!(".{}", derived_id([queue.as_bytes()]).simple())
+}
+
 impl Lines {
     pub(super) fn new(queue: &str) -> (Self, NewLines) {
         let (new, received) = mpsc::unbounded_channel();
-        let suffix = format!(".{}", derived_id([queue.as_bytes()]).simple());
-        (Self { suffix, active: Mutex::default(), has_left: AtomicBool::new(false), new }, received)
+        let suffix = suffix_of(queue);
+        (
+            Self {
+                suffix,
+                active: Mutex::default(),
+                has_left: AtomicBool::new(false),
+                early: Mutex::default(),
+                new,
+            },
+            received,
+        )
     }
 
     fn active(&self) -> MutexGuard<'_, HashMap<String, Active>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns when to look again at a line that must `wait`.
+    pub(super) fn alarm_after(&self, line: &str, wait: Duration, now: Instant) -> Duration {
+        let mut early = self.early.lock().unwrap_or_else(PoisonError::into_inner);
+        if wait <= EARLY_ALARM
+            || early.as_ref().is_some_and(|(other, due)| other != line && *due > now)
+        {
+            return wait.min(MAX_ALARM);
+        }
+        *early = Some((line.to_owned(), now + EARLY_ALARM));
+        EARLY_ALARM
     }
 
     pub(super) fn of(&self, bucket: Uuid) -> String {

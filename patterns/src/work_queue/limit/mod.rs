@@ -4,23 +4,31 @@
 //! - A task that gets no [permit] is [parked] in the *line* of its bucket and queue, and acknowledged.
 //! - Workers [drain] a line straight from the store. In the queue, a task would hold its permit while it waits behind
 //!   others.
+//! - With several limits, the line is that of the first. The [further] ones are asked when it is the task's turn.
 
 mod admission;
 mod buckets;
+mod client;
 mod definition;
 mod drain;
 mod due;
+mod further;
 mod lines;
 mod parked;
 mod permit;
 mod resumed;
 mod rules;
 mod usage;
+mod wrong_clock;
 
-pub use self::definition::Limit;
 pub(super) use self::{
     admission::{Limited, Limiter},
     due::resume_parked,
+    parked::parked_envelope,
     permit::Permit,
     rules::Rules,
+};
+pub use self::{
+    client::{ParkedPage, ParkedTask, ParkedTasks},
+    definition::Limit,
 };

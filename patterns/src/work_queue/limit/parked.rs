@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::Result;
+use postrider_core::{Envelope, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -23,7 +23,8 @@ use super::buckets::Buckets;
 use crate::{
     consumer::Received,
     store::{
-        Changes, Item, ItemChange, ItemQuery, Lane, encode, encode_envelope,
+        Changes, Item, ItemChange, ItemQuery, Lane, decode, decode_envelope, encode,
+        encode_envelope,
         kinds::{LIMIT_LINE, PARKED_TASK},
     },
     work_queue::DEFAULT_PRIORITY,
@@ -48,6 +49,11 @@ impl Parked {
     pub(super) fn line(&self) -> &str {
         self.key.split('/').next().unwrap_or_default()
     }
+}
+
+/// Returns the message in the item of a parked or resumed task.
+pub(in crate::work_queue) fn parked_envelope(item: &Item) -> Result<Envelope> {
+    decode_envelope(&decode::<Parked>(&item.data)?.envelope)
 }
 
 type Pending = (String, ItemChange, oneshot::Sender<()>);

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use postrider_core::Env;
 use tokio::{
     sync::Notify,
@@ -73,6 +74,8 @@ pub(in crate::work_queue) struct Permit {
     epoch: u64,
     has_slot: bool,
     has_start: bool,
+    /// Those of the task's other limits.
+    further: Vec<Self>,
 }
 
 impl Permit {
@@ -87,20 +90,28 @@ impl Permit {
             epoch: held.epoch,
             has_slot,
             has_start,
+            further: Vec::new(),
         }
+    }
+
+    pub(super) fn add(&mut self, other: Self) {
+        self.further.push(other);
     }
 
     /// Runs a handler, and cancels it if the lease is not renewed.
     pub(in crate::work_queue) async fn run<T>(
-        self,
+        mut self,
         context: Context,
         handling: impl Future<Output = Result<T, HandlerError>>,
     ) -> Result<T, HandlerError> {
         context.check_expiry()?;
-        let Some(permit) = self.start() else { return Err(HandlerError::released_as_copy()) };
+        let further = mem::take(&mut self.further);
+        let permits: Option<Vec<_>> = further.into_iter().chain([self]).map(Self::start).collect();
+        let Some(permits) = permits else { return Err(HandlerError::released_as_copy()) };
+        let mut lost: FuturesUnordered<_> = permits.iter().map(Self::lost).collect();
         tokio::select! {
             biased;
-            () = permit.lost() => {}
+            _ = lost.next() => {}
             result = handling => return result,
         }
         context.cancel();

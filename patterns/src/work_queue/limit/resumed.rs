@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The lease of a task grows by a random part of itself for each crash, up to this number of crashes.
-const MAX_SPREAD: u32 = 4;
+pub(super) const MAX_SPREAD: u32 = 4;
 
 /// One crash is usually not caused by a task.
 const SUSPECT_CRASHES: u32 = 2;

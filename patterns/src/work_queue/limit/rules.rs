@@ -3,6 +3,7 @@
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
+    time::Duration,
 };
 
 use postrider_core::Envelope;
@@ -30,13 +31,18 @@ pub(super) struct Bucket {
     pub(super) limit: Arc<Limit>,
 }
 
-/// The limits of a worker.
+/// The limits of a worker, those with keys first. A task is parked at its first limit, so that other keys can pass it.
 #[derive(Debug, Default)]
 pub(in crate::work_queue) struct Rules(Vec<Arc<Limit>>);
 
 impl Rules {
     pub(in crate::work_queue) fn push(&mut self, limit: Limit) {
-        self.0.push(Arc::new(limit));
+        let keyed = self.0.partition_point(|it| !it.keys.is_empty());
+        self.0.insert(if limit.keys.is_empty() { self.0.len() } else { keyed }, Arc::new(limit));
+    }
+
+    pub(super) fn max_lease(&self) -> Option<Duration> {
+        self.0.iter().map(|limit| limit.bounds.lease).max()
     }
 
     pub(in crate::work_queue) fn is_empty(&self) -> bool {
@@ -62,16 +68,18 @@ impl Rules {
         };
         for (handler, _) in handlers.entries() {
             let Accepts { name, version, .. } = handler;
-            let mut limited = self.0.iter().flat_map(|limit| &limit.keys);
-            match self.0.iter().map(|limit| uses(limit, handler)).sum() {
-                0 if limited.any(|(it, _)| it.first_name() == handler.first_name()) => problems.push(format!(
+            let is_for_type = |it: &Accepts| it.first_name() == handler.first_name();
+            let mut of_type =
+                self.0.iter().filter(|it| it.keys.iter().any(|(it, _)| is_for_type(it))).peekable();
+            if of_type.peek().is_some() && of_type.all(|limit| uses(limit, handler) == 0) {
+                problems.push(format!(
                     "version {version} of '{name}' would bypass the limit of that type; call Limit::by for it too"
-                )),
-                0_usize | 1 => {}
-                _ => problems.push(format!(
-                    "tasks of type '{name}' have several limits or keys; combine a rate and \
-                     a concurrency with Limit::and_at_once"
-                )),
+                ));
+            }
+            if self.0.iter().any(|limit| uses(limit, handler) > 1) {
+                problems.push(format!(
+                    "tasks of type '{name}' have several keys in one limit; add a limit for each key"
+                ));
             }
         }
         for (index, limit) in self.0.iter().enumerate() {
@@ -91,21 +99,21 @@ impl Rules {
         problems
     }
 
-    /// Returns `None` if the task has no limit, or if the processor will not call a handler for it.
-    pub(super) fn bucket_of(
+    /// Returns a bucket for each limit of the task, and none if the processor will not call a handler for it.
+    pub(super) fn buckets_of(
         &self,
         received: &Arc<Envelope>,
         processor: &TaskProcessor,
         lane: &Lane,
-    ) -> Result<Option<Bucket>, HandlerError> {
+    ) -> Result<Vec<Bucket>, HandlerError> {
         if self.is_empty() {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let foreign = processor.decoding.read(received, processor.limits)?;
         let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
         let Head { codec, version, task_type, .. } = processor.head(message, foreign.as_ref())?;
         let Some(name) = task_type.as_deref().filter(|it| processor.handlers.contains(it)) else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         let decoded = foreign.as_ref().map(|it| it.data_at(processor.env.timestamp()));
         let decoded = decoded.transpose()?;
@@ -113,29 +121,40 @@ impl Rules {
         let task = Labelled { name, version, data: params.data(message) };
         let Ok(Some((handler, _))) = processor.handlers.select(task, &processor.counters.tolerance)
         else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
-        let Some((limit, key_of)) = self.0.iter().find_map(|limit| {
+        let mut buckets = Vec::new();
+        for (index, limit) in self.0.iter().enumerate() {
             let key_of = limit.keys_for(handler).next();
-            (key_of.is_some() || limit.keys.is_empty()).then_some((limit, key_of))
-        }) else {
-            return Ok(None);
-        };
-        let mut key = String::new();
-        if let Some(key_of) = key_of {
-            key = catch_unwind(AssertUnwindSafe(|| key_of(task)))
+            if key_of.is_none() && !limit.keys.is_empty() {
+                continue;
+            }
+            let find = || {
+                let key = key_of.map_or_else(|| Ok(String::new()), |key_of| key_of(task));
+                key.map(|key| (limit.for_key(&key), key))
+            };
+            let (limit, key) = catch_unwind(AssertUnwindSafe(find))
                 .map_err(|payload| HandlerError::panicked(panic_message(&*payload)))?
                 .map_err(|error| HandlerError::undecodable(&error))?;
+            buckets.push(Bucket { id: self.bucket_id(index, lane, &key), limit });
         }
-        let [scope, name] = match &limit.name {
-            Some(name) => ["", name.as_str()],
-            None => [
-                lane.name.as_str(),
-                limit.keys.iter().map(|(it, _)| it.first_name()).min().unwrap_or(""),
-            ],
-        };
-        let id = derived_id([lane.tenant.as_str(), scope, name, &key].map(str::as_bytes));
-        Ok(Some(Bucket { id, limit: Arc::clone(limit) }))
+        Ok(buckets)
+    }
+
+    fn bucket_id(&self, index: usize, lane: &Lane, key: &str) -> Uuid {
+        fn identity<'a>(limit: &'a Limit, lane: &'a Lane) -> [&'a str; 2] {
+            let first_type = || limit.keys.iter().map(|(it, _)| it.first_name()).min();
+            match &limit.name {
+                Some(name) => ["", name],
+                None => [&lane.name, first_type().unwrap_or("")],
+            }
+        }
+        let own @ [scope, name] = identity(&self.0[index], lane);
+        // Further limits of the same task type are numbered.
+        let earlier = self.0[..index].iter().filter(|it| identity(it, lane) == own).count();
+        let number = (earlier > 0).then(|| earlier.to_string());
+        let parts = [lane.tenant.as_str(), scope, name, key].into_iter().chain(number.as_deref());
+        derived_id(parts.map(str::as_bytes))
     }
 }
 

@@ -2,8 +2,14 @@
 
 use std::{mem, time::Duration};
 
+use chrono::DateTime;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
+
+use crate::store::is_ahead;
+
+/// A lease that ends this much later than expected comes from a wrong clock, and not from a deploy that has shortened it.
+pub(super) const IMPLAUSIBLE: Duration = Duration::from_secs(30 * 60);
 
 /// The numbers of a limit.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +41,8 @@ impl Rate {
 pub(super) struct Usage {
     /// The key and the version of the bucket's guard.
     pub(super) guard: (Uuid, u64),
+    /// When it was last changed.
+    changed: i64,
     holders: Vec<Holder>,
     /// How long a start counts.
     window: i64,
@@ -58,7 +66,43 @@ pub(super) struct Holder {
 }
 
 impl Usage {
-    pub(super) fn expire(&mut self, now: i64) {
+    /// Moves its times back if a clock has written them that was ahead. They would block the key until they come.
+    /// Returns whether it did.
+    pub(super) fn advance_to(&mut self, now: i64) -> bool {
+        let time = |millis| DateTime::from_timestamp_millis(millis).unwrap_or_default();
+        let changed = mem::replace(&mut self.changed, now);
+        let was_ahead = is_ahead(time(changed), time(now));
+        if was_ahead {
+            let step = changed - now;
+            self.holders.iter_mut().for_each(|holder| holder.until -= step);
+            self.starts.iter_mut().for_each(|(until, _)| *until -= step);
+            // A line without a place commits the usage before it waits.
+            self.waiting.clear();
+        }
+        self.expire(now);
+        was_ahead
+    }
+
+    /// Shortens the times that `bounds` cannot explain, for writers that do not record their clock. Returns whether it did.
+    pub(super) fn cap(&mut self, bounds: Bounds, now: i64) -> bool {
+        let (lease, margin, window) = (millis(bounds.lease), millis(IMPLAUSIBLE), self.window);
+        let mut is_capped = false;
+        for holder in self.holders.iter_mut().filter(|it| it.until - now > lease + margin) {
+            (holder.until, is_capped) = (now + lease, true);
+        }
+        let plausible =
+            self.starts.partition_point(|(until, _)| until - now <= 2 * window + margin);
+        for (_, count) in self.starts.split_off(plausible) {
+            self.add_starts(now, count);
+            is_capped = true;
+        }
+        if is_capped {
+            self.waiting.clear();
+        }
+        is_capped
+    }
+
+    fn expire(&mut self, now: i64) {
         for holder in self.holders.extract_if(.., |it| it.until <= now).collect::<Vec<_>>() {
             self.add_starts(holder.until, holder.starting);
         }
@@ -185,6 +229,36 @@ mod tests {
         assert_eq!((usage.free(bounds), usage.next_start(rate)), (0, Some(6_000)));
         usage.expire(6_000);
         assert_eq!((usage.free(bounds), usage.end()), (2, None));
+    }
+
+    #[test]
+    fn starts_and_slots_of_a_clock_that_was_ahead_end_in_time() {
+        const DAY: i64 = 86_400_000;
+        let bounds = Bounds { at_once: Some(1), ..per_second(1).1 };
+        let mut usage = Usage { window: 1_000, ..Usage::default() };
+        usage.advance_to(DAY);
+        usage.add_starts(DAY, 1);
+        usage.hold(Holder { worker: Uuid::nil(), until: DAY + 5_000, running: 1, starting: 0 });
+        let free = [2_000, 6_999, 7_000].map(|now| {
+            usage.advance_to(now);
+            usage.free(bounds)
+        });
+        assert_eq!(free, [0, 0, 1]);
+    }
+
+    #[test]
+    fn times_of_an_unknown_clock_are_capped() {
+        const DAY: i64 = 86_400_000;
+        let bounds = Bounds { at_once: Some(1), ..per_second(1).1 };
+        let mut usage = Usage { window: 1_000, ..Usage::default() };
+        usage.add_starts(DAY, 1);
+        usage.hold(Holder { worker: Uuid::nil(), until: DAY, running: 1, starting: 0 });
+        assert_eq!(
+            (usage.cap(bounds, 0), usage.cap(bounds, 0), usage.free(bounds)),
+            (true, false, 0)
+        );
+        usage.expire(millis(bounds.lease).max(1_000));
+        assert_eq!(usage.free(bounds), 1);
     }
 
     #[test]

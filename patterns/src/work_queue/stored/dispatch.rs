@@ -2,19 +2,22 @@
 //!
 //! The records are committed together with a copy of their messages. The submitter deletes the copy after the confirms.
 //! If it crashes before, the copy becomes due, and another process publishes the tasks that no worker has seen.
+//! A [debounced](super::debounce) task is such a copy from the start.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use futures_util::TryFutureExt;
+use futures_util::{TryFutureExt, future::join_all};
 use postrider_core::{
-    Envelope, Error, ErrorKind, Escaped, PublisherExt, PublisherOptions, Result, Transport,
+    Env, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, PublisherOptions, Result,
+    Transport,
 };
 use serde::{Deserialize, Serialize};
+use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::{record::Record, records::Records};
+use super::{Tasks, record::Record, records::Records};
 use crate::{
     background::renewing,
     error::HandlerError,
@@ -23,17 +26,30 @@ use crate::{
         Changes, Expected, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
         encode_envelope,
         kinds::{TASK, TASK_DISPATCH},
+        needs_polling, with_clock_of,
     },
 };
 
 const LEASE: Duration = Duration::from_secs(30);
 
+/// The copies that are published at the same time.
+const MAX_RESUMED: usize = 16;
+
 /// The stored form.
 #[derive(Debug, Serialize, Deserialize)]
-struct Messages {
+pub(super) struct Messages {
     /// From when their delays count.
-    time: DateTime<Utc>,
-    envelopes: Vec<Bytes>,
+    pub(super) time: DateTime<Utc>,
+    pub(super) envelopes: Vec<Bytes>,
+    /// When the maximum wait of a debounced task ends. `None` once a process has tried to publish it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) latest: Option<DateTime<Utc>>,
+}
+
+impl Messages {
+    pub(super) fn decode_envelopes(&self) -> Result<Vec<Envelope>> {
+        self.envelopes.iter().map(|it| decode_envelope(it)).collect()
+    }
 }
 
 /// A stored task that is about to be submitted.
@@ -41,15 +57,16 @@ struct Messages {
 pub(in crate::work_queue) struct Submission<'a>(pub(in crate::work_queue) &'a Envelope);
 
 impl Submission<'_> {
-    fn id(&self) -> &str {
+    pub(super) fn id(&self) -> &str {
         self.0.message.message_id.as_deref().unwrap_or_default()
     }
 
     /// Returns the change that creates the record.
     pub(in crate::work_queue) fn record(self, tenant: &Tenant) -> Result<ItemChange> {
-        let Envelope { address, message, .. } = self.0;
+        let Envelope { address, message, delay, .. } = self.0;
         let time = message.timestamp.unwrap_or_default();
-        Record::queued(message, tenant, address.routing_key(), time).put(self.id(), None)
+        let record = Record::queued(message, tenant, address.routing_key(), time);
+        record.expected_after(*delay).put(self.id(), None)
     }
 }
 
@@ -61,6 +78,8 @@ pub(in crate::work_queue) struct Dispatch<'a> {
     owner: Uuid,
     time: DateTime<Utc>,
     envelopes: &'a [Envelope],
+    /// Whether other submitters may already have been told that they are duplicates of its task.
+    has_key: bool,
 }
 
 impl<'a> Dispatch<'a> {
@@ -68,21 +87,23 @@ impl<'a> Dispatch<'a> {
     pub(in crate::work_queue) const MAX_TASKS: usize = 200;
     pub(in crate::work_queue) const MAX_BYTES: usize = 4 * 1024 * 1024;
 
+    /// `key` is committed together with the records.
     pub(in crate::work_queue) async fn begin(
         transport: &dyn Transport,
-        store: &'a dyn Store,
+        tasks: &'a Tasks,
         lane: Lane,
-        envelopes: &'a [Envelope],
+        (envelopes, key): (&'a [Envelope], Option<ItemChange>),
     ) -> Result<Self> {
-        let (env, mut changes) = (transport.env(), Changes::new());
+        let (Records { store, .. }, has_key) = (tasks.records(), key.is_some());
+        let mut changes = key.into_iter().fold(Changes::new(), Changes::item);
         for envelope in envelopes {
             envelope.check("submit", transport.capabilities())?;
             changes = changes.item(Submission(envelope).record(&lane.tenant)?);
         }
-        let owner = env.new_id();
+        let (owner, time) = (transport.env().new_id(), tasks.records().now());
         let dispatch =
-            Self { store, key: owner.to_string(), owner, time: env.timestamp(), envelopes };
-        let copy = dispatch.copy(envelopes.iter())?.due_at(env.timestamp_after(LEASE));
+            Self { store: &**store, key: owner.to_string(), owner, time, envelopes, has_key };
+        let copy = dispatch.copy(envelopes.iter())?.due_at(time + LEASE);
         store
             .commit(changes.item(copy.owned_by(owner).in_lane(lane).expect(Expected::Absent)))
             .await?;
@@ -91,7 +112,8 @@ impl<'a> Dispatch<'a> {
 
     fn copy<'e>(&self, envelopes: impl Iterator<Item = &'e Envelope>) -> Result<ItemChange> {
         let envelopes = envelopes.map(|envelope| encode_envelope(envelope).map(Bytes::from));
-        let messages = Messages { time: self.time, envelopes: envelopes.collect::<Result<_>>()? };
+        let envelopes = envelopes.collect::<Result<_>>()?;
+        let messages = Messages { time: self.time, envelopes, latest: None };
         Ok(ItemChange::put(TASK_DISPATCH, &*self.key, encode(&messages)?))
     }
 
@@ -106,8 +128,11 @@ impl<'a> Dispatch<'a> {
     pub(in crate::work_queue) async fn end(self, verdicts: Vec<Result<()>>) -> Result<()> {
         let (mut changes, mut unknown, mut first) = (Changes::new(), Vec::new(), None);
         for (envelope, verdict) in self.envelopes.iter().zip(verdicts) {
-            let Err(error) = verdict else { continue };
+            let Err(mut error) = verdict else { continue };
             let task = Submission(envelope);
+            if self.has_key && error.kind() != ErrorKind::Unknown {
+                error = published_later(error);
+            }
             if error.kind() == ErrorKind::Unknown {
                 unknown.push(envelope);
             } else {
@@ -123,22 +148,25 @@ impl<'a> Dispatch<'a> {
                 Ok(())
             }
             (Some(error), Ok(())) => Err(error),
-            (Some(error), Err(_)) => {
-                let why = "the task is recorded, but not published; it will be published later";
-                Err(Error::new(ErrorKind::Unknown, "submit", why).with_source(error))
-            }
+            (Some(error), Err(_)) => Err(published_later(error)),
         }
     }
 
     fn rest(&self, envelopes: Vec<&Envelope>, due: DateTime<Utc>) -> Result<ItemChange> {
         if envelopes.is_empty() {
-            return Ok(ItemChange::delete(TASK_DISPATCH, &*self.key));
+            // A store in memory is not polled, and a due time notifies its subscribers of the new tasks.
+            let due = (!needs_polling(self.store)).then_some(due);
+            return Ok(ItemChange { due, ..ItemChange::delete(TASK_DISPATCH, &*self.key) });
         }
         Ok(self.copy(envelopes.into_iter())?.due_at(due))
     }
 
-    async fn resume(&self, transport: &Arc<dyn Transport>, records: &Records) -> Result<()> {
-        let publisher = transport.publisher(PublisherOptions::default()).await?;
+    async fn resume(
+        &self,
+        publisher: &dyn Publisher,
+        records: &Records,
+        clock: &Env,
+    ) -> Result<()> {
         let mut rest = Vec::new();
         for envelope in self.envelopes {
             let task = Submission(envelope);
@@ -147,9 +175,9 @@ impl<'a> Dispatch<'a> {
             }
             let waited = (records.now() - self.time).to_std().unwrap_or_default();
             let mut copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
-            shorten_ttl(&mut copy, transport.env());
+            shorten_ttl(&mut copy, clock);
             match publisher.publish(copy).await {
-                Ok(()) => tracing::info!(task = task.id(), "interrupted submission completed"),
+                Ok(()) => tracing::debug!(task = task.id(), "task published from the store"),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     let error = HandlerError::from(error);
                     records.update(task.id(), |record, now| record.fail(&error, 0, now)).await?;
@@ -160,25 +188,40 @@ impl<'a> Dispatch<'a> {
                 }
             }
         }
-        let rest = self.rest(rest, transport.env().timestamp_after(LEASE))?;
+        let rest = self.rest(rest, clock.timestamp_after(LEASE))?;
         self.store.commit(Changes::new().item(rest)).await
     }
 }
 
-/// Completes the interrupted submissions to `queue`.
+fn published_later(cause: Error) -> Error {
+    let why = "the task is recorded, but not published; it will be published later";
+    Error::new(ErrorKind::Unknown, "submit", why).with_source(cause)
+}
+
+/// Publishes the interrupted submissions to `queue`, and its debounced tasks that are due.
 pub(super) async fn resume(
     transport: &Arc<dyn Transport>,
     records: &Records,
     queue: &str,
 ) -> Result<()> {
     let (store, lanes) = (&*records.store, [Lane::new(Tenant::of(transport), queue)]);
-    let owner = transport.env().new_id();
-    while let Some(item) = store.claim_in(TASK_DISPATCH, &lanes, owner, LEASE, 1).await?.pop() {
-        let Messages { time, envelopes } = decode(&item.data)?;
-        let envelopes: Vec<_> =
-            envelopes.iter().map(|it| decode_envelope(it)).collect::<Result<_>>()?;
-        let dispatch = Dispatch { store, key: item.key, owner, time, envelopes: &envelopes };
-        dispatch.during(dispatch.resume(transport, records)).await?;
+    let (clock, publisher) = (&with_clock_of(&records.store, transport.env()), OnceCell::new());
+    loop {
+        // A new one, so that a copy which has failed is not renewed with the next ones.
+        let owner = clock.new_id();
+        let due = store.claim_in(TASK_DISPATCH, &lanes, owner, LEASE, MAX_RESUMED).await?;
+        if due.is_empty() {
+            return Ok(());
+        }
+        let open = || transport.publisher(PublisherOptions::default());
+        let publisher = &**publisher.get_or_try_init(open).await?;
+        let resumed = due.into_iter().map(|item| async move {
+            let messages: Messages = decode(&item.data)?;
+            let (time, envelopes) = (messages.time, &*messages.decode_envelopes()?);
+            let dispatch =
+                Dispatch { store, key: item.key, owner, time, envelopes, has_key: false };
+            dispatch.during(dispatch.resume(publisher, records, clock)).await
+        });
+        join_all(resumed).await.into_iter().collect::<Result<()>>()?;
     }
-    Ok(())
 }

@@ -4,18 +4,21 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use postrider_core::{ConsumerOptions, ErrorKind, Escaped, Result, Transport};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{dispatch, notices, records::Records};
+use super::{alarms::Alarms, dispatch, lost::Search, notices, records::Records};
 use crate::{
     background::{self, Failures},
-    consumer::Defaults,
+    consumer::{Defaults, Obstacles},
     io::{Need, declare_quietly},
     message::status_queue,
     store::{
-        delete_due,
-        kinds::{TASK, TASK_DISPATCH, TASK_KEY, TASK_WORKER},
+        Changes, ItemChange, Lane, StoreFeature, Tenant, delete_due,
+        kinds::{TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE, TASK_WORKER},
     },
 };
 
@@ -30,7 +33,7 @@ const CLEANUP_LEASE: Duration = Duration::from_secs(60);
 pub(super) enum Role {
     /// Only records notices, if the status queue exists.
     Reader,
-    /// Also restores the status queue, resumes submissions and deletes old items.
+    /// Also restores the status queue, resumes submissions, ends lost tasks and deletes old items.
     Owner,
     /// An owner on a broker that does not allow the status queue.
     OwnerWithoutNotices,
@@ -65,6 +68,7 @@ pub(super) struct Keeper {
     pub(super) role: Role,
     /// Cancelled when the notices that waited at the start are recorded.
     pub(super) caught_up: CancellationToken,
+    pub(super) alarms: Arc<Alarms>,
     _working: DropGuard,
 }
 
@@ -74,29 +78,65 @@ struct Work {
     queue: String,
     role: Role,
     caught_up: CancellationToken,
+    alarms: Arc<Alarms>,
+    obstacles: Obstacles,
+    noticed: Notify,
 }
 
 impl Keeper {
+    /// `obstacles` are those of the worker, if the keeper is a part of one.
     pub(super) fn start(
         transport: &Arc<dyn Transport>,
         records: &Records,
         queue: &str,
         role: Role,
+        obstacles: Obstacles,
     ) -> Self {
-        let caught_up = CancellationToken::new();
+        let (caught_up, alarms) = (CancellationToken::new(), Arc::default());
         let work = Work {
             transport: Arc::clone(transport),
             records: records.clone(),
             queue: queue.to_owned(),
             role,
             caught_up: caught_up.clone(),
+            alarms: Arc::clone(&alarms),
+            obstacles,
+            noticed: Notify::new(),
         };
-        let working = async move { tokio::join!(work.follow_notices(), work.do_chores()) };
-        Self { role, caught_up, _working: background::spawn(working) }
+        let working = async move { tokio::join!(work.follow_notices(), work.own()) };
+        Self { role, caught_up, alarms, _working: background::spawn(working) }
     }
 }
 
 impl Work {
+    async fn own(&self) {
+        let Self { transport, records, queue, obstacles, noticed, .. } = self;
+        if self.role != Role::Reader {
+            let search = Search { transport, records, queue, obstacles, noticed };
+            tokio::join!(self.do_chores(), self.publish_debounced(), search.run());
+        }
+    }
+
+    async fn publish_debounced(&self) {
+        let failures = Failures::default();
+        loop {
+            self.alarms.next().await;
+            let published = dispatch::resume(&self.transport, &self.records, &self.queue).await;
+            failures.check("debounced tasks not published", published);
+        }
+    }
+
+    /// Lets the services of this queue's workers know that it has stored tasks.
+    async fn announce(&self) -> Result<()> {
+        let (store, tenant) = (&self.records.store, Tenant::of(&self.transport));
+        let key = tenant.item_key(&self.queue);
+        if !store.supports(StoreFeature::Tenants) || store.item(TASK_QUEUE, &key).await?.is_some() {
+            return Ok(());
+        }
+        let mark = ItemChange::put(TASK_QUEUE, key, "").in_lane(Lane::new(tenant, &*self.queue));
+        store.commit(Changes::new().item(mark)).await
+    }
+
     async fn follow_notices(&self) {
         let _ended = self.caught_up.clone().drop_guard();
         if self.role == Role::OwnerWithoutNotices
@@ -136,6 +176,7 @@ impl Work {
         });
         let recorded = deliveries.map(|delivery| async move {
             notices::record(&self.records, delivery?, limits).await;
+            self.noticed.notify_one();
             Result::Ok(())
         });
         let mut recorded = Box::pin(recorded.buffer_unordered(PREFETCH.into()));
@@ -150,14 +191,13 @@ impl Work {
     }
 
     async fn do_chores(&self) {
-        if self.role == Role::Reader {
-            return;
-        }
         let store = &self.records.store;
         let (mut changes, failures) = (store.subscribe(), Failures::default());
+        let mut is_announced = false;
         loop {
             changes.mark_unchanged();
-            let kinds = [TASK_DISPATCH, TASK, TASK_KEY, TASK_WORKER];
+            is_announced = is_announced || self.announce().await.is_ok();
+            let kinds = [TASK_DISPATCH, TASK, TASK_KEY, TASK_WORKER, TASK_ANSWER];
             let resumed = dispatch::resume(&self.transport, &self.records, &self.queue).await;
             let mut idle = kinds.map(|kind| store.poll_interval(kind)).into_iter().min();
             if failures
@@ -175,7 +215,7 @@ impl Work {
     /// Deletes the due items of all queues. Unfinished tasks are never due.
     async fn clean_up(&self) -> Result<()> {
         let (store, owner) = (&self.records.store, self.transport.env().new_id());
-        for kind in [TASK, TASK_KEY, TASK_WORKER] {
+        for kind in [TASK, TASK_KEY, TASK_WORKER, TASK_ANSWER] {
             delete_due(&**store, kind, owner, CLEANUP_LEASE).await?;
         }
         Ok(())

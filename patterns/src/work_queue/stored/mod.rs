@@ -2,27 +2,36 @@
 //!
 //! Each task has one [record](record::Record). All changes of it expect its version, so each race has one winner.
 
+mod alarms;
+mod debounce;
 mod dispatch;
 mod info;
 mod keeper;
+mod lost;
 mod marks;
 mod notices;
 mod presence;
 mod record;
 mod recorder;
 mod records;
+mod roll_call;
 mod run;
 mod status;
+mod submission_key;
+mod suspects;
 mod tasks;
 mod unique_key;
 mod waiters;
 
 pub(super) use self::{
+    debounce::Debounce,
     dispatch::{Dispatch, Submission},
     marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
     notices::topology,
     recorder::{Begun, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    roll_call::Attendee,
     run::Run,
+    submission_key::SubmissionKey,
 };
 pub use self::{
     info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},

@@ -122,7 +122,7 @@ impl Notice {
             }
             Self::Reported { attempt, status } => (*attempt, status),
         };
-        let is_open = !record.status.is_finished();
+        let is_open = !record.status.is_finished() || record.is_lost();
         match status {
             TaskStatus::Running { .. } if is_open && attempt > record.attempt => {
                 Some(record.running(attempt, None, now))
@@ -131,7 +131,11 @@ impl Notice {
             TaskStatus::Retrying { .. }
                 if is_open && record.holder.is_none() && attempt >= record.attempt =>
             {
-                Some(Record { attempt, ..record.with_status(StoredStatus::Retrying, now) })
+                Some(Record {
+                    attempt,
+                    expected_at: None,
+                    ..record.with_status(StoredStatus::Retrying, now)
+                })
             }
             // Otherwise it may be older than the redrive.
             TaskStatus::Failed(error) if record.redrives == 0 || record.attempt > 0 => {

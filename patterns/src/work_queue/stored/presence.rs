@@ -19,7 +19,7 @@ use crate::{
     background::Failures,
     error::shorten,
     store::{
-        Changes, ItemChange, ItemQuery, decode, encode,
+        Changes, ItemChange, ItemQuery, decode, encode, is_ahead,
         kinds::{TASK, TASK_WORKER},
     },
     work_queue::{TaskProgress, cancellation::CancelledTasks, report::within_bounds},
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEW_AFTER: TimeDelta = TimeDelta::seconds(10);
 
 /// A handler counts as interrupted after this time without a sign of its worker.
-pub(super) const LEASE: TimeDelta = TimeDelta::seconds(30);
+const LEASE: TimeDelta = TimeDelta::seconds(30);
 
 /// The stored form.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -45,8 +45,15 @@ impl Presence {
         item.map_or_else(|| Ok(Self::default()), |item| decode(&item.data))
     }
 
-    pub(super) fn is_running(&self, holder: Holder, now: DateTime<Utc>) -> bool {
-        now < self.until && self.runs.contains_key(&holder.run)
+    /// Whether a handler that was recorded at `started` may still run.
+    pub(super) fn may_run(
+        &self,
+        holder: Holder,
+        started: DateTime<Utc>,
+        now: DateTime<Utc>,
+    ) -> bool {
+        let is_recent = |time| now - time < LEASE && !is_ahead(time, now);
+        is_recent(started) || (is_recent(self.until - LEASE) && self.runs.contains_key(&holder.run))
     }
 
     pub(super) fn progress(&self, holder: Holder) -> Option<TaskProgress> {

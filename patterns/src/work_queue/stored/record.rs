@@ -1,5 +1,7 @@
 //! What the store keeps of a task, and how that changes. No I/O.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Message, Result};
@@ -9,7 +11,8 @@ use uuid::Uuid;
 use super::{StoredStatus, marks};
 use crate::{
     codec::Codec,
-    error::{HandlerError, codes, shorten},
+    error::{ErrorClass, HandlerError, codes, shorten},
+    message::derived_id,
     store::{Expected, ItemChange, Tenant, encode, kinds::TASK},
 };
 
@@ -29,6 +32,10 @@ pub(super) struct Record {
     pub(super) updated_at: DateTime<Utc>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) started_at: Option<DateTime<Utc>>,
+    /// From when on its message is in its queue, with a worker, or in this store. `None` if a process has changed the record
+    /// that does not know that time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) expected_at: Option<DateTime<Utc>>,
     /// Set while a worker with a store runs the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) holder: Option<Holder>,
@@ -57,6 +64,11 @@ pub(super) struct Output {
 
 /// The result of a completed task, or the reason why it cannot be stored.
 pub(super) type Outcome = Result<Option<Output>, HandlerError>;
+
+/// Returns the owner by which the index of the store finds the unfinished tasks of a queue.
+pub(super) fn queue_owner(tenant: &Tenant, queue: &str) -> Uuid {
+    derived_id(["unfinished tasks", tenant.as_str(), queue].map(str::as_bytes))
+}
 
 impl Output {
     pub(super) fn within(
@@ -94,6 +106,7 @@ impl Record {
             submitted_at,
             updated_at: submitted_at,
             started_at: None,
+            expected_at: None,
             holder: None,
             has_cancellation: false,
             error: None,
@@ -102,7 +115,7 @@ impl Record {
     }
 
     /// Returns the change that writes the record. It is due when it can be deleted, and has an owner while that worker
-    /// should cancel its handler.
+    /// should cancel its handler. Otherwise its [queue](queue_owner) owns it while its message is expected.
     pub(super) fn put(&self, id: &str, version: Option<u64>) -> Result<ItemChange> {
         let expected = version.map_or(Expected::Absent, Expected::Version);
         let mut change = ItemChange::put(TASK, id, encode(self)?).expect(expected);
@@ -111,6 +124,8 @@ impl Record {
             let seconds = self.retention_seconds.min(marks::MAX_RETENTION.as_secs());
             change.due =
                 self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
+        } else if change.owner.is_none() && self.expected_at.is_some() {
+            change.owner = Some(queue_owner(&self.tenant, &self.queue));
         }
         Ok(change)
     }
@@ -125,6 +140,18 @@ impl Record {
         self.started_at.is_none() && self.redrives == 0 && !self.is_over()
     }
 
+    /// Whether the task has failed only because its message was not found. It still runs if that arrives.
+    pub(super) fn is_lost(&self) -> bool {
+        self.status == StoredStatus::Failed
+            && self.error.as_ref().is_some_and(|error| error.code() == codes::MESSAGE_LOST)
+    }
+
+    /// The message reaches its queue `delay` after the last change.
+    pub(super) fn expected_after(self, delay: Duration) -> Self {
+        let delay = TimeDelta::from_std(delay).ok();
+        Self { expected_at: delay.and_then(|it| self.updated_at.checked_add_signed(it)), ..self }
+    }
+
     pub(super) fn with_status(&self, status: StoredStatus, now: DateTime<Utc>) -> Self {
         Self { status, updated_at: now, holder: None, error: None, ..self.clone() }
     }
@@ -134,6 +161,7 @@ impl Record {
             attempt,
             holder,
             started_at: Some(now),
+            expected_at: holder.map(|_| now),
             ..self.with_status(StoredStatus::Running, now)
         }
     }
@@ -196,7 +224,7 @@ impl Record {
         now: DateTime<Utc>,
     ) -> Option<Self> {
         let is_known = self.status == StoredStatus::Failed && redrives == self.redrives;
-        if is_known || redrives < self.redrives {
+        if (is_known && !self.is_lost()) || redrives < self.redrives {
             return None;
         }
         if self.status.is_final() || self.has_cancellation {
@@ -210,12 +238,23 @@ impl Record {
         Some(Self { error: Some(error), redrives, ..self.with_status(StoredStatus::Failed, now) })
     }
 
+    /// The message is gone without a trace.
+    pub(super) fn lose(&self, now: DateTime<Utc>) -> Option<Self> {
+        if self.status.is_finished() || self.has_cancellation {
+            return self.end(StoredStatus::Cancelled, now).filter(|_| !self.is_over());
+        }
+        let why = "the message of the task is no longer in its queue; it was purged, deleted with the queue, or taken by \
+                   another program. Submit the task again";
+        let error = HandlerError::new(ErrorClass::NotFound, why).with_code(codes::MESSAGE_LOST);
+        Some(Self { error: Some(error), ..self.with_status(StoredStatus::Failed, now) })
+    }
+
     /// A dead letter of the task has returned to its queue, with this number of redrives.
     pub(super) fn redrive(&self, redrives: u64, now: DateTime<Utc>) -> Option<Self> {
         (redrives > self.redrives && !self.status.is_final()).then(|| Self {
             redrives,
             attempt: 0,
-            ..self.waiting(StoredStatus::Queued, now)
+            ..self.waiting(StoredStatus::Queued, now).expected_after(Duration::ZERO)
         })
     }
 }

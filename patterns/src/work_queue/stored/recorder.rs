@@ -1,13 +1,14 @@
 //! The part of a worker that decides whether a stored task starts.
 
-use std::sync::Arc;
+use std::{future::pending, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Escaped, HeaderValue, Message, Result, Transport};
-use tokio_util::sync::DropGuard;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    StoredStatus,
+    Attendee, StoredStatus,
     keeper::{Keeper, Role},
     marks,
     presence::ActiveRuns,
@@ -17,9 +18,9 @@ use super::{
     unique_key,
 };
 use crate::{
-    background,
+    background::{self, Failures},
     codec::Codec,
-    consumer::{Disposition, StoreWait},
+    consumer::{Counters, Disposition, Obstacles, StoreWait},
     error::{ErrorClass, HandlerError, codes},
     message::{headers, status_queue},
     store::{Store, Tenant},
@@ -28,12 +29,17 @@ use crate::{
 
 pub(in crate::work_queue) const DEFAULT_MAX_RESULT_BYTES: usize = 256 * 1024;
 
+const DECLARE_PAUSE: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub(in crate::work_queue) struct Recorder {
     shared: Arc<Shared>,
     tenant: Tenant,
     status_queue: String,
-    _keeper: Keeper,
+    attendee: Arc<Attendee>,
+    /// Starts the keeper of a worker that has not expected stored tasks.
+    demand: CancellationToken,
+    _keeping: DropGuard,
     _watching: DropGuard,
 }
 
@@ -46,26 +52,45 @@ pub(in crate::work_queue) enum Begun {
 }
 
 impl Recorder {
+    /// It uses neither the store nor the broker until the [demand](Counters::demand) for stored tasks.
     pub(in crate::work_queue) async fn start(
         transport: &Arc<dyn Transport>,
         store: &Arc<dyn Store>,
         queue: &str,
         cancelled: &Arc<CancelledTasks>,
+        (counters, capacity): (&Arc<Counters>, u64),
         max_result_bytes: usize,
     ) -> Result<Self> {
-        let records = Records::new(store, transport.env());
-        let role = Role::declare(transport, queue).await?;
-        let keeper = Keeper::start(transport, &records, queue, role);
-        let runs = Arc::new(ActiveRuns::new(transport.env().new_id()));
-        let cancelled = Arc::clone(cancelled);
+        let (records, worker) = (Records::new(store, transport.env()), transport.env().new_id());
+        let demand = counters.demand.stored.clone();
+        let role = match demand.is_cancelled() {
+            true => Some(Role::declare(transport, queue).await?),
+            false => None,
+        };
+        let keeper = (Arc::clone(transport), records.clone(), queue.to_owned());
+        let keeping = keep(keeper, role, demand.clone(), counters.obstacles.clone());
+        let (runs, cancelled) = (Arc::new(ActiveRuns::new(worker)), Arc::clone(cancelled));
         let watching = Arc::clone(&runs).watch(records.clone(), Arc::clone(&cancelled));
         Ok(Self {
+            attendee: Arc::new(Attendee::new(&records, worker, counters, capacity)),
             shared: Arc::new(Shared { records, runs, cancelled, max_result_bytes }),
             tenant: Tenant::of(transport),
             status_queue: status_queue(queue),
-            _keeper: keeper,
+            demand,
+            _keeping: background::spawn(keeping),
             _watching: background::spawn(watching),
         })
+    }
+
+    pub(in crate::work_queue) fn attendee(&self) -> Arc<Attendee> {
+        Arc::clone(&self.attendee)
+    }
+
+    /// Notes that a message is left to other workers.
+    pub(in crate::work_queue) fn pass(&self, message: &Message, now: Instant) {
+        if Self::is_stored(message) {
+            self.attendee.pass(now);
+        }
     }
 
     pub(in crate::work_queue) fn is_stored(message: &Message) -> bool {
@@ -85,6 +110,7 @@ impl Recorder {
         (codec, submitted): (Codec, Option<DateTime<Utc>>),
         mut wait: StoreWait,
     ) -> Begun {
+        self.demand.cancel();
         let id = marks::stored_id(message).unwrap_or_default();
         let submitted = submitted.unwrap_or_else(|| self.shared.records.now());
         let fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
@@ -105,7 +131,7 @@ impl Recorder {
             }
             let is_dead =
                 record.status == StoredStatus::Failed && record.redrives == fresh.redrives;
-            if is_dead && info.redelivered {
+            if is_dead && info.redelivered && !record.is_lost() {
                 return None;
             }
             let running = record.running(info.attempt, Some(run.holder()), now);
@@ -153,6 +179,25 @@ impl Recorder {
             tracing::warn!(error = %Escaped(&error), "failure of a task left to its status queue");
         }
     }
+}
+
+/// Runs a keeper from the `demand` on. `role` is known if the status queue was declared at the start.
+async fn keep(
+    (transport, records, queue): (Arc<dyn Transport>, Records, String),
+    mut role: Option<Role>,
+    demand: CancellationToken,
+    obstacles: Obstacles,
+) {
+    demand.cancelled().await;
+    let failures = Failures::default();
+    while role.is_none() {
+        role = failures.check("status queue not declared", Role::declare(&transport, &queue).await);
+        if role.is_none() {
+            sleep(DECLARE_PAUSE).await;
+        }
+    }
+    let _keeper = role.map(|role| Keeper::start(&transport, &records, &queue, role, obstacles));
+    pending::<()>().await;
 }
 
 fn not_stored() -> HandlerError {

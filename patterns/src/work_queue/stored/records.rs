@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Result};
 
 use super::{marks::is_key, record::Record};
-use crate::store::{Changes, Item, Store, decode, kinds::TASK};
+use crate::store::{Changes, Item, Store, decode, kinds::TASK, with_clock_of};
 
 /// Returns the new record for the current one and the time, or `None` to leave it.
 type Change<'a> = dyn Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync + 'a;
@@ -33,7 +33,7 @@ impl Versioned {
 
 impl Records {
     pub(super) fn new(store: &Arc<dyn Store>, env: &Env) -> Self {
-        Self { store: Arc::clone(store), env: Some(env.clone()) }
+        Self { store: Arc::clone(store), env: Some(with_clock_of(store, env)) }
     }
 
     pub(super) fn now(&self) -> DateTime<Utc> {

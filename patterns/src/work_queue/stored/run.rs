@@ -201,7 +201,12 @@ impl Run {
                 _ if has_failed && is_cancelled => record.end(StoredStatus::Cancelled, now),
                 Disposition::DeadLetter(_) => None,
                 _ if record.holder != Some(*holder) => None,
-                Disposition::Retry(_) => Some(record.waiting(StoredStatus::Retrying, now)),
+                Disposition::Retry(delay) => {
+                    Some(record.waiting(StoredStatus::Retrying, now).expected_after(delay))
+                }
+                Disposition::Postpone(delay) => {
+                    Some(record.waiting(StoredStatus::Queued, now).expected_after(delay))
+                }
                 _ => Some(record.waiting(StoredStatus::Queued, now)),
             }
         };

@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
+use postrider_core::{Error, ErrorKind, Escaped, Message, Result, Transport};
 use serde::de::DeserializeOwned;
 use tokio::{
     runtime::Handle,
@@ -15,15 +15,16 @@ use uuid::Uuid;
 use super::{
     CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery,
     keeper::{Keeper, Role},
-    marks::is_key,
-    presence::{LEASE, Presence},
+    marks::{is_key, stored_id},
+    presence::Presence,
     record::Record,
     records::{Records, Versioned},
     waiters::{Seen, Waiters},
 };
 use crate::{
+    consumer::Obstacles,
     message::MessageId,
-    store::{ItemQuery, Store, Tenant, Tenants, kinds::TASK},
+    store::{Changes, ItemQuery, Store, Tenant, Tenants, kinds::TASK},
     work_queue::TaskError,
 };
 
@@ -116,7 +117,8 @@ impl Tasks {
     #[must_use]
     pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
         let (transport, tenant) = (Arc::clone(transport), Tenant::of(transport));
-        (self.records.env, self.tenant) = (Some(transport.env().clone()), Some(tenant.clone()));
+        self.records = Records::new(&self.records.store, transport.env());
+        self.tenant = Some(tenant.clone());
         let (keepers, declaring) = (Mutex::default(), Mutex::default());
         self.broker = Some(Arc::new(Broker { transport, tenant, keepers, declaring }));
         self
@@ -260,8 +262,32 @@ impl Tasks {
         Ok(TaskPage { next: Some(items.after.into()), ..page })
     }
 
-    pub(in crate::work_queue) fn store(&self) -> &dyn Store {
-        &*self.records.store
+    pub(super) const fn records(&self) -> &Records {
+        &self.records
+    }
+
+    /// Whether a task of any tenant has this ID.
+    pub(in crate::work_queue) async fn has_id(&self, id: &str) -> Result<bool> {
+        Ok(self.records.read(id).await?.is_some())
+    }
+
+    /// Returns the changes that cancel a task whose message they also delete. They are empty if it is not stored.
+    pub(in crate::work_queue) async fn dropping(&self, message: &Message) -> Result<Changes> {
+        let Some(id) = stored_id(message) else { return Ok(Changes::new()) };
+        let Some(Versioned { record, version }) = self.records.read(id).await? else {
+            return Ok(Changes::new());
+        };
+        let ended = record.end(StoredStatus::Cancelled, self.records.now());
+        let change = ended.map(|record| record.put(id, Some(version))).transpose()?;
+        Ok(change.into_iter().fold(Changes::new(), Changes::item))
+    }
+
+    /// Looks for the due debounced tasks of a [maintained](Self::maintain) queue after `delay`.
+    pub(super) fn publish_after(&self, queue: &str, delay: Duration) {
+        let Some(broker) = &self.broker else { return };
+        if let Some(keeper) = broker.keepers().get(queue) {
+            keeper.alarms.set(broker.transport.env().deadline(delay));
+        }
     }
 
     /// Whether [`maintain`](Self::maintain) has nothing to do.
@@ -280,7 +306,7 @@ impl Tasks {
         if keepers.get(queue).is_none_or(|keeper| keeper.role == Role::Reader) {
             keepers.insert(
                 queue.to_owned(),
-                Keeper::start(&broker.transport, &self.records, queue, role),
+                Keeper::start(&broker.transport, &self.records, queue, role, Obstacles::default()),
             );
         }
         Ok(())
@@ -324,8 +350,15 @@ impl Tasks {
         let Some(broker) = self.broker.as_ref().filter(is_affected) else { return false };
         let caught_up = {
             let mut keepers = broker.keepers();
-            let start =
-                || Keeper::start(&broker.transport, &self.records, &record.queue, Role::Reader);
+            let start = || {
+                Keeper::start(
+                    &broker.transport,
+                    &self.records,
+                    &record.queue,
+                    Role::Reader,
+                    Obstacles::default(),
+                )
+            };
             keepers.entry(record.queue.clone()).or_insert_with(start).caught_up.clone()
         };
         if caught_up.is_cancelled() {
@@ -351,7 +384,7 @@ impl Tasks {
             Entry::Vacant(new) => new.insert(Presence::read(&self.records, holder.worker).await?),
         };
         let now = self.records.now();
-        if now - task.updated_at < LEASE || presence.is_running(holder, now) {
+        if presence.may_run(holder, task.updated_at, now) {
             task.progress = presence.progress(holder);
             return Ok(task);
         }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{StoredStatus, marks::MAX_RETENTION, record::Record, records::Records};
 use crate::{
     message::derived_id,
-    store::{Changes, Expected, ItemChange, decode, encode, kinds::TASK_KEY},
+    store::{Changes, Expected, ItemChange, decode, encode, is_ahead, kinds::TASK_KEY},
 };
 
 /// Submission times are in milliseconds. If the order is unclear, the task is handled.
@@ -20,10 +20,10 @@ const PRECISION: TimeDelta = TimeDelta::milliseconds(1);
 const MAX_RUN: TimeDelta = TimeDelta::days(49);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Key {
-    task: String,
+pub(super) struct Key {
+    pub(super) task: String,
     /// When an earlier task with the key was last completed.
-    done_at: Option<DateTime<Utc>>,
+    pub(super) done_at: Option<DateTime<Utc>>,
 }
 
 /// Takes a key for a task that is recorded as running. Returns false if the task is a duplicate.
@@ -43,6 +43,7 @@ pub(super) async fn take(records: &Records, key: &str, id: &str, task: &Record) 
                 _ => {}
             }
         }
+        last.done_at.take_if(|time| is_ahead(*time, records.now()));
         if last.done_at.is_some_and(|time| time - task.submitted_at > PRECISION) {
             return Ok(false);
         }

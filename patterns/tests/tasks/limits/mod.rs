@@ -3,8 +3,10 @@
 pub(super) mod batches;
 pub(super) mod failures;
 mod link;
+pub(super) mod operators;
 pub(super) mod parking;
 pub(super) mod rates;
+pub(super) mod several;
 
 use std::{
     collections::BTreeSet,

@@ -201,7 +201,6 @@ async fn refuses_invalid_limits(world: &World) {
         (with(Limit::per(1, MILLI / 2)), "period"),
         (with(Limit::at_once(1).lease(MILLI)), "lease"),
         (with(Limit::at_once(1).by(|job: &Job| job.number)), "'job' have a limit, but no handler"),
-        (with(Limit::at_once(1)).limit(by_customer(Limit::per_second(1))), "several limits"),
     ] {
         let error = worker.start(&billing.transport).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);

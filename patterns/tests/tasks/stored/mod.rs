@@ -6,6 +6,8 @@ pub(super) mod cancellation;
 pub(super) mod completion;
 pub(super) mod crashes;
 pub(super) mod dead_letters;
+pub(super) mod keys;
+pub(super) mod lost;
 
 use std::{
     future::pending,

@@ -56,6 +56,7 @@ struct Parts {
     has_sagas: bool,
     relay: Option<OutboxRelay>,
     schedules: Vec<Schedule>,
+    has_run_time_schedules: bool,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +82,7 @@ impl Postrider {
             has_sagas: false,
             relay: store.map(|store| OutboxRelay::new(store).resting()),
             schedules: Vec::new(),
+            has_run_time_schedules: false,
         };
         ServiceBuilder { state: (), parts }
     }
@@ -186,6 +188,12 @@ impl<S> ServiceBuilder<S> {
         self
     }
 
+    /// Commits the ticks of the schedules that any program of the tenant has [set](Postrider::set_schedule). It needs a store.
+    pub const fn run_time_schedules(mut self) -> Self {
+        self.parts.has_run_time_schedules = true;
+        self
+    }
+
     /// Changes the options of the service, or adds other parts, such as a projection or a router.
     pub fn configure(mut self, change: impl FnOnce(Service) -> Service) -> Self {
         self.parts.service = change(self.parts.service);
@@ -228,11 +236,14 @@ impl Parts {
         for subscription in self.subscriptions.into_values() {
             service = service.subscription(post.event_bus().await?, subscription);
         }
-        if !self.schedules.is_empty() {
+        if !self.schedules.is_empty() || self.has_run_time_schedules {
             let store = post.store().map_err(|error| error.with_context("part", "scheduler"))?;
-            service = service.scheduler(
-                self.schedules.into_iter().fold(Scheduler::new(store), Scheduler::schedule),
-            );
+            let mut scheduler =
+                self.schedules.into_iter().fold(Scheduler::new(store), Scheduler::schedule);
+            if self.has_run_time_schedules {
+                scheduler = scheduler.run_time_schedules();
+            }
+            service = service.scheduler(scheduler);
         }
         if self.has_sagas {
             let sagas = self.sagas.ok_or_else(|| no_store().with_context("part", "sagas"))?;

@@ -1,14 +1,17 @@
-//! Measures stored results against Celery, batches against single tasks, and limits beside a backlog.
+//! Measures stored results against Celery, batches against single tasks, limits beside a backlog, many schedules, and
+//! debouncing.
 //!
 //! docs/performance.md has the command and the method.
 
 mod backlog;
 mod batches;
+mod debounce;
 mod place;
 mod results;
+mod schedules;
 mod worker;
 
-use std::num::NonZero;
+use std::{num::NonZero, time::Duration};
 
 use clap::{Parser, ValueEnum};
 use postrider_benches::{
@@ -50,6 +53,18 @@ struct Args {
     #[arg(long, default_value = "80")]
     probes: NonZero<usize>,
 
+    /// Schedules that are set at run time. One in a hundred is due in each period
+    #[arg(long, default_value = "100000")]
+    schedules: NonZero<u64>,
+
+    /// Their period, in seconds
+    #[arg(long, default_value = "60")]
+    period: NonZero<u64>,
+
+    /// Debounced submissions, on 100 keys
+    #[arg(long, default_value = "100000")]
+    debounced: NonZero<u64>,
+
     #[arg(long, hide = true)]
     serve: Option<Role>,
 }
@@ -62,6 +77,10 @@ enum Workload {
     Batches,
     /// The delay of a task beside the backlog of another customer
     Backlog,
+    /// The delay of ticks among many schedules, and the work of an idle instance
+    Schedules,
+    /// Many submissions on few keys
+    Debounce,
 }
 
 #[tokio::main]
@@ -77,6 +96,20 @@ async fn main() -> Result {
     println!("{}\n", postgres::describe().await?);
     let includes = |workload| args.workloads.is_empty() || args.workloads.contains(&workload);
     let rounds = args.rounds.get();
+    // First, because it measures the memory of this process.
+    if includes(Workload::Schedules) {
+        let (count, period) = (args.schedules.get(), Duration::from_secs(args.period.get()));
+        println!(
+            "{}",
+            Place::with(async |place| schedules::measure(place, count, period).await).await?
+        );
+    }
+    if includes(Workload::Debounce) {
+        println!(
+            "{}",
+            Place::with(async |place| debounce::measure(place, args.debounced.get()).await).await?
+        );
+    }
     if includes(Workload::Results) {
         println!("{}", results::compare(args.results.get(), rounds, args.celery.as_deref()).await?);
     }

@@ -1,0 +1,121 @@
+//! The tasks that wait in the store for a limit.
+
+use std::time::Duration;
+
+use askama::Template;
+use axum::{
+    Router,
+    extract::{Query, State},
+    http::StatusCode,
+    routing::{get, post},
+};
+use chrono::{DateTime, Utc};
+use postrider_patterns::{
+    store::{Backlog, Lane, Tenant},
+    work_queue::{ParkedPage, ParkedTasks},
+};
+use serde::Deserialize;
+
+use super::stored::{ROWS, read};
+use crate::{
+    app::App,
+    change::{Change, Done},
+    format::link,
+    page::{Failure, Page},
+};
+
+pub(super) fn routes() -> Router<App> {
+    Router::new()
+        .route("/tasks/parked", get(list))
+        .route("/tasks/parked/drop", post(drop_one))
+        .route("/tasks/parked/drop-all", post(drop_all))
+}
+
+fn queue_link(path: &str, lane: &Lane, name: &str, value: &str) -> String {
+    link(path, &[("tenant", lane.tenant.as_str()), ("queue", &lane.name), (name, value)])
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Selection {
+    tenant: Tenant,
+    queue: String,
+    after: String,
+    id: String,
+}
+
+impl Selection {
+    fn lane(&self) -> Lane {
+        Lane::new(self.tenant.clone(), &*self.queue)
+    }
+
+    /// With the tenant, because others may have the same queue.
+    fn describe(&self) -> String {
+        match self.tenant.as_str() {
+            "/" => format!("queue {}", self.queue),
+            tenant => format!("queue {} of tenant {tenant}", self.queue),
+        }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "tasks/parked.html")]
+struct List {
+    queues: Vec<Backlog>,
+    lane: Lane,
+    page: ParkedPage,
+    now: DateTime<Utc>,
+}
+
+async fn list(State(app): State<App>, Query(it): Query<Selection>) -> Result<Page, Failure> {
+    let (parked, lane) = (ParkedTasks::new(&app.store()?), it.lane());
+    let (queues, mut page) = (read(parked.queues()).await?, ParkedPage::default());
+    if queues.iter().any(|queue| queue.lane == lane) {
+        page = read(parked.list(&lane, Some(&it.after), ROWS)).await?;
+    }
+    // Counting reads all parked tasks.
+    Ok(Page::new("Parked tasks", &List { queues, lane, page, now: app.now() })?
+        .live_every(Duration::from_secs(5)))
+}
+
+async fn drop_one(
+    State(app): State<App>,
+    change: Change,
+    Query(it): Query<Selection>,
+) -> Result<Done, Failure> {
+    let task = format!("parked task {} of {}", it.id, it.describe());
+    change.confirm(
+        format!("Drop {task}?"),
+        "It is deleted for good. A stored task ends as cancelled.",
+        "Drop",
+    )?;
+    if ParkedTasks::new(&app.store()?).remove(&it.lane(), &[&it.id]).await? == 0 {
+        return Err(Failure::new(
+            StatusCode::CONFLICT,
+            "Too late",
+            format!("Task {} is no longer parked.", it.id),
+        ));
+    }
+    Ok(Done::new(
+        format!("Dropped {task}."),
+        queue_link("/tasks/parked", &it.lane(), "after", ""),
+    ))
+}
+
+async fn drop_all(
+    State(app): State<App>,
+    change: Change,
+    Query(it): Query<Selection>,
+) -> Result<Done, Failure> {
+    let consequence = "They are deleted for good, and stored ones end as cancelled. The tasks in the broker stay.";
+    change.confirm(
+        format!("Drop all parked tasks of {}?", it.describe()),
+        consequence,
+        "Drop all",
+    )?;
+    let dropped = ParkedTasks::new(&app.store()?).remove_all(&it.lane()).await?;
+    Ok(Done::new(
+        format!("Dropped all parked tasks of {}: {dropped}.", it.describe()),
+        "/tasks/parked",
+    ))
+}

@@ -1,0 +1,164 @@
+//! Purges queues, shifts clocks and rolls back to the last release. No work may then stop [in silence](crate::silence).
+
+use std::{env, sync::Arc, time::Duration};
+
+use postrider::{
+    MessageId, Store, StoredStatus, SubmitOptions, Task, Tasks, Transport, WorkQueue, codes,
+    work_queue::ParkedTasks,
+};
+use postrider_compat_jobs::{
+    instance::Version,
+    service::{BEAT, Deployment, Order, Orders},
+};
+use postrider_testkit::wait::eventually_async;
+use tokio::{
+    process::{Child, Command},
+    time::sleep,
+};
+
+use crate::{
+    MAX_WAIT,
+    common::{Protocol, VirtualHost, with_database},
+    processes::{kill, start, this_program, until_ready},
+    silence::{Expected, Observer},
+};
+
+/// The variable of child processes with their [`Deployment`] as JSON.
+const DEPLOYMENT: &str = "POSTRIDER_JOBS_DEPLOYMENT";
+
+pub(crate) fn of_this_process() -> Option<Deployment> {
+    env::var(DEPLOYMENT).ok().map(|json| serde_json::from_str(&json).expect("a deployment"))
+}
+
+pub(crate) async fn run_all(protocol: Protocol) {
+    tokio::join!(
+        Site::with(protocol, purge),
+        Site::with(protocol, wrong_clocks),
+        Site::with(protocol, rollback)
+    );
+}
+
+async fn purge(site: &Site) {
+    let _scheduler = site.deploy(Version::Today, Orders::Ignored, None).await;
+    let purged = site.submit(50).await;
+    for queue in [Order::QUEUE, BEAT] {
+        eventually_async(
+            async || site.transport.purge(queue).await.ok(),
+            |it| matches!(it, Some(1..)),
+        )
+        .await;
+    }
+    let later = site.submit(50).await;
+    let _worker = site.deploy(Version::Today, Orders::Paced, None).await;
+    site.observer.check("a purge", Expected::Ended).await;
+    site.assert_ended(&purged, StoredStatus::Failed, Some(codes::MESSAGE_LOST)).await;
+    site.assert_ended(&later, StoredStatus::Done, None).await;
+}
+
+async fn wrong_clocks(site: &Site) {
+    for (version, shift) in
+        [(Version::Today, "+1d"), (Version::Today, "-1d"), (Version::Released, "+1d")]
+    {
+        let mut wrong = site.deploy(version, Orders::Paced, Some(shift)).await;
+        let orders = site.submit(100).await;
+        sleep(Duration::from_secs(2)).await;
+        kill(&mut wrong).await;
+        let mut right = site.deploy(Version::Today, Orders::Paced, None).await;
+        site.observer.check(&format!("{version:?} at {shift}"), Expected::Ended).await;
+        site.assert_ended(&orders, StoredStatus::Done, None).await;
+        kill(&mut right).await;
+    }
+}
+
+async fn rollback(site: &Site) {
+    let mut limited = site.deploy(Version::Today, Orders::Parked, None).await;
+    let (orders, parked) = (site.submit(300).await, ParkedTasks::new(&site.store));
+    let queues = async || parked.queues().await.expect("parked tasks");
+    eventually_async(queues, |queues| queues.iter().any(|it| it.count == 299)).await;
+    kill(&mut limited).await;
+    let mut released = site.deploy(Version::Released, Orders::WithoutStore, None).await;
+    site.observer.check("a rollback", Expected::EndedOrNamed).await;
+    kill(&mut released).await;
+    let _repaired = site.deploy(Version::Today, Orders::Paced, None).await;
+    site.observer.check("the deploy after a rollback", Expected::Ended).await;
+    site.assert_ended(&orders, StoredStatus::Done, None).await;
+}
+
+/// A broker and a store of their own.
+struct Site {
+    urls: (String, String),
+    transport: Arc<dyn Transport>,
+    store: Arc<dyn Store>,
+    observer: Observer,
+}
+
+impl Site {
+    async fn with(protocol: Protocol, incident: impl AsyncFnOnce(&Self)) {
+        let host = VirtualHost::new(protocol).await;
+        Box::pin(with_database(async |database| {
+            let transport = postrider::connect(&host.program_url()).await.expect("a connection");
+            let store = postrider::store(&database).await.expect("a store");
+            let observer = Observer::new(&transport, &store);
+            let site = Self { urls: (host.program_url(), database), transport, store, observer };
+            incident(&site).await;
+            site.transport.close(MAX_WAIT).await.expect("closing");
+        }))
+        .await;
+        host.remove().await;
+    }
+
+    /// `shift` is the error of its clock, as `faketime` reads it.
+    async fn deploy(&self, version: Version, orders: Orders, shift: Option<&str>) -> Child {
+        let (broker, store) = self.urls.clone();
+        let json = serde_json::to_string(&Deployment { broker, store, orders }).expect("JSON");
+        let mut command = this_program();
+        if version == Version::Released {
+            command = Command::new(
+                env::var("POSTRIDER_OLD_JOBS_0_1_2").expect("see `scripts/old-program env`"),
+            );
+            command.args(["deploy", &json]);
+        }
+        if let Some(shift) = shift {
+            command.envs([
+                ("LD_PRELOAD", faketime_library().await.trim()),
+                ("FAKETIME", shift),
+                ("DONT_FAKE_MONOTONIC", "1"),
+            ]);
+        }
+        let mut process = start(command.env(DEPLOYMENT, json));
+        until_ready(&mut process).await;
+        process
+    }
+
+    /// The submitter then ends, so that only the instances can notice a loss.
+    async fn submit(&self, count: u32) -> Vec<MessageId> {
+        let queue = WorkQueue::builder(&self.transport)
+            .store(&self.store)
+            .connect()
+            .await
+            .expect("a work queue");
+        let orders: Vec<_> = (0..count).map(Order).collect();
+        queue
+            .submit_all_with(&orders, SubmitOptions::default().stored())
+            .await
+            .expect("a submission")
+    }
+
+    async fn assert_ended(&self, ids: &[MessageId], status: StoredStatus, code: Option<&str>) {
+        for id in ids {
+            let task = Tasks::new(&self.store).get(id).await.expect("a store").expect("a record");
+            assert_eq!(
+                (task.status, task.error.as_ref().map(|it| it.code())),
+                (status, code),
+                "{task:?}"
+            );
+        }
+    }
+}
+
+/// The program `faketime` would stay between the campaign and the instance that it kills.
+async fn faketime_library() -> String {
+    let asked =
+        Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output().await;
+    String::from_utf8(asked.expect("`faketime` is installed").stdout).expect("a path")
+}

@@ -1,0 +1,106 @@
+//! What the store keeps in place of a program's definition.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use base64::{Engine, prelude::BASE64_STANDARD};
+use postrider_core::{Envelope, Error, ErrorKind, Result};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::{
+    schedule::{
+        Missed, Overlap, Tick,
+        action::{Action, Clients, NOT_STORED, check_options},
+    },
+    store::{Changes, decode_envelope, encode_envelope},
+    work_queue::SubmitOptions,
+};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::schedule) struct Stored {
+    pub(in crate::schedule) interval: Option<Duration>,
+    pub(in crate::schedule) cron: Option<String>,
+    pub(in crate::schedule) time_zone: Option<String>,
+    #[serde(with = "StoredMissed")]
+    pub(in crate::schedule) missed: Missed,
+    #[serde(with = "StoredOverlap")]
+    pub(in crate::schedule) overlap: Overlap,
+    pub(in crate::schedule) task: StoredTask,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Missed", rename_all = "snake_case")]
+enum StoredMissed {
+    RunLatest,
+    Skip,
+    RunUpTo(usize),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Overlap", rename_all = "snake_case")]
+enum StoredOverlap {
+    Allow,
+    Skip,
+    Wait,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::schedule) struct StoredTask {
+    #[serde(rename = "type")]
+    task_type: String,
+    /// Without a prefix.
+    queue: String,
+    is_stored: bool,
+    /// In Base64.
+    envelope: String,
+}
+
+impl StoredTask {
+    /// `queue` has no prefix.
+    pub(in crate::schedule) fn new(
+        queue: &str,
+        template: &Envelope,
+        options: &SubmitOptions,
+    ) -> Result<Self> {
+        check_options(options)?;
+        Ok(Self {
+            task_type: template.message.message_type.as_deref().unwrap_or_default().to_owned(),
+            queue: queue.to_owned(),
+            is_stored: options.retention.is_some(),
+            envelope: BASE64_STANDARD.encode(encode_envelope(template)?),
+        })
+    }
+}
+
+#[async_trait]
+impl Action for StoredTask {
+    fn describe(&self) -> String {
+        format!("task {}", self.task_type)
+    }
+
+    fn overlap_refusal(&self) -> Option<&'static str> {
+        (!self.is_stored).then_some(NOT_STORED)
+    }
+
+    async fn start(&self, _: &Clients) -> Result<()> {
+        Ok(())
+    }
+
+    async fn prepare(&self, clients: &Clients) {
+        clients.prepare_queue(&self.queue, self.is_stored).await;
+    }
+
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
+        let data = BASE64_STANDARD.decode(&self.envelope).map_err(|error| {
+            Error::new(ErrorKind::Invalid, "decode", "the task of the schedule is damaged")
+                .with_source(error)
+        })?;
+        let (queue, template) = (clients.queue().await?, decode_envelope(&data)?);
+        queue.outbox_of_template(&self.queue, &template, tick.id.to_string(), tick.time)
+    }
+
+    async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
+        clients.is_task_unfinished(id).await
+    }
+}

@@ -1,0 +1,79 @@
+//! A debounced task waits in the store as a [submission](super::dispatch) that is due after its quiet time.
+//!
+//! Each further submission replaces its message. The claim that publishes it changes its version, so a payload either
+//! replaces the waiting one or begins the next task.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Envelope, Result};
+
+use super::{
+    SubmissionKey, Tasks,
+    dispatch::{Messages, Submission},
+};
+use crate::store::{
+    Changes, Expected, ItemChange, Lane, decode, encode, encode_envelope, is_ahead,
+    kinds::TASK_DISPATCH,
+};
+
+/// The times of [`SubmitOptions::debounce`](crate::SubmitOptions::debounce).
+#[derive(Debug, Clone, Copy)]
+pub(in crate::work_queue) struct Debounce {
+    pub(in crate::work_queue) quiet: Duration,
+    pub(in crate::work_queue) max_wait: Duration,
+}
+
+/// A task whose payload can still be replaced.
+struct Waiting<'a> {
+    id: &'a str,
+    version: u64,
+    latest: DateTime<Utc>,
+}
+
+impl Debounce {
+    /// Makes one attempt to store the task. Returns the ID of the waiting task whose payload it has replaced, if any.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store, with `Conflict` if another submission or a claim was faster.
+    pub(in crate::work_queue) async fn submit(
+        self,
+        tasks: &Tasks,
+        lane: &Lane,
+        key: &SubmissionKey<'_>,
+        task: &Envelope,
+    ) -> Result<Option<String>> {
+        let (waiting, now) = (waiting(tasks, key).await?, tasks.records().now());
+        let (mut task, mut changes) = (task.clone(), Changes::new());
+        let (expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
+            if task.message.correlation_id == task.message.message_id {
+                task.message.correlation_id = Some(id.to_owned().into());
+            }
+            task.message.message_id = Some(id.to_owned().into());
+            (Expected::Version(version), latest)
+        } else {
+            let delayed = task.clone().after(self.quiet);
+            changes = changes
+                .item(key.take(Submission(&task).id(), self.max_wait)?)
+                .item(Submission(&delayed).record(&lane.tenant)?);
+            (Expected::Absent, now + self.max_wait)
+        };
+        let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
+        let envelopes = vec![encode_envelope(&task)?.into()];
+        let data = encode(&Messages { time: now, envelopes, latest: Some(latest) })?;
+        let copy = ItemChange::put(TASK_DISPATCH, &*id, data).expect(expected);
+        tasks.records().store.commit(changes.item(copy.due_at(due).in_lane(lane.clone()))).await?;
+        tasks.publish_after(&lane.name, (due - now).to_std().unwrap_or_default());
+        Ok((expected != Expected::Absent).then_some(id))
+    }
+}
+
+async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option<Waiting<'a>>> {
+    let Some(id) = key.holder.as_deref() else { return Ok(None) };
+    let item = tasks.records().store.item(TASK_DISPATCH, id).await?;
+    let Some(item) = item.filter(|item| item.owner.is_none()) else { return Ok(None) };
+    let (Messages { time, latest, .. }, now) = (decode(&item.data)?, tasks.records().now());
+    let corrected = |latest| if is_ahead(time, now) { now + (latest - time) } else { latest };
+    Ok(latest.map(|latest| Waiting { id, version: item.version, latest: corrected(latest) }))
+}

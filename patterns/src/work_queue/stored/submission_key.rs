@@ -1,0 +1,72 @@
+//! The keys that are checked when a task is submitted.
+//!
+//! As with [unique keys](super::unique_key), an item only names the last task, whose record decides the rest. So however that
+//! task ends, its key is free.
+
+use std::time::Duration;
+
+use postrider_core::{Envelope, Result};
+
+use super::{StoredStatus, Tasks, record::Record, unique_key::Key};
+use crate::{
+    message::derived_id,
+    store::{Expected, ItemChange, Tenant, decode, encode, kinds::TASK_KEY},
+    work_queue::options::Merge,
+};
+
+/// How long a key is kept after its task is due. Deleting it earlier would only let a duplicate run.
+const RETENTION: Duration = Duration::from_secs(49 * 24 * 60 * 60);
+
+/// A key as it was read.
+#[derive(Debug)]
+pub(in crate::work_queue) struct SubmissionKey<'a> {
+    tasks: &'a Tasks,
+    key: String,
+    expected: Expected,
+    /// The ID of the task that has the key, unless that is free.
+    pub(in crate::work_queue) holder: Option<String>,
+}
+
+impl<'a> SubmissionKey<'a> {
+    pub(in crate::work_queue) async fn read(
+        tasks: &'a Tasks,
+        tenant: &Tenant,
+        task: &Envelope,
+        merge: &Merge,
+    ) -> Result<Self> {
+        let (rule, key) = match merge {
+            Merge::UntilEnded(key) => ("until ended", key),
+            Merge::UntilStarted(key) => ("until started", key),
+            Merge::Debounce { key, .. } => ("debounce", key),
+        };
+        // A task of another type would not do the same work. Only `unique` has always had one key for a queue.
+        let task_type = task.message.message_type.as_deref().filter(|_| rule != "until ended");
+        let parts =
+            [tenant.as_str(), task.address.routing_key(), key, rule, task_type.unwrap_or("")];
+        let (key, records) =
+            (derived_id(parts.map(str::as_bytes)).simple().to_string(), tasks.records());
+        let Some(item) = records.store.item(TASK_KEY, &key).await? else {
+            return Ok(Self { tasks, key, expected: Expected::Absent, holder: None });
+        };
+        let Key { task: last, .. } = decode(&item.data)?;
+        let has_key = |record: &Record| match merge {
+            _ if record.has_cancellation => false,
+            Merge::UntilEnded(_) => !record.status.is_finished(),
+            _ => record.status == StoredStatus::Queued && record.started_at.is_none(),
+        };
+        let is_held = records.read(&last).await?.is_some_and(|it| has_key(&it.record));
+        Ok(Self {
+            tasks,
+            key,
+            expected: Expected::Version(item.version),
+            holder: is_held.then_some(last),
+        })
+    }
+
+    /// Returns the change that gives the key to a new task, which is published after `delay`.
+    pub(in crate::work_queue) fn take(&self, id: &str, delay: Duration) -> Result<ItemChange> {
+        let data = encode(&Key { task: id.to_owned(), ..Key::default() })?;
+        let due = self.tasks.records().now() + delay + RETENTION;
+        Ok(ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected).due_at(due))
+    }
+}

@@ -1,0 +1,165 @@
+//! Tasks whose messages are gone, and those that only seem so.
+
+use std::time::Duration;
+
+use postrider_core::Address;
+use postrider_patterns::{
+    HandlerError, Jitter, Limit, MessageId, RetryPolicy, Service, StoredStatus, Task, Worker, codes,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::{DAY, Setup, stored};
+use crate::support::{
+    Gate, HOUR, Job, Patterns, SECOND, World, publish, remove_queue, take, tests,
+};
+
+tests! {
+    in_memory:
+        purged_or_deleted_tasks_fail_and_are_deleted_after_their_retention,
+        a_purge_beside_a_running_task_ends_only_the_purged_one,
+        a_task_runs_if_its_message_turns_up,
+        tasks_that_wait_elsewhere_are_not_lost,
+        a_task_without_a_handler_is_not_lost,
+        a_consumer_that_does_not_answer_is_a_problem,
+        a_worker_that_expects_no_stored_tasks_ends_them_too;
+}
+
+const TWO_MINUTES: Duration = Duration::from_secs(120);
+
+async fn is_lost(setup: &Setup<'_>, id: &MessageId) -> bool {
+    let task = setup.get(id).await;
+    task.status == StoredStatus::Failed
+        && task.error.is_some_and(|it| it.code() == codes::MESSAGE_LOST)
+}
+
+async fn purged_or_deleted_tasks_fail_and_are_deleted_after_their_retention(world: &World) {
+    let setup = Setup::new(world).await;
+    for is_deleted in [false, true] {
+        let (waiting, cancelled) = (setup.submit(1).await, setup.submit(2).await);
+        setup.tasks.cancel(&cancelled).await.unwrap();
+        if is_deleted {
+            remove_queue(&*setup.transport, world.job_queue()).await;
+        } else {
+            setup.transport.purge(&world.job_queue()).await.unwrap();
+        }
+        sleep(TWO_MINUTES).await;
+        assert!(is_lost(&setup, &waiting).await);
+        assert_eq!(setup.get(&cancelled).await.status, StoredStatus::Cancelled);
+        sleep(8 * DAY).await;
+        assert_eq!(setup.store.count_items("postrider.task").await.unwrap(), 0);
+    }
+}
+
+async fn a_purge_beside_a_running_task_ends_only_the_purged_one(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let purged = setup.submit(1).await;
+    setup.transport.purge(&world.job_queue()).await.unwrap();
+    let _running = setup.start(gate.handle(setup.worker())).await;
+    let running = setup.submit(2).await;
+    sleep(TWO_MINUTES).await;
+    assert!(is_lost(&setup, &purged).await);
+    assert_eq!(setup.get(&running).await.status, StoredStatus::Running);
+}
+
+async fn a_task_runs_if_its_message_turns_up(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit(4).await;
+    let message = take(&*setup.transport, &world.job_queue()).await;
+    sleep(TWO_MINUTES).await;
+    assert!(is_lost(&setup, &id).await);
+    publish(&*setup.transport, Address::queue(world.job_queue()), message).await;
+    let _running = setup.start_doubling().await;
+    assert_eq!(setup.wait_for(&id, StoredStatus::Done).await.result::<u32>().unwrap(), 8);
+}
+
+async fn tasks_that_wait_elsewhere_are_not_lost(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let (delayed, debounced) = (stored().with_delay(HOUR), stored().debounce("key", HOUR, HOUR));
+    let (in_outbox, changes) = setup.queue.outbox_with_id(&Job { number: 0 }, &stored()).unwrap();
+    setup.store.commit(changes).await.unwrap();
+    let mut ids =
+        vec![in_outbox, setup.submit_with(0, delayed).await, setup.submit_with(0, debounced).await];
+    let handler = move |job: Job, _| {
+        let gate = gate.clone();
+        async move {
+            match job.number {
+                1 => Err(HandlerError::transient("later")),
+                2 => Err(HandlerError::postpone(HOUR)),
+                3 => Ok(0),
+                number => gate.pass(number).await,
+            }
+        }
+    };
+    let retry = RetryPolicy::never()
+        .with_delayed(1)
+        .with_delay(2 * HOUR, 1.0, 2 * HOUR)
+        .with_jitter(Jitter::None);
+    let limit = Limit::per(1, HOUR).by(|job: &Job| job.number);
+    let worker = setup.worker().on_result(handler).retry(retry).limit(limit);
+    let _running = setup.start(worker.concurrency(1).prefetch(9)).await;
+    // A retry, a postponement, and a parked task; then also one in the prefetch, behind a handler.
+    for numbers in [&[1, 2, 3, 3][..], &[4, 5]] {
+        for number in numbers {
+            ids.push(setup.submit(*number).await);
+        }
+        sleep(3 * TWO_MINUTES).await;
+        for id in &ids {
+            assert!(!is_lost(&setup, id).await, "{:?}", setup.get(id).await);
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Other;
+
+impl Task for Other {
+    const TYPE: &'static str = "other";
+    const QUEUE: &'static str = Job::QUEUE;
+}
+
+async fn a_task_without_a_handler_is_not_lost(world: &World) {
+    let setup = Setup::new(world).await;
+    let _running =
+        setup.start(setup.worker().on(|_: Other, _| async { Ok(()) }).share_queue()).await;
+    let id = setup.submit(1).await;
+    for _ in 0..20 {
+        sleep(TWO_MINUTES / 4).await;
+        assert_eq!(setup.get(&id).await.status, StoredStatus::Queued);
+    }
+}
+
+async fn a_consumer_that_does_not_answer_is_a_problem(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let silent = setup.start(gate.handle(world.worker().concurrency(1).prefetch(2))).await;
+    world.submit(&setup.transport, [1]).await;
+    let prefetched = setup.submit(2).await;
+    let worker = setup.worker().on_result(|job: Job, _| async move { Ok(job.number) });
+    let service = Service::new("jobs", &setup.transport).worker(worker).start().await.unwrap();
+    sleep(TWO_MINUTES).await;
+    let problems = service.monitor().health().problems;
+    assert!(
+        problems.iter().any(|it| it.message.contains("1 stored tasks may be lost")),
+        "{problems:?}"
+    );
+    assert_eq!(setup.get(&prefetched).await.status, StoredStatus::Queued);
+    drop(silent);
+    sleep(TWO_MINUTES).await;
+    assert_eq!(
+        (setup.result(&prefetched).await, service.monitor().health().problems),
+        (2, Vec::new())
+    );
+}
+
+async fn a_worker_that_expects_no_stored_tasks_ends_them_too(world: &World) {
+    let Setup { transport, store, queue, tasks, .. } = Setup::new(world).await;
+    let id = queue.submit_with(&Job { number: 1 }, stored()).await.unwrap();
+    sleep(SECOND).await;
+    drop(queue);
+    transport.purge(&world.job_queue()).await.unwrap();
+    let worker = Worker::new(Job::QUEUE).on(|_: Job, _| async { Ok(()) });
+    let _service =
+        Service::new("jobs", &transport).store(&store).worker(worker).start().await.unwrap();
+    sleep(TWO_MINUTES).await;
+    assert_eq!(tasks.get(&id).await.unwrap().unwrap().status, StoredStatus::Failed);
+}
