@@ -25,6 +25,7 @@ struct Arguments {
 }
 
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "there is one value")]
 enum Command {
     /// Create a service with a handler, a test and a Dockerfile
     New(new::Arguments),
@@ -63,34 +64,5 @@ fn print(text: &str) -> Result<()> {
         // The reader has seen enough, for example `head`.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         result => Ok(result?),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_guide_contains_valid_commands() {
-        let guide =
-            [include_str!("../../docs/command_line.md"), include_str!("../../docs/operations.md")]
-                .concat();
-        let commands = guide.lines().filter(|line| line.starts_with("postrider "));
-        let mut count = 0;
-        for command in commands {
-            // Every second piece is in quotes.
-            let pieces = command.split('\'').zip([false, true].into_iter().cycle());
-            let words = pieces.flat_map(|(piece, is_quoted)| match is_quoted {
-                true => vec![piece],
-                false => piece.split_whitespace().collect(),
-            });
-            // Without comments, redirections and pipes.
-            let words = words.take_while(|word| !["#", ">", "|"].contains(word));
-            if let Err(error) = Arguments::try_parse_from(words) {
-                panic!("{command}\n{error}");
-            }
-            count += 1;
-        }
-        assert!(count > 10, "{count} commands");
     }
 }

@@ -7,10 +7,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Transport};
-use postrider_patterns::{
-    Store,
-    operations::{Fleet, Overview},
-};
+use postrider_patterns::{Store, operations::Fleet};
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -95,10 +92,6 @@ impl App {
         self.0.surveys.get(Duration::from_secs(3)).await
     }
 
-    pub(crate) async fn overview(&self) -> Option<Arc<Overview>> {
-        self.first_survey().await.overview
-    }
-
     pub(crate) async fn survey_again(&self) {
         self.0.surveys.renew(self.env()).await;
     }
@@ -117,6 +110,11 @@ impl App {
 
     pub(crate) fn audit(&self) -> &AuditLog {
         &self.0.audit
+    }
+
+    /// Returns a token that is also cancelled when the console stops.
+    pub(crate) fn stop_token(&self) -> CancellationToken {
+        self.0.stop.child_token()
     }
 
     /// Runs a task until it ends or the console stops.
@@ -147,6 +145,9 @@ fn explain(name: &str, missing: Missing) -> Failure {
             ),
         ),
         Missing::Connecting => Failure::unavailable(format!("The {name} has not responded yet.")),
-        Missing::Failed(why) => Failure::unavailable(format!("Cannot reach the {name}: {why}")),
+        Missing::Failed(why) => {
+            let why = why.strip_prefix(&format!("{name}: ")).unwrap_or(&why);
+            Failure::unavailable(format!("Cannot reach the {name}: {why}"))
+        }
     }
 }

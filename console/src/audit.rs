@@ -2,7 +2,6 @@
 
 use std::{
     collections::VecDeque,
-    net::IpAddr,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
@@ -11,11 +10,21 @@ use postrider_core::Escaped;
 
 pub(crate) const MAX_ENTRIES: usize = 200;
 
+/// Where a request comes from.
+#[derive(Debug, Clone)]
+pub(crate) struct Client {
+    /// That of the connection.
+    pub(crate) address: String,
+    /// What a proxy has added. Without one, the client can choose it.
+    pub(crate) forwarded_for: Option<String>,
+    pub(crate) user: Option<String>,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) id: u64,
     pub(crate) at: DateTime<Utc>,
-    pub(crate) client: IpAddr,
+    pub(crate) client: Client,
     /// The path and the query, which name the change and its subject.
     pub(crate) request: String,
     pub(crate) succeeded: bool,
@@ -28,12 +37,13 @@ pub(crate) struct AuditLog(Mutex<VecDeque<Entry>>);
 
 impl AuditLog {
     pub(crate) fn record(&self, entry: Entry) {
-        let (client, request) = (entry.client, Escaped(&entry.request));
+        let (Client { address: client, forwarded_for, user }, request) =
+            (&entry.client, Escaped(&entry.request));
         let outcome = Escaped(&entry.outcome);
         if entry.succeeded {
-            tracing::info!(%client, %request, %outcome, "change made");
+            tracing::info!(%client, forwarded_for, user, %request, %outcome, "change made");
         } else {
-            tracing::warn!(%client, %request, %outcome, "change failed");
+            tracing::warn!(%client, forwarded_for, user, %request, %outcome, "change failed");
         }
         let mut entries = self.lock();
         entries.push_front(entry);

@@ -1,6 +1,6 @@
 //! The input and the result of a handler that changes something.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use askama::Template;
 use axum::{
@@ -19,6 +19,8 @@ pub(crate) struct Change {
     pub(crate) fields: Arc<[(String, String)]>,
     /// The page with the form.
     pub(crate) back: String,
+    /// The page that shows how far the change is. The browser goes there if it takes long.
+    pub(crate) progress: Arc<OnceLock<String>>,
 }
 
 #[derive(Template)]

@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    access::{Access, Token},
+    access::{self, Access, Token},
     app::App,
     backend::Source,
     format::link,
@@ -33,8 +33,7 @@ pub struct Console {
     transport: Source<dyn Transport>,
     store: Source<dyn Store>,
     address: SocketAddr,
-    token: Option<Token>,
-    hosts: Vec<String>,
+    access: access::Options,
 }
 
 impl Default for Console {
@@ -54,8 +53,14 @@ impl Console {
             transport: Source::Absent,
             store: Source::Absent,
             address: Self::DEFAULT_ADDRESS,
-            token: None,
-            hosts: Vec::new(),
+            access: access::Options {
+                token: None,
+                read_token: None,
+                is_read_only: false,
+                hosts: Vec::new(),
+                base_path: String::new(),
+                user_header: None,
+            },
         }
     }
 
@@ -103,22 +108,72 @@ impl Console {
     /// Sets the token: 16 to 512 printable ASCII characters without spaces. Every page then needs it, also on a loopback
     /// address. Default: 256 random bits, new at each start.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        self.token = Some(Token::new(token.into()));
+        self.access.token = Some(Token::new(token.into()));
         self
     }
 
     /// Adds a host name by which browsers reach the console, such as that of a reverse proxy. Every page then needs the
     /// token, under any name. Default: only `localhost` and IP addresses, which prevents DNS rebinding.
     pub fn allow_host(mut self, name: impl Into<String>) -> Self {
-        self.hosts.push(name.into());
+        self.access.hosts.push(name.into());
         self
+    }
+
+    /// Sets a second [token](Self::token), which shows every page and changes nothing. Default: none.
+    pub fn read_token(mut self, token: impl Into<String>) -> Self {
+        self.access.read_token = Some(Token::new(token.into()));
+        self
+    }
+
+    /// Refuses all changes, with any token and for any user. Default: changes are possible.
+    pub const fn read_only(mut self) -> Self {
+        self.access.is_read_only = true;
+        self
+    }
+
+    /// Sets the path below which browsers reach the console, such as `/postrider`. Every page then needs a token.
+    /// Default: the root.
+    pub fn base_path(mut self, path: impl Into<String>) -> Self {
+        self.access.base_path = path.into();
+        self
+    }
+
+    /// Sets the header in which a proxy names its user, for the log of changes. It gives no rights. The proxy must replace
+    /// what the browser has sent. Default: `X-Forwarded-User`.
+    pub fn user_header(mut self, name: impl Into<String>) -> Self {
+        self.access.user_header = Some(name.into());
+        self
+    }
+
+    /// Returns the routes below the [base path](Self::base_path), to merge into your application. Needs the feature `axum08`.
+    ///
+    /// Your middleware signs users in, and inserts an [`Operator`](crate::Operator) into each request. Requests without one are
+    /// refused. Tokens, host names and the address do not apply. The log has the address of a client if the request has
+    /// `ConnectInfo<SocketAddr>`. The console stops when the router is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](ErrorKind::Invalid) for a wrong option.
+    ///
+    /// # Panics
+    ///
+    /// Outside a Tokio runtime.
+    #[cfg(feature = "axum08")]
+    pub fn into_router<S: Clone + Send + Sync + 'static>(self) -> Result<axum::Router<S>> {
+        let (access, stop) = (Access::new(None, self.access)?, CancellationToken::new());
+        let paths = ["", "/", "/{*page}"].map(|path| access.base.join(path));
+        let app = App::start(self.transport, self.store, access, stop.clone());
+        let routes = frame::routes(app).layer(axum::Extension(Arc::new(stop.drop_guard())));
+        let routes = axum::routing::any_service(routes);
+        let paths = paths.iter().filter(|path| !path.is_empty());
+        Ok(paths.fold(axum::Router::new(), |all, path| all.route(path, routes.clone())))
     }
 
     /// Starts to serve. Waits up to 2 seconds for the broker and the store, but also starts without them. Cancellation safe.
     ///
     /// # Errors
     ///
-    /// [`Invalid`](ErrorKind::Invalid) for a wrong token or host name, and [`Unavailable`](ErrorKind::Unavailable) if the
+    /// [`Invalid`](ErrorKind::Invalid) for a wrong token, host name, path or header, and [`Unavailable`](ErrorKind::Unavailable) if the
     /// address is in use or belongs to another machine.
     pub async fn start(self) -> Result<RunningConsole> {
         let cannot_listen = |error| {
@@ -127,8 +182,8 @@ impl Console {
         };
         let listener = TcpListener::bind(self.address).await.map_err(cannot_listen)?;
         let address = listener.local_addr().map_err(cannot_listen)?;
-        let access = Access::new(address, self.token, &self.hosts)?;
-        let token = access.token().clone();
+        let access = Access::new(Some(address), self.access)?;
+        let (token, home) = (access.token().clone(), access.base.join("/"));
 
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
@@ -143,7 +198,7 @@ impl Console {
             }
             app.changes_ended().await;
         });
-        Ok(RunningConsole { address, token, server, guard })
+        Ok(RunningConsole { address, home, token, server, guard })
     }
 }
 
@@ -152,6 +207,7 @@ impl Console {
 #[must_use = "the console stops when it is dropped"]
 pub struct RunningConsole {
     address: SocketAddr,
+    home: String,
     token: Token,
     server: JoinHandle<()>,
     guard: DropGuard,
@@ -173,7 +229,7 @@ impl RunningConsole {
             SocketAddr::V4(_) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
             SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
         }
-        format!("http://{address}/")
+        format!("http://{address}{}", self.home)
     }
 
     /// The URL with the token, which signs a browser in. Keep it out of logs.

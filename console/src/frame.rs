@@ -1,12 +1,20 @@
 //! The path of every request: checks, limits, the log of changes, and the layout.
 
-use std::{net::IpAddr, panic::AssertUnwindSafe, time::Duration};
+use std::{
+    net::SocketAddr,
+    panic::AssertUnwindSafe,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use axum::{
     Router,
     body::{Body, to_bytes},
     extract::{ConnectInfo, DefaultBodyLimit, Request, State},
-    http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header::SET_COOKIE},
+    http::{
+        HeaderMap, HeaderValue, Method, StatusCode,
+        header::{CONNECTION, HOST, SET_COOKIE},
+    },
     middleware::{self, Next},
     response::{IntoResponse, Redirect, Response},
 };
@@ -16,27 +24,32 @@ use postrider_core::Escaped;
 use tokio::time::timeout;
 
 use crate::{
-    access::header,
+    access::{Rights, header},
     app::App,
     assets,
-    audit::Entry,
+    audit::{Client, Entry},
+    blocking::on_blocking_pool,
     change::{Change, Done},
     format::{link, short},
     layout::Visit,
     listener::Peer,
+    location::{SIGN_IN, clean, local, pairs, referrer, value},
+    operator::Operator,
     page::{Failure, Page},
     pages,
 };
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const CHANGE_WAIT: Duration = Duration::from_secs(30);
-const MAX_FORM_BYTES: usize = 4 << 20;
+/// For a change that has a page with its progress.
+const PROGRESS_WAIT: Duration = Duration::from_secs(2);
+/// The largest body fits, although each of its bytes may be encoded as three.
+const MAX_FORM_BYTES: usize = 49 << 20;
 /// Applies before the token is known.
 const MAX_SIGN_IN_BYTES: usize = 16 << 10;
 const MAX_LOGGED_CHARS: usize = 1_000;
-const SIGN_IN: &str = "/sign-in";
 
-const HEADERS: [(&str, &str); 7] = [
+const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -48,8 +61,6 @@ const HEADERS: [(&str, &str); 7] = [
     ("cross-origin-resource-policy", "same-origin"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cache-control", "no-store"),
-    // The listener limits the lifetime of a connection, which must not end a later request.
-    ("connection", "close"),
 ];
 
 /// Anything but a page is a finished response.
@@ -66,23 +77,22 @@ pub(crate) fn routes(app: App) -> Router {
     Router::new().fallback_service(pages).layer(middleware::from_fn_with_state(app, serve))
 }
 
-async fn serve(
-    State(app): State<App>,
-    ConnectInfo(Peer(peer)): ConnectInfo<Peer>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let is_post = request.method() == Method::POST;
+async fn serve(State(app): State<App>, mut request: Request, next: Next) -> Response {
+    // HTTP/2 has the host only in the URI.
+    if let Some(host) = request.uri().authority().and_then(|it| it.as_str().parse().ok()) {
+        request.headers_mut().entry(HOST).or_insert(host);
+    }
+    let (base, is_post) = (&app.access().base, request.method() == Method::POST);
+    *request.uri_mut() = base.strip(request.uri());
     let mut visit = Visit {
         path: request.uri().path().to_owned(),
-        back: if is_post { referrer(request.headers()) } else { clean(request.uri()) },
+        back: if is_post { referrer(request.headers(), base) } else { clean(request.uri()) },
         is_post,
         is_confirmed: false,
-        can_read: false,
-        can_change: false,
+        rights: Rights::Nothing,
         done: None,
     };
-    let mut response = match admit(&app, &mut visit, peer.ip(), request, next).await {
+    let mut response = match admit(&app, &mut visit, client(&app, &request), request, next).await {
         Ok(Reply::Other(response)) => response,
         Ok(Reply::Page(page)) => visit.show(&app, Ok(page)),
         Err(failure) => visit.show(&app, Err(failure)),
@@ -90,28 +100,53 @@ async fn serve(
     for (name, value) in HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
+    // The listener limits the lifetime of a connection, which must not end a later request.
+    if !app.access().is_mounted {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     response
+}
+
+fn client(app: &App, request: &Request) -> Client {
+    let (extensions, headers) = (request.extensions(), request.headers());
+    let own = extensions.get().map(|ConnectInfo(Peer(it))| it);
+    let address = own.or_else(|| extensions.get::<ConnectInfo<SocketAddr>>().map(|it| &it.0));
+    let named =
+        headers.get(&app.access().user_header).map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let user = extensions.get::<Operator>().map(|it| &*it.name).or(named.as_deref());
+    let [forwarded_for, user] =
+        [header(headers, "x-forwarded-for"), user].map(|it| Some(short(it?, MAX_LOGGED_CHARS)));
+    Client {
+        address: address.map_or_else(|| "unknown".to_owned(), |it| it.ip().to_string()),
+        forwarded_for,
+        user,
+    }
 }
 
 async fn admit(
     app: &App,
     visit: &mut Visit,
-    client: IpAddr,
+    client: Client,
     request: Request,
     next: Next,
 ) -> Result<Reply, Failure> {
+    // Load balancers have no token, and send any host name.
+    if visit.path == "/health" && !visit.is_post {
+        return Ok(Reply::Other("ok\n".into_response()));
+    }
     let refuse = |failure: Failure, path: &str| {
         let (path, why) = (short(path, MAX_LOGGED_CHARS), short(&failure.text, MAX_LOGGED_CHARS));
-        tracing::warn!(%client, path = %Escaped(path), reason = %Escaped(why), "request refused");
+        let Client { address: client, forwarded_for, user } = &client;
+        tracing::warn!(%client, forwarded_for, user, path = %Escaped(path), reason = %Escaped(why), "request refused");
         failure
     };
     let is_signing_in = visit.is_post && visit.path == SIGN_IN;
     let rights = match is_signing_in {
         true => app.access().check_sign_in(request.headers()),
-        false => app.access().check(request.headers(), visit.is_post),
+        false => app.access().check(request.headers(), request.extensions().get(), visit.is_post),
     };
     let rights = rights.map_err(|failure| refuse(failure, &visit.path))?;
-    (visit.can_read, visit.can_change) = (rights.can_read, rights.can_change);
+    visit.rights = rights;
 
     if is_signing_in {
         let (parts, body) = request.into_parts();
@@ -122,11 +157,14 @@ async fn admit(
             .map_err(|failure| refuse(failure, SIGN_IN));
     }
     if visit.is_post {
-        if !rights.can_change {
-            let failure = needs_token("Nothing was changed, because changes need the token.");
-            return Err(refuse(failure, &visit.path));
-        }
-        return change(app, visit, client, request, next).await;
+        let failure = match rights {
+            Rights::All => return change(app, visit, client, request, next).await,
+            Rights::ReadOnly => {
+                Failure::forbidden("Nothing was changed, because your access is read-only.")
+            }
+            _ => needs_token("Nothing was changed, because changes need the token."),
+        };
+        return Err(refuse(failure, &visit.path));
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let text = "The console accepts only GET and POST.";
@@ -141,10 +179,10 @@ async fn admit(
             .map_err(|failure| refuse(failure, &visit.path));
     }
     if visit.path == SIGN_IN {
-        visit.back = referrer(request.headers());
+        visit.back = referrer(request.headers(), &app.access().base);
         return Err(needs_token(""));
     }
-    if !rights.can_read {
+    if rights == Rights::Nothing {
         return Err(needs_token(""));
     }
     visit.done = value(&query, "done").and_then(|id| app.audit().outcome(id.parse().ok()?));
@@ -160,33 +198,42 @@ fn needs_token(text: &str) -> Failure {
     Failure::new(StatusCode::UNAUTHORIZED, "Sign in", text)
 }
 
+fn redirect(app: &App, page: &str) -> Response {
+    Redirect::to(&app.access().base.join(page)).into_response()
+}
+
 /// The redirect takes the token out of the address bar.
 fn sign_in(app: &App, token: &str, headers: &HeaderMap, next: &str) -> Result<Reply, Failure> {
-    if !app.access().is_token(token) {
+    if app.access().rights_of(token) == Rights::Nothing {
         return Err(needs_token("The token is wrong. A generated one is new after each start."));
     }
-    let cookie = [(SET_COOKIE, app.access().cookie(headers))];
-    Ok(Reply::Other((cookie, Redirect::to(next)).into_response()))
+    let cookie = [(SET_COOKIE, app.access().cookie(token, headers))];
+    Ok(Reply::Other((cookie, redirect(app, next)).into_response()))
 }
 
 /// Runs a change in a task of its own, so that it ends and is logged even if the browser leaves.
 async fn change(
     app: &App,
     visit: &mut Visit,
-    client: IpAddr,
+    client: Client,
     request: Request,
     next: Next,
 ) -> Result<Reply, Failure> {
     let (mut parts, body) = request.into_parts();
     let form = read_form(body, MAX_FORM_BYTES).await?;
     let action = clean(&parts.uri);
-    let fields = pairs(&form);
+    let (fields, form) = on_blocking_pool(async { (pairs(&form), form) }).await;
     // After a confirmation, the referrer is the question.
     if let Some(origin) = value(&fields, "confirmed_from") {
         (visit.back, visit.is_confirmed) = (local(origin), true);
     }
-    let back = visit.back.clone();
-    parts.extensions.insert(Change { action: action.clone(), fields: fields.into(), back });
+    let (back, progress) = (visit.back.clone(), Arc::new(OnceLock::new()));
+    parts.extensions.insert(Change {
+        action: action.clone(),
+        fields: fields.into(),
+        back,
+        progress: Arc::clone(&progress),
+    });
     let request = Request::from_parts(parts, form.into());
 
     let (log, id, at) = (app.clone(), app.env().random(), app.now());
@@ -195,14 +242,15 @@ async fn change(
         let outcome = short(outcome, MAX_LOGGED_CHARS);
         log.audit().record(Entry { id, at, client, request, succeeded, outcome });
     };
-    let task = app.spawn_change(async move {
+    let own = app.clone();
+    let mut task = app.spawn_change(async move {
         let reply = run(request, next).await;
         match &reply {
             Ok(Reply::Other(response)) => {
                 if let Some(Done { message, next }) = response.extensions().get() {
                     record(true, message);
                     let next = link(next, &[("done", &id.to_string())]);
-                    return Ok(Reply::Other(Redirect::to(&next).into_response()));
+                    return Ok(Reply::Other(redirect(&own, &next)));
                 }
                 record(true, response.status().as_str());
             }
@@ -213,6 +261,12 @@ async fn change(
         }
         reply
     });
+    if let Ok(reply) = timeout(PROGRESS_WAIT, &mut task).await {
+        return reply.map_err(Failure::internal)?;
+    }
+    if let Some(page) = progress.get() {
+        return Ok(Reply::Other(redirect(app, page)));
+    }
     match timeout(CHANGE_WAIT, task).await {
         Ok(reply) => reply.map_err(Failure::internal)?,
         Err(_) => {
@@ -223,7 +277,7 @@ async fn change(
 }
 
 async fn run(request: Request, next: Next) -> Result<Reply, Failure> {
-    let response = AssertUnwindSafe(next.run(request)).catch_unwind().await;
+    let response = AssertUnwindSafe(on_blocking_pool(next.run(request))).catch_unwind().await;
     let mut response = response.map_err(|_| Failure::internal("The console has a bug."))?;
     if let Some(page) = response.extensions_mut().remove() {
         return Ok(Reply::Page(page));
@@ -254,33 +308,51 @@ async fn read_form(body: Body, max_bytes: usize) -> Result<String, Failure> {
     String::from_utf8(bytes.into()).map_err(|_| Failure::invalid("The form is not UTF-8."))
 }
 
-/// Decodes a query or a form.
-fn pairs(text: &str) -> Vec<(String, String)> {
-    let decode = |it: &str| percent_decode_str(&it.replace('+', " ")).decode_utf8_lossy().into();
-    let pairs = text.split('&').filter(|pair| !pair.is_empty());
-    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.map(|(name, value)| (decode(name), decode(value))).collect()
-}
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
 
-fn value<'a>(pairs: &'a [(String, String)], name: &str) -> Option<&'a str> {
-    pairs.iter().find(|(it, _)| it == name).map(|(_, value)| value.as_str())
-}
+    use crate::{Console, pages};
 
-fn referrer(headers: &HeaderMap) -> String {
-    local(header(headers, "referer").unwrap_or_default())
-}
-
-/// Returns a link within the console, whatever the URL is.
-fn local(url: &str) -> String {
-    let uri = url.parse::<Uri>().ok().filter(|uri| uri.path() != SIGN_IN);
-    uri.map_or_else(|| "/".to_owned(), |uri| clean(&uri))
-}
-
-/// Returns the path and the query, without the parameters of the frame.
-fn clean(uri: &Uri) -> String {
-    // Browsers take what follows two slashes or backslashes as a host.
-    let path = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
-    let query = pairs(uri.query().unwrap_or_default());
-    let query = query.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    link(&path, &query.filter(|(name, _)| !["token", "done"].contains(name)).collect::<Vec<_>>())
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn read_only_access_is_refused_on_every_route_that_changes_something() {
+        let (admin, reader) = ("a-token-for-changes", "a-token-for-reading");
+        // A router lists its paths only in this way.
+        let router = format!("{:?}", pages::routes());
+        let paths: BTreeSet<_> =
+            router.split('"').filter(|it| it.starts_with('/') && !it.contains('{')).collect();
+        let console = || Console::new().bind(([127, 0, 0, 1], 0)).token(admin).read_token(reader);
+        let (shared, locked) =
+            (console().start().await.unwrap(), console().read_only().start().await.unwrap());
+        let agent = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .proxy(None)
+            .build()
+            .new_agent();
+        let mut changes = 0;
+        for path in paths {
+            let status = |address, method, token| {
+                let request = ureq::http::Request::builder()
+                    .method(method)
+                    .uri(format!("http://{address}{path}"));
+                let request = request.header("authorization", format!("Bearer {token}"));
+                agent.run(request.body("").unwrap()).unwrap().status().as_u16()
+            };
+            let is_change = status(shared.address(), "POST", admin) != 405;
+            changes += usize::from(is_change);
+            for (address, token) in [(shared.address(), reader), (locked.address(), admin)] {
+                assert_eq!(
+                    ["POST", "PUT", "DELETE"].map(|it| status(address, it, token)),
+                    [403, 405, 405],
+                    "{path}"
+                );
+                let read = status(address, "GET", token);
+                assert!(
+                    is_change == (read == 405) && ![401, 403].contains(&read),
+                    "{path}: {read}"
+                );
+            }
+        }
+        assert!(changes >= 20, "only {changes} changes in {router}");
+    }
 }

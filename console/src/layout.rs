@@ -7,6 +7,7 @@ use axum::{
 };
 
 use crate::{
+    access::Rights,
     app::App,
     assets,
     page::{Failure, Page},
@@ -19,9 +20,10 @@ struct Section {
     key: char,
 }
 
-const SECTIONS: [Section; 10] = [
+const SECTIONS: [Section; 11] = [
     Section { path: "/", name: "Overview", key: 'o' },
     Section { path: "/map", name: "Map", key: 'm' },
+    Section { path: "/running", name: "Running", key: 'r' },
     Section { path: "/dead-letters", name: "Dead letters", key: 'd' },
     Section { path: "/tasks", name: "Tasks", key: 't' },
     Section { path: "/schedules", name: "Schedules", key: 'h' },
@@ -40,8 +42,7 @@ pub(crate) struct Visit {
     pub(crate) is_post: bool,
     /// Whether the previous page in the history of the browser is a confirmation.
     pub(crate) is_confirmed: bool,
-    pub(crate) can_read: bool,
-    pub(crate) can_change: bool,
+    pub(crate) rights: Rights,
     /// The message of the change that has led here.
     pub(crate) done: Option<String>,
 }
@@ -56,6 +57,7 @@ struct Layout<'a> {
     current: &'a str,
     broker: Option<String>,
     version: u64,
+    offers_sign_in: bool,
 }
 
 #[derive(Template)]
@@ -96,7 +98,7 @@ impl Visit {
 
     fn render(&self, app: &App, page: &Page, error: &str) -> Result<String, Failure> {
         let section = SECTIONS.iter().rfind(|section| self.path.starts_with(section.path));
-        let transport = app.transport().ok().filter(|_| self.can_read);
+        let transport = app.transport().ok().filter(|_| self.rights != Rights::Nothing);
         let layout = Layout {
             visit: self,
             page,
@@ -105,7 +107,9 @@ impl Visit {
             current: section.map_or("", |section| section.path),
             broker: transport.map(|transport| transport.url().to_owned()),
             version: assets::version(),
+            offers_sign_in: app.access().offers_sign_in()
+                && matches!(self.rights, Rights::Local | Rights::ReadOnly),
         };
-        layout.render().map_err(Failure::internal)
+        Ok(app.access().base.add_to_links(layout.render().map_err(Failure::internal)?))
     }
 }

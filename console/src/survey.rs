@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{history::History, page::Failure};
+use crate::{format, history::History, page::Failure};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -86,6 +86,12 @@ impl Survey {
     pub(crate) fn require(&self) -> Result<&Overview, Failure> {
         let why = self.error.as_deref().unwrap_or("The services have not answered yet.");
         self.overview.as_deref().ok_or_else(|| Failure::unavailable(why))
+    }
+
+    /// Returns a note for a page that shows an earlier survey, because the last one has failed.
+    pub(crate) fn outdated(&self) -> Option<String> {
+        let (overview, error) = self.overview.as_ref().zip(self.error.as_ref())?;
+        Some(format!("This is the state of {}: {error}", format::time(overview.taken_at)))
     }
 
     fn update(&mut self, started: Instant, result: Result<Overview, String>) {

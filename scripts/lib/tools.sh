@@ -69,24 +69,29 @@ install_package() {
         { echo "$1 is missing; install it with your package manager (on Debian: ${*:2})" >&2; return 1; }
 }
 
-# Only unpacks the program, because installing Debian's package `prometheus` would start a server.
-install_promtool() {
-    if command -v promtool >/dev/null; then return; fi
-    echo "installing promtool" >&2
-    local download
+# unpack_package PATH PACKAGE... takes a program from the first of these packages that Debian has. Installing the package
+# would start a server.
+unpack_package() {
+    local program=${1##*/} download
+    if command -v "$program" >/dev/null; then return; fi
+    echo "installing $program" >&2
     download=$(mktemp -d)
     mkdir -p "$tools/bin"
     # The second attempt is for missing or outdated package lists.
-    { unpack_promtool "$download" 2>/dev/null || { apt-get update -qq && unpack_promtool "$download"; }; } ||
-        echo "promtool is missing; install it from Prometheus with your package manager" >&2
+    { unpack_into "$download" "$@" 2>/dev/null || { apt-get update -qq && unpack_into "$download" "$@"; }; } ||
+        echo "$program is missing; install it with your package manager" >&2
     rm -rf "$download"
-    command -v promtool >/dev/null
+    command -v "$program" >/dev/null
 }
 
-unpack_promtool() {
-    local package=prometheus
-    # Later releases of Debian have it in a package of its own.
-    if apt-cache show promtool >/dev/null 2>&1; then package=promtool; fi
-    (cd "$1" && apt-get download -qq "$package" && dpkg-deb --extract "$package"_*.deb .) &&
-        mv "$1/usr/bin/promtool" "$tools/bin"
+unpack_into() {
+    local package
+    for package in "${@:3}"; do
+        if apt-cache show "$package" >/dev/null 2>&1; then break; fi
+    done
+    (cd "$1" && apt-get download -qq "$package" && dpkg-deb --extract "$package"_*.deb .) && mv "$1$2" "$tools/bin"
 }
+
+install_promtool() { unpack_package /usr/bin/promtool promtool prometheus; }
+
+install_nginx() { unpack_package /usr/sbin/nginx nginx; }

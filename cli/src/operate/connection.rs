@@ -4,7 +4,7 @@ use std::{env, error::Error, fmt, sync::Arc};
 
 use clap::Args;
 use postrider::{
-    Store, Transport,
+    ErrorKind, Store, Transport,
     operations::{explain, shell_word},
     postgres::PostgresStore,
     sqlite::SqliteStore,
@@ -53,16 +53,16 @@ impl StoreOption {
             "postgres" | "postgresql" => PostgresStore::missing_migrations(&url).await,
             _ => Ok(0),
         };
-        if advise(missing, "--store")? > 0 {
+        if advise(missing, "store")? > 0 {
             let reason = "the tables of the store are missing or outdated. Check its URL, use the release of the tool \
                           that your services use, or run `postrider migrate`";
             return Err(reason.into());
         }
-        advise(postrider::store(&url).await, "--store")
+        advise(postrider::store(&url).await, "store")
     }
 
     pub(crate) async fn migrate(self) -> Result<()> {
-        advise(postrider::store(&self.url()?).await, "--store").map(drop)
+        advise(postrider::store(&self.url()?).await, "store").map(drop)
     }
 
     pub(crate) const fn is_set(&self) -> bool {
@@ -71,17 +71,7 @@ impl StoreOption {
 
     /// Returns the option for a suggested command, unless the environment has the URL or it may contain a password.
     pub(crate) fn as_argument(&self) -> Option<String> {
-        let url = self.store.as_deref()?;
-        let has_password = self.postgres_url().is_some_and(|url| {
-            let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
-            // Parameters can be percent-encoded.
-            let parameters = url.split_once('?').map_or("", |(_, parameters)| parameters);
-            login.is_some_and(|(_, login)| login.contains(':'))
-                || parameters.contains('%')
-                || url.to_ascii_lowercase().contains("password")
-        });
-        let is_inherited = env::var("POSTRIDER_STORE").is_ok_and(|it| it == url);
-        (!has_password && !is_inherited).then(|| format!("--store {}", shell_word(url)))
+        as_argument("store", self.store.as_deref()?)
     }
 
     /// Fails for a store that the tool can never open.
@@ -113,8 +103,25 @@ pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
         .then(|| format!("postgres://{rest}"))
 }
 
+fn as_argument(option: &str, url: &str) -> Option<String> {
+    let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
+    // Parameters can be percent-encoded.
+    let parameters = url.split_once('?').map_or("", |(_, parameters)| parameters);
+    let has_password = !url.starts_with("sqlite:")
+        && (login.is_some_and(|(_, login)| login.contains(':'))
+            || parameters.contains('%')
+            || url.to_ascii_lowercase().contains("password"));
+    let is_inherited =
+        env::var(format!("POSTRIDER_{}", option.to_uppercase())).is_ok_and(|it| it == url);
+    (!has_password && !is_inherited).then(|| format!("--{option} {}", shell_word(url)))
+}
+
+/// Only an invalid URL is certainly the fault of its option. Other errors have their own advice.
 fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
-    result.map_err(|error| format!("{}. Check {option}", explain(&error)).into())
+    result.map_err(|error| match error.kind() {
+        ErrorKind::Invalid => format!("{}. Check --{option}", explain(&error)).into(),
+        _ => format!("{option}: {}", explain(&error)).into(),
+    })
 }
 
 #[derive(Args, Clone)]
@@ -138,6 +145,11 @@ impl BrokerOption {
         self.broker.is_some()
     }
 
+    /// As [`StoreOption::as_argument`].
+    pub(crate) fn as_argument(&self) -> Option<String> {
+        as_argument("broker", self.broker.as_deref()?)
+    }
+
     /// Returns the URL if the broker is PostgreSQL.
     pub(crate) fn postgres_url(&self) -> Option<String> {
         self.broker.as_deref().and_then(as_postgres_url)
@@ -147,16 +159,16 @@ impl BrokerOption {
     pub(crate) async fn connect(self) -> Result<Arc<dyn Transport>> {
         if let Some(url) = self.postgres_url() {
             let options = Options::default().with_migrate(false);
-            return Ok(Arc::new(advise(Postgres::connect_with(&url, options).await, "--broker")?));
+            return Ok(Arc::new(advise(Postgres::connect_with(&url, options).await, "broker")?));
         }
         let reason = "no broker; add --broker URL, or set POSTRIDER_BROKER";
         let url = self.broker.ok_or(UsageError(reason))?;
-        advise(postrider::connect(&url).await, "--broker")
+        advise(postrider::connect(&url).await, "broker")
     }
 
     /// Creates or updates the tables, if the broker has any.
     pub(crate) async fn migrate(self) -> Result<()> {
         let Some(url) = self.postgres_url() else { return Ok(()) };
-        advise(Postgres::migrate(&url).await, "--broker")
+        advise(Postgres::migrate(&url).await, "broker")
     }
 }

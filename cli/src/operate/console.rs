@@ -11,6 +11,7 @@ use super::connection::{BrokerOption, StoreOption};
 use crate::Result;
 
 const TOKEN_VARIABLE: &str = "POSTRIDER_CONSOLE_TOKEN";
+const READ_TOKEN_VARIABLE: &str = "POSTRIDER_CONSOLE_READ_TOKEN";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -32,11 +33,33 @@ pub(crate) struct Arguments {
     /// Host name by which browsers reach the console, besides localhost and IP addresses. Every page then needs the token
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
+    #[arg(
+        help = "File with a second token, which can only read [default: POSTRIDER_CONSOLE_READ_TOKEN, or else none]"
+    )]
+    #[arg(long, value_name = "FILE")]
+    read_token_file: Option<PathBuf>,
+    /// Refuse all changes, with any token
+    #[arg(long)]
+    read_only: bool,
+    /// Path below which a proxy serves the console, such as /postrider
+    #[arg(long, value_name = "PATH")]
+    base_path: Option<String>,
+    /// Header in which a proxy names its user, for the log of changes. Default: X-Forwarded-User
+    #[arg(long, value_name = "NAME")]
+    user_header: Option<String>,
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
-    let Arguments { broker, store, prefix, bind, token_file, allow_host } = arguments;
+    let Arguments { broker, store, prefix, bind, token_file, allow_host, .. } = arguments;
     let mut console = allow_host.into_iter().fold(Console::new().bind(bind), Console::allow_host);
+    console = arguments.base_path.into_iter().fold(console, Console::base_path);
+    console = arguments.user_header.into_iter().fold(console, Console::user_header);
+    console = load_token(arguments.read_token_file, READ_TOKEN_VARIABLE)?
+        .into_iter()
+        .fold(console, Console::read_token);
+    if arguments.read_only {
+        console = console.read_only();
+    }
     let has_store = store.is_set();
     if has_store {
         store.check()?;
@@ -52,7 +75,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
         // Fails with the usual advice.
         broker.connect().await?;
     }
-    let token = read_token(token_file)?;
+    let token = load_token(token_file, TOKEN_VARIABLE)?;
     let is_generated = token.is_none();
 
     let levels =
@@ -74,9 +97,9 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     }
 }
 
-fn read_token(file: Option<PathBuf>) -> Result<Option<String>> {
+fn load_token(file: Option<PathBuf>, variable: &str) -> Result<Option<String>> {
     let Some(file) = file else {
-        return Ok(env::var_os(TOKEN_VARIABLE).map(|it| it.to_string_lossy().trim().to_owned()));
+        return Ok(env::var_os(variable).map(|it| it.to_string_lossy().trim().to_owned()));
     };
     let explain = |error| format!("cannot read the token from {}: {error}", file.display());
     Ok(Some(fs::read_to_string(&file).map_err(explain)?.trim().to_owned()))

@@ -18,6 +18,8 @@ mod parked;
 mod pause;
 mod projections;
 mod publish;
+mod queue_kind;
+mod running;
 mod sagas;
 mod schedules;
 mod services;
@@ -37,6 +39,8 @@ use crate::Result;
 pub(crate) enum Command {
     /// Show problems, services, instances and queues
     Status(status::Arguments),
+    /// List the messages that handlers have now, the oldest first
+    Running(running::Arguments),
     /// Stop a part of a service from taking messages, on all instances
     Pause(pause::Arguments),
     /// Let a paused part take messages again
@@ -84,6 +88,7 @@ impl Command {
     pub(crate) async fn run(self) -> Result<String> {
         match self {
             Self::Status(arguments) => status::run(arguments).await,
+            Self::Running(arguments) => running::run(arguments).await,
             Self::Pause(arguments) => pause::run(arguments, true).await,
             Self::Resume(arguments) => pause::run(arguments, false).await,
             Self::Forget(arguments) => forget::run(arguments).await,

@@ -120,7 +120,7 @@ fn list_queues(queues: &[Backlog], json: bool) -> Result<String> {
 
 fn row(task: &ParkedTask) -> [String; 3] {
     [
-        printable(&task.id).to_string(),
+        printable(&task.id),
         task.task_type.as_deref().map_or_else(|| "(unreadable)".to_owned(), short),
         task.submitted_at.map(|at| at.format("%F %T").to_string()).unwrap_or_default(),
     ]

@@ -27,6 +27,12 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let Arguments { services, event_type, json, aggregate, event_version } = arguments;
+    if event_type.split('.').any(|word| word == "*" || word == "#") {
+        return Err(format!(
+            "'{event_type}' is a pattern; publish one type, or watch it with `postrider tail`"
+        )
+        .into());
+    }
     let data = json_input::read(&json)?;
     services
         .with(async |transport, naming| {

@@ -133,7 +133,7 @@ async fn set(
                 )
                 .into());
             }
-            task.check_queue(&**transport, naming).await?;
+            task.check_queue(transport, naming).await?;
             let (schedules, queue) =
                 (Schedules::new(store, own), WorkQueue::builder(transport).store(store));
             let kind = (&*task.queue, task.task_type());

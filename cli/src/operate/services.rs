@@ -13,7 +13,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args)]
 pub(crate) struct Services {
     #[command(flatten)]
-    broker: BrokerOption,
+    pub(crate) broker: BrokerOption,
     /// Prefix of the services' queues and exchanges, such as staging.
     #[arg(long, env = "POSTRIDER_PREFIX", default_value = "", hide_default_value = true)]
     pub(crate) prefix: String,

@@ -34,10 +34,20 @@ pub(crate) struct Arguments {
     store: StoreOption,
 }
 
+/// The options that a suggested command must repeat.
+struct Given {
+    broker: Option<String>,
+    store: Option<String>,
+    prefix: String,
+}
+
 pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) -> Result<String> {
-    let store_option = store.as_argument();
+    let given = Given {
+        broker: fleet.services.broker.as_argument(),
+        store: store.as_argument(),
+        prefix: fleet.services.prefix.clone(),
+    };
     let (store, store_problem) = open(store).await?;
-    let prefix = fleet.services.prefix.clone();
     let surveying = fleet.with(async |fleet| match store {
         Some(store) => fleet.store(store).survey().await,
         None => fleet.survey().await,
@@ -50,7 +60,7 @@ pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) ->
     if json {
         return output::json(&overview);
     }
-    Ok(text(&overview, service.is_some(), &prefix, store_option.as_deref()))
+    Ok(text(&overview, service.is_some(), &given))
 }
 
 /// A store that cannot be opened is a problem to show, because the operator may be looking for just that.
@@ -61,7 +71,7 @@ async fn open(store: StoreOption) -> Result<(Option<Arc<dyn Store>>, Option<Flee
     let cause = match timeout(STORE_TIMEOUT, store.open()).await {
         Ok(Ok(store)) => return Ok((Some(store), None)),
         Ok(Err(error)) if error.is::<UsageError>() => return Err(error),
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => error.to_string().trim_start_matches("store: ").to_owned(),
         Err(_elapsed) => format!("it has not answered for {STORE_TIMEOUT:?}"),
     };
     let mut problem = FleetProblem::default();
@@ -70,16 +80,16 @@ async fn open(store: StoreOption) -> Result<(Option<Arc<dyn Store>>, Option<Flee
     Ok((None, Some(problem)))
 }
 
-fn text(overview: &Overview, has_parts: bool, prefix: &str, store_option: Option<&str>) -> String {
+fn text(overview: &Overview, has_parts: bool, given: &Given) -> String {
     let Overview { problems, services, queues, .. } = overview;
     let mut sections = Vec::new();
     if !problems.is_empty() {
-        sections.push(problems.iter().map(|it| problem(it, prefix, store_option)).collect());
+        sections.push(problems.iter().map(|it| problem(it, given)).collect());
     } else if !services.is_empty() {
         sections.push("No problems.\n".to_owned());
     }
     if services.is_empty() {
-        let advice = "No service is known. Check the virtual host of --broker, and --prefix.\n";
+        let advice = "No service is known. If one is running, compare its URL and prefix with --broker and --prefix.\n";
         sections.push(advice.to_owned());
         return sections.join("\n");
     }
@@ -99,7 +109,7 @@ fn text(overview: &Overview, has_parts: bool, prefix: &str, store_option: Option
     sections.join("\n")
 }
 
-fn problem(problem: &FleetProblem, prefix: &str, store_option: Option<&str>) -> String {
+fn problem(problem: &FleetProblem, Given { broker, store, prefix }: &Given) -> String {
     let severity = output::name(problem.severity).to_uppercase();
     let service = problem.service.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
     let mut lines = vec![format!("{severity:<8}  {service}{}", problem.message)];
@@ -108,9 +118,10 @@ fn problem(problem: &FleetProblem, prefix: &str, store_option: Option<&str>) -> 
             command =
                 command.replacen("resume", &format!("resume --prefix={}", shell_word(prefix)), 1);
         }
-        if let Some(option) = store_option.filter(|_| problem.reassignment.is_some()) {
-            command = match command.strip_prefix("postrider tenants reassign -- ") {
-                Some(names) => format!("postrider tenants reassign {option} -- {names}"),
+        let needs_broker = matches!(problem.kind, ProblemKind::Paused | ProblemKind::DeadLetters);
+        if let Some(option) = if needs_broker { broker } else { store } {
+            command = match command.split_once(" -- ").filter(|(start, _)| !start.contains('\'')) {
+                Some((start, names)) => format!("{start} {option} -- {names}"),
                 None => format!("{command} {option}"),
             };
         }
@@ -120,10 +131,7 @@ fn problem(problem: &FleetProblem, prefix: &str, store_option: Option<&str>) -> 
 }
 
 fn service(service: &ServiceOverview) -> [String; 4] {
-    let state = match service.severity {
-        Some(severity @ (Severity::Down | Severity::Degraded)) => output::name(severity),
-        _ => "ok".to_owned(),
-    };
+    let state = service.severity.map_or_else(|| "ok".to_owned(), output::name);
     let (instances, parts) = (service.instances.len(), service.parts.len());
     [short(&service.name), state, instances.to_string(), parts.to_string()]
 }
@@ -140,9 +148,9 @@ fn instance(instance: &ServiceSnapshot) -> [String; 5] {
 }
 
 fn part(part: &PartOverview) -> [String; 5] {
-    let state = if part.is_paused { "paused" } else { &part.state };
+    let state = if part.is_paused { "paused" } else { part.condition() };
     let error = part.last_error.as_ref();
-    let error = error.map(|it| format!("{}: {}", it.at.format("%F %T"), short(&it.message)));
+    let error = error.map(|it| format!("{}: {}", it.at.format("%F %T UTC"), short(&it.message)));
     let handled = number(part.counters.get("acked").copied());
     [short(&part.name), short(state), number(part.backlog), handled, error.unwrap_or_default()]
 }

@@ -1,9 +1,12 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use postrider::{Naming, SubmitOptions, Transport, WorkQueue, operations::explain};
 
-use super::{connection::StoreOption, json_input, output::printable, services::Services};
+use super::{
+    connection::StoreOption, json_input, output::printable, queue_kind::other_purpose,
+    services::Services,
+};
 use crate::Result;
 
 #[derive(Args)]
@@ -52,16 +55,21 @@ impl TaskArguments {
         if self.stored { SubmitOptions::default().stored() } else { SubmitOptions::default() }
     }
 
-    /// Fails if the queue does not exist, because submitting would create it and hide a wrong name. Returns whether it is
+    /// Fails if the queue is not for tasks, or does not exist: submitting would create it and hide a wrong name. Returns whether it is
     /// known to have no worker.
     pub(super) async fn check_queue(
         &self,
-        transport: &dyn Transport,
+        transport: &Arc<dyn Transport>,
         naming: &Naming,
     ) -> Result<bool> {
         let name = naming.task_queue(&self.queue);
         match transport.queue_info(&name).await {
-            Ok(Some(info)) => Ok(info.consumers == 0),
+            Ok(Some(info)) => match other_purpose(transport, naming, &self.queue).await {
+                Some(purpose) => {
+                    Err(format!("the queue '{name}' is not for tasks, but for {purpose}").into())
+                }
+                None => Ok(info.consumers == 0),
+            },
             Ok(None) => {
                 let advice = "Check its name and --prefix, and start its worker once";
                 Err(format!("there is no queue '{name}'. {advice}").into())
@@ -88,7 +96,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let store = if options.retention.is_some() { Some(store.open().await?) } else { None };
     services
         .with(async |transport, naming| {
-            let lacks_worker = task.check_queue(&**transport, naming).await?;
+            let lacks_worker = task.check_queue(transport, naming).await?;
             let tasks =
                 store.iter().fold(WorkQueue::builder(transport), |it, store| it.store(store));
             let id = tasks

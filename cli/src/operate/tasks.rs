@@ -70,6 +70,9 @@ struct Filter {
     /// Name of the queue, with its prefix
     #[arg(long)]
     queue: Option<String>,
+    /// Only those with this text in their ID, error, headers or the first KiB of their body
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    containing: Option<String>,
     /// List only tasks after this ID
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     after: Option<String>,
@@ -139,9 +142,10 @@ async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
 }
 
 async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
-    let Filter { status, queue, after, max } = filter;
+    let Filter { status, queue, containing, after, max } = filter;
     let (mut query, mut found) = (TaskQuery::default().with_max(max as usize), Vec::new());
     (query.status, query.queue, query.after) = (status, queue, after.map(MessageId::from));
+    query.text.clone_from(&containing);
     // A page ends early when the store has searched many tasks.
     loop {
         let page = tasks.list(&query).await?;
@@ -163,9 +167,10 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
             task.state().to_owned(),
             task.submitted_at.format(TIME).to_string(),
             short(&error),
+            task.preview(containing.as_deref().unwrap_or_default()),
         ]
     };
-    let header = ["TASK", "QUEUE", "TYPE", "STATUS", "SUBMITTED (UTC)", "ERROR"];
+    let header = ["TASK", "QUEUE", "TYPE", "STATUS", "SUBMITTED (UTC)", "ERROR", "BODY"];
     let mut text = table(header, found.iter().map(row));
     if let Some(next) = query.after {
         text += &format!("For more, add: --after {}\n", shell_word(&printable(next.as_str())));
@@ -230,6 +235,7 @@ fn to_json(task: &TaskInfo) -> Value {
         "attempt": task.attempt,
         "progress": progress.map(|it| json!({ "fraction": it.fraction, "message": it.message })),
         "error": task.error,
+        "preview": task.preview(""),
         "submitted_at": task.submitted_at,
         "started_at": task.started_at,
         "updated_at": task.updated_at,

@@ -90,5 +90,5 @@ fn explains_wrong_options() {
     let console = [&["console", "--bind", "127.0.0.1:0"], &options[..]].concat();
     assert!(fail(1, &console).contains("cannot read the token from"));
     fs::write(&file, "short").unwrap();
-    assert!(fail(1, &console).contains("the token must have 16 to 512"));
+    assert!(fail(1, &console).contains("a token must have 16 to 512"));
 }

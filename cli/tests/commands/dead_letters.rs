@@ -104,7 +104,7 @@ async fn selects_dead_letters_without_an_id() {
     };
     let world = World::start([foreign(1), foreign(2), foreign(3), letter("OLD", "{}")]).await;
     let list = world.run(&["list", "--header", "order=2"]);
-    assert!(list.lines().count() == 2 && list.ends_with("order 2 is  empty\n"), "{list}");
+    assert!(list.lines().count() == 2 && list.ends_with("order 2 is  empty   {}\n"), "{list}");
     let id = &list.lines().nth(1).unwrap()[..12];
     assert!(world.run(&["show", id]).contains(r"order 2 is \u009bempty\u202e"));
     let whole = &list.lines().nth(1).unwrap()[..32];

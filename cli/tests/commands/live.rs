@@ -72,7 +72,7 @@ async fn redrives_and_discards_dead_letters() {
     let world = World::start(&["1", "2", "3", "4"]).await;
     let list = world.run("list", &["--code", "EMPTY_ORDER"]);
     assert!(list.contains("\n2   order.created"), "{list}");
-    assert!(list.contains("EMPTY_ORDER  the order is empty\n"), "{list}");
+    assert!(list.contains("EMPTY_ORDER  the order is empty  {}\n"), "{list}");
     assert!(!world.run("list", &["--code", "OTHER"]).contains("order.created"));
     let dead: DeadMessage = serde_json::from_str(&world.run("show", &["2"])).unwrap();
     assert_eq!(dead.error(), Some("the order is empty"));

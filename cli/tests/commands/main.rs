@@ -3,6 +3,7 @@
 mod asyncapi;
 mod console;
 mod dead_letters;
+mod guides;
 mod live;
 mod messages;
 mod new;

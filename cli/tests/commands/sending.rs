@@ -102,6 +102,14 @@ async fn calls_methods_commands_and_queries() {
         "{\n  \"total\": 18446744073709551616,\n  \"lines\": {\n    \"1\": \"cd\"\n  }\n}\n";
     assert_eq!(run(&world.with(&["call", "shop", "echo", ORDER])), reply);
     assert_eq!(run(&world.with(&["call", "shop", "echo", ORDER, "--query"])), reply);
+    for (queue, fitting) in [
+        ("rpc_shop", "call shop METHOD"),
+        ("commands_shop", "--command"),
+        ("queries_shop", "--query"),
+    ] {
+        let error = fail(1, &world.with(&["submit", queue]));
+        assert!(error.contains("not for tasks") && error.contains(fitting), "{error}");
+    }
     let queues = ["rpc_shop", "commands_shop", "queries_shop"];
     world
         .remove(&queues, &["rpc_shop", "commands_shop", "queries_shop", "command_bus", "query_bus"])
@@ -163,6 +171,16 @@ fn invalid_input_is_refused_before_connecting() {
     assert!(fail(1, &["submit", "ship", "{total: 1}"]).contains("not valid JSON"));
     assert!(fail(1, &["publish", "a", "@missing.json"]).contains("cannot read missing.json"));
     assert!(fail(1, &["call", "shop", "echo", "-"]).contains("not valid JSON: EOF"));
+    assert!(fail(1, &["publish", "order.*"]).contains("postrider tail"));
+    let deep = "[".repeat(128) + &"]".repeat(128);
+    for command in ["submit a", "publish a", "call a b", "dead-letters redrive a 1 --merge"] {
+        for (input, cause) in
+            [(&*deep, "128 or more levels"), ("@/dev/zero", "larger than 16777216 bytes")]
+        {
+            let error = fail(1, &command.split(' ').chain([input]).collect::<Vec<_>>());
+            assert!(error.contains(cause), "{command}: {error}");
+        }
+    }
     fail(2, &["call", "shop", "echo", "--command", "--query"]);
     fail(2, &["dead-letters", "redrive", "ship", "--all", "--body", "1"]);
     fail(2, &["dead-letters", "list", "ship", "--header", "tenant"]);

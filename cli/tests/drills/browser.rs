@@ -7,44 +7,73 @@ use tokio::task::block_in_place;
 
 use crate::{
     billing::Billing,
+    nginx::{HOST, Nginx},
     process::Process,
-    wait::{until, until_visible, with_all},
+    wait::{promptly, until, with_all},
 };
 
 /// The key of an element's ID, from the standard that `chromedriver` implements.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+
+pub(crate) const READ_TOKEN: &str = "a-token-for-reading";
 
 pub(crate) struct Browser {
     agent: ureq::Agent,
     session: String,
     _driver: Process,
     _console: Process,
+    nginx: Nginx,
 }
 
 impl Browser {
-    /// Starts the console, and opens the link that it prints.
+    /// Starts the console behind nginx, and signs in with the token that it prints.
     pub(crate) fn open(billing: &Billing) -> Self {
         block_in_place(|| {
             let mut tool = billing.tool();
-            tool.args(["console", "--bind", "127.0.0.1:0"]);
+            tool.args([
+                "console",
+                "--bind",
+                "127.0.0.1:0",
+                "--base-path",
+                "/postrider",
+                "--allow-host",
+                HOST,
+            ]);
+            tool.env("POSTRIDER_CONSOLE_READ_TOKEN", READ_TOKEN);
             let (_console, link) = Process::start(tool, "http://");
+            let (console, query) =
+                link.trim_start_matches("http://").split_once("/postrider/").expect("a link");
+            let nginx = Nginx::start(console);
+            let names =
+                format!("--host-resolver-rules=MAP {HOST} {}, MAP * ~NOTFOUND", nginx.address.ip());
             let mut driver = Command::new("chromedriver");
             driver.arg("--port=0");
             let (_driver, port) = Process::start(driver, "started successfully");
             let session = format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
             let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
-            let mut browser = Self { agent: config.build().into(), session, _driver, _console };
+            let mut browser =
+                Self { agent: config.build().into(), session, _driver, _console, nginx };
             // The sandbox does not start as root.
             let arguments = "--headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
                              --disable-background-networking --window-size=1280,900";
-            let options = json!({ "args": arguments.split_whitespace().collect::<Vec<_>>() });
-            let wanted =
-                json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
+            let options = json!({ "args": arguments.split_whitespace().chain([&*names]).collect::<Vec<_>>() });
+            let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
+            let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
             let created = browser.post("", &wanted).unwrap();
             browser.session += &format!("/{}", created["sessionId"].as_str().unwrap());
-            browser.post("/url", &json!({ "url": link })).unwrap();
+            browser.post("/url", &json!({ "url": browser.url(query) })).unwrap();
             browser
         })
+    }
+
+    fn url(&self, page: &str) -> String {
+        format!("https://{HOST}:{}/postrider/{page}", self.nginx.address.port())
+    }
+
+    pub(crate) async fn follow_link_from_a_chat(&self, page: &str) {
+        let chat = format!("data:text/html,<main><a href='{}'>Look</a></main>", self.url(page));
+        block_in_place(|| self.post("/url", &json!({ "url": chat }))).unwrap();
+        self.click("Look").await;
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
@@ -107,21 +136,28 @@ impl Browser {
         self.act("//textarea", &[("clear", json!({})), ("value", json!({ "text": text }))]).await;
     }
 
-    pub(crate) async fn shows(&self, texts: &[&str]) {
-        until(async || with_all(self.text(), texts)).await;
+    pub(crate) async fn shows(&self, texts: &[&str]) -> String {
+        until(async || with_all(self.text(), texts)).await
     }
 
-    /// The overview must show it without a reload.
-    pub(crate) async fn shows_problem(&self, texts: &[&str]) {
-        let problems = "return document.querySelector('#problems')?.innerText";
-        until_visible(texts, async || self.script(problems)).await;
+    /// The overview must show it without a reload. The row of `part` must then have nothing green.
+    pub(crate) async fn shows_problem(&self, part: &str, texts: &[&str]) {
+        let script = format!(
+            "const green = document.getElementById('part-billing/{part}').querySelectorAll('.ok').length;
+            return `${{green}} green: ${{document.querySelector('#problems').innerText}}`"
+        );
+        let seen =
+            promptly(&format!("{texts:?}"), async || with_all(self.script(&script), texts)).await;
+        assert!(seen.starts_with("0 green"), "{seen}");
     }
 
     pub(crate) async fn shows_no_problem(&self) {
         let script =
             "return document.querySelector('#healthy') ? 'healthy' : document.body.innerText";
-        until(async || Some(self.script(script)).filter(|it| it != "healthy").map_or(Ok(()), Err))
-            .await;
+        promptly("no problem", async || {
+            Some(self.script(script)).filter(|it| it != "healthy").map_or(Ok(()), Err)
+        })
+        .await;
     }
 }
 

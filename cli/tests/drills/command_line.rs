@@ -6,7 +6,7 @@ use tokio::task::block_in_place;
 
 use crate::{
     billing::{BACKLOG, Billing, Broker, PASSWORD, SAGA},
-    wait::{until, until_visible, with_all},
+    wait::{promptly, until_visible, with_all},
 };
 
 #[track_caller]
@@ -33,23 +33,40 @@ fn paste(billing: &Billing, status: &str, words: &str) -> String {
     output(shell)
 }
 
-/// Returns the problems, which are the first paragraph of `status`.
-async fn shows_problem(billing: &Billing, texts: &[&str]) -> String {
-    let problems = |status: String| status.split("\n\n").next().unwrap_or_default().to_owned();
-    until_visible(texts, async || problems(run(billing, &["status"]))).await
+/// Returns the problems, which are the first paragraph of `status`. No row may then show the service or `part` as healthy.
+async fn shows_problem(billing: &Billing, part: &str, texts: &[&str]) -> String {
+    let (problems, status) = promptly(&format!("{texts:?}"), async || {
+        let output = block_in_place(|| billing.tool().args(["status", "billing"]).output())
+            .expect("the tool runs");
+        let status = String::from_utf8(output.stdout).expect("text");
+        Ok((with_all(status.split("\n\n").next().unwrap_or_default().to_owned(), texts)?, status))
+    })
+    .await;
+    for (name, healthy) in [("billing ", "ok"), (part, "consuming")] {
+        let row = status.lines().find_map(|line| line.strip_prefix(name)).expect(&status);
+        assert!(!row.trim_start().starts_with(healthy), "{status}");
+    }
+    problems
 }
 
 async fn shows_no_problem(billing: &Billing) {
-    until(async || with_all(run(billing, &["status"]), &["No problems."])).await;
+    until_visible(&["No problems."], async || run(billing, &["status"])).await;
 }
 
 async fn backlog(broker: Broker) {
     let billing = Billing::start(broker).await;
     billing.cause_backlog().await;
-    shows_problem(&billing, &["billing", "wait in queue 'invoice'", "none was taken"]).await;
+    shows_problem(
+        &billing,
+        "worker invoice",
+        &["billing", "wait in queue 'invoice'", "none was taken"],
+    )
+    .await;
+    until_visible(&["1        invoice", "worker invoice"], async || run(&billing, &["running"]))
+        .await;
     run(&billing, &["pause", "billing", "invoice"]);
     billing.repair_mail();
-    let status = shows_problem(&billing, &["paused"]).await;
+    let status = shows_problem(&billing, "worker invoice", &["paused"]).await;
     assert!(billing.invoiced_cents() < BACKLOG / 2);
     paste(&billing, &status, "postrider resume");
     billing.has_invoiced(BACKLOG).await;
@@ -60,7 +77,7 @@ async fn backlog(broker: Broker) {
 async fn poison_task(broker: Broker) {
     let billing = Billing::start(broker).await;
     billing.submit(1, -250).await;
-    let status = shows_problem(&billing, &["1 dead letter", "-250 cents"]).await;
+    let status = shows_problem(&billing, "worker invoice", &["1 dead letter", "-250 cents"]).await;
     let list = paste(&billing, &status, "postrider dead-letters list");
     let row = list.lines().find(|line| line.contains("NEGATIVE")).expect(&list);
     let id = row.split(' ').next().expect("an ID");
@@ -77,7 +94,7 @@ async fn poison_task(broker: Broker) {
 async fn stuck_saga(broker: Broker) {
     let billing = Billing::start(broker).await;
     billing.start_saga().await;
-    let status = shows_problem(&billing, &[SAGA, "the address is missing"]).await;
+    let status = shows_problem(&billing, "sagas", &[SAGA, "the address is missing"]).await;
     with_all(paste(&billing, &status, "postrider sagas show"), &["billing.ship"]).unwrap();
     billing.add_address();
     paste(&billing, &status, "postrider sagas retry");
@@ -89,7 +106,9 @@ async fn stuck_saga(broker: Broker) {
 async fn failing_projection(broker: Broker) {
     let billing = Billing::start(broker).await;
     billing.book_bad_event().await;
-    let status = shows_problem(&billing, &["revenue", "account/bad", "below zero"]).await;
+    let status =
+        shows_problem(&billing, "projection revenue", &["revenue", "account/bad", "below zero"])
+            .await;
     billing.has_readiness(true).await;
     paste(&billing, &status, "postrider projections skip");
     billing.has_booked(12).await;
@@ -102,7 +121,8 @@ async fn dead_database() {
     let billing = Billing::start(Broker::RabbitMq).await;
     shows_no_problem(&billing).await;
     billing.kill_database();
-    shows_problem(&billing, &["DOWN      billing: the store", "connect"]).await;
+    shows_problem(&billing, "projection revenue", &["DOWN      billing: the store", "connect"])
+        .await;
     billing.has_readiness(false).await;
     billing.restart_database();
     billing.has_readiness(true).await;
@@ -119,7 +139,12 @@ async fn dead_database_that_is_also_the_broker() {
     let status = block_in_place(|| billing.tool().arg("status").output()).expect("the tool runs");
     assert_eq!(status.status.code(), Some(1), "{status:?}");
     let error = String::from_utf8(status.stderr).expect("text");
-    assert!(error.contains("Check --broker") && !error.contains(PASSWORD), "{error}");
+    assert!(
+        error.starts_with("error: broker: ")
+            && !error.contains("Check --")
+            && !error.contains(PASSWORD),
+        "{error}"
+    );
     billing.restart_database();
     billing.has_readiness(true).await;
     shows_no_problem(&billing).await;

@@ -1,11 +1,12 @@
 //! Five incidents of a service on RabbitMQ and PostgreSQL. Each is found and repaired from the command line, and in Chromium.
 //! Those of the command line also run with PostgreSQL alone.
 //!
-//! With `POSTRIDER_DRILL_SECONDS`, an incident must be visible within that time, which needs an idle machine.
+//! With `POSTRIDER_DRILL_SECONDS`, an incident and its end must each be visible within that time, which needs an idle machine.
 
 mod billing;
 mod browser;
 mod command_line;
+mod nginx;
 mod pages;
 mod process;
 mod tag_browser;

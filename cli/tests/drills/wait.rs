@@ -13,11 +13,15 @@ pub(crate) async fn until<T>(attempt: impl AsyncFnMut() -> Result<T, String>) ->
 
 /// Waits until what an operator sees has all these texts, and returns it.
 pub(crate) async fn until_visible(texts: &[&str], mut look: impl AsyncFnMut() -> String) -> String {
+    promptly(&format!("{texts:?}"), async || with_all(look().await, texts)).await
+}
+
+/// As [`until`], for what an operator must see within the time of a drill.
+pub(crate) async fn promptly<T>(what: &str, attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
     let seconds = env::var("POSTRIDER_DRILL_SECONDS").map(|it| it.parse().expect("seconds"));
     let start = Env::system().now();
-    let limit = seconds.map_or(PATIENCE, Duration::from_secs);
-    let seen = within(limit, async || with_all(look().await, texts)).await;
-    println!("{texts:?} was visible after {:.1?}", start.elapsed());
+    let seen = within(seconds.map_or(PATIENCE, Duration::from_secs), attempt).await;
+    println!("{what} was visible after {:.1?}", start.elapsed());
     seen
 }
 

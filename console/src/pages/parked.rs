@@ -96,10 +96,7 @@ async fn drop_one(
             format!("Task {} is no longer parked.", it.id),
         ));
     }
-    Ok(Done::new(
-        format!("Dropped {task}."),
-        queue_link("/tasks/parked", &it.lane(), "after", ""),
-    ))
+    Ok(Done::new(format!("Dropped {task}."), queue_link("/tasks/parked", &it.lane(), "after", "")))
 }
 
 async fn drop_all(

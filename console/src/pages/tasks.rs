@@ -60,12 +60,16 @@ fn error(task: &TaskInfo) -> String {
 struct Search {
     status: String,
     queue: String,
+    text: String,
     after: String,
 }
 
 impl Search {
     fn link(&self, status: &str, after: &str) -> String {
-        link("/tasks", &[("status", status), ("queue", &self.queue), ("after", after)])
+        link(
+            "/tasks",
+            &[("status", status), ("queue", &self.queue), ("text", &self.text), ("after", after)],
+        )
     }
 
     fn query(&self) -> Result<TaskQuery, Failure> {
@@ -75,6 +79,9 @@ impl Search {
         }
         if !self.queue.is_empty() {
             query = query.with_queue(&*self.queue);
+        }
+        if !self.text.trim().is_empty() {
+            query = query.with_text(self.text.trim());
         }
         if !self.after.is_empty() {
             query = query.with_after(MessageId::from(self.after.clone()));

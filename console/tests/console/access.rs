@@ -15,7 +15,7 @@ async fn the_link_moves_the_token_into_a_cookie() {
     assert_eq!(site.console.link(), format!("http://{}/?token={TOKEN}", site.console.address()));
     let reply = site.send(&format!("GET /sagas?id=a%26b&token={TOKEN}"), &[], "").await;
     assert_eq!((reply.status, reply.header("location")), (303, Some("/sagas?id=a%26b")));
-    let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", site.cookie());
+    let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", site.cookie());
     assert_eq!(reply.header("set-cookie"), cookie.strip_prefix("Cookie: "));
     assert!(!format!("{:?}", site.console).contains(TOKEN));
 }
@@ -134,7 +134,7 @@ async fn every_response_forbids_foreign_content() {
 async fn refuses_large_forms() {
     let site = Site::start(Console::new()).await;
     let (cookie, origin) = (site.cookie(), site.origin());
-    let form = "x".repeat(4 << 20);
+    let form = "x".repeat(49 << 20);
     assert_eq!(site.send(CHANGE, &[&cookie, &origin], &form).await.status, PASSED);
     assert_eq!(site.send(CHANGE, &[&cookie, &origin], &(form + "x")).await.status, 413);
     let form = "x".repeat((16 << 10) + 1);
@@ -147,6 +147,8 @@ async fn explains_wrong_options() {
     let free = || Console::new().bind(([127, 0, 0, 1], 0));
     for (console, kind, text) in [
         (free().token("short"), ErrorKind::Invalid, "16 to 512"),
+        (free().token(TOKEN).read_token(TOKEN), ErrorKind::Invalid, "must differ"),
+        (free().base_path("https://a.example/b"), ErrorKind::Invalid, "such as /postrider"),
         (free().allow_host("https://console.example"), ErrorKind::Invalid, "omit the scheme"),
         (free().bind(site.console.address()), ErrorKind::Unavailable, "Choose another address"),
     ] {

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use postrider_console::Console;
 use postrider_core::{ConsumerOptions, Queue, Topology, Transport};
-use postrider_patterns::{Codec, DeadLetters, DeadMessage};
+use postrider_patterns::{Codec, DeadLetterFilter, DeadLetters, DeadMessage};
 use serde_json::{Value, json};
 
 use crate::support::{Reply, Site, transport};
@@ -21,6 +21,12 @@ impl World {
         transport.declare(&Topology::new().queue(Queue::durable("pay"))).await.unwrap();
         let site = Site::start(Console::new().transport(&transport)).await;
         Self { site, letters: DeadLetters::of(&transport, "pay"), transport }
+    }
+
+    async fn ids(&self) -> Vec<String> {
+        let mut ids = Vec::new();
+        assert!(self.letters.search(|dead| ids.push(dead.id())).await.unwrap().is_complete());
+        ids
     }
 
     async fn add(&self, code: &str, numbers: impl IntoIterator<Item = u32>) {
@@ -66,7 +72,8 @@ async fn a_group_is_changed_only_as_it_was_confirmed() {
 
     let unknown = target(&page, "/redrive").replace("search=", "search=earlier");
     world.site.post(&unknown, &[("confirmed", "yes")]).await.assert_has("The queue has changed");
-    world.site.confirm(&target(&page, "/redrive"), &[]).await.assert_has("Redrove 1 dead letter");
+    world.site.confirm(&target(&page, "/redrive"), &[]).await;
+    world.site.wait_for("/changes", "Redrove 1 dead letter").await;
     assert_eq!(world.transport.queue_info("pay").await.unwrap().unwrap().ready, 1);
 }
 
@@ -122,4 +129,57 @@ async fn an_edit_names_dropped_fields_merges_and_keeps_the_original() {
     let mut tasks = world.transport.consumer("pay", ConsumerOptions::default()).await.unwrap();
     assert_eq!(tasks.recv().await.unwrap().unwrap().message().body, body.replace("-5", "5"));
     assert_eq!(world.letters.originals().peek(1).await.unwrap()[0].message().body, body);
+}
+
+#[tokio::test]
+async fn finds_by_text_and_redrives_a_selection_and_the_first_ones() {
+    let world = World::start().await;
+    world.add("BUG", 8..14).await;
+    let found =
+        world.site.wait_for(&format!("{QUEUE}&text=TEXTAREA%3E1"), "4 of 6 dead letters").await;
+    found.assert_has(r#"id-10 "</textarea>10""#);
+    let boxes: Vec<_> = found
+        .body
+        .split(r#"name="selected" value=""#)
+        .skip(1)
+        .map(|it| ("selected", &it[..32]))
+        .collect();
+    world.site.confirm(&target(&found, "/redrive"), &[("first", "1"), ("rate", "")]).await;
+    world.site.wait_for(QUEUE, "Redrove the first 1 dead letter with BUG").await;
+    world.site.confirm("/dead-letters/redrive?queue=pay", &[boxes[1], boxes[3]]).await;
+    world.site.wait_for(QUEUE, "Redrove 2 dead letters (id-11, id-13)").await;
+    assert_eq!(world.ids().await, ["id-8", "id-9", "id-12"]);
+    world
+        .site
+        .post("/dead-letters/discard?queue=pay", &[("confirmed", "yes")])
+        .await
+        .assert_has("Select 1 to 50");
+}
+
+#[tokio::test]
+async fn a_redrive_of_all_counts_what_was_shown_and_reports_what_was_gone() {
+    let world = World::start().await;
+    world.add("BUG", 0..11).await;
+    let page = world.site.wait_for(QUEUE, "11 dead letters").await;
+    world.add("BUG", [11]).await;
+    world.site.wait_for(&target(&page, "again="), "12 dead letters").await;
+    let _report = world.letters.discard(&DeadLetterFilter::all().message_id("id-3")).await.unwrap();
+    assert_eq!(world.site.confirm(&target(&page, "/redrive"), &[]).await.status, 200);
+    world.site.wait_for("/changes", "done Redrove 10 of 11 in pay").await;
+    assert_eq!(world.ids().await, ["id-11"]);
+}
+
+#[tokio::test]
+async fn a_slow_redrive_shows_its_progress_and_can_be_stopped() {
+    let world = World::start().await;
+    world.add("BUG", 0..300).await;
+    let redrive = target(&world.site.wait_for(QUEUE, "300 dead letters").await, "/redrive");
+    assert_eq!(world.site.post(&redrive, &[("rate", "0")]).await.status, 400);
+    let progress = world.site.confirm(&redrive, &[("rate", "2")]).await;
+    progress.assert_has("of 300. It continues");
+    world.site.post(&target(&progress, "/stop"), &[]).await;
+    let page = world.site.wait_for(QUEUE, "Stopped after").await;
+    let sent = world.transport.queue_info("pay").await.unwrap().unwrap().ready;
+    page.assert_has(&format!("redriving {sent} of 300"));
+    assert_eq!(world.ids().await, (sent..300).map(|it| format!("id-{it}")).collect::<Vec<_>>());
 }

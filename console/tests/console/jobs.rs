@@ -83,7 +83,7 @@ async fn shows_and_cancels_tasks() {
     assert!(page.text().contains("INVALID: <i>") && !page.body.contains("<i>"), "{}", page.body);
     assert!(page.body.contains("/dead-letters?queue=echo"));
     let page = site.get("/tasks?status=failed&queue=echo").await;
-    page.assert_has(&format!("{failed} failed echo INVALID: <i>"));
+    page.assert_has(&format!("{failed} \"\" failed echo INVALID: <i>"));
     assert!(!page.text().contains(done.as_str()));
     site.get("/tasks?queue=other").await.assert_has("No tasks here");
 
@@ -134,4 +134,29 @@ async fn lists_and_drops_parked_tasks() {
     site.confirm("/tasks/parked/drop-all?tenant=%2F&queue=echo", &[])
         .await
         .assert_has("No parked tasks");
+}
+
+#[tokio::test]
+async fn finds_a_stored_task_by_its_body_a_header_or_its_id() {
+    let (store, site) = start().await;
+    let post = Postrider::new(&transport()).with_store(&store);
+    for (id, text, region) in
+        [("one", "<b>Ann".to_owned(), "north"), ("two", "Bob ".repeat(999), "south")]
+    {
+        let options = SubmitOptions::default()
+            .stored()
+            .with_id(format!("task-{id}"))
+            .with_header("region", region);
+        post.submit_with(&Echo(text), options).await.unwrap();
+    }
+    for (text, expected) in [
+        ("ann", r#"task-one "<b>Ann""#),
+        ("region%3Dsouth", "task-two"),
+        ("bob", "Bob Bob"),
+        ("k-one", "task-one"),
+    ] {
+        let page = site.get(&format!("/tasks?text={text}")).await;
+        page.assert_has(expected);
+        assert_eq!(page.text().matches("task-").count(), 1, "{text}");
+    }
 }

@@ -3,7 +3,10 @@
 mod access;
 mod dead_letters;
 mod jobs;
+#[cfg(feature = "axum08")]
+mod mounted;
 mod overview;
+mod proxies;
 mod released_routes;
 mod stored;
 mod support;

@@ -1,6 +1,6 @@
 //! A console on a free port, and a client that behaves like a browser.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use postrider_console::{Console, RunningConsole};
@@ -49,21 +49,7 @@ impl Site {
 
     /// Sends a request such as `GET /` with these headers, and with `Host` unless it is among them.
     pub(crate) async fn send(&self, request: &str, headers: &[&str], form: &str) -> Reply {
-        let address = self.console.address();
-        let mut text = format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n", form.len());
-        text.push_str("Content-Type: application/x-www-form-urlencoded\r\n");
-        if !headers.iter().any(|header| header.starts_with("Host:")) {
-            text.push_str(&format!("Host: {address}\r\n"));
-        }
-        text.extend(headers.iter().map(|header| format!("{header}\r\n")));
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        // A refusal may close the connection before the form is written, and reset it after the response.
-        let _ = stream.write_all(format!("{text}\r\n{form}").as_bytes()).await;
-        let mut response = Vec::new();
-        let _ = stream.read_to_end(&mut response).await;
-        let response = String::from_utf8(response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").expect("no response");
-        Reply { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() }
+        send(self.console.address(), request, headers, form).await
     }
 
     /// Follows redirects.
@@ -130,4 +116,26 @@ impl Reply {
     pub(crate) fn assert_has(&self, text: &str) {
         assert!(self.text().contains(text), "no {text:?} in {}: {}", self.status, self.text());
     }
+}
+
+pub(crate) async fn send(
+    address: SocketAddr,
+    request: &str,
+    headers: &[&str],
+    form: &str,
+) -> Reply {
+    let mut text = format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n", form.len());
+    text.push_str("Content-Type: application/x-www-form-urlencoded\r\n");
+    if !headers.iter().any(|header| header.starts_with("Host:")) {
+        text.push_str(&format!("Host: {address}\r\n"));
+    }
+    text.extend(headers.iter().map(|header| format!("{header}\r\n")));
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    // A refusal may close the connection before the form is written, and reset it after the response.
+    let _ = stream.write_all(format!("{text}\r\n{form}").as_bytes()).await;
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    let response = String::from_utf8(response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").expect("no response");
+    Reply { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() }
 }

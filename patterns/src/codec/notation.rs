@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::{json_text::Fields, value::Value};
+use super::{json_tree::JsonTree, value::Value};
 
 const TAGS: [&str; 5] = ["$uuid", "$hex", "$float", "$ext", "$map"];
 
@@ -45,33 +44,30 @@ fn is_object(entries: &[(Value, Value)]) -> bool {
     }
 }
 
-/// Reverses [`write()`]. The caller limits the depth of `raw`.
-pub(super) fn read(raw: &RawValue) -> Result<Value, String> {
-    let text = raw.get();
-    match text.bytes().next() {
-        Some(b'{') => match &parse::<Fields<'_>>(raw)?.0[..] {
+/// Reverses [`write()`].
+pub(super) fn read(json: &JsonTree<'_>) -> Result<Value, String> {
+    match json {
+        JsonTree::Object(fields) => match &fields[..] {
             [(tag, value)] if is_tag(tag) => {
                 read_tagged(tag, value).map_err(|why| format!("invalid {tag}: {why}"))
             }
             fields => {
-                let entry = |&(ref name, raw): &(String, _)| Ok((name.as_str().into(), read(raw)?));
-                fields.iter().map(entry).collect::<Result<_, _>>().map(Value::Map)
+                let entries =
+                    fields.iter().map(|(name, value)| Ok(((&**name).into(), read(value)?)));
+                entries.collect::<Result<_, _>>().map(Value::Map)
             }
         },
-        Some(b'[') => {
-            let items = parse::<Vec<&RawValue>>(raw)?;
-            items.into_iter().map(read).collect::<Result<_, _>>().map(Value::List)
-        }
-        _ => match parse(raw)? {
-            Value::Float(_) if text != "-0" && !text.contains(['.', 'e', 'E']) => {
-                Err(format!("the integer {text} has more than 64 bits"))
+        JsonTree::List(items) => items.iter().map(read).collect::<Result<_, _>>().map(Value::List),
+        JsonTree::Scalar(raw) => match parse(json)? {
+            Value::Float(_) if raw.get() != "-0" && !raw.get().contains(['.', 'e', 'E']) => {
+                Err(format!("the integer {raw} has more than 64 bits"))
             }
             value => Ok(value),
         },
     }
 }
 
-fn read_tagged(tag: &str, raw: &RawValue) -> Result<Value, String> {
+fn read_tagged(tag: &str, raw: &JsonTree<'_>) -> Result<Value, String> {
     let bytes = |hex: &str| decode_hex(hex).ok_or("expected pairs of hexadecimal digits");
     Ok(match tag {
         "$uuid" => Value::Bytes(Bytes::copy_from_slice(parse::<Uuid>(raw)?.as_bytes())),
@@ -80,18 +76,26 @@ fn read_tagged(tag: &str, raw: &RawValue) -> Result<Value, String> {
             Value::Float(parse::<String>(raw)?.parse().map_err(|_| "expected inf, -inf or NaN")?)
         }
         "$ext" => {
-            let (kind, hex): (i8, String) = parse(raw)?;
-            Value::Extension(kind, bytes(&hex)?)
+            let [kind, hex] = raw.as_pair().ok_or("expected a type and its bytes")?;
+            Value::Extension(parse(kind)?, bytes(&parse::<String>(hex)?)?)
         }
         _ => {
-            let pairs = parse::<Vec<(&RawValue, &RawValue)>>(raw)?.into_iter();
-            let entries = pairs.map(|(key, value)| Ok((read(key)?, read(value)?)));
+            let JsonTree::List(pairs) = raw else {
+                return Err("expected a list of pairs".to_owned());
+            };
+            let entries = pairs.iter().map(|pair| {
+                let [key, value] = pair.as_pair().ok_or("expected a key and its value")?;
+                Ok((read(key)?, read(value)?))
+            });
             Value::Map(entries.collect::<Result<_, String>>()?)
         }
     })
 }
 
-fn parse<'a, T: Deserialize<'a>>(raw: &'a RawValue) -> Result<T, String> {
+fn parse<'a, T: Deserialize<'a>>(json: &JsonTree<'a>) -> Result<T, String> {
+    let JsonTree::Scalar(raw) = *json else {
+        return Err("expected neither a list nor an object".to_owned());
+    };
     serde_json::from_str(raw.get()).map_err(|error| error.to_string())
 }
 

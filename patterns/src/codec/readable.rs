@@ -3,13 +3,16 @@
 use std::fmt;
 
 use bytes::Bytes;
-use serde::{Serialize, Serializer, de::IgnoredAny};
-use serde_json::value::RawValue;
+use postrider_core::{Error, ErrorKind};
+use serde::{Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
 
 use super::{
-    Codec, CodecError, Limits, json_text::JsonText, notation, opaque::Opaque, protobuf,
-    value::Value,
+    Codec, CodecError, Limits, json_text::JsonText, json_tree::JsonTree, notation, opaque::Opaque,
+    protobuf, value::Value,
 };
+
+type Print = fn(&JsonText<'_>) -> serde_json::Result<String>;
 
 /// A body as JSON, or else as text, or else as hexadecimal digits.
 ///
@@ -24,6 +27,7 @@ use super::{
 /// | an extension | `{"$ext": [-1, "00000001"]}` |
 /// | a map with keys that are not text, or that looks like a row of this table | `{"$map": [[1, "one"]]}` |
 ///
+/// The deepest values stay on one line if their indentation would be several times the size of the body.
 /// MessagePack with more than 100,000 values is not converted. The serde form is the JSON itself, or a string for the
 /// other variants; it is meant for `serde_json`. The text is untrusted: escape it for terminals and pages.
 ///
@@ -56,11 +60,20 @@ impl ReadableBody {
     /// Converts a body. The content type selects the codec as in [`Codec::of`]; an unknown one is ignored.
     #[must_use]
     pub fn new(content_type: Option<&str>, body: &[u8]) -> Self {
+        Self::convert(content_type, body, |json| serde_json::to_string_pretty(json))
+    }
+
+    /// As [`new`](Self::new), without indentation.
+    pub(super) fn compact(content_type: Option<&str>, body: &[u8]) -> Self {
+        Self::convert(content_type, body, |json| serde_json::to_string(json))
+    }
+
+    fn convert(content_type: Option<&str>, body: &[u8], print: Print) -> Self {
         if let Some(fields) = content_type.and_then(|name| protobuf::show(name, body)) {
             return Self::Protobuf(fields);
         }
         let codec = Codec::of(content_type, body).or_else(|_| Codec::of(None, body));
-        if let Ok(json) = codec.and_then(|codec| codec.indented_json(body)) {
+        if let Ok(json) = codec.and_then(|codec| codec.to_json(body, print)) {
             // A stored result or event may be Protobuf.
             let stored =
                 serde_json::from_str::<Opaque<'_>>(&json).ok().filter(|_| json.starts_with('{'));
@@ -101,10 +114,10 @@ impl fmt::Display for ReadableBody {
 impl Serialize for ReadableBody {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Json(json) => {
-                JsonText::new(serde_json::from_str(json).map_err(serde::ser::Error::custom)?)
-                    .serialize(to)
-            }
+            Self::Json(json) => serde_json::from_str(json)
+                .and_then(JsonText::new)
+                .map_err(serde::ser::Error::custom)?
+                .serialize(to),
             Self::Text(text) | Self::Hex(text) | Self::Protobuf(text) => to.serialize_str(text),
         }
     }
@@ -122,28 +135,51 @@ impl Codec {
     pub fn encode_json(self, json: &str) -> Result<Bytes, CodecError> {
         let invalid = |error: serde_json::Error| Self::Json.decode_error(error);
         let raw: &RawValue = serde_json::from_str(json).map_err(invalid)?;
-        let compact = serde_json::to_vec(&JsonText::new(raw)).map_err(invalid)?;
         match self {
-            Self::Json => Limits::default().check(compact.len()).map(|()| compact.into()),
+            Self::Json => {
+                let compact =
+                    JsonText::new(raw).and_then(|it| serde_json::to_vec(&it)).map_err(invalid)?;
+                Limits::default().check(compact.len()).map(|()| compact.into())
+            }
             Self::MessagePack => {
                 let refused = |why: String| CodecError::Encode { codec: self, source: why.into() };
-                self.encode(&notation::read(raw).map_err(refused)?)
+                self.encode(
+                    &notation::read(&JsonTree::new(raw).map_err(invalid)?).map_err(refused)?,
+                )
             }
         }
     }
 
-    fn indented_json(self, body: &[u8]) -> Result<String, CodecError> {
+    fn to_json(self, body: &[u8], print: Print) -> Result<String, CodecError> {
         let body = self.unpack(body, Limits::default())?;
+        let print = |raw: &RawValue| print(&JsonText::new(raw)?);
         match self {
-            Self::Json => {
-                self.parse::<IgnoredAny>(&body)?;
-                serde_json::to_string_pretty(&JsonText::new(self.parse(&body)?))
-            }
-            Self::MessagePack => {
-                serde_json::to_string_pretty(&notation::write(self.parse::<Value>(&body)?))
-            }
+            Self::Json => print(self.parse(&body)?),
+            Self::MessagePack => to_raw_value(&notation::write(self.parse::<Value>(&body)?))
+                .and_then(|raw| print(&raw)),
         }
         .map_err(|error| self.decode_error(error))
+    }
+}
+
+impl Limits {
+    /// Checks JSON that an operator has given for a body, before any work is spent on it. `levels` is the number of lists
+    /// and maps that will be around it, such as 1 for the payload of an envelope.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if it is too large, invalid, or reaches [`MAX_DEPTH`](super::MAX_DEPTH).
+    pub fn check_json(self, json: &str, levels: usize) -> Result<&RawValue, Error> {
+        let invalid = |why| Error::new(ErrorKind::Invalid, "read", format!("the input {why}"));
+        if json.len() > self.max_body_bytes {
+            return Err(invalid(format!("is larger than {} bytes", self.max_body_bytes)));
+        }
+        let advice = r#"Text needs quotes, such as "DHL-77""#;
+        let raw = serde_json::from_str(json)
+            .map_err(|error| invalid(format!("is not valid JSON: {error}. {advice}")))?;
+        JsonText::within(raw, levels)
+            .map_err(|error| invalid(format!("would give its message {error}")))?;
+        Ok(raw)
     }
 }
 
@@ -196,6 +232,40 @@ mod tests {
         for wrong in [r#"{"$hex":"f"}"#, r#"{"$uuid":7}"#, r#"{"$map":[1]}"#, "1e999", "{", "1 2"] {
             assert!(Codec::MessagePack.encode_json(wrong).is_err(), "{wrong}");
         }
+    }
+
+    fn nested(levels: usize, inner: &str) -> String {
+        "[".repeat(levels) + inner + &"]".repeat(levels)
+    }
+
+    #[test]
+    fn indents_as_serde_json_unless_that_multiplies_the_size() {
+        let small = nested(30, r#"{"a\\":[],"b\"]":{},"c":[null,true,-1.5]}"#);
+        let expected = format!("{:#}", small.parse::<serde_json::Value>().unwrap());
+        assert_eq!(ReadableBody::new(None, small.as_bytes()).as_str(), expected);
+        let deep = nested(100, &["1"; 15_000].join(","));
+        for codec in [Codec::Json, Codec::MessagePack] {
+            let body = codec.encode_json(&deep).unwrap();
+            let readable = ReadableBody::new(Some(codec.content_type()), &body);
+            assert!(readable.as_str().len() < 5 * deep.len());
+            assert_eq!(serde_json::to_string_pretty(&readable).unwrap(), readable.as_str());
+            assert_eq!(codec.encode_json(readable.as_str()).unwrap(), body);
+        }
+    }
+
+    #[test]
+    fn input_is_refused_where_receivers_would_refuse_it() {
+        for levels in [126, 127, 128, 100_000] {
+            let is_decoded =
+                Codec::decode::<Value>(None, nested(levels + 1, "").as_bytes()).is_ok();
+            assert_eq!(
+                Limits::default().check_json(&nested(levels, ""), 1).is_ok(),
+                is_decoded,
+                "{levels}"
+            );
+        }
+        let error = Limits::default().with_max_body_bytes(2).check_json("{oops", 0).unwrap_err();
+        assert_eq!(error.message(), "the input is larger than 2 bytes");
     }
 
     fn values() -> impl Strategy<Value = Value> {

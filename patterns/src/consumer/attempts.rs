@@ -123,6 +123,8 @@ impl<'a, P: Process> Attempts<'a, P> {
                 handling.get_or_insert_with(|| {
                     runner.start_handling(scope, envelope, attempt, &last_wait)
                 });
+                let _listed =
+                    runner.counters.in_progress.add(envelope, attempt, runner.env().now());
                 let received = Received {
                     envelope,
                     info: self.info,

@@ -9,7 +9,9 @@ use std::{
 use postrider_core::{Delivery, Env, Transport};
 use tokio_util::sync::CancellationToken;
 
-use super::{Defaults, LastFailure, Obstacles, PausedQueues, vanished::Vanished};
+use super::{
+    Defaults, LastFailure, Obstacles, PausedQueues, in_progress::InProgress, vanished::Vanished,
+};
 use crate::{
     telemetry::{System, metrics},
     version::Tolerance,
@@ -157,6 +159,7 @@ pub(crate) struct Counters {
     /// The tasks of all instances that wait for a limit. Unset until they are counted.
     parked: OnceLock<AtomicU64>,
     pub(crate) demand: Demand,
+    pub(crate) in_progress: InProgress,
     /// Whether a standby queue replaces the queue.
     pub(crate) is_on_standby: AtomicBool,
     pub(crate) paused: PausedQueues,

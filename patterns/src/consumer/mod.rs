@@ -80,6 +80,7 @@ mod dead_letter_writer;
 mod defaults;
 mod disposition;
 mod handler_runner;
+mod in_progress;
 mod inlet;
 mod key_source;
 mod last_failure;

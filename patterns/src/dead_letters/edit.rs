@@ -5,16 +5,9 @@ use postrider_core::{Address, Envelope, Error, ErrorKind, Result};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::{DeadMessage, fields};
-use crate::codec::{Codec, ReadableBody, is_gzip, json_text::Fields};
-
-/// The field that names the type, and that of the payload.
-const ENVELOPES: [(&str, &str); 5] = [
-    ("event_type", "data"),
-    ("type", "params"),
-    ("method", "params"),
-    ("command_type", "data"),
-    ("query_type", "parameters"),
-];
+use crate::codec::{
+    Codec, ReadableBody, is_gzip, json_text::Fields, json_tree::JsonTree, search::envelope_of,
+};
 
 impl DeadMessage {
     /// Returns the dead letter with another body, in the codec and compression of its own.
@@ -63,21 +56,25 @@ impl DeadMessage {
                 changes = wrapped.map_err(|error| invalid(&error))?;
             }
         }
-        let merged = fields::merge(old, &changes, codec).map_err(|error| invalid(&error))?;
-        self.with_whole_body(codec, merged.get())
+        let merged = fields::merge(tree(old)?, tree(&changes)?, codec);
+        self.with_whole_body(
+            codec,
+            &serde_json::to_string(&merged).map_err(|error| invalid(&error))?,
+        )
     }
 
     /// Returns the paths of the fields and list items that the body of `edited` lacks, such as `params.items[2].sku`.
     ///
     /// A field that is dropped as a whole stands for all within it. If a body is not readable as JSON, the only path is
-    /// `(the whole body)`.
+    /// `(the whole body)`. After 1 MiB of paths, the last one is `(and more)`.
     #[must_use]
     pub fn dropped_fields(&self, edited: &Self) -> Vec<String> {
         if let (ReadableBody::Json(old), ReadableBody::Json(new)) =
             (self.readable_body(), edited.readable_body())
-            && let (Ok(old), Ok(new), Ok(codec)) = (parse(&old), parse(&new), self.codec())
+            && let (Ok(old), Ok(new), Ok(codec)) =
+                (parse(&old).and_then(tree), parse(&new).and_then(tree), self.codec())
         {
-            return fields::dropped(old, new, codec);
+            return fields::dropped(&old, &new, codec);
         }
         Vec::from_iter((!self.message().body.is_empty()).then(|| "(the whole body)".to_owned()))
     }
@@ -115,10 +112,8 @@ fn parse(json: &str) -> Result<&RawValue> {
         .map_err(|error| invalid(&format!("the body is not valid JSON: {error}")))
 }
 
-/// Returns the row of [`ENVELOPES`] whose fields the body has.
-fn envelope_of(body: &Fields<'_>) -> Option<(&'static str, &'static str)> {
-    let has = |name| body.get(name).is_some();
-    ENVELOPES.into_iter().find(|&(marker, payload)| has(marker) && has(payload))
+fn tree(json: &RawValue) -> Result<JsonTree<'_>> {
+    JsonTree::new(json).map_err(|error| invalid(&format!("the body has {error}")))
 }
 
 /// Returns `old` with the payload `new`, or `None` if `new` is a whole body.
@@ -141,7 +136,11 @@ fn in_envelope(old: &str, new: &RawValue) -> Option<String> {
             return None;
         }
     }
-    envelope.0.iter_mut().filter(|(name, _)| name == payload).for_each(|field| field.1 = new);
+    // A repeated field would multiply the new payload.
+    let mut new = Some(new);
+    envelope
+        .0
+        .retain_mut(|(name, value)| name != payload || new.take().map(|it| *value = it).is_some());
     serde_json::to_string(&envelope).ok()
 }
 

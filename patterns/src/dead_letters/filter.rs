@@ -1,7 +1,10 @@
 use std::{
     collections::HashMap,
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use chrono::{DateTime, Utc};
@@ -88,6 +91,20 @@ impl DeadLetterFilter {
         self.matching(move |dead| dead.dead_lettered_at().is_some_and(|at| at < time))
     }
 
+    /// Selects those that [contain](DeadMessage::contains) a text.
+    pub fn containing(self, text: impl Into<String>) -> Self {
+        let text = text.into();
+        self.matching(move |dead| dead.contains(&text))
+    }
+
+    /// Selects only the first `count` matches, also over the clones of the filter. Add this condition last.
+    ///
+    /// Unlike with [`max_messages`](super::RedriveOptions::max_messages), the operation reads on, so the others keep their order.
+    pub fn first(self, count: u64) -> Self {
+        let matches = AtomicU64::new(0);
+        self.matching(move |_| matches.fetch_add(1, Ordering::Relaxed) < count)
+    }
+
     /// Selects one dead letter for each fingerprint, so that an operation affects only those that were shown before.
     ///
     /// Each match uses up its fingerprint, also in clones of the filter. Add this condition last.
@@ -149,12 +166,15 @@ mod tests {
         let at = |hour: u8| format!("2026-01-01T{hour}:00:00Z").parse::<DateTime<Utc>>().unwrap();
         let all = DeadLetterFilter::all;
         let matching = [
+            all().containing("Tenant=North").containing("customer-3").first(1),
             all(),
             all().class(ErrorClass::Invalid).code("EMPTY_ORDER").reason(DeadReason::Failed),
             all().message_type("order.created").message_id("7").key("customer-3"),
             all().header("tenant", "north").since(at(12)).before(at(13)),
         ];
         let others = [
+            all().containing("south"),
+            all().first(0),
             all().class(ErrorClass::Internal),
             all().code("PANIC"),
             all().reason(DeadReason::Expired),

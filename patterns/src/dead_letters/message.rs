@@ -9,10 +9,10 @@ use super::{
     fixture::Fixture,
 };
 use crate::{
-    codec::{ReadableBody, notation::encode_hex},
+    codec::{ReadableBody, search},
     deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
-    message::{format_time, headers},
+    message::{header_text, headers},
 };
 
 const BROKER_HEADERS: [&str; 9] = [
@@ -98,7 +98,31 @@ impl DeadMessage {
 
     /// Returns the headers with their values as text. Bytes that are not UTF-8 become hexadecimal digits.
     pub fn readable_headers(&self) -> impl Iterator<Item = (&str, String)> {
-        self.message().headers.iter().map(|(name, value)| (name, readable(value)))
+        self.message().headers.iter().map(|(name, value)| (name, header_text(value)))
+    }
+
+    /// Whether an ID, the type, the key, a header (as `name=value`) or the body (as JSON) has this text, in any case.
+    #[must_use]
+    pub fn contains(&self, text: &str) -> bool {
+        let Message { correlation_id, causation_id, message_type, key, .. } = self.message();
+        let has = |own: &str| search::find(own, text).is_some();
+        has(&self.id())
+            || [correlation_id, causation_id, message_type, key]
+                .into_iter()
+                .flatten()
+                .any(|it| has(it))
+            || self.readable_headers().any(|(name, value)| has(&format!("{name}={value}")))
+            || has(&self.body_text())
+    }
+
+    /// Returns one line of the body: around `text` if it [contains](Self::contains) that, or else the beginning of the payload.
+    #[must_use]
+    pub fn preview(&self, text: &str) -> String {
+        search::preview(&self.body_text(), text)
+    }
+
+    fn body_text(&self) -> String {
+        search::text_of(self.message().content_type.as_deref(), &self.message().body)
     }
 
     /// The W3C trace ID, from the header `traceparent`.
@@ -234,27 +258,6 @@ impl DeadMessage {
 
     fn text(&self, name: &str) -> Option<&str> {
         self.message().headers.get(name).and_then(HeaderValue::as_text)
-    }
-}
-
-fn readable(value: &HeaderValue) -> String {
-    match value {
-        HeaderValue::Text(text) => text.to_string(),
-        HeaderValue::Bool(value) => value.to_string(),
-        HeaderValue::Int(number) => number.to_string(),
-        HeaderValue::Float(number) => number.to_string(),
-        HeaderValue::Timestamp(time) => format_time(*time),
-        HeaderValue::Bytes(bytes) => {
-            std::str::from_utf8(bytes).map_or_else(|_| encode_hex(bytes), str::to_owned)
-        }
-        HeaderValue::List(items) => {
-            format!("[{}]", items.iter().map(readable).collect::<Vec<_>>().join(", "))
-        }
-        HeaderValue::Map(map) => {
-            let entries = map.iter().map(|(name, value)| format!("{name}: {}", readable(value)));
-            format!("{{{}}}", entries.collect::<Vec<_>>().join(", "))
-        }
-        _ => "null".to_owned(),
     }
 }
 

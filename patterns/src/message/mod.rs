@@ -13,6 +13,7 @@
 
 mod abbreviation;
 mod dead_letter_queue;
+mod header_text;
 pub mod headers;
 mod id;
 mod key_hash;
@@ -25,6 +26,7 @@ use postrider_core::{Delivery, Escaped, Message};
 pub(crate) use self::{
     abbreviation::abbreviates,
     dead_letter_queue::{dead_lettering_queue, originals_queue, status_queue},
+    header_text::header_text,
     id::{derived_id, random_id},
     key_hash::key_slot,
     naming::check_name_part,

@@ -22,7 +22,7 @@ use crate::{
         ProblemKind, Severity,
         remote::{
             catalogue::{self, Entries},
-            wire::{Entry, Link, RETENTION},
+            wire::{Entry, Link, MAX_INTERVAL, RETENTION},
         },
     },
     store::Store,
@@ -184,7 +184,8 @@ impl Fleet {
         self.link.transport.remove(&markers.fold(Topology::new(), Topology::queue)).await?;
         let state = &mut *self.state.lock().await;
         let publisher = &*self.open(&mut state.surveyor).await?.publisher;
-        let entry = catalogue::write(&self.link, publisher, service, None).await?;
+        let entry = Entry::forgotten(service, self.link.transport.env().timestamp());
+        let entry = catalogue::write(&self.link, publisher, entry).await?;
         state.catalogue.0.insert(service.to_owned(), entry);
         Ok(())
     }
@@ -282,8 +283,10 @@ impl Fleet {
         }
         let now = env.timestamp();
         for snapshot in answers.snapshots.values() {
-            let (service, snapshot) = (snapshot.service.clone(), Some(snapshot.clone()));
-            catalogue.add(Entry { service, written_at: now, snapshot });
+            let known = catalogue.0.get(&snapshot.service);
+            let interval =
+                known.map_or(MAX_INTERVAL, |it| Duration::from_secs(it.interval_seconds));
+            catalogue.add(Entry::of(snapshot.clone(), now, interval));
         }
         catalogue.0.retain(|_, entry| entry.written_at > now - RETENTION);
         Ok((merge(answers.snapshots.into_values(), catalogue, now), found))

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 
 use super::{Overview, PartOverview, QueueOverview, ServiceOverview, edges::edges};
-use crate::service::{PartSnapshot, Route, ServiceSnapshot, remote::catalogue::Entries};
+use crate::service::{
+    PartSnapshot, Route, ServiceSnapshot,
+    remote::{catalogue::Entries, wire::Entry},
+};
 
 /// From the best to the worst. Unknown states count as the best.
 const STATES: [&str; 5] = ["consuming", "held", "paused", "stalled", "ended"];
@@ -33,8 +36,12 @@ pub(super) fn merge(
     for (name, mut instances) in running {
         instances.sort_by_key(|instance| instance.started_at);
         let entry = catalogue.0.get(&name).filter(|_| instances.is_empty());
-        let last_seen = entry.map_or(now, |entry| entry.written_at);
-        let mut service = ServiceOverview { name, last_seen, ..ServiceOverview::default() };
+        let mut service = ServiceOverview { name, last_seen: now, ..ServiceOverview::default() };
+        if let Some(Entry { written_at, interval_seconds, snapshot: Some(snapshot), .. }) = entry {
+            // Entries stay in order after a clock was ahead, so their own time can be too late.
+            service.last_seen = now.min(*written_at).min(snapshot.taken_at);
+            service.last_seen_margin_seconds = *interval_seconds;
+        }
         for snapshot in instances.iter().chain(entry.and_then(|entry| entry.snapshot.as_ref())) {
             let routes = snapshot.sends.iter().filter(|route| is_valid(route));
             sends.extend(routes.map(|route| (service.name.clone(), route.clone())));

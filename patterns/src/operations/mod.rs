@@ -36,6 +36,7 @@
 //! # }
 //! ```
 
+mod activity;
 mod answers;
 mod edges;
 mod explain;
@@ -49,6 +50,7 @@ mod repairs;
 mod store_problems;
 
 pub use self::{
+    activity::{Activity, RunningHandler},
     explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},

@@ -112,8 +112,10 @@ pub struct ServiceOverview {
     pub name: String,
     /// The severity of its worst problem. `None` if it has none.
     pub severity: Option<Severity>,
-    /// The last known time at which an instance ran. Without an instance, it can be an hour too early.
+    /// The last known time at which an instance ran.
     pub last_seen: DateTime<Utc>,
+    /// For how many seconds after that an instance may still have run or been connected. 0 while one answers.
+    pub last_seen_margin_seconds: u64,
     /// The instances that have answered, the oldest first.
     pub instances: Vec<ServiceSnapshot>,
     /// The parts of all instances, or else those of the last one.
@@ -129,6 +131,9 @@ pub struct PartOverview {
     pub name: String,
     /// The worst [state](crate::service::PartSnapshot::state) of its instances, or `down` without an instance.
     pub state: String,
+    /// The worst problem of the part, or one that keeps an instance from being ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<FleetProblem>,
     /// Whether an operator has paused it.
     pub is_paused: bool,
     /// Whether [`Fleet::pause`](super::Fleet::pause) accepts it.
@@ -150,6 +155,24 @@ pub struct PartOverview {
     pub last_error: Option<LastError>,
     /// The sums of the counters of its instances. They fall when an instance stops.
     pub counters: BTreeMap<String, u64>,
+}
+
+impl PartOverview {
+    /// Returns a word for operators: the [state](Self::state), but `consuming` only for a part without a problem.
+    #[must_use]
+    pub fn condition(&self) -> &str {
+        let Some(problem) = self.problem.as_ref().filter(|_| self.state == "consuming") else {
+            return &self.state;
+        };
+        match (problem.severity, problem.kind) {
+            (Severity::Down, _) => "not ready",
+            (_, ProblemKind::Backlog) => "behind",
+            (_, ProblemKind::DeadLetters) => "dead letters",
+            (Severity::Notice, _) => "notice",
+            (_, ProblemKind::Projection | ProblemKind::Saga | ProblemKind::Schedule) => "failing",
+            _ => "degraded",
+        }
+    }
 }
 
 /// A consumed queue. The numbers of the broker are read during the survey, and `None` if they are unknown.

@@ -25,8 +25,15 @@ pub(super) fn collect(overview: &mut Overview, others: Vec<FleetProblem>) {
     problems.extend(others);
     problems.sort_by_key(|problem| (problem.severity, problem.kind));
     for service in &mut overview.services {
-        let own = problems.iter().find(|it| it.service.as_ref() == Some(&service.name));
-        service.severity = own.map(|problem| problem.severity);
+        let own: Vec<_> =
+            problems.iter().filter(|it| it.service.as_ref() == Some(&service.name)).collect();
+        service.severity = own.first().map(|problem| problem.severity);
+        for part in &mut service.parts {
+            let applies = |it: &&FleetProblem| {
+                it.part.as_ref().map_or(it.severity == Severity::Down, |name| *name == part.name)
+            };
+            part.problem = own.iter().copied().find(applies).cloned();
+        }
     }
     overview.problems = problems;
 }
@@ -54,7 +61,10 @@ fn reported(service: &ServiceOverview) -> impl Iterator<Item = FleetProblem> {
 
 fn of_stopped(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProblem> {
     let last_seen = service.last_seen.format("%F %T UTC");
-    let message = format!("no instance answers; one was still running at {last_seen}");
+    let margin = count(service.last_seen_margin_seconds.div_ceil(60), "minute");
+    let message = format!(
+        "no instance answers; one was still running at {last_seen}, and maybe for {margin} more"
+    );
     let mut problems = vec![FleetProblem {
         service: Some(service.name.clone()),
         ..FleetProblem::new(Severity::Down, ProblemKind::NoInstance, message)

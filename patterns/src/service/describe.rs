@@ -6,9 +6,18 @@ use super::{
     part::Phase,
     remote::Pauses,
     sampling::{Progress, Sample},
-    snapshot::{LastError, OutboxSnapshot, PartSnapshot, QueueSnapshot, ServiceSnapshot},
+    snapshot::{
+        LastError, OutboxSnapshot, PartSnapshot, QueueSnapshot, RunningMessage, ServiceSnapshot,
+    },
 };
-use crate::consumer::{Gauge, RunStats};
+use crate::{
+    consumer::{Gauge, RunStats},
+    error::truncate,
+};
+
+/// A snapshot must fit into one message.
+const MAX_RUNNING: usize = 20;
+const MAX_NAME_BYTES: usize = 255;
 
 impl ServiceMonitor {
     /// Returns what the service does and how it is doing, without I/O.
@@ -66,6 +75,7 @@ fn part(
     let stats = stats.fold(RunStats::default(), RunStats::plus);
     let last_error = entry.gauges.iter().filter_map(|it| it.counters.last_failure.get()).max();
     let dead = entry.gauges.iter().filter_map(|it| it.counters.last_dead_letter.get()).max();
+    let (running, count) = running(entry);
     let mut part = PartSnapshot {
         name: entry.name.clone(),
         state: state.map_or(working, PartState::as_str).to_owned(),
@@ -78,6 +88,8 @@ fn part(
         last_dead_letter: dead.map(|(at, message)| LastError { at, message }),
         counters: stats.by_name().into_iter().map(|(name, n)| (name.to_owned(), n)).collect(),
         parked_tasks: entry.gauges.iter().find_map(|it| it.counters.parked()),
+        running,
+        running_count: Some(count),
         ..PartSnapshot::default()
     };
     match entry.progress.as_ref().map(Sample::value) {
@@ -98,6 +110,27 @@ fn part(
         _ => {}
     }
     part
+}
+
+/// Returns the oldest messages in the handlers of a part, and the number of all.
+fn running(entry: &PartEntry) -> (Vec<RunningMessage>, u64) {
+    let mut all: Vec<_> =
+        entry.gauges.iter().flat_map(|it| it.counters.in_progress.list()).collect();
+    all.sort_by_key(|started| started.at);
+    let cut = |text: &str| truncate(text, MAX_NAME_BYTES).into_owned();
+    let oldest = all.iter().take(MAX_RUNNING).map(|started| {
+        let (message, address) = (&started.envelope.message, &started.envelope.address);
+        RunningMessage {
+            id: message.message_id.as_deref().or(message.correlation_id.as_deref()).map(cut),
+            message_type: cut(message
+                .message_type
+                .as_deref()
+                .unwrap_or_else(|| address.routing_key())),
+            attempt: started.attempt,
+            age_ms: started.at.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+        }
+    });
+    (oldest.collect(), all.len() as u64)
 }
 
 fn queue(entry: &QueueEntry) -> QueueSnapshot {

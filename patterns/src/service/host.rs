@@ -361,7 +361,7 @@ impl Service {
             }
         }
         if let Some(agent) = agent {
-            running.reachable(agent);
+            running.reachable(agent).await;
         }
         tracing::info!(service = name, broker = transport.url(), "service started");
         #[cfg(feature = "admin")]

@@ -74,7 +74,7 @@ pub use host::Service;
 pub use plan::{PartPlan, ServicePlan};
 pub use running::{PartReport, RunningService, ServiceReport};
 pub use snapshot::{
-    LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, ServiceSnapshot,
-    Severity,
+    LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, RunningMessage,
+    ServiceSnapshot, Severity,
 };
 pub use stranded::Reassignment;

@@ -100,8 +100,8 @@ impl RunningService {
         self.announced.push(HealthAnnouncer::new(announcer, self.monitor()));
     }
 
-    pub(super) fn reachable(&mut self, agent: Agent) {
-        self.agent.insert(agent).serve(self.monitor.clone());
+    pub(super) async fn reachable(&mut self, agent: Agent) {
+        self.agent.insert(agent).serve(self.monitor.clone()).await;
     }
 
     #[cfg(feature = "admin")]

@@ -85,6 +85,25 @@ pub struct PartSnapshot {
     pub is_paused: bool,
     /// Why the part cannot be paused.
     pub pause_refusal: Option<String>,
+    /// The 20 messages that its handlers have had for the longest time, the oldest first.
+    pub running: Vec<RunningMessage>,
+    /// The number of all messages in its handlers. `None` if the instance does not report them.
+    pub running_count: Option<u64>,
+}
+
+/// A task, event or request that a handler or its middleware has now.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RunningMessage {
+    /// The message ID, or else the correlation ID.
+    pub id: Option<String>,
+    /// The type of the message, or else its routing key.
+    pub message_type: String,
+    /// The attempt, from 1.
+    pub attempt: u32,
+    /// The milliseconds from the start of this attempt until the snapshot.
+    pub age_ms: u64,
 }
 
 /// A queue that a part consumes. The numbers of the broker are some seconds old, and `None` if they are unknown.

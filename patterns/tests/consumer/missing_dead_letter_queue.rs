@@ -118,7 +118,7 @@ async fn all_patterns_can_dead_letter_at_least_once(world: &World) {
     let transport: Arc<dyn Transport> = recording.clone();
     let _running = start_all_patterns(world, &at_least_once(world, &transport)).await;
     let mut queues = declared_queues(&recording);
-    queues.retain(|it| it.kind == QueueKind::Quorum && !it.name.starts_with("dead_letter_"));
+    queues.retain(|it| it.kind == QueueKind::Quorum && it.dead_letter.is_some());
     assert_eq!(queues.len(), 6);
     assert!(queues.iter().all(|queue| queue.at_least_once_dead_letters), "{queues:?}");
 }

@@ -96,7 +96,8 @@ async fn is_a_problem_while_no_instance_runs_it() {
     site.set("report", MINUTE, "").await;
     let service = Service::new("shop", &site.transport).store(&site.store).start().await.unwrap();
     let has_problem = async || {
-        let overview = Fleet::new(&site.transport).store(site.store.clone()).survey().await.unwrap();
+        let overview =
+            Fleet::new(&site.transport).store(site.store.clone()).survey().await.unwrap();
         let found =
             overview.problems.iter().filter(|it| it.message.contains("run_time_schedules")).count();
         (found, service.monitor().health().problems.len())

@@ -17,11 +17,14 @@ pub(super) struct Selection {
     /// Queue in which the messages failed
     pub(super) queue: String,
     /// Whole IDs of the messages
-    #[arg(required_unless_present = "all")]
+    #[arg(required_unless_present_any = ["all", "first"])]
     ids: Vec<String>,
     /// All dead letters of the queue, or those that the other options select
     #[arg(long, conflicts_with = "ids")]
     all: bool,
+    /// As --all, but only this many, in the order of the queue
+    #[arg(long, value_name = "NUMBER", conflicts_with = "ids", value_parser = clap::value_parser!(u64).range(1..))]
+    first: Option<u64>,
     #[command(flatten)]
     filter: Filter,
     #[command(flatten)]
@@ -51,8 +54,8 @@ impl Selection {
     /// Resolves all IDs before anything changes.
     async fn resolve(self, letters: &DeadLetters) -> Result<(DeadLetterFilter, Option<Expected>)> {
         let filter = self.filter.build();
-        if self.all {
-            return Ok((filter, None));
+        if self.all || self.first.is_some() {
+            return Ok((self.first.into_iter().fold(filter, DeadLetterFilter::first), None));
         }
         let ids: Vec<&str> = self.ids.iter().map(String::as_str).collect();
         let results = letters.find(&filter, &ids).await?;

@@ -47,7 +47,7 @@ impl Edit {
         let Some(argument) = merge.as_ref().or(body.as_ref()) else { return Ok(None) };
         let is_terminal =
             io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
-        let json = json_input::read(argument)?;
+        let json = json_input::read_within(argument, 0)?;
         Ok(Some(Self { json, is_merge: merge.is_some(), may_ask: is_terminal && !yes }))
     }
 

@@ -1,4 +1,4 @@
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use postrider::dead_letters::DeadLetterFilter;
 
 #[derive(Args)]
@@ -15,6 +15,9 @@ pub(super) struct Filter {
     /// Only those of this group, as `groups` prints it
     #[arg(long, value_parser = parse_group)]
     group: Option<String>,
+    /// Only those with this text in an ID, a header or the body, in any case
+    #[arg(long, value_name = "TEXT", allow_negative_numbers = true, value_parser = NonEmptyStringValueParser::new())]
+    pub(super) containing: Option<String>,
 }
 
 impl Filter {
@@ -27,6 +30,7 @@ impl Filter {
                 dead.readable_headers().any(|(own, value)| own == name && value == wanted)
             });
         }
+        filter = self.containing.into_iter().fold(filter, DeadLetterFilter::containing);
         match self.group {
             Some(group) => filter.matching(move |dead| dead.cause().id() == group),
             None => filter,

@@ -13,7 +13,7 @@ use postrider::{
 };
 use serde_json::json;
 
-use super::Output;
+use super::{Output, filter::Filter};
 use crate::{
     Result,
     operate::output::{self, printable, short, table},
@@ -31,10 +31,11 @@ fn time(dead: &DeadMessage) -> String {
 
 pub(super) async fn list(
     letters: &DeadLetters,
-    filter: &DeadLetterFilter,
+    filter: Filter,
     max: usize,
     json: bool,
 ) -> Result<Output> {
+    let (wanted, filter) = (filter.containing.clone().unwrap_or_default(), filter.build());
     let (mut matches, mut rows, mut whole) = (0, Vec::new(), Vec::new());
     let visit = |dead: &DeadMessage| {
         if !filter.matches(dead) {
@@ -46,13 +47,13 @@ pub(super) async fn list(
         } else if matches <= max {
             let Cause { reason, message_type, .. } = dead.cause();
             let error = dead.error().map(short).unwrap_or_default();
-            rows.push([dead.id(), message_type, time(dead), reason, error]);
+            rows.push([dead.id(), message_type, time(dead), reason, error, dead.preview(&wanted)]);
         }
     };
     let coverage = letters.search(visit).await?;
     let mut text = match json {
         true => output::json(&whole.iter().map(DeadMessage::annotated).collect::<Vec<_>>())?,
-        false => table(["ID", "TYPE", "TIME (UTC)", "REASON", "ERROR"], rows),
+        false => table(["ID", "TYPE", "TIME (UTC)", "REASON", "ERROR", "BODY"], rows),
     };
     if matches > max {
         let more = format!("These are {max} of {matches}. For all, add: --max {matches}\n");

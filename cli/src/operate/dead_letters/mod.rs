@@ -114,7 +114,7 @@ pub(crate) async fn run(Arguments { broker, originals, command }: Arguments) -> 
     let complete = |text| (text, None);
     let output = match command {
         Command::List { queue, filter, max, json } => {
-            inspect::list(&of(&queue), &filter.build(), max, json).await
+            inspect::list(&of(&queue), filter, max, json).await
         }
         Command::Groups { queue, filter, json } => {
             inspect::groups(&of(&queue), &filter.build(), json).await

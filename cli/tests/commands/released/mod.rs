@@ -3,7 +3,7 @@
 mod arguments;
 mod json;
 mod keys;
-mod shop;
+pub(crate) mod shop;
 
 use std::{collections::BTreeSet, fs};
 

@@ -55,7 +55,7 @@ impl Aggregate for Order {
     fn apply(&mut self, _: &Paid) {}
 }
 
-pub(super) async fn until(what: &str, is_true: impl AsyncFn() -> bool) {
+pub(crate) async fn until(what: &str, is_true: impl AsyncFn() -> bool) {
     let poll = async {
         while !is_true().await {
             sleep(Duration::from_millis(20)).await;
@@ -154,7 +154,7 @@ impl Shop {
         let mut order = Entity::<Order>::new("7");
         order.record(Paid);
         Repository::new(&store).save(&mut order).await.unwrap();
-        set_aside(&store, full_message(transport)).await;
+        set_aside(&store, full_message(transport), 1).await;
 
         let sagas = sagas(transport, &store).start().await.unwrap();
         let project = |_: Vec<Recorded<Paid>>, _: Changes| async { Err(refusal()) };
@@ -212,12 +212,14 @@ impl Shop {
     }
 }
 
-async fn set_aside(store: &Arc<dyn Store>, message: Message) {
+pub(crate) async fn set_aside(store: &Arc<dyn Store>, message: Message, count: usize) {
     let envelope = Envelope::new(Address::queue("invoices"), message);
-    store.commit(Changes::new().publish("7", envelope)).await.unwrap();
+    for _ in 0..count {
+        store.commit(Changes::new().publish("7", envelope.clone())).await.unwrap();
+    }
     let relay = OutboxRelay::new(store).start(&refusing_transport()).await.unwrap();
     until("the message is set aside", async || {
-        !UnpublishedMessage::list(&**store, 0, 1).await.unwrap().is_empty()
+        UnpublishedMessage::list(&**store, 0, count).await.unwrap().len() == count
     })
     .await;
     relay.stop(Duration::from_secs(60)).await;

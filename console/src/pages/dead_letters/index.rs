@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Address, Envelope};
 use postrider_patterns::dead_letters::{Cause, DeadMessage, Fingerprint};
 
-use crate::format::short;
+use crate::format::{plural, short};
 
 pub(super) const PAGE: usize = 50;
 
@@ -14,11 +14,17 @@ const MAX_GROUPS: usize = 500;
 
 /// Beyond this number, only the first page of each group is listed.
 const MAX_SUMMARIES: usize = 25_000;
+const MAX_SUMMARIES_WITH_TEXT: usize = 2_000;
+
+/// A larger body has a preview only in a search for a text, which converts it anyway.
+const MAX_PREVIEWED_BYTES: usize = 256 * 1024;
 
 const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Default)]
 pub(super) struct Index {
+    /// Only dead letters with this text are listed.
+    text: String,
     pub(super) groups: HashMap<Cause, Group>,
     /// Dead letters that found no room for their group.
     pub(super) ungrouped: u64,
@@ -42,11 +48,24 @@ pub(super) struct Summary {
     pub(super) id: String,
     pub(super) time: Option<DateTime<Utc>>,
     pub(super) error: String,
+    pub(super) preview: Box<str>,
 }
 
 impl Index {
+    pub(super) fn new(text: &str) -> Self {
+        Self { text: text.to_owned(), ..Self::default() }
+    }
+
+    pub(super) fn matches(&self) -> u64 {
+        self.ungrouped + self.groups.values().map(|group| group.count).sum::<u64>()
+    }
+
     /// Keeps the whole message of `wanted`, whatever its size.
     pub(super) fn add(&mut self, dead: &DeadMessage, wanted: Option<Fingerprint>) {
+        let has_text = !self.text.is_empty();
+        if has_text && !dead.contains(&self.text) {
+            return;
+        }
         let (cause, fingerprint) = (dead.cause(), dead.fingerprint());
         if wanted == Some(fingerprint) {
             self.messages.insert(fingerprint, detached(dead));
@@ -62,9 +81,21 @@ impl Index {
         group.latest = group.latest.max(time);
         group.blocks_keys |= dead.blocks_key();
         let is_on_first_page = group.letters.len() < PAGE;
-        if is_on_first_page || self.summaries < MAX_SUMMARIES {
+        if is_on_first_page
+            || self.summaries < if has_text { MAX_SUMMARIES_WITH_TEXT } else { MAX_SUMMARIES }
+        {
+            let preview = match dead.message().body.len() {
+                bytes if bytes > MAX_PREVIEWED_BYTES && !has_text => plural(bytes as u64, "byte"),
+                _ => dead.preview(&self.text),
+            };
             let error = short(dead.error().unwrap_or_default(), 120);
-            group.letters.push(Summary { fingerprint, id: short(&dead.id(), 80), time, error });
+            group.letters.push(Summary {
+                fingerprint,
+                id: short(&dead.id(), 80),
+                time,
+                error,
+                preview: preview.into(),
+            });
             self.summaries += 1;
         }
         if is_on_first_page && self.message_bytes + size(dead) <= MAX_MESSAGE_BYTES {
@@ -77,9 +108,11 @@ impl Index {
         self.groups.iter().find(|(_, group)| group.id == id)
     }
 
-    pub(super) fn id_of(&self, fingerprint: Fingerprint) -> Option<String> {
-        let mut letters = self.groups.values().flat_map(|group| &group.letters);
-        letters.find(|letter| letter.fingerprint == fingerprint).map(|letter| letter.id.clone())
+    pub(super) fn find(&self, fingerprint: Fingerprint) -> Option<(&Group, &Summary)> {
+        let mut groups = self.groups.values();
+        groups.find_map(|group| {
+            Some((group, group.letters.iter().find(|it| it.fingerprint == fingerprint)?))
+        })
     }
 
     /// Whether each dead letter has a summary.

@@ -21,13 +21,16 @@ use crate::{
     page::{Failure, Page},
 };
 
-/// Longer bodies are cut, and cannot be edited. Encoded as a form, they could exceed the limit of requests.
+/// Longer bodies are cut, and their edit begins as an empty merge.
 pub(super) const MAX_BODY_BYTES: usize = 256 * 1024;
 
 #[derive(Deserialize)]
 pub(super) struct Address {
     pub(super) queue: String,
     pub(super) letter: String,
+    /// The text of the search that has found it.
+    #[serde(default)]
+    pub(super) text: String,
 }
 
 #[derive(Template)]
@@ -67,16 +70,17 @@ impl Letter<'_> {
 
     fn is_editable(&self) -> bool {
         let message = self.dead.message();
-        !self.is_cut() && Codec::of(message.content_type.as_deref(), &message.body).is_ok()
+        Codec::of(message.content_type.as_deref(), &message.body).is_ok()
     }
 
     fn is_merge(&self) -> bool {
-        self.draft.is_some_and(|draft| draft.is_merge)
+        self.draft.map_or(self.is_cut(), |draft| draft.is_merge)
     }
 
     fn edited_body(&self) -> &str {
         match (self.draft, &self.body) {
             (Some(draft), _) => draft.text,
+            (None, _) if self.is_cut() => "",
             (None, ReadableBody::Hex(_)) => "",
             (None, body) => body.as_str(),
         }
@@ -112,7 +116,8 @@ pub(super) async fn show(
     Extension(readers): Extension<Arc<Readers>>,
     Query(address): Query<Address>,
 ) -> Result<Page, Failure> {
-    let (reader, wanted) = (readers.of(&app, &address.queue)?, address.letter.parse()?);
+    let (reader, wanted) =
+        (readers.of(&app, &address.queue, &address.text)?, address.letter.parse()?);
     if let Some(page) = known(&reader, wanted) {
         return page;
     }

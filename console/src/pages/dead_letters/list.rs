@@ -1,6 +1,6 @@
 //! The queues with dead letters, the groups of a queue, and the dead letters of a group.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use askama::Template;
 use axum::{
@@ -10,7 +10,6 @@ use axum::{
 use chrono::{DateTime, Utc};
 use postrider_patterns::dead_letters::{Cause, Coverage};
 use serde::Deserialize;
-use tokio::time::timeout;
 
 use super::{
     index::{Group, PAGE, Summary},
@@ -22,8 +21,6 @@ use crate::{
     page::{Failure, Page},
 };
 
-const OVERVIEW_WAIT: Duration = Duration::from_millis(300);
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct View {
@@ -31,6 +28,8 @@ pub(super) struct View {
     group: String,
     /// A prefix of IDs.
     id: String,
+    /// A text in an ID, a header or the body.
+    text: String,
     page: usize,
     /// The ID of a search to repeat. A page that refreshes itself thus repeats it only once.
     again: String,
@@ -41,6 +40,7 @@ pub(super) struct View {
 struct Queues {
     /// The service and the number of dead letters for each queue. `None` while the services are unknown.
     queues: Option<Vec<(String, (String, u64))>>,
+    outdated: Option<String>,
 }
 
 #[derive(Template)]
@@ -57,12 +57,17 @@ struct Queue<'a> {
     /// One page of a group, or of the dead letters with an ID.
     letters: Option<Vec<&'a Summary>>,
     has_next_page: bool,
+    last_redrive: Option<(DateTime<Utc>, String)>,
     now: DateTime<Utc>,
 }
 
 impl Queue<'_> {
     fn group_link(&self, group: &str) -> String {
-        link("/dead-letters", &[("queue", self.queue), ("group", group)])
+        link(&self.to("/dead-letters"), &[("group", group)])
+    }
+
+    fn to(&self, path: &str) -> String {
+        link(path, &[("queue", self.queue), ("text", &self.view.text)])
     }
 
     fn link_with(&self, name: &str, value: &str) -> String {
@@ -74,11 +79,18 @@ impl Queue<'_> {
     }
 
     fn group_action(&self, path: &str, group: &Group) -> String {
-        link(path, &[("queue", self.queue), ("group", &group.id), ("search", &self.search.id)])
+        link(
+            &self.to(path),
+            &[
+                ("group", &group.id),
+                ("search", &self.search.id),
+                ("shown", &group.count.to_string()),
+            ],
+        )
     }
 
     fn letter_link(&self, path: &str, letter: &Summary) -> String {
-        link(path, &[("queue", self.queue), ("letter", &letter.fingerprint.to_string())])
+        link(&self.to(path), &[("letter", &letter.fingerprint.to_string())])
     }
 
     fn ago(&self, time: &Option<DateTime<Utc>>) -> String {
@@ -86,7 +98,12 @@ impl Queue<'_> {
     }
 
     fn total(&self) -> String {
-        plural(self.coverage.read, "dead letter")
+        let all = plural(self.coverage.read, "dead letter");
+        if self.view.text.is_empty() {
+            all
+        } else {
+            format!("{} of {all}", format::count(self.search.index.matches()))
+        }
     }
 }
 
@@ -98,7 +115,10 @@ pub(super) async fn show(
     if view.queue.is_empty() {
         return queues(&app).await;
     }
-    let reader = readers.of(&app, &view.queue)?;
+    let reader = readers.of(&app, &view.queue, &view.text)?;
+    if reader.activity.redrives().running.strong_count() > 0 {
+        return reader.progress_page();
+    }
     let has_changed = reader.refresh(&app, &view.again).await?;
     let Some(search) = reader.last() else { return reader.progress_page() };
     let is_chosen = |(_, group): &(_, &Group)| view.group.is_empty() || group.id == view.group;
@@ -107,7 +127,7 @@ pub(super) async fn show(
     let all = groups.iter().flat_map(|(_, group)| &group.letters);
     let mut rest =
         all.filter(|it| it.id.starts_with(view.id.trim())).skip(view.page.saturating_mul(PAGE));
-    let lists_letters = !view.group.is_empty() || !view.id.is_empty();
+    let lists_letters = !view.group.is_empty() || !view.id.is_empty() || !reader.text.is_empty();
     let letters = lists_letters.then(|| rest.by_ref().take(PAGE).collect());
     let has_next_page = lists_letters && rest.next().is_some();
     let page = Queue {
@@ -120,6 +140,7 @@ pub(super) async fn show(
         groups,
         letters,
         has_next_page,
+        last_redrive: reader.activity.redrives().last.clone(),
         now: app.now(),
     };
     Ok(Page::new(format!("Dead letters of {}", reader.queue), &page)?.live())
@@ -127,7 +148,8 @@ pub(super) async fn show(
 
 async fn queues(app: &App) -> Result<Page, Failure> {
     app.transport()?;
-    let overview = timeout(OVERVIEW_WAIT, app.overview()).await.ok().flatten();
+    let survey = app.survey().await;
+    let overview = survey.overview.as_deref();
     let mut stocks = BTreeMap::new();
     for queue in overview.iter().flat_map(|overview| &overview.queues) {
         if let (Some(name), Some(count @ 1..)) = (&queue.dead_letter_queue, queue.dead_letters) {
@@ -136,5 +158,9 @@ async fn queues(app: &App) -> Result<Page, Failure> {
     }
     let mut stocks = Vec::from_iter(stocks);
     stocks.sort_by_key(|(_, (_, count))| Reverse(*count));
-    Ok(Page::new("Dead letters", &Queues { queues: overview.map(|_| stocks) })?.live())
+    Ok(Page::new(
+        "Dead letters",
+        &Queues { queues: overview.map(|_| stocks), outdated: survey.outdated() },
+    )?
+    .live())
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
@@ -15,13 +15,18 @@ use postrider_patterns::{
 };
 use tokio::time::{Instant, timeout};
 
-use super::index::Index;
+use super::{
+    activity::{Activity, Redrive},
+    index::Index,
+};
 use crate::{
     app::App,
+    blocking::on_blocking_pool,
     page::{Failure, Page},
 };
 
-const MAX_QUEUES: usize = 4;
+/// Of whole queues, and as many for searches with a text.
+const MAX_READERS: usize = 4;
 const MAX_SELECTIONS: usize = 8;
 
 /// How long a page waits for the broker, and then for a search, before it shows what it has.
@@ -39,8 +44,9 @@ pub(super) struct Readers(Mutex<Vec<Arc<Reader>>>);
 pub(super) struct Reader {
     /// The queue in which the messages failed.
     pub(super) queue: String,
-    /// Held by each search and repair, which would hide dead letters from each other.
-    turn: tokio::sync::Mutex<()>,
+    /// Empty for all dead letters.
+    pub(super) text: String,
+    pub(super) activity: Arc<Activity>,
     state: Mutex<State>,
 }
 
@@ -61,6 +67,8 @@ pub(super) struct Search {
     pub(super) at: DateTime<Utc>,
     pub(super) wanted: Option<Fingerprint>,
     pause_ends: Instant,
+    /// The number of repairs before it.
+    repairs: u64,
 }
 
 /// The dead letters of a group, as an operator was asked to confirm them.
@@ -75,6 +83,7 @@ pub(super) struct Selection {
 struct Reading<'a> {
     queue: &'a str,
     progress: (u64, u64),
+    redrive: Option<Arc<Redrive>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -89,21 +98,27 @@ pub(super) fn source_queue(app: &App, name: &str) -> Result<String, Failure> {
 }
 
 impl Readers {
-    pub(super) fn of(&self, app: &App, queue: &str) -> Result<Arc<Reader>, Failure> {
-        let queue = source_queue(app, queue)?;
+    pub(super) fn of(&self, app: &App, queue: &str, text: &str) -> Result<Arc<Reader>, Failure> {
+        let (queue, text) = (source_queue(app, queue)?, text.trim().to_owned());
         let mut readers = lock(&self.0);
-        let reader = match readers.iter().position(|reader| reader.queue == queue) {
+        let reader = match readers.iter().position(|it| it.queue == queue && it.text == text) {
             Some(position) => readers.remove(position),
-            None => Arc::new(Reader {
-                queue,
-                turn: tokio::sync::Mutex::default(),
-                state: Mutex::default(),
-            }),
+            None => {
+                let activity =
+                    readers.iter().find(|it| it.queue == queue).map(|it| Arc::clone(&it.activity));
+                Arc::new(Reader {
+                    queue,
+                    text,
+                    activity: activity.unwrap_or_default(),
+                    state: Mutex::default(),
+                })
+            }
         };
-        if readers.len() >= MAX_QUEUES {
-            let idle = readers.iter().position(|reader| Arc::strong_count(reader) == 1);
+        let is_alike = |other: &Reader| other.text.is_empty() == reader.text.is_empty();
+        if readers.iter().filter(|it| is_alike(it)).count() >= MAX_READERS {
+            let idle = readers.iter().position(|it| is_alike(it) && Arc::strong_count(it) == 1);
             let busy =
-                || Failure::unavailable("The console is reading other queues. Try again soon.");
+                || Failure::unavailable("The console is busy with other searches. Try again soon.");
             readers.remove(idle.ok_or_else(busy)?);
         }
         readers.push(Arc::clone(&reader));
@@ -113,7 +128,10 @@ impl Readers {
 
 impl Reader {
     pub(super) fn last(&self) -> Option<Arc<Search>> {
-        lock(&self.state).last.clone()
+        let (last, repairs) =
+            (&mut lock(&self.state).last, self.activity.repairs.load(Ordering::Relaxed));
+        last.take_if(|search| search.repairs != repairs);
+        last.clone()
     }
 
     pub(super) fn forget(&self) {
@@ -127,7 +145,9 @@ impl Reader {
 
     /// The page for the time before a result.
     pub(super) fn progress_page(&self) -> Result<Page, Failure> {
-        let reading = Reading { queue: &self.queue, progress: self.progress().unwrap_or_default() };
+        let redrive = self.activity.redrives().running.upgrade();
+        let reading =
+            Reading { redrive, queue: &self.queue, progress: self.progress().unwrap_or_default() };
         Ok(Page::new("Dead letters", &reading)?.live_every(Duration::from_millis(500)))
     }
 
@@ -168,9 +188,10 @@ impl Reader {
             return Ok(());
         }
         let (done, ended) = tokio::sync::oneshot::channel::<()>();
-        app.spawn(async move {
-            let _turn = reader.turn.lock().await;
-            let (mut index, start) = (Index::default(), env.now());
+        app.spawn(on_blocking_pool(async move {
+            let _turn = reader.activity.turn.lock().await;
+            let repairs = reader.activity.repairs.load(Ordering::Relaxed);
+            let (mut index, start) = (Index::new(&reader.text), env.now());
             let coverage =
                 letters.search(|dead| index.add(dead, wanted)).await.map_err(Failure::from);
             let factor = if coverage.as_ref().is_ok_and(|it| !it.has_other_reader) {
@@ -181,10 +202,11 @@ impl Reader {
             let pause_ends = env.now() + MIN_PAUSE.max((env.now() - start) * factor);
             let (id, at) = (env.new_id().to_string(), env.timestamp());
             let mut state = lock(&reader.state);
-            state.last = Some(Arc::new(Search { id, index, coverage, at, wanted, pause_ends }));
+            state.last =
+                Some(Arc::new(Search { id, index, coverage, at, wanted, pause_ends, repairs }));
             (state.progress, state.is_searching) = (None, false);
             drop(done);
-        });
+        }));
         let _in_time = timeout(SEARCH_WAIT, ended).await;
         Ok(())
     }
@@ -196,8 +218,9 @@ impl Reader {
         change: impl FnOnce(DeadLetters) -> F,
     ) -> Result<T, Failure> {
         let letters = self.letters(app)?;
-        let _turn = self.turn.lock().await;
+        let _turn = self.activity.turn.lock().await;
         let result = change(letters).await;
+        self.activity.repairs.fetch_add(1, Ordering::Relaxed);
         let mut state = lock(&self.state);
         (state.last, state.progress) = (None, None);
         Ok(result?)
@@ -216,11 +239,12 @@ impl Reader {
         key: String,
         select: impl FnOnce(&Search) -> Option<Selection>,
     ) -> Option<Arc<Selection>> {
+        let last = self.last();
         let mut state = lock(&self.state);
         if let Some((_, selection)) = state.selections.iter().find(|(known, _)| *known == key) {
             return Some(Arc::clone(selection));
         }
-        let selection = Arc::new(select(state.last.as_deref()?)?);
+        let selection = Arc::new(select(last.as_deref()?)?);
         state.selections.truncate(MAX_SELECTIONS - 1);
         state.selections.push_front((key, Arc::clone(&selection)));
         Some(selection)

@@ -29,14 +29,14 @@ pub(super) async fn show(State(app): State<App>) -> Result<Page, Failure> {
     if let Some(failure) = app.transport().err().filter(Failure::is_unconfigured) {
         return Err(failure);
     }
-    let survey = app.survey().await;
+    let survey = &app.survey().await;
     let (overview, history) = (survey.overview.as_deref(), &*survey.history);
     let services = overview.into_iter().flat_map(|overview| {
-        overview.services.iter().map(move |service| Service::new(service, overview, history))
+        overview.services.iter().map(move |service| Service::new(service, overview, survey))
     });
     let services: Vec<_> = services.collect();
     let home = Home {
-        problems: Problems::new(&app, &survey, None),
+        problems: Problems::new(&app, survey, None),
         overview,
         is_outdated: survey.error.is_some(),
         instances: services.iter().map(|service| service.info.instances.len() as u64).sum(),

@@ -6,6 +6,7 @@ mod home;
 mod map;
 mod parts;
 mod problems;
+mod running;
 mod service;
 
 use axum::{
@@ -19,6 +20,7 @@ pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/", get(home::show))
         .route("/map", get(map::show))
+        .route("/running", get(running::show))
         .route("/services", get(service::show))
         .route("/services/pause", post(service::pause))
         .route("/services/resume", post(service::resume))

@@ -8,7 +8,10 @@ use super::{
     chart::Chart,
     problems::{dead_letters_link, service_link, state},
 };
-use crate::{format::link, history::History};
+use crate::{format::link, survey::Survey};
+
+/// The state of everything while surveys fail.
+const UNKNOWN: (&str, &str) = ("none", "unknown");
 
 pub(super) struct Service<'a> {
     pub(super) info: &'a ServiceOverview,
@@ -19,6 +22,8 @@ pub(super) struct Service<'a> {
 
 pub(super) struct Part<'a> {
     pub(super) info: &'a PartOverview,
+    /// The CSS class and the text of its badge.
+    pub(super) state: (&'static str, &'a str),
     pub(super) queues: Vec<&'a QueueOverview>,
     pub(super) backlog: Chart,
     pub(super) handled: Chart,
@@ -29,9 +34,12 @@ pub(super) struct Part<'a> {
 }
 
 impl<'a> Service<'a> {
-    pub(super) fn new(info: &'a ServiceOverview, all: &'a Overview, history: &History) -> Self {
-        let parts = info.parts.iter().map(|part| Part::new(&info.name, part, all, history));
-        let (state, link) = (state(info.severity), service_link(&info.name));
+    pub(super) fn new(info: &'a ServiceOverview, all: &'a Overview, survey: &Survey) -> Self {
+        let parts = info.parts.iter().map(|part| Part::new(&info.name, part, all, survey));
+        let (state, link) = (
+            if survey.error.is_some() { UNKNOWN } else { state(info.severity) },
+            service_link(&info.name),
+        );
         Self { info, state, link, parts: parts.collect() }
     }
 
@@ -44,7 +52,7 @@ impl<'a> Service<'a> {
 }
 
 impl<'a> Part<'a> {
-    fn new(service: &str, info: &'a PartOverview, all: &'a Overview, history: &History) -> Self {
+    fn new(service: &str, info: &'a PartOverview, all: &'a Overview, survey: &Survey) -> Self {
         let queues: Vec<_> = info.queues.iter().filter_map(|name| all.queue(name)).collect();
         // Queues can share their dead-letter queue.
         let letters =
@@ -56,24 +64,16 @@ impl<'a> Part<'a> {
             (false, true) => Some(("Pause", action("/services/pause"))),
             (false, false) => None,
         };
-        let series = history.part(service, &info.name);
+        let series = survey.history.part(service, &info.name);
         Self {
             info,
+            state: if survey.error.is_some() { UNKNOWN } else { (tone(info), info.condition()) },
             backlog: Chart::new(series, |point| point.backlog),
             handled: Chart::new(series, |point| point.handled),
             failed: Chart::new(series, |point| point.failed),
             dead_letters: letters.fold(0, u64::saturating_add),
             queues,
             switch,
-        }
-    }
-
-    pub(super) fn tone(&self) -> &'static str {
-        match self.info.state.as_str() {
-            "consuming" => "ok",
-            "held" | "paused" => "warn",
-            "stalled" | "ended" | "down" => "bad",
-            _ => "",
         }
     }
 
@@ -89,5 +89,14 @@ impl<'a> Part<'a> {
             format!("{} {}", crate::format::count(count), name.replace('_', " "))
         };
         counters.map(text).collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn tone(part: &PartOverview) -> &'static str {
+    match part.state.as_str() {
+        "consuming" => state(part.problem.as_ref().map(|problem| problem.severity)).0,
+        "held" | "paused" => "warn",
+        "stalled" | "ended" | "down" => "bad",
+        _ => "",
     }
 }

@@ -36,6 +36,7 @@ struct Show<'a> {
     problems: Problems,
     map: Option<Map>,
     forget: String,
+    outdated: Option<String>,
     now: DateTime<Utc>,
 }
 
@@ -48,14 +49,11 @@ pub(super) async fn show(
     let overview = survey.require()?;
     let unknown = || Failure::not_found(format!("No service is named '{name}'."));
     let show = Show {
-        service: Service::new(
-            overview.service(&name).ok_or_else(unknown)?,
-            overview,
-            &survey.history,
-        ),
+        service: Service::new(overview.service(&name).ok_or_else(unknown)?, overview, &survey),
         problems: Problems::new(&app, &survey, Some(&name)),
         map: Map::new(overview, Some(&name)),
         forget: link("/services/forget", &[("name", &name)]),
+        outdated: survey.outdated(),
         now: app.now(),
     };
     Ok(Page::new(&name, &show)?.live())

@@ -5,7 +5,10 @@ use axum::{
     extract::{Form, Query, State},
     routing::post,
 };
-use postrider_patterns::saga::{SagaClient, StepId};
+use postrider_patterns::{
+    codec::Limits,
+    saga::{SagaClient, StepId},
+};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -52,11 +55,8 @@ impl Fields {
         if self.value.trim().is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(&self.value).map_err(|error| {
-            Failure::invalid(format!(
-                "The value is not JSON: {error}. Text needs quotes, such as \"DHL-77\"."
-            ))
-        })
+        serde_json::from_str(Limits::default().check_json(&self.value, 0)?.get())
+            .map_err(Failure::invalid)
     }
 }
 

@@ -47,6 +47,8 @@ const PAGES: [&str; 12] = [
 /// How often an open page refreshes itself.
 const REFRESH: Duration = Duration::from_secs(2);
 
+const MAX_SEARCH: Duration = Duration::from_secs(600);
+
 const AT_ONCE: usize = 256;
 
 /// Measures the console on an empty virtual host and an empty database
@@ -60,7 +62,7 @@ struct Args {
     /// Half of them are finished, and half wait for a signal
     #[arg(long, default_value_t = 100_000)]
     sagas: u64,
-    #[arg(long, default_value_t = 10_000)]
+    #[arg(long, default_value_t = 100_000)]
     dead_letters: u64,
     /// Runs of the shop with the console, and as many without
     #[arg(long, default_value_t = 5)]
@@ -89,13 +91,15 @@ async fn main() -> Result<()> {
         println!("  {page:<32} {:>9}", began.elapsed().as_millis());
     }
     // The dead letters are read in the background.
-    for _ in 0..5 {
-        sleep(REFRESH).await;
-        PAGES.iter().try_for_each(|page| block_in_place(|| get(&console.url, page)))?;
-    }
+    let last = args.dead_letters - 1;
+    search(&console, "", "ERROR_0").await?;
+    search(&console, &format!("%22number%22:{last},"), &format!("invoice {last} is wrong")).await?;
     let peak = resident_kib_of(&console.process.id().to_string(), "VmHWM") / 1024;
     println!("peak memory of the console: {peak} MiB; target: at most 100");
     drop(console);
+    if args.rounds == 0 {
+        return Ok(());
+    }
 
     let metrics = vec![Metric::new("seconds", 2)];
     let mut comparison = Comparison::new("the shop", metrics, ["open console", "no console"])
@@ -108,6 +112,25 @@ async fn main() -> Result<()> {
         }
     }
     println!("{comparison}");
+    Ok(())
+}
+
+/// Opens other pages until a search for `text` shows what is `expected`.
+async fn search(console: &Console, text: &str, expected: &str) -> Result<()> {
+    let (page, began, mut slowest) =
+        (format!("/dead-letters?queue=invoice&text={text}"), Env::system().now(), Duration::ZERO);
+    while !block_in_place(|| get(&console.url, &page))?.contains(expected) {
+        if began.elapsed() > MAX_SEARCH {
+            return Err(format!("{page} does not show '{expected}'").into());
+        }
+        for page in PAGES {
+            let began = Env::system().now();
+            block_in_place(|| get(&console.url, page))?;
+            slowest = slowest.max(began.elapsed());
+        }
+        sleep(REFRESH).await;
+    }
+    println!("search for '{text}': {:.0?}; slowest page meanwhile: {slowest:.0?}", began.elapsed());
     Ok(())
 }
 
@@ -169,10 +192,10 @@ fn program(name: &str, args: &Args) -> Result<Command> {
     Ok(command)
 }
 
-fn get(url: &str, page: &str) -> Result<()> {
+fn get(url: &str, page: &str) -> Result<String> {
     let mut response =
         ureq::get(format!("{url}{page}")).call().map_err(|error| format!("{page}: {error}"))?;
-    Ok(response.body_mut().read_to_vec().map(drop)?)
+    Ok(response.body_mut().read_to_string()?)
 }
 
 struct Console {

@@ -11,7 +11,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     Pauses, catalogue,
-    wire::{Link, Survey},
+    wire::{Entry, Link, MAX_INTERVAL, Survey},
 };
 use crate::{
     background::Backoff,
@@ -24,9 +24,12 @@ const FEATURE: &str = "status and pauses through the broker";
 /// How long a start waits for the pauses, so that a paused part does not even prefetch. After that, messages wait instead.
 const START_WAIT: Duration = Duration::from_millis(250);
 
-/// The second description has the messages that the service has sent meanwhile.
-const FIRST_REFRESH: Duration = Duration::from_secs(60);
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long a start waits for the first description, without which a service that crashes at once would be unknown.
+const LISTING_WAIT: Duration = Duration::from_secs(2);
+
+/// The description also shows until when a service has run. Each writer reads all of them, so many instances write less often.
+const MIN_INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL_PER_INSTANCE: Duration = Duration::from_secs(3);
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
@@ -59,10 +62,12 @@ impl Agent {
         Some(agent)
     }
 
-    /// Makes the instance reachable, in the background.
-    pub(in crate::service) fn serve(&self, monitor: ServiceMonitor) {
+    /// Makes the instance reachable, in the background. Waits briefly for the first attempt to list its service.
+    pub(in crate::service) async fn serve(&self, monitor: ServiceMonitor) {
         let server = Server { link: self.link.clone(), pauses: self.pauses.clone(), monitor };
-        self.spawn(server.run());
+        let tried = CancellationToken::new();
+        self.spawn(server.run(tried.clone().drop_guard()));
+        let _is_slow = timeout(LISTING_WAIT, tried.cancelled()).await;
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -77,7 +82,8 @@ struct Server {
 }
 
 impl Server {
-    async fn run(self) {
+    async fn run(self, first_try: DropGuard) {
+        let mut first_try = Some(first_try);
         let id = self.link.transport.env().new_id().to_string();
         let mut backoff = BACKOFF;
         let (listener, publisher) = loop {
@@ -86,6 +92,7 @@ impl Server {
                 Err(error) if error.kind() == ErrorKind::Closed => return,
                 Err(error) if error.is_retryable() || self.is_reconnecting() => {
                     tracing::debug!(error = %Escaped(&error), "surveys not received yet");
+                    first_try = None;
                     backoff.wait().await;
                 }
                 Err(error) => {
@@ -96,7 +103,7 @@ impl Server {
         tokio::select! {
             () = self.answer_surveys(listener, &*publisher) => {}
             () = self.stay_present(&id) => {}
-            () = self.stay_listed(&id, &*publisher) => {}
+            () = self.stay_listed(&id, &*publisher, first_try) => {}
         }
     }
 
@@ -162,23 +169,34 @@ impl Server {
         }
     }
 
-    async fn stay_listed(&self, id: &str, publisher: &dyn Publisher) {
-        let (mut interval, mut backoff) = (FIRST_REFRESH, BACKOFF);
+    async fn stay_listed(&self, id: &str, publisher: &dyn Publisher, first_try: Option<DropGuard>) {
+        let (link, env, mut backoff) = (&self.link, self.link.transport.env(), BACKOFF);
+        let entry = |interval| Entry::of(self.monitor.snapshot(), env.timestamp(), interval);
+        let _tried_again = catalogue::append(link, publisher, &entry(MIN_INTERVAL)).await;
+        drop(first_try);
+        let mut declare_at = env.now();
         loop {
-            let (service, snapshot) = (self.monitor.service(), Some(self.monitor.snapshot()));
-            match catalogue::write(&self.link, publisher, service, snapshot).await {
-                Ok(_entry) => {
-                    sleep(interval).await;
-                    (interval, backoff) = (REFRESH_INTERVAL, BACKOFF);
-                }
-                Err(error) => {
-                    tracing::debug!(error = %Escaped(&error), "service not described");
-                    let is_lasting = error.kind() == ErrorKind::Unauthorized;
-                    sleep(if is_lasting { REFRESH_INTERVAL } else { backoff.next_delay() }).await;
-                }
+            let interval = self.interval().await;
+            let written = catalogue::write(link, publisher, entry(interval)).await.map(drop);
+            if let Err(error) = &written {
+                tracing::debug!(error = %Escaped(error), "service not described");
+                let is_lasting = error.kind() == ErrorKind::Unauthorized;
+                sleep(if is_lasting { MAX_INTERVAL } else { backoff.next_delay() }).await;
+            } else {
+                backoff = BACKOFF;
+                sleep(interval).await;
             }
-            let _tried_again = self.declare(id).await;
+            if written.is_err() || env.now() >= declare_at {
+                declare_at = env.deadline(MAX_INTERVAL);
+                let _tried_again = self.declare(id).await;
+            }
         }
+    }
+
+    async fn interval(&self) -> Duration {
+        let present = self.link.transport.queue_info(&self.link.presence_queue()).await;
+        let instances = present.ok().flatten().map_or(0, |it| it.consumers);
+        (INTERVAL_PER_INSTANCE * instances).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 }
 

@@ -1,18 +1,17 @@
 //! The queue in which instances leave the description of their service.
 //!
 //! A reader takes all entries, and returns them. Meanwhile they are hidden from other readers, which notice its consumer and
-//! try again. Only writers remove entries: those of their service, after the broker has stored a later one.
+//! try again. Only writers remove entries: those for which the broker has stored a later one.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use chrono::TimeDelta;
+use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{
     Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Publisher, PublisherExt, Result,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use super::wire::{Entry, Link, MAX_ENTRIES, decode};
-use crate::service::ServiceSnapshot;
 
 /// After this silence, the rest is probably with another reader.
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -40,12 +39,14 @@ impl Entries {
     }
 }
 
+type Written = (String, DateTime<Utc>);
+
 /// Returns its deliveries when it is dropped.
 #[derive(Default)]
 struct Taken {
     consumer: Option<Consumer>,
-    /// With the name of the service, unless the entry is malformed.
-    deliveries: Vec<(Option<String>, Delivery)>,
+    /// With their service and time, unless the entry is malformed.
+    deliveries: Vec<(Option<Written>, Delivery)>,
     is_complete: bool,
 }
 
@@ -66,25 +67,31 @@ pub(crate) async fn read(link: &Link, entries: &mut Entries, deadline: Instant) 
 pub(crate) async fn write(
     link: &Link,
     publisher: &dyn Publisher,
-    service: &str,
-    snapshot: Option<ServiceSnapshot>,
+    mut entry: Entry,
 ) -> Result<Entry> {
     let (env, mut entries) = (link.transport.env(), Entries::default());
     let mut taken = take(link, &mut entries, env.deadline(WRITER_PATIENCE)).await?;
     // The clock of the previous writer may be ahead.
-    let previous = entries.0.get(service).map(|entry| entry.written_at);
+    let previous = entries.0.get(&entry.service).map(|entry| entry.written_at);
     let next = previous.and_then(|time| time.checked_add_signed(TimeDelta::milliseconds(1)));
-    let written_at = next.unwrap_or_default().max(env.timestamp());
-    let entry = Entry { service: service.to_owned(), written_at, snapshot };
-    let failed = |kind, why: String| Error::new(kind, "describe", why);
-    let envelope = link.entry(&entry).map_err(|it| failed(ErrorKind::Invalid, it.to_string()))?;
-    let stored = timeout(STORE_TIMEOUT, publisher.publish(envelope)).await;
-    stored
-        .map_err(|_| failed(ErrorKind::Unknown, "the broker did not confirm in time".into()))??;
+    entry.written_at = next.unwrap_or_default().max(env.timestamp());
+    append(link, publisher, &entry).await?;
     taken.consumer = None;
-    let replaced = taken.deliveries.extract_if(.., |(name, _)| name.as_deref() == Some(service));
+    // Also those of a service that keeps crashing before it has replaced its own.
+    let is_replaced = |(service, time): &Written| {
+        *service == entry.service || *time < entries.0[service].written_at
+    };
+    let replaced = taken.deliveries.extract_if(.., |(it, _)| it.as_ref().is_some_and(is_replaced));
     replaced.for_each(|(_, delivery)| delivery.ack());
     Ok(entry)
+}
+
+/// Adds an entry, without waiting for readers.
+pub(super) async fn append(link: &Link, publisher: &dyn Publisher, entry: &Entry) -> Result<()> {
+    let failed = |kind, why: String| Error::new(kind, "describe", why);
+    let envelope = link.entry(entry).map_err(|it| failed(ErrorKind::Invalid, it.to_string()))?;
+    let stored = timeout(STORE_TIMEOUT, publisher.publish(envelope)).await;
+    stored.map_err(|_| failed(ErrorKind::Unknown, "the broker did not confirm in time".into()))?
 }
 
 async fn take(link: &Link, entries: &mut Entries, deadline: Instant) -> Result<Taken> {
@@ -116,7 +123,9 @@ async fn take_once(link: &Link, queue: &str, count: u64, entries: &mut Entries) 
         let Ok(Some(delivery)) = timeout(limit, consumer.recv()).await else { break };
         let delivery = delivery?;
         let entry = decode::<Entry>(delivery.message()).ok();
-        taken.deliveries.push((entry.as_ref().map(|entry| entry.service.clone()), delivery));
+        taken
+            .deliveries
+            .push((entry.as_ref().map(|it| (it.service.clone(), it.written_at)), delivery));
         if let Some(entry) = entry {
             entries.add(entry);
         }

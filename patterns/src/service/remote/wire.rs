@@ -25,6 +25,9 @@ const TTL: Duration = Duration::from_secs(10);
 /// How long a service stays listed after its last instance has stopped.
 pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
+/// No instance writes its entry less often.
+pub(crate) const MAX_INTERVAL: Duration = Duration::from_secs(3_600);
+
 pub(crate) const MAX_ENTRIES: u16 = 1_000;
 
 /// Of the catalogue, and of the answers that wait for a tool.
@@ -53,6 +56,34 @@ pub(crate) struct Entry {
     pub(crate) written_at: DateTime<Utc>,
     /// `None` if an operator has forgotten the service.
     pub(crate) snapshot: Option<ServiceSnapshot>,
+    /// The time until its writer writes the next one.
+    #[serde(default = "max_interval_seconds")]
+    pub(crate) interval_seconds: u64,
+}
+
+const fn max_interval_seconds() -> u64 {
+    MAX_INTERVAL.as_secs()
+}
+
+impl Entry {
+    pub(crate) fn of(
+        mut snapshot: ServiceSnapshot,
+        written_at: DateTime<Utc>,
+        interval: Duration,
+    ) -> Self {
+        snapshot.parts.iter_mut().for_each(|part| part.running.clear());
+        let service = snapshot.service.clone();
+        Self { service, written_at, snapshot: Some(snapshot), interval_seconds: interval.as_secs() }
+    }
+
+    pub(crate) fn forgotten(service: &str, written_at: DateTime<Utc>) -> Self {
+        Self {
+            service: service.to_owned(),
+            written_at,
+            snapshot: None,
+            interval_seconds: max_interval_seconds(),
+        }
+    }
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(message: &Message) -> Result<T, CodecError> {

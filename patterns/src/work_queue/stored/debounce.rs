@@ -53,7 +53,9 @@ impl Debounce {
             task.message.message_id = Some(id.to_owned().into());
             (Expected::Version(version), latest)
         } else {
-            let delayed = task.clone().after(self.quiet);
+            let mut delayed = task.clone().after(self.quiet);
+            // The record must not show a payload that may be replaced.
+            delayed.message.body.clear();
             changes = changes
                 .item(key.take(Submission(&task).id(), self.max_wait)?)
                 .item(Submission(&delayed).record(&lane.tenant)?);

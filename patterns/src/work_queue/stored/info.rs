@@ -5,10 +5,11 @@ use serde::de::DeserializeOwned;
 
 use super::{
     StoredStatus,
+    excerpt::Excerpt,
     record::{Output, Record},
 };
 use crate::{
-    codec::{Codec, Limits, ReadableBody},
+    codec::{Codec, Limits, ReadableBody, search},
     error::HandlerError,
     message::MessageId,
     store::Tenant,
@@ -46,6 +47,7 @@ pub struct TaskInfo {
     /// When the task has ended.
     pub finished_at: Option<DateTime<Utc>>,
     result: Option<Output>,
+    excerpt: Option<Box<Excerpt>>,
 }
 
 impl TaskInfo {
@@ -66,6 +68,7 @@ impl TaskInfo {
             updated_at: record.updated_at,
             finished_at: is_finished.then_some(record.updated_at),
             result: record.result,
+            excerpt: record.excerpt,
         }
     }
 
@@ -98,6 +101,21 @@ impl TaskInfo {
         Ok(Codec::of(Some(content_type), body)?.read(body, limits)?)
     }
 
+    /// Returns one line of the first KiB of its body: around `text` if that is there, or else the beginning of the payload.
+    /// It is empty if the record has no body, as before a debounced task starts.
+    #[must_use]
+    pub fn preview(&self, text: &str) -> String {
+        self.excerpt.as_ref().map(|it| search::preview(&it.body_text(), text)).unwrap_or_default()
+    }
+
+    pub(super) fn contains(&self, text: &str) -> bool {
+        let has = |own: &str| search::find(own, text).is_some();
+        has(self.id.as_str())
+            || has(&self.task_type)
+            || self.error.iter().any(|error| has(&error.to_string()))
+            || self.excerpt.iter().any(|it| has(&it.headers) || has(&it.body_text()))
+    }
+
     /// Returns the result as JSON, if the task has one.
     #[must_use]
     pub fn readable_result(&self) -> Option<ReadableBody> {
@@ -127,6 +145,9 @@ pub struct TaskQuery {
     pub queue: Option<String>,
     /// The status. Default: any.
     pub status: Option<StoredStatus>,
+    /// A text in the ID, the type, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
+    /// (as `name=value`), in any case. Default: any.
+    pub text: Option<String>,
     /// The page begins after this ID. Default: at the first task.
     pub after: Option<MessageId>,
     /// The maximum number of tasks, at least 1. Default: 100.
@@ -135,7 +156,7 @@ pub struct TaskQuery {
 
 impl Default for TaskQuery {
     fn default() -> Self {
-        Self { queue: None, status: None, after: None, max: 100 }
+        Self { queue: None, status: None, text: None, after: None, max: 100 }
     }
 }
 
@@ -151,6 +172,13 @@ impl TaskQuery {
     #[must_use]
     pub const fn with_status(mut self, status: StoredStatus) -> Self {
         self.status = Some(status);
+        self
+    }
+
+    /// Sets [`text`](Self::text).
+    #[must_use]
+    pub fn with_text(mut self, text: impl Into<String>) -> Self {
+        self.text = Some(text.into());
         self
     }
 

@@ -5,6 +5,7 @@
 mod alarms;
 mod debounce;
 mod dispatch;
+mod excerpt;
 mod info;
 mod keeper;
 mod lost;

@@ -8,7 +8,7 @@ use postrider_core::{Message, Result};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{StoredStatus, marks};
+use super::{StoredStatus, excerpt::Excerpt, marks};
 use crate::{
     codec::Codec,
     error::{ErrorClass, HandlerError, codes, shorten},
@@ -46,6 +46,8 @@ pub(super) struct Record {
     pub(super) error: Option<HandlerError>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) result: Option<Output>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) excerpt: Option<Box<Excerpt>>,
 }
 
 /// One delivery of a task to a worker.
@@ -111,6 +113,7 @@ impl Record {
             has_cancellation: false,
             error: None,
             result: None,
+            excerpt: Excerpt::of(message),
         }
     }
 

@@ -135,8 +135,8 @@ impl Recorder {
                 return None;
             }
             let running = record.running(info.attempt, Some(run.holder()), now);
-            let Record { tenant, queue, redrives, .. } = fresh.clone();
-            Some(Record { tenant, queue, redrives, ..running })
+            let Record { tenant, queue, redrives, excerpt, .. } = fresh.clone();
+            Some(Record { tenant, queue, redrives, excerpt, ..running })
         };
         let started = async {
             let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };

@@ -251,8 +251,9 @@ impl Tasks {
                 };
                 if is_visible && query.queue.as_ref().is_none_or(|queue| *queue == record.queue) {
                     let task = self.describe(item.key.into(), record, &mut presences).await?;
-                    page.tasks
-                        .extend(query.status.is_none_or(|it| it == task.status).then_some(task));
+                    let is_wanted = query.status.is_none_or(|it| it == task.status)
+                        && query.text.iter().all(|it| task.contains(it));
+                    page.tasks.extend(is_wanted.then_some(task));
                 }
             }
             if is_last {

@@ -5,7 +5,7 @@ use postrider_core::{
     Address, Binding, ConsumerOptions, ErrorKind, Message, Queue, Topology, Transport,
 };
 use postrider_patterns::{
-    HandlerError, RunningService, Service, Subscription,
+    Context, HandlerError, RunningService, Service, Subscription,
     operations::{Fleet, Overview},
     service::{ProblemKind, RouteKind, Severity},
 };
@@ -28,6 +28,8 @@ tests! {
         lists_a_service_whose_instances_are_down_until_it_is_forgotten,
         several_tools_read_the_catalogue_at_once;
     in_memory:
+        knows_until_when_a_killed_service_has_run,
+        lists_the_messages_that_handlers_have,
         a_survey_ends_when_the_instances_have_answered,
         reports_an_instance_that_does_not_answer,
         ignores_malformed_and_huge_answers,
@@ -39,7 +41,7 @@ tests! {
         maps_senders_to_handlers,
         a_service_can_opt_out,
         a_service_starts_without_the_feature,
-        a_broken_catalogue_delays_nothing_and_keeps_the_service_ready;
+        a_broken_catalogue_delays_only_briefly_and_keeps_the_service_ready;
 }
 
 const CATALOGUE: &str = "postrider.operations.catalogue";
@@ -77,6 +79,10 @@ async fn merges_the_instances_of_a_service(world: &World) {
     assert_eq!(kinds(&overview), [ProblemKind::DeadLetters]);
     assert_eq!(overview.problems[0].subject, Some(queue));
     assert_eq!(mail.severity, Some(Severity::Notice));
+    assert_eq!(
+        (part.condition(), part.problem.as_ref()),
+        ("dead letters", overview.problems.first())
+    );
     let copy: Overview = serde_json::from_value(json!(overview)).unwrap();
     assert_eq!(copy, overview);
     let error = overview.only("male").unwrap_err();
@@ -283,7 +289,7 @@ async fn a_service_starts_without_the_feature(world: &World) {
     assert_eq!(Fleet::new(&generic).survey().await.unwrap_err().kind(), ErrorKind::Unsupported);
 }
 
-async fn a_broken_catalogue_delays_nothing_and_keeps_the_service_ready(world: &World) {
+async fn a_broken_catalogue_delays_only_briefly_and_keeps_the_service_ready(world: &World) {
     let transport = TestTransport::new(world.transport().await);
     transport.freeze(Some(CATALOGUE));
     transport.lose(&format!("consumer of queue '{PRESENCE}'"));
@@ -291,5 +297,48 @@ async fn a_broken_catalogue_delays_nothing_and_keeps_the_service_ready(world: &W
     let running = service(&(transport.clone() as _)).start().await.unwrap();
     assert!(running.monitor().health().is_ready());
     running.stop().await;
-    assert_eq!(transport.env().now(), started);
+    assert!(transport.env().now() <= started + 2 * SECOND);
+}
+
+async fn knows_until_when_a_killed_service_has_run(world: &World) {
+    let env = world.transport().await.env().clone();
+    for lifetime in [None, Some(1_770 * SECOND)] {
+        let running = start(world).await;
+        if let Some(lifetime) = lifetime {
+            sleep(lifetime).await;
+        }
+        drop(running);
+        let killed_at = env.timestamp();
+        sleep(HOUR).await;
+        let overview = fleet(world).await.survey().await.unwrap();
+        let mail = overview.service("mail").expect("it is known");
+        assert!((0..60).contains(&(killed_at - mail.last_seen).num_seconds()), "{mail:?}");
+        assert!(overview.problems[0].message.ends_with("maybe for 1 minute more"));
+    }
+}
+
+async fn lists_the_messages_that_handlers_have(world: &World) {
+    let (transport, fleet) = (world.transport().await, fleet(world).await);
+    let worker = worker().concurrency(30).on(|job: Job, context: Context| async move {
+        if job.number == 0 && context.attempt() == 1 {
+            return Err(HandlerError::transient("once"));
+        }
+        sleep(100 * SECOND).await;
+        Ok(())
+    });
+    let _running = service(&transport).worker(worker).start().await.unwrap();
+    world.submit(&transport, [0]).await;
+    sleep(50 * SECOND).await;
+    world.submit(&transport, 1..25).await;
+    sleep(SECOND).await;
+    let activity = fleet.survey().await.unwrap().activity();
+    let oldest = &activity.handlers[0];
+    assert_eq!((activity.handlers.len(), activity.unlisted), (20, 5));
+    assert_eq!(
+        (&*oldest.part, &*oldest.message.message_type, oldest.message.attempt),
+        ("worker job", "job", 2)
+    );
+    assert!((45_000..52_000).contains(&oldest.message.age_ms), "{oldest:?}");
+    sleep(100 * SECOND).await;
+    assert!(fleet.survey().await.unwrap().activity().handlers.is_empty());
 }
