@@ -42,6 +42,9 @@ pub enum StreamStart {
 pub struct ConsumerOptions {
     /// The maximum number of unsettled deliveries. Default: 200. Zero is an error.
     pub prefetch: u16,
+    /// Lets the transport raise the prefetch up to this number while deliveries are acknowledged quickly. It returns the
+    /// surplus when they become slow. Only PostgreSQL does so. Default: none.
+    pub max_prefetch: Option<u16>,
     /// The name shown by the broker's tools. Default: generated.
     pub name: Option<Cow<'static, str>>,
     /// Whether the queue can have no other consumer. Default: false.
@@ -59,7 +62,14 @@ pub struct ConsumerOptions {
 
 impl Default for ConsumerOptions {
     fn default() -> Self {
-        Self { prefetch: 200, name: None, exclusive: false, start: None, timeout: None }
+        Self {
+            prefetch: 200,
+            max_prefetch: None,
+            name: None,
+            exclusive: false,
+            start: None,
+            timeout: None,
+        }
     }
 }
 
@@ -68,6 +78,13 @@ impl ConsumerOptions {
     #[must_use]
     pub const fn with_prefetch(mut self, deliveries: u16) -> Self {
         self.prefetch = deliveries;
+        self
+    }
+
+    /// Sets [`max_prefetch`](Self::max_prefetch).
+    #[must_use]
+    pub const fn with_max_prefetch(mut self, deliveries: u16) -> Self {
+        self.max_prefetch = Some(deliveries);
         self
     }
 

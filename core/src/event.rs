@@ -180,6 +180,9 @@ pub struct Health {
     pub missing: Vec<MissingResource>,
     /// The queues of the transport that have [vanished](TransportEvent::QueueVanished) within the last hour.
     pub vanished: Vec<String>,
+    /// What makes some queues wait although the connection is open: with PostgreSQL, the sessions that have held locks for
+    /// seconds. Unsettled deliveries stay valid meanwhile.
+    pub obstacle: Option<String>,
 }
 
 impl Health {
@@ -194,6 +197,7 @@ impl Health {
             consumers,
             missing: Vec::new(),
             vanished: Vec::new(),
+            obstacle: None,
         }
     }
 

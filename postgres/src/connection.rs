@@ -5,13 +5,16 @@ use std::{
     future::poll_fn,
     pin::pin,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
 use chrono::{DateTime, Utc};
-use futures_util::future::join3;
+use futures_util::{FutureExt, future::join3};
 use postrider_core::{Env, ErrorKind, Escaped};
 use tokio::{sync::mpsc, task::AbortHandle, time::Instant};
-use tokio_postgres::{AsyncMessage, Client, Config, Notification, Row, Statement, types::ToSql};
+use tokio_postgres::{
+    AsyncMessage, Client, Config, Notification, Row, Statement, error::SqlState, types::ToSql,
+};
 
 use crate::{
     error::{Failure, root_cause},
@@ -33,6 +36,9 @@ const SETTINGS: [&str; 8] = [
     "lock_timeout = '5s'",
     "statement_timeout = '30s'",
 ];
+
+/// How often each connection needs a [ping](Connection::ping).
+pub const PING_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Identifies a running server by the time of its start. An address can move to another one.
 pub type ServerId = DateTime<Utc>;
@@ -137,6 +143,26 @@ impl Connection {
         self.notifications.lock().await.recv().await
     }
 
+    /// Sends an empty statement, and ignores its answer. Proxies close a connection without data, despite TCP keepalives.
+    pub fn ping(&self) {
+        // The first poll sends it.
+        let _unanswered = self.client.batch_execute("").now_or_never();
+    }
+
+    /// Sets how long each later [`query`](Self::query) waits for a lock. Default: 5 seconds.
+    ///
+    /// # Errors
+    ///
+    /// If the connection is lost.
+    pub async fn set_lock_timeout(&mut self, limit: Duration) -> Result<(), Failure> {
+        let setting = format!("lock_timeout = {};", limit.as_millis());
+        match &mut self.session {
+            Session::Own(_) => self.client.batch_execute(&format!("set {setting}")).await?,
+            Session::Shared { begin, .. } => begin.extend(["set local ", &setting]),
+        }
+        Ok(())
+    }
+
     /// Closes the socket. Running and later statements fail.
     pub fn close(&self) {
         self.task.0.abort();
@@ -165,7 +191,13 @@ impl Connection {
                 } else {
                     let (rewritten, types) = (schema.rewrite(sql), types.collect::<Vec<_>>());
                     let statement = client.prepare_typed(&rewritten, &types).await;
-                    let statement = statement.map_err(|error| Failure::before_statement(&error))?;
+                    let statement = statement.map_err(|error| match error.code() {
+                        // Preparing locks the tables too.
+                        Some(&(SqlState::LOCK_NOT_AVAILABLE | SqlState::QUERY_CANCELED)) => {
+                            error.into()
+                        }
+                        _ => Failure::before_statement(&error),
+                    })?;
                     statements().insert(sql.to_owned(), statement.clone());
                     statement
                 };

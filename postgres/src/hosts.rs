@@ -14,7 +14,10 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
-use tokio_postgres::{Config, config::Host};
+use tokio_postgres::{
+    Config,
+    config::{Host, SslMode},
+};
 
 use crate::{
     connection::Connection,
@@ -83,7 +86,7 @@ impl Hosts {
             || !(ports.len() == 1 || fits(ports.len()))
         {
             let reason =
-                "the URL needs a host, and for each host at most one port and one `hostaddr`";
+                "the URL needs a host, and for each `host` at most one `port` and one `hostaddr`";
             return Err(Error::new(ErrorKind::Invalid, "connect", reason));
         }
         let endpoint = |index: usize| Endpoint {
@@ -184,7 +187,11 @@ impl Hosts {
             .channel_binding(all.get_channel_binding())
             .keepalives(all.get_keepalives())
             .keepalives_idle(all.get_keepalives_idle());
-        address.map(|address| config.hostaddr(address));
+        match address {
+            Some(address) => config.hostaddr(address),
+            // A Unix socket has no TLS, and libpq ignores `sslmode` there.
+            None => config.ssl_mode(SslMode::Disable),
+        };
         all.get_user().map(|user| config.user(user));
         all.get_password().map(|password| config.password(password));
         all.get_dbname().map(|name| config.dbname(name));

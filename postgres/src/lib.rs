@@ -3,23 +3,27 @@
 //! Applications use `postrider-store-postgres` or `postrider-transport-postgres`. This crate follows their needs, so its
 //! API can change with any release.
 
+mod completeness;
 mod connection;
 mod error;
 mod hosts;
 mod migrations;
+mod parameters;
 mod pooler;
 mod schema;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
+mod transactions;
 mod url;
 mod value;
 
 pub use self::{
-    connection::{Connection, ServerId},
+    connection::{Connection, PING_INTERVAL, ServerId},
     error::Failure,
     hosts::Hosts,
     migrations::Migrations,
     schema::Schema,
+    transactions::{VacuumWatch, lockers},
     url::Url,
     value::Value,
 };

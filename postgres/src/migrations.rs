@@ -4,7 +4,7 @@ use postrider_core::{Error, ErrorKind, Result};
 use tokio::time::sleep;
 use tokio_postgres::{Client, IsolationLevel, error::SqlState, types::Type};
 
-use crate::{error::Failure, schema::Schema};
+use crate::{completeness, error::Failure, schema::Schema};
 
 /// An administrator may have created the schema. `if not exists` would need the permission to create it.
 const CREATE_SCHEMA: &str =
@@ -54,6 +54,20 @@ impl Migrations<'_> {
     ///
     /// Those of [`applied`](Self::applied), and `Unauthorized` if the user may not change the tables.
     pub async fn apply(&self, client: &mut Client, schema: &Schema) -> Result<()> {
+        self.apply_within(client, schema, u32::MAX).await
+    }
+
+    /// Like [`apply`](Self::apply), but gives up after so many attempts have met a lock. They are 3 seconds apart.
+    ///
+    /// # Errors
+    ///
+    /// As [`apply`](Self::apply), and `Unavailable` after the last attempt.
+    pub async fn apply_within(
+        &self,
+        client: &mut Client,
+        schema: &Schema,
+        mut attempts: u32,
+    ) -> Result<()> {
         let name = schema.name();
         if self.applied(client, schema).await? == self.scripts.len() {
             return Ok(());
@@ -65,9 +79,17 @@ impl Migrations<'_> {
         loop {
             match self.try_apply(client, schema).await {
                 Ok(()) => return Ok(()),
-                Err(failure) if is_locked(&failure) => {
+                Err(failure) if is_locked(&failure) && attempts > 1 => {
+                    attempts -= 1;
                     tracing::warn!("an open transaction delays the migration; retrying");
                     sleep(PAUSE).await;
+                }
+                Err(Failure::Rejected(SqlState::DUPLICATE_TABLE, cause)) => {
+                    let reason = format!(
+                        "{cause} in the schema '{name}'. If another program owns it, set another `schema` in the URL. \
+                         If it is from a dump of single tables, restore a complete dump into an empty database"
+                    );
+                    return Err(Error::new(ErrorKind::Unsupported, "migrate", reason));
                 }
                 Err(failure) => {
                     let advice = format!(
@@ -96,6 +118,21 @@ impl Migrations<'_> {
         let pending =
             version.pending(self.scripts).map_err(|failure| failure.explain("migrate"))?;
         Ok(self.scripts.len() - pending.len())
+    }
+
+    /// Like [`applied`](Self::applied), and checks that the schema has all that those scripts have created, and rows in
+    /// the tables `filled`.
+    ///
+    /// # Errors
+    ///
+    /// As [`applied`](Self::applied), and `Unsupported` if something is missing.
+    pub async fn verify(&self, client: &Client, schema: &Schema, filled: &[&str]) -> Result<usize> {
+        let applied = self.applied(client, schema).await?;
+        if applied > 0 {
+            let checked = completeness::check(client, schema, &self.scripts[..applied], filled);
+            checked.await.map_err(|failure| failure.explain("connect"))?;
+        }
+        Ok(applied)
     }
 
     async fn try_apply(&self, client: &mut Client, schema: &Schema) -> Result<(), Failure> {
@@ -147,12 +184,20 @@ impl Migrations<'_> {
             return Err(Failure::NotSent(ErrorKind::Unsupported, reason));
         }
         let numbers = "select coalesce(max(abs(version)), 0), coalesce(max(version), 0) from postrider.migrations";
-        let rows = client.query_typed(&schema.rewrite(&schema.adopt(numbers)), &[]).await?;
+        let rows = client.query_typed(&schema.rewrite(&schema.adopt(numbers)), &[]).await;
+        let rows = rows.map_err(|error| match error.code() {
+            Some(&SqlState::UNDEFINED_TABLE) => {
+                completeness::lacks(schema, "the table 'migrations'")
+            }
+            _ => error.into(),
+        })?;
         let number = |number: i32| usize::try_from(number).unwrap_or(usize::MAX);
         let version = rows
             .first()
             .map(|row| Version { applied: number(row.get(0)), required: number(row.get(1)) });
-        Ok(version.unwrap_or_default())
+        version
+            .filter(|version| version.applied > 0)
+            .ok_or_else(|| completeness::lacks(schema, "the rows of the table 'migrations'"))
     }
 }
 

@@ -2,11 +2,14 @@
 
 use std::{error::Error as _, time::Duration};
 
-use percent_encoding::percent_decode_str;
-use postrider_core::{Error, ErrorKind, Result};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use postrider_core::Result;
 use tokio_postgres::{Config, config::SslMode};
 
-use crate::schema::Schema;
+use crate::{
+    parameters::{Parameters, invalid},
+    schema::Schema,
+};
 
 /// The parameters that tokio-postgres understands as libpq does.
 const FORWARDED: &[&str] = &[
@@ -14,19 +17,29 @@ const FORWARDED: &[&str] = &[
     "channel_binding",
     "connect_timeout",
     "dbname",
-    "host",
     "hostaddr",
     "keepalives",
     "keepalives_idle",
     "keepalives_interval",
-    "keepalives_retries",
     "load_balance_hosts",
     "options",
-    "password",
     "port",
     "sslnegotiation",
     "tcp_user_timeout",
     "user",
+];
+
+/// Parameters with the values that ask for what happens anyway. Letter case, `-` and `_` do not count.
+const FIXED: &[(&str, &[&str])] = &[
+    ("client_encoding", &["utf8", "unicode", "auto"]),
+    ("gssdelegation", &["0"]),
+    ("gssencmode", &["disable", "prefer"]),
+    ("replication", &["false", "off", "no", "0"]),
+    ("ssl_max_protocol_version", &["TLSv1.3"]),
+    ("ssl_min_protocol_version", &["TLSv1.2", "TLSv1.1", "TLSv1"]),
+    ("sslcertmode", &["allow"]),
+    ("sslcompression", &["0"]),
+    ("sslsni", &["1"]),
 ];
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,32 +91,16 @@ impl Url {
     /// `Invalid` for a wrong or unknown parameter.
     pub fn parse(url: &str) -> Result<Self> {
         let (base, query) = split_query(url);
-        let mut forwarded = Vec::new();
-        let [mut schema, mut target, mut mode, mut authorities, mut certificate, mut key] =
-            [const { None }; 6];
-        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-            let own = match &*percent_decode_str(name).decode_utf8_lossy() {
-                "schema" => &mut schema,
-                "target_session_attrs" => &mut target,
-                "sslmode" => &mut mode,
-                "sslrootcert" => &mut authorities,
-                "sslcert" => &mut certificate,
-                "sslkey" => &mut key,
-                "keepalives_count" => {
-                    forwarded.push(format!("keepalives_retries={value}"));
-                    continue;
-                }
-                name if FORWARDED.contains(&name) => {
-                    forwarded.push(format!("{name}={value}"));
-                    continue;
-                }
-                name => return Err(unsupported(name, parameter.contains('='))),
-            };
-            *own = Some(percent_decode_str(value).decode_utf8_lossy().into_owned());
-        }
-
-        let mut config = configure(base, &forwarded)?;
+        let address = ["postgres://", "postgresql://"].iter().find_map(|it| base.strip_prefix(it));
+        let mut parameters = Parameters::parse(address.unwrap_or_default(), query)?;
+        let [schema, target, mode] =
+            ["schema", "target_session_attrs", "sslmode"].map(|name| parameters.take(name));
+        let [authorities, certificate, key] = ["sslrootcert", "sslcert", "sslkey"]
+            .map(|name| parameters.take(name).filter(|path| !path.is_empty()));
+        check_fixed(&mut parameters)?;
+        // The other form, `host=… password=…`, is left to the driver.
+        let mut config =
+            configure(if address.is_some() { "postgres://" } else { base }, parameters)?;
         let (mode, verification) = encryption(mode.as_deref(), authorities)?;
         if let Some(mode) = mode {
             config.ssl_mode(mode);
@@ -160,10 +157,42 @@ fn redact(base: &str, query: &str) -> String {
     url
 }
 
-fn configure(base: &str, parameters: &[String]) -> Result<Config> {
-    // tokio-postgres takes everything before the first `@` for the login.
-    let query = parameters.join("&").replace('@', "%40");
-    let url = if query.is_empty() { base.to_owned() } else { format!("{base}?{query}") };
+fn check_fixed(parameters: &mut Parameters) -> Result<()> {
+    for (name, accepted) in FIXED {
+        let value = parameters.take(name).unwrap_or_default().replace(['-', '_'], "");
+        if !value.is_empty() && !accepted.iter().any(|it| it.eq_ignore_ascii_case(&value)) {
+            let reason = format!(
+                "this value of `{name}` is not supported; remove it, or set it to {}",
+                accepted[0]
+            );
+            return Err(invalid(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the pairs of a query for tokio-postgres, which adds up repeated hosts and takes an empty value literally.
+fn forward(parameters: &mut Parameters) -> Vec<String> {
+    let pair =
+        |name: &str, value: &[u8]| format!("{name}={}", percent_encode(value, NON_ALPHANUMERIC));
+    let mut take = |name: &str| parameters.take_bytes(name).filter(|value| !value.is_empty());
+    let mut pairs: Vec<_> =
+        FORWARDED.iter().filter_map(|name| Some(pair(name, &take(name)?))).collect();
+    if let Some(hosts) = take("host") {
+        pairs.extend(hosts.split(|byte| *byte == b',').map(|host| pair("host", host)));
+    }
+    let count = take("keepalives_count").filter(|count| count != b"0");
+    pairs.extend(count.map(|count| pair("keepalives_retries", &count)));
+    pairs
+}
+
+fn configure(base: &str, mut parameters: Parameters) -> Result<Config> {
+    let password = parameters.take_bytes("password");
+    let application = parameters.take("fallback_application_name");
+    let pairs = forward(&mut parameters);
+    parameters.finish()?;
+    let url =
+        if pairs.is_empty() { base.to_owned() } else { format!("{base}?{}", pairs.join("&")) };
     let mut config: Config = url.parse().map_err(|error: tokio_postgres::Error| {
         // Other causes quote a part of the URL.
         let cause = error.source().map(ToString::to_string);
@@ -171,13 +200,17 @@ fn configure(base: &str, parameters: &[String]) -> Result<Config> {
         let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
         invalid(format!("the URL is invalid{cause}; use postgres://user:password@host/database"))
     })?;
-    if config.get_application_name().is_none() {
-        config.application_name("postrider");
+    if let Some(password) = password {
+        config.password(password);
     }
-    if !parameters.iter().any(|parameter| parameter.starts_with("keepalives_idle=")) {
+    if config.get_application_name().is_none() {
+        config.application_name(application.as_deref().unwrap_or("postrider"));
+    }
+    let has = |start: &str| pairs.iter().any(|pair| pair.starts_with(start));
+    if !has("keepalives_idle=") {
         config.keepalives_idle(TCP_TIMEOUT);
     }
-    if config.get_tcp_user_timeout().is_none() {
+    if config.get_tcp_user_timeout().is_none() && !has("tcp_user_timeout=") {
         config.tcp_user_timeout(TCP_TIMEOUT);
     }
     Ok(config)
@@ -212,20 +245,10 @@ fn encryption(
     Ok((Some(SslMode::Require), verification))
 }
 
-fn unsupported(name: &str, has_value: bool) -> Error {
-    // Other text may be a part of a password that is not percent-encoded.
-    if has_value && name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_-".contains(&byte)) {
-        return invalid(format!("the parameter `{name}` of the URL is not supported; remove it"));
-    }
-    invalid("the URL has a malformed parameter; write name=value, and percent-encode passwords")
-}
-
-fn invalid(reason: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Invalid, "connect", reason.into())
-}
-
 #[cfg(test)]
 mod tests {
+    use postrider_core::ErrorKind;
+
     use super::*;
 
     fn parse(query: &str) -> Result<Url> {
@@ -266,6 +289,10 @@ mod tests {
             ("sslkey=k", "`sslcert`"),
             ("target_session_attrs=standby", "`target_session_attrs`"),
             ("connect_timeout=soon", "`connect_timeout`"),
+            ("gssencmode=require", "`gssencmode`"),
+            ("client_encoding=latin1", "`client_encoding`"),
+            ("ssl_min_protocol_version=TLSv1.3", "`ssl_min_protocol_version`"),
+            ("dbname=a%00b", "`dbname`"),
             ("schema=", "`schema`"),
             ("password=a&s3cret", "malformed"),
         ] {
@@ -273,6 +300,20 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Invalid, "{query}");
             assert!(error.to_string().contains(name), "{error}");
             assert!(!format!("{error:?}").contains("s3cret"), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn a_slash_before_the_at_sign_is_in_the_password_unless_a_database_can_follow() {
+        for (url, password, database) in [
+            ("postgres://u:a/b@h", Some("a/b"), None),
+            ("postgres://u:1/b@h/d", Some("1/b"), Some("d")),
+            ("postgres://h:1/b@c", None, Some("b@c")),
+            ("host=h password=a/b@c", Some("a/b@c"), None),
+        ] {
+            let config = Url::parse(url).unwrap().config;
+            assert_eq!(config.get_password(), password.map(str::as_bytes), "{url}");
+            assert_eq!(config.get_dbname(), database, "{url}");
         }
     }
 

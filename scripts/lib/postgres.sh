@@ -1,10 +1,10 @@
 # shellcheck shell=bash disable=SC2154
 # PostgreSQL from the packages of this machine, with its own data folder. Existing clusters are not used.
 
-# Prints the folder with the programs of the newest version.
+# Prints the folder with the programs in POSTRIDER_POSTGRES_PROGRAMS, or else with those of the newest version.
 postgres_programs() {
     local folder newest=
-    for folder in "$(dirname "$(command -v initdb || echo /)")" /usr/lib/postgresql/*/bin; do
+    for folder in "$(dirname "$(command -v initdb || echo /)")" /usr/lib/postgresql/*/bin "${POSTRIDER_POSTGRES_PROGRAMS:-/}"; do
         if [[ -x $folder/initdb ]]; then newest=$folder; fi
     done
     [[ -n $newest ]] && echo "$newest"

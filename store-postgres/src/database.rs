@@ -1,23 +1,37 @@
 //! A pool of connections that follows the writable server.
 
 use std::{
+    convert::Infallible,
     fmt,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, ErrorKind, Escaped, Result};
-use postrider_postgres::{Connection, Failure, Hosts, Schema, ServerId, Url, Value};
+use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
+use postrider_postgres::{
+    Connection, Failure, Hosts, PING_INTERVAL, Schema, ServerId, Url, VacuumWatch, Value, lockers,
+};
 use tokio::{
-    sync::Semaphore,
-    time::{sleep, timeout},
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, sleep, timeout},
 };
 use tokio_postgres::{Row, error::SqlState};
 
 use crate::clock::Reading;
 
 const MAX_CONNECTIONS: usize = 8;
+
+/// The readers of a locked table leave the other connections to commits and to the other tables.
+const MAX_CONNECTIONS_OF_TABLE: usize = 5;
+const TABLES: [&str; 4] =
+    ["postrider.events", "postrider.items", "postrider.journal", "postrider.outbox"];
+
+/// How long an error waits for the names of the sessions with locks, and how long these are used again.
+const LOCKERS_TIME: Duration = Duration::from_secs(5);
+
+/// Longer than the time between two lock timeouts of background work.
+const LOCKED_FOR: Duration = Duration::from_secs(20);
 
 /// Longer than the timeout of the server, which keeps the connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -32,6 +46,9 @@ pub(crate) struct Database {
     hosts: Hosts,
     pub(crate) schema: Schema,
     permits: Semaphore,
+    table_permits: [Semaphore; TABLES.len()],
+    /// When it has looked for the sessions with locks. Held while it does.
+    lockers_sought: tokio::sync::Mutex<Option<Instant>>,
     /// Held while a connection looks for another server.
     search: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -45,6 +62,7 @@ struct State {
     primary: Option<ServerId>,
     last_disk_full: Option<DateTime<Utc>>,
     clock: Option<Reading>,
+    lockers: Option<(Instant, String)>,
 }
 
 impl State {
@@ -71,6 +89,8 @@ impl Database {
             hosts: Hosts::new(&url)?,
             schema: url.schema,
             permits: Semaphore::new(MAX_CONNECTIONS),
+            table_permits: TABLES.map(|_| Semaphore::new(MAX_CONNECTIONS_OF_TABLE)),
+            lockers_sought: tokio::sync::Mutex::default(),
             search: tokio::sync::Mutex::default(),
             state: Mutex::default(),
         })
@@ -89,6 +109,52 @@ impl Database {
             connection.query(&self.schema, sql, values).await
         })
         .await
+    }
+
+    /// Like [`query`](Self::query), for a statement that names its table, and waits if that is locked.
+    pub(crate) async fn query_table(
+        &self,
+        sql: &str,
+        values: &[&dyn Value],
+    ) -> Result<Vec<Row>, Failure> {
+        let _permit = match TABLES.iter().position(|table| sql.contains(table)) {
+            Some(table) => acquire(&self.table_permits[table]).await?,
+            None => None,
+        };
+        self.query(sql, values).await
+    }
+
+    /// Converts a failure into an error. After the timeout of a lock, it names the sessions that have some.
+    pub(crate) async fn explain(&self, mut failure: Failure, operation: &'static str) -> Error {
+        if let Failure::Rejected(SqlState::LOCK_NOT_AVAILABLE, reason) = &mut failure {
+            let mut sought = self.lockers_sought.lock().await;
+            if sought.is_none_or(|since| since.elapsed() > LOCKERS_TIME) {
+                // All connections of the pool may be waiting.
+                let search =
+                    async { lockers(&self.connect().await.ok()?, &self.schema).await.ok()? };
+                let found = timeout(LOCKERS_TIME, search).await.ok().flatten();
+                *sought = Some(Env::system().now());
+                self.state().lockers = sought.zip(found);
+            }
+            if let Some(lockers) = self.recent_lockers() {
+                reason.extend(["; ", &lockers]);
+            }
+        }
+        failure.explain(operation)
+    }
+
+    pub(crate) fn recent_lockers(&self) -> Option<String> {
+        let (found, lockers) = self.state().lockers.clone()?;
+        (found.elapsed() < LOCKED_FOR).then_some(lockers)
+    }
+
+    pub(crate) fn ping_idle(&self) {
+        self.state().idle.iter().for_each(Connection::ping);
+    }
+
+    pub(crate) async fn check_vacuum(&self, watch: &mut VacuumWatch) {
+        let check = self.run(async |connection| watch.check(connection, &self.schema).await);
+        let _reported_by_other_calls = check.await;
     }
 
     pub(crate) async fn read_clock(&self, connection: &Connection) -> Result<(), Failure> {
@@ -140,14 +206,9 @@ impl Database {
 
     async fn run<T>(
         &self,
-        statement: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
+        statement: impl AsyncFnOnce(&Connection) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let _permit = timeout(STATEMENT_TIMEOUT, self.permits.acquire()).await.map_err(|_| {
-            Failure::NotSent(
-                ErrorKind::Unavailable,
-                "all connections to PostgreSQL are busy".to_owned(),
-            )
-        })?;
+        let _permit = acquire(&self.permits).await?;
         let connection = match self.take_idle() {
             Some(connection) => connection,
             // Boxed, because the future of each statement would be as large as this rare one.
@@ -155,11 +216,13 @@ impl Database {
         };
         let server = connection.server;
         let mut lent = Lent { database: self, connection: None };
+        let connection = &*lent.connection.insert(connection);
         let result = tokio::select! {
             biased;
-            result = timeout(STATEMENT_TIMEOUT, statement(lent.connection.insert(connection))) => {
+            result = timeout(STATEMENT_TIMEOUT, statement(connection)) => {
                 result.unwrap_or_else(|_| Err(Failure::Lost("PostgreSQL does not respond".to_owned())))
             }
+            never = keep_open(connection) => match never {},
             () = self.replacement_of(server) => {
                 Err(Failure::Lost("PostgreSQL does not respond, and another server has taken over".to_owned()))
             }
@@ -201,6 +264,24 @@ impl Database {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+async fn acquire(permits: &Semaphore) -> Result<Option<SemaphorePermit<'_>>, Failure> {
+    let busy = |_| {
+        Failure::NotSent(
+            ErrorKind::Unavailable,
+            "all connections to PostgreSQL are busy".to_owned(),
+        )
+    };
+    Ok(timeout(STATEMENT_TIMEOUT, permits.acquire()).await.map_err(busy)?.ok())
+}
+
+/// A proxy sees no data during a long statement either.
+async fn keep_open(connection: &Connection) -> Infallible {
+    loop {
+        sleep(PING_INTERVAL).await;
+        connection.ping();
     }
 }
 

@@ -123,6 +123,7 @@ mod changes;
 mod clock;
 mod database;
 mod migrations;
+mod upkeep;
 mod writer;
 
 use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
@@ -174,14 +175,17 @@ impl PostgresStore {
     /// - `Unavailable` if no host can be reached, or none of several accepts writes.
     /// - `Unauthorized` if the server rejects the login, or the user lacks a permission.
     /// - `Unsupported` if the encoding of the database is not UTF8, or a newer version of this crate has applied
-    ///   a migration that is not [additive](MIGRATIONS), or if the schema was renamed.
+    ///   a migration that is not [additive](MIGRATIONS), or if the schema was renamed or restored in part.
     pub async fn connect(url: &str) -> Result<Self> {
         let database = Arc::new(Database::new(url)?);
         let mut connection =
             database.connect().await.map_err(|failure| failure.explain("connect"))?;
-        TABLES.apply(&mut connection.client, &database.schema).await?;
+        if TABLES.verify(&connection.client, &database.schema, &[]).await? < MIGRATIONS.len() {
+            TABLES.apply(&mut connection.client, &database.schema).await?;
+        }
         database.read_clock(&connection).await.map_err(|failure| failure.explain("connect"))?;
         database.keep(connection);
+        tokio::spawn(upkeep::run(Arc::downgrade(&database)));
         let work = watch::Sender::default();
         let writer = Writer::start(Arc::clone(&database), work.clone());
         let commit_statement = database.schema.rewrite("select postrider.commit($1)");
@@ -231,8 +235,10 @@ impl PostgresStore {
         sql: &str,
         values: &[&dyn Value],
     ) -> Result<Vec<Row>> {
-        let rows = self.database.query(sql, values).await;
-        rows.map_err(|failure| failure.explain(operation))
+        match self.database.query_table(sql, values).await {
+            Ok(rows) => Ok(rows),
+            Err(failure) => Err(Box::pin(self.database.explain(failure, operation)).await),
+        }
     }
 }
 
@@ -325,6 +331,10 @@ impl Store for PostgresStore {
 
     fn clock(&self) -> Option<DateTime<Utc>> {
         self.database.clock()
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        self.database.recent_lockers()
     }
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {

@@ -5,9 +5,9 @@ mod support;
 use std::{fmt::Display, pin::pin, time::Duration};
 
 use chrono::DateTime;
-use futures_util::{future::join_all, poll};
+use futures_util::{StreamExt, future::join_all, poll, stream::FuturesUnordered};
 use postrider_core::{Address, Envelope, ErrorKind, Message};
-use postrider_patterns::store::{Changes, EventRecord, ItemChange, Store};
+use postrider_patterns::store::{Changes, EventQuery, EventRecord, ItemChange, Store};
 use postrider_store_postgres::to_json;
 use support::{TestDatabase, connect, execute};
 use tokio::time::timeout;
@@ -169,6 +169,7 @@ async fn locked_commits_fail_after_their_timeout() {
         let error = result.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(error.message().starts_with("lock timeout"), "{error}");
+        assert!(error.message().contains("has locks of session"), "{error}");
     }
     database.delete().await;
 }
@@ -200,5 +201,22 @@ async fn a_rejected_commit_does_not_fail_its_group() {
     let results = join_all(commits).await;
     assert_eq!((0..10).filter(|key| results[*key].is_err()).collect::<Vec<_>>(), [3, 9]);
     assert_eq!(store.count_items("k").await.unwrap(), 8);
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn the_readers_of_a_locked_table_leave_connections_to_others_and_name_the_lock() {
+    let database = TestDatabase::create().await;
+    let store = database.open().await;
+    let admin = connect(&format!("{}?application_name=admin", database.url)).await;
+    admin.batch_execute("begin; lock table postrider.items").await.unwrap();
+    let events = EventQuery::all(1);
+    // Behind all of these, the other reader would run out of time.
+    let mut readers: FuturesUnordered<_> = (0..100).map(|_| store.item("k", "a")).collect();
+    let (locked, free) = tokio::join!(readers.next(), store.events(&events));
+    assert!(free.unwrap().is_empty());
+    let error = locked.unwrap().unwrap_err();
+    assert!(error.message().contains("('admin')"), "{error}");
+    assert!(store.obstacle().is_some_and(|it| it.contains("('admin')")));
     database.delete().await;
 }

@@ -15,7 +15,7 @@ use postrider_patterns::store::{
 use postrider_store_postgres::{MIGRATIONS, PostgresStore, migration_scripts, to_json};
 use postrider_testkit::{
     proxy::{Direction, FaultProxy},
-    wait::eventually_async,
+    wait::{eventually, eventually_async},
 };
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 use support::{TestDatabase, connect, execute, server_url};
@@ -617,5 +617,34 @@ async fn remembers_a_full_disk_although_other_changes_succeed() {
     store.commit(Changes::new().item(ItemChange::put("k", "1", ""))).await.unwrap();
     assert!(store.last_disk_full().is_some());
     drop(store);
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn keeps_its_connection_through_a_proxy_that_closes_idle_ones() {
+    let database = TestDatabase::create().await;
+    database.open().await;
+    let server = database.url.split(['@', '/']).nth(3).unwrap();
+    let proxy = FaultProxy::start(server.parse().unwrap()).await.unwrap();
+    proxy.close_idle_after(Duration::from_secs(10));
+    let url = database.url.replace(server, &proxy.address().to_string());
+    let _store = PostgresStore::connect(&url).await.unwrap();
+    let silent = connect(&url).await;
+    eventually(|| (silent.is_closed(), proxy.connections()), |it| *it == (true, 1)).await;
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn refuses_tables_that_were_restored_in_part() {
+    let database = TestDatabase::create().await;
+    database.open().await.commit(publish("a", "")).await.unwrap();
+    for (omission, cause) in [
+        ("alter table postrider.outbox alter id restart", "the value of the sequence"),
+        ("drop table postrider.journal", "the table 'journal'"),
+        ("delete from postrider.migrations", "the rows of the table 'migrations'"),
+    ] {
+        execute(&database.url, omission).await;
+        assert_connect_fails(&database.url, ErrorKind::Unsupported, cause).await;
+    }
     database.delete().await;
 }

@@ -35,7 +35,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{ReadHalf, WriteHalf},
     },
-    sync::watch,
+    sync::{Notify, watch},
     task::JoinHandle,
     time,
 };
@@ -62,6 +62,7 @@ struct State {
     drip: bool,
     refuse: bool,
     heartbeat: Option<u16>,
+    idle_timeout: Option<Duration>,
     /// Number of times that all connections were closed.
     closes: u64,
     how: Close,
@@ -186,6 +187,11 @@ impl FaultProxy {
         self.state.send_modify(|state| state.refuse = true);
     }
 
+    /// Closes each new connection once no data has passed for this time, as a load balancer does.
+    pub fn close_idle_after(&self, limit: Duration) {
+        self.state.send_modify(|state| state.idle_timeout = Some(limit));
+    }
+
     /// Replaces the heartbeat in seconds that the server proposes for new AMQP 0.9.1 connections.
     /// Clients use the shorter of this and their own.
     pub fn propose_heartbeat(&self, seconds: u16) {
@@ -239,12 +245,14 @@ async fn forward(
 ) {
     // Otherwise the kernel would join single bytes.
     let _best_effort = (client.set_nodelay(true), server.set_nodelay(true));
+    let (traffic, idle_timeout) = (Notify::new(), state.borrow().idle_timeout);
     let how = {
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
         tokio::select! {
-            () = copy(from_client, to_server, Direction::ToServer, state.clone()) => Close::Cut,
-            () = copy(from_server, to_client, Direction::ToClient, state.clone()) => Close::Cut,
+            () = copy(from_client, to_server, Direction::ToServer, state.clone(), &traffic) => Close::Cut,
+            () = copy(from_server, to_client, Direction::ToClient, state.clone(), &traffic) => Close::Cut,
+            Some(()) = silence(&traffic, idle_timeout) => Close::Cut,
             how = closed(state.clone(), closes) => how,
         }
     };
@@ -267,6 +275,11 @@ async fn forward(
     }
 }
 
+async fn silence(traffic: &Notify, limit: Option<Duration>) -> Option<()> {
+    while time::timeout(limit?, traffic.notified()).await.is_ok() {}
+    Some(())
+}
+
 async fn closed(mut state: watch::Receiver<State>, closes: u64) -> Close {
     let closed = state.wait_for(|state| state.closes != closes).await;
     // The sender is gone when the proxy was dropped.
@@ -278,9 +291,11 @@ async fn copy(
     mut to: WriteHalf<'_>,
     direction: Direction,
     mut state: watch::Receiver<State>,
+    traffic: &Notify,
 ) {
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
+        traffic.notify_one();
         let open = state.wait_for(|now| now.flow(direction) != Flow::Stalled).await;
         let Ok(now) = open.map(|now| *now) else { return };
         if now.flow(direction) == Flow::Discarded {

@@ -20,12 +20,13 @@ use tokio::{
 
 use crate::{
     consumer::Consumer,
+    holdings::End,
     lock::lock,
     options::Options,
     outbox::Outbox,
     record::Record,
     session::{Lane, Session},
-    subscription::{End, Subscription},
+    subscription::Subscription,
 };
 
 /// Settlements may fail for long, on a full disk. Purging must then still work.
@@ -211,6 +212,7 @@ impl Client {
             Status::Up(link) if link.session.is_lost() => {}
             Status::Up(link) => {
                 health.state = ConnectionState::Connected;
+                health.obstacle = link.session.obstruction.cause();
                 health.node = Some(link.session.connection(Lane::Control).node.clone());
             }
             Status::Down { error, is_refused } => {

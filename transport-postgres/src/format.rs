@@ -1,12 +1,16 @@
 //! The JSON in the columns `properties` and `headers`, as described in `migrations/1/tables.sql`.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, fmt, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use chrono::{DateTime, Utc};
 use postrider_core::{HeaderValue, Headers, Message};
-use serde::{Serializer, ser::SerializeMap};
-use serde_json::{Map, Value, json};
+use serde::{
+    Deserializer, Serializer,
+    de::{MapAccess, Visitor},
+    ser::SerializeMap,
+};
+use serde_json::{Value, json};
 
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
@@ -70,7 +74,8 @@ pub(crate) fn properties(message: &Message) -> String {
         }
         for (name, value) in times {
             if let Some(value) = value {
-                object.serialize_entry(name, &time(value))?;
+                object
+                    .serialize_entry(name, &(value.timestamp(), value.timestamp_subsec_nanos()))?;
             }
         }
         if !message.durable {
@@ -83,35 +88,59 @@ pub(crate) fn properties(message: &Message) -> String {
 
 /// Returns `None` if some are malformed. Unknown ones are ignored, so that later releases can add some.
 pub(crate) fn read_properties(json: &str, message: &mut Message) -> Option<()> {
-    let mut is_complete = true;
-    for (name, value) in serde_json::from_str::<Map<String, Value>>(json).ok()? {
-        let field = match name.as_str() {
-            "message_id" => &mut message.message_id,
-            "correlation_id" => &mut message.correlation_id,
-            "causation_id" => &mut message.causation_id,
-            "reply_to" => &mut message.reply_to,
-            "content_type" => &mut message.content_type,
-            "content_encoding" => &mut message.content_encoding,
-            "type" => &mut message.message_type,
-            "key" => &mut message.key,
-            "app_id" => &mut message.app_id,
-            "timestamp" | "deadline" => {
-                let field =
-                    if name == "deadline" { &mut message.deadline } else { &mut message.timestamp };
-                *field = read_time(&value);
-                is_complete &= field.is_some();
-                continue;
-            }
-            "transient" => {
-                message.durable = value != true;
-                continue;
-            }
-            _ => continue,
-        };
-        *field = read_text(value);
-        is_complete &= field.is_some();
+    serde_json::Deserializer::from_str(json)
+        .deserialize_map(Properties(message))
+        .ok()?
+        .then_some(())
+}
+
+/// Reads without a map of all properties. Its result says whether none was malformed.
+struct Properties<'a>(&'a mut Message);
+
+#[derive(serde::Deserialize)]
+struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'de> Visitor<'de> for Properties<'_> {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
     }
-    is_complete.then_some(())
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<bool, A::Error> {
+        let (message, mut is_complete) = (self.0, true);
+        while let Some((Name(name), value)) = map.next_entry::<_, Value>()? {
+            let field = match &*name {
+                "message_id" => &mut message.message_id,
+                "correlation_id" => &mut message.correlation_id,
+                "causation_id" => &mut message.causation_id,
+                "reply_to" => &mut message.reply_to,
+                "content_type" => &mut message.content_type,
+                "content_encoding" => &mut message.content_encoding,
+                "type" => &mut message.message_type,
+                "key" => &mut message.key,
+                "app_id" => &mut message.app_id,
+                "timestamp" | "deadline" => {
+                    let field = if name == "deadline" {
+                        &mut message.deadline
+                    } else {
+                        &mut message.timestamp
+                    };
+                    *field = read_time(&value);
+                    is_complete &= field.is_some();
+                    continue;
+                }
+                "transient" => {
+                    message.durable = value != true;
+                    continue;
+                }
+                _ => continue,
+            };
+            *field = read_text(value);
+            is_complete &= field.is_some();
+        }
+        Ok(is_complete)
+    }
 }
 
 pub(crate) fn headers(headers: &Headers) -> Value {

@@ -27,8 +27,10 @@ mod consumer;
 mod copies;
 mod definition;
 mod format;
+mod holdings;
 mod lock;
 mod migrations;
+mod obstruction;
 mod options;
 mod outbox;
 mod publisher;
@@ -42,6 +44,7 @@ mod topology;
 mod transport;
 mod upkeep;
 mod vacuum;
+mod window;
 
 pub use self::{
     migrations::{MIGRATIONS, migration_scripts},

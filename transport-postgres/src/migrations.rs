@@ -24,10 +24,27 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../migrations/1/publish.sql"),
     ),
     include_str!("../migrations/2.sql"),
+    concat!(
+        include_str!("../migrations/3/waking.sql"),
+        include_str!("../migrations/3/consuming.sql"),
+        include_str!("../migrations/3/sessions.sql"),
+        include_str!("../migrations/3/clean_up.sql"),
+        include_str!("../migrations/3/restores.sql"),
+        include_str!("../migrations/3/grants.sql"),
+    ),
 ];
 
 /// The number of scripts that a transport cannot work without.
 const REQUIRED: usize = 1;
+
+/// The number of the script with `poll_messages`, `put_back` and `repair`, in which `wake` chooses consumers.
+pub(crate) const LEAN_MIGRATION: usize = 3;
+
+/// An open transaction delays a start only so many times if the tables work as they are.
+const OPTIONAL_ATTEMPTS: u32 = 3;
+
+/// The tables that the first script fills.
+pub(crate) const FILLED: &[&str] = &["settings", "clean_ups", "exchanges"];
 
 pub(crate) const TABLES: Migrations<'static> =
     Migrations { scripts: MIGRATIONS, function: "open_session" };
@@ -52,24 +69,22 @@ pub fn migration_scripts(url: &str) -> Result<Vec<String>> {
 
 /// Applies the missing scripts if that is wanted and possible. Returns the number of scripts that the tables then have.
 pub(crate) async fn prepare(client: &mut Client, schema: &Schema, migrate: bool) -> Result<usize> {
+    let applied = TABLES.verify(client, schema, FILLED).await?;
     let mut refusal = None;
-    if migrate {
-        match TABLES.apply(client, schema).await {
+    if migrate && applied < MIGRATIONS.len() {
+        let attempts = if applied < REQUIRED { u32::MAX } else { OPTIONAL_ATTEMPTS };
+        match TABLES.apply_within(client, schema, attempts).await {
             Ok(()) => return Ok(MIGRATIONS.len()),
             Err(error) => refusal = Some(error),
         }
     }
-    match (TABLES.applied(client, schema).await, refusal) {
-        (Ok(applied), refusal) if applied >= REQUIRED => {
-            if let Some(error) = refusal {
-                tracing::warn!(error = %Escaped(&error), "cannot update the tables of the broker; using them as they are");
-            }
-            Ok(applied)
-        }
-        (_, Some(error)) | (Err(error), None) => Err(error),
-        (Ok(_), None) => {
-            let why = "the tables of the broker are missing; if the URL is right, run `postrider migrate`";
-            Err(Error::new(ErrorKind::NotFound, "connect", why))
-        }
+    if applied < REQUIRED {
+        let why =
+            "the tables of the broker are missing; if the URL is right, run `postrider migrate`";
+        return Err(refusal.unwrap_or_else(|| Error::new(ErrorKind::NotFound, "connect", why)));
     }
+    if let Some(error) = refusal {
+        tracing::warn!(error = %Escaped(&error), "cannot update the tables of the broker; using them as they are");
+    }
+    Ok(applied)
 }

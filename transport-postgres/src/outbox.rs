@@ -22,6 +22,9 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 /// How often the timeouts of messages are checked while the server does not answer.
 const TIMEOUT_STEP: Duration = Duration::from_millis(50);
 
+/// Giving up on a lock before the timeout makes the verdict certain, and names the cause.
+const LOCK_MARGIN: Duration = Duration::from_secs(1);
+
 /// A message that waits for its verdict.
 #[derive(Debug)]
 struct Waiter {
@@ -133,7 +136,9 @@ impl Outbox {
 
     async fn publish(&self, session: &Session, mut batch: Vec<Outgoing>) {
         let mut waiters: Vec<_> = batch.iter_mut().map(|outgoing| outgoing.waiter.take()).collect();
-        let mut sent = pin!(send(session, &batch));
+        let now = session.env.now();
+        let last = waiters.iter().flatten().map(|waiter| waiter.deadline).fold(now, Instant::max);
+        let mut sent = pin!(send(session, &batch, last - ((last - now) / 4).min(LOCK_MARGIN)));
         let result = loop {
             if let Ok(result) = timeout(TIMEOUT_STEP, &mut sent).await {
                 break result;
@@ -173,7 +178,11 @@ fn expire(waiter: &mut Option<Waiter>, now: Instant) -> bool {
     waiter.is_none()
 }
 
-async fn send(session: &Session, batch: &[Outgoing]) -> Result<Vec<Row>, Failure> {
+async fn send(
+    session: &Session,
+    batch: &[Outgoing],
+    deadline: Instant,
+) -> Result<Vec<Row>, Failure> {
     fn column<'a, T>(batch: &'a [Outgoing], value: impl Fn(&'a Outgoing) -> T) -> Vec<T> {
         batch.iter().map(value).collect()
     }
@@ -189,7 +198,7 @@ async fn send(session: &Session, batch: &[Outgoing]) -> Result<Vec<Row>, Failure
         &batch.iter().any(|it| it.envelope.message.durable),
     ];
     let sql = "select * from postrider_broker.send($1, $2, $3, $4, $5, $6, $7, $8, $9)";
-    session.query(Lane::Publishing, sql, &values).await
+    session.query_until(deadline, Lane::Publishing, sql, &values).await
 }
 
 /// Also wakes the consumers.
@@ -199,7 +208,9 @@ fn verdicts(session: &Session, rows: &[Row], count: usize) -> Vec<Verdict> {
         let (positions, subject): (Vec<i32>, &str) = (row.get(1), row.get(3));
         let verdict = match row.get(0) {
             "stored" => {
-                session.signals.note_published(row.get(2));
+                session
+                    .signals
+                    .note_published(row.get(2), session.is_lean() && !session.is_pooled());
                 Verdict::Accepted
             }
             "too large" => {

@@ -1,6 +1,7 @@
 //! The four connections of a transport. They are opened together, and lost together.
 
 use std::{
+    pin::pin,
     sync::{
         Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64},
@@ -10,8 +11,8 @@ use std::{
 
 use futures_util::future::{try_join_all, try_join3};
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_postgres::{Connection, Failure, Hosts, Schema, Value};
-use tokio::time::{Instant, timeout};
+use postrider_postgres::{Connection, Failure, Hosts, Schema, Value, lockers};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::{Row, error::SqlState};
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,8 @@ use crate::{
     copies::{self, Scope},
     format::millis,
     lock::lock,
-    migrations,
+    migrations::{self, LEAN_MIGRATION},
+    obstruction::{LOCK_TIMEOUT, Obstruction, Turn, Turns, is_locked_out},
     options::Options,
     signals::Signals,
 };
@@ -27,8 +29,11 @@ use crate::{
 /// Longer than the timeout of the server, which keeps the connection.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Of a statement that was rolled back because of a lock.
-const MAX_ATTEMPTS: u32 = 4;
+/// How long an operation waits for locks.
+const LOCK_PATIENCE: Duration = Duration::from_secs(20);
+
+/// The time that `reap` leaves a session after its lease.
+const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// A connection of a session. Each kind of work has its own, so that it does not wait for the others.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +43,11 @@ pub(crate) enum Lane {
     Publishing,
     Consuming,
     Administration,
+}
+
+impl Lane {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Control, Self::Publishing, Self::Consuming, Self::Administration];
 }
 
 #[derive(Debug)]
@@ -54,7 +64,11 @@ pub(crate) struct Session {
     pub(crate) claimed: AtomicU64,
     /// Whether a long transaction slows claims.
     pub(crate) is_hindered: AtomicBool,
+    pub(crate) obstruction: Obstruction,
     connections: [Connection; 4],
+    turns: [Turns; 4],
+    /// When each connection has answered last.
+    answered: Mutex<[Instant; 4]>,
     renewed: Mutex<Instant>,
     cause: OnceLock<String>,
     lost: CancellationToken,
@@ -75,10 +89,13 @@ impl Session {
         copies::check_channel(&control, schema).await?;
         let others = try_join3(hosts.connect(), hosts.connect(), hosts.connect()).await;
         let (publishing, consuming, administration) = others.map_err(failed)?;
-        let connections = [control, publishing, consuming, administration];
+        let mut connections = [control, publishing, consuming, administration];
         if connections.iter().any(|other| other.server != connections[0].server) {
             return Err(unavailable("the connections have reached different servers"));
         }
+        try_join_all(connections.iter_mut().map(|it| it.set_lock_timeout(LOCK_TIMEOUT)))
+            .await
+            .map_err(failed)?;
         let mut session = Self {
             // Not from the options: two simulations can have the same seed.
             id: (Env::system().random() >> 1).cast_signed(),
@@ -90,7 +107,10 @@ impl Session {
             signals: Signals::default(),
             claimed: AtomicU64::new(0),
             is_hindered: AtomicBool::new(false),
+            obstruction: Obstruction::default(),
             connections,
+            turns: Default::default(),
+            answered: Mutex::new([options.env.now(); 4]),
             renewed: Mutex::new(options.env.now()),
             cause: OnceLock::new(),
             lost: CancellationToken::new(),
@@ -117,12 +137,33 @@ impl Session {
             self.connection(Lane::Control).client.batch_execute(&listen).await?;
         }
         copies::spare_original(self, Scope::All).await?;
+        self.repair(previous).await?;
         let sql = "select postrider_broker.open_session($1, $2, $3, nullif($4, '{}'))";
         let values: [&dyn Value; 4] = [&self.id, &previous, &lease, &backends.unwrap_or_default()];
         let rows = self.query(Lane::Control, sql, &values).await?;
         // Opening may have waited for locks, and the lease began at an unknown time since.
         self.renew().await?;
         Ok(rows.first().map_or(0, |row| row.get::<_, i32>(0).unsigned_abs().into()))
+    }
+
+    /// Mends what a restore has left, and waits until the exclusive queues of ended sessions can be freed.
+    async fn repair(&self, previous: Option<i64>) -> Result<(), Failure> {
+        if !self.is_lean() {
+            return Ok(());
+        }
+        let sql = "select postrider_broker.repair($1)";
+        match self.attempt(Lane::Control, sql, &[&previous.unwrap_or(self.id)]).await {
+            Ok(rows) if rows[0].get(0) => sleep(LAST_CHANCE).await,
+            // On locked tables or a full disk, the next session tries again.
+            Ok(_) | Err(Failure::Rejected(..)) => {}
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
+    }
+
+    /// Whether the tables have the [`LEAN_MIGRATION`].
+    pub(crate) const fn is_lean(&self) -> bool {
+        self.migration >= LEAN_MIGRATION
     }
 
     pub(crate) const fn connection(&self, lane: Lane) -> &Connection {
@@ -133,39 +174,99 @@ impl Session {
         self.connections.iter().any(|connection| connection.backend.is_none())
     }
 
-    /// Runs a statement as a transaction. A failure of the connection loses the session.
+    /// Runs a statement as a transaction, and waits for locks. A failure of the connection loses the session.
     pub(crate) async fn query(
         &self,
         lane: Lane,
         sql: &str,
         values: &[&dyn Value],
     ) -> Result<Vec<Row>, Failure> {
-        let mut attempts = 1;
-        loop {
-            let statement = self.connection(lane).query(&self.schema, sql, values);
-            let failure = match timeout(STATEMENT_TIMEOUT, statement).await {
-                Ok(Ok(rows)) => return Ok(rows),
-                Ok(Err(failure)) => failure,
-                Err(_) => Failure::Lost("PostgreSQL does not respond".to_owned()),
-            };
-            match &failure {
-                Failure::Rejected(code, _) if is_about_locks(code) && attempts < MAX_ATTEMPTS => {
-                    attempts += 1;
-                }
-                Failure::Rejected(code, _) if !ends_session(code) => return Err(failure),
-                Failure::Rejected(_, cause) | Failure::NotSent(_, cause) | Failure::Lost(cause) => {
-                    self.lose(cause);
-                    return Err(Failure::Lost(self.cause().to_owned()));
-                }
-            }
-        }
+        self.query_until(self.env.deadline(LOCK_PATIENCE), lane, sql, values).await
     }
 
+    /// Like [`query`](Self::query), but repeats the statement until `deadline`.
+    pub(crate) async fn query_until(
+        &self,
+        deadline: Instant,
+        lane: Lane,
+        sql: &str,
+        values: &[&dyn Value],
+    ) -> Result<Vec<Row>, Failure> {
+        let mut result = self.attempt(lane, sql, values).await;
+        while is_locked_out(&result) {
+            let turn = timeout_at(deadline, self.turn(lane)).await;
+            let Some(turn) = turn.ok().filter(|_| self.env.now() < deadline) else {
+                let cause = Box::pin(self.lockers()).await;
+                let cause = cause.as_deref().unwrap_or("another transaction holds a lock");
+                return Err(Failure::Rejected(
+                    SqlState::LOCK_NOT_AVAILABLE,
+                    format!("lock timeout: {cause}"),
+                ));
+            };
+            result = turn.take(Box::pin(self.attempt(lane, sql, values))).await;
+        }
+        result
+    }
+
+    /// Waits until a statement that has met a lock may be repeated.
+    pub(crate) async fn turn(&self, lane: Lane) -> Turn<'_> {
+        self.turns[lane as usize].next().await
+    }
+
+    pub(crate) async fn lockers(&self) -> Option<String> {
+        let found = lockers(self.connection(Lane::Control), &self.schema);
+        timeout(STATEMENT_TIMEOUT, found).await.ok()?.ok()?
+    }
+
+    /// Runs a statement once. Each failure because of a lock has the code `LOCK_NOT_AVAILABLE`.
+    pub(crate) async fn attempt(
+        &self,
+        lane: Lane,
+        sql: &str,
+        values: &[&dyn Value],
+    ) -> Result<Vec<Row>, Failure> {
+        let sent = self.env.now();
+        // The time behind other statements does not count.
+        let started = || sent.max(lock(&self.answered)[lane as usize]);
+        let mut statement = pin!(self.connection(lane).query(&self.schema, sql, values));
+        let result = loop {
+            let since = started();
+            match timeout_at(since + STATEMENT_TIMEOUT, &mut statement).await {
+                Ok(result) => break result,
+                Err(_) if started() > since => {}
+                Err(_) => break Err(Failure::Lost("PostgreSQL does not respond".to_owned())),
+            }
+        };
+        let now = self.env.now();
+        let took = now - started();
+        lock(&self.answered)[lane as usize] = now;
+        result.map_err(|failure| match failure {
+            Failure::Rejected(code, reason) if is_about_locks(&code, took) => {
+                self.obstruction.note(now);
+                Failure::Rejected(SqlState::LOCK_NOT_AVAILABLE, reason)
+            }
+            Failure::Rejected(code, reason) if !ends_session(&code) => {
+                Failure::Rejected(code, reason)
+            }
+            Failure::Rejected(_, cause) | Failure::NotSent(_, cause) | Failure::Lost(cause) => {
+                self.lose(&cause);
+                Failure::Lost(self.cause().to_owned())
+            }
+        })
+    }
+
+    /// A lock that prevents the renewal also prevents the end of the session, so the lease lasts while it tries.
     pub(crate) async fn renew(&self) -> Result<(), Failure> {
-        let (sql, sent) = ("select postrider_broker.renew($1, $2)", self.env.now());
-        self.query(Lane::Control, sql, &[&self.id, &millis(self.lease)]).await?;
-        *lock(&self.renewed) = sent;
-        Ok(())
+        loop {
+            let (sql, sent) = ("select postrider_broker.renew($1, $2)", self.env.now());
+            let result = self.attempt(Lane::Control, sql, &[&self.id, &millis(self.lease)]).await;
+            if result.is_ok() || is_locked_out(&result) {
+                *lock(&self.renewed) = sent;
+            }
+            if !is_locked_out(&result) {
+                return result.map(drop);
+            }
+        }
     }
 
     /// Somewhat before the server may give the messages of this session to others.
@@ -207,8 +308,11 @@ pub(crate) async fn connect_writable(hosts: &Hosts) -> Result<Connection> {
     Ok(connection)
 }
 
-fn is_about_locks(code: &SqlState) -> bool {
+/// If a lock is granted just as its timeout ends, the server may report a cancellation. The timeout of a statement has the
+/// same code, but takes longer.
+fn is_about_locks(code: &SqlState, took: Duration) -> bool {
     [SqlState::T_R_DEADLOCK_DETECTED, SqlState::LOCK_NOT_AVAILABLE].contains(code)
+        || (*code == SqlState::QUERY_CANCELED && took < LOCK_PATIENCE)
 }
 
 fn ends_session(code: &SqlState) -> bool {

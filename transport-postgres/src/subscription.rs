@@ -1,7 +1,6 @@
 //! A row of `consumers`: claims the messages of a queue and settles them, until it is cancelled or its session is lost.
 
 use std::{
-    collections::{HashMap, VecDeque},
     fmt, mem,
     sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
@@ -17,14 +16,16 @@ use tokio::{
     task::yield_now,
     time::{Instant, sleep, sleep_until},
 };
-use tokio_postgres::Row;
+use tokio_postgres::{Row, error::SqlState};
 
 use crate::{
     claimed::{self, Claimed},
     format,
+    holdings::{End, Holdings, Request},
     lock::lock,
     session::{Lane, Session, explain},
     signals::Signal,
+    window::Window,
 };
 
 /// Of claims, and of settlements that are not acknowledgements.
@@ -37,49 +38,17 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(500);
 const MAX_HINDERED_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a subscription has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
-    /// It was cancelled, and all its deliveries are settled.
-    Finished,
-    Deleted,
-    Revoked,
-    Lost,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// With the time of their arrival.
-    buffer: VecDeque<(Claimed, Instant)>,
-    /// Deliveries that the application has.
-    unsettled: usize,
-    /// When the buffered and unsettled messages were claimed. Only with a consumer timeout.
-    claimed_at: HashMap<i64, Instant>,
-    acknowledged: Vec<i64>,
-    returned: VecDeque<(i64, Settlement)>,
-    /// Counts settlements and the cancellation.
-    changes: u64,
-    is_cancelled: bool,
-    end: Option<End>,
-}
-
-/// The arguments of one call of `take`.
-#[derive(Debug)]
-struct Request {
-    acknowledged: Vec<i64>,
-    returned: Vec<(i64, Settlement)>,
-    kept: usize,
-    wanted: usize,
-    is_cancelled: bool,
-    /// `None` if some changes are left for the next request.
-    changes: Option<u64>,
-}
+/// Claims beyond the prefetch would let a queue exceed its limits, and a crash counts as a failure of them all.
+const ALLOWS_GROWTH: &str =
+    "select from postrider_broker.queues q where id = $1 and not postrider_broker.is_limited(q)
+    and message_ttl is null and not single_active and (delivery_limit < 3) is not true";
 
 /// What the task of a subscription remembers between its calls.
 #[derive(Debug, Default)]
 struct Progress {
     claim_at: Option<Instant>,
     timeout_at: Option<Instant>,
+    shrink_at: Option<Instant>,
     leaving_some_since: Option<Instant>,
     /// Whether it has returned messages that still wait for other consumers.
     has_returned: bool,
@@ -94,9 +63,8 @@ pub(crate) struct Subscription {
     events: EventSender,
     id: i64,
     pub(crate) queue_id: i64,
-    prefetch: usize,
     timeout: Option<(Duration, Revocation)>,
-    state: Mutex<State>,
+    state: Mutex<Holdings>,
     signal: Arc<Signal>,
     /// For the stream, and for those who wait until all is settled.
     changed: Notify,
@@ -128,6 +96,14 @@ impl Subscription {
         let (queue_id, is_quorum, is_auto_delete): (i64, bool, bool) =
             (row.get(1), row.get(2), row.get(3));
         let timeout = options.timeout.filter(|_| is_quorum && !is_auto_delete);
+        let may_grow = options.max_prefetch.is_some()
+            && session.is_lean()
+            && session
+                .query(Lane::Consuming, ALLOWS_GROWTH, &[&queue_id])
+                .await
+                .is_ok_and(|it| !it.is_empty());
+        let max = options.max_prefetch.filter(|_| may_grow).unwrap_or(options.prefetch);
+        let window = Window::new(options.prefetch.into(), max.into(), session.env.now());
         Ok(Arc::new(Self {
             queue: queue.clone(),
             is_auto_delete,
@@ -135,10 +111,9 @@ impl Subscription {
             events: events.clone(),
             id: row.get(0),
             queue_id,
-            prefetch: options.prefetch.into(),
             timeout: timeout.map(|limit| (limit, Revocation::default())),
-            state: Mutex::default(),
-            signal: session.signals.watch(queue_id),
+            state: Mutex::new(Holdings::new(window)),
+            signal: session.signals.watch(queue_id, row.get(0)),
             changed: Notify::new(),
             stored: watch::Sender::new(0),
         }))
@@ -241,7 +216,10 @@ impl Subscription {
             }
             self.check_timeout(&mut progress);
             let Some(request) = self.request(&mut progress) else {
-                let next = [progress.claim_at, progress.timeout_at].into_iter().flatten().min();
+                let next = [progress.claim_at, progress.timeout_at, progress.shrink_at]
+                    .into_iter()
+                    .flatten()
+                    .min();
                 tokio::select! {
                     () = self.signal.changed.notified() => {}
                     () = sleep_until(next.unwrap_or_else(|| self.session.env.now())), if next.is_some() => {}
@@ -257,12 +235,14 @@ impl Subscription {
                 Err(Failure::Rejected(code, _)) if code.code() == "PR404" => return End::Deleted,
                 Err(Failure::Lost(_)) => return End::Lost,
                 Err(failure) => {
-                    let error = explain(&failure, "consume");
-                    tracing::warn!(queue = %Escaped(&self.queue), error = %Escaped(&error), "cannot claim or settle messages; retrying");
                     lock(&self.state).take_back(request);
                     progress.has_failed = true;
                     self.signal.has_messages.store(true, Ordering::Release);
-                    sleep(PAUSE_AFTER_FAILURE).await;
+                    if !failure.is_rejection(&SqlState::LOCK_NOT_AVAILABLE) {
+                        let error = explain(&failure, "consume");
+                        tracing::warn!(queue = %Escaped(&self.queue), error = %Escaped(&error), "cannot claim or settle messages; retrying");
+                        sleep(PAUSE_AFTER_FAILURE).await;
+                    }
                 }
             }
             if self.session.is_hindered.load(Ordering::Relaxed) {
@@ -294,16 +274,18 @@ impl Subscription {
 
     /// Returns `None` if there is nothing to tell or to ask the server.
     fn request(&self, progress: &mut Progress) -> Option<Request> {
-        let mut state = lock(&self.state);
+        let (mut state, now) = (lock(&self.state), self.session.env.now());
+        progress.shrink_at = state.shrink(now);
         // Acknowledgements need no space on a full disk, and free some.
         let only_acknowledges = progress.has_failed && !state.acknowledged.is_empty();
         let count = if only_acknowledges { 0 } else { state.returned.len().min(MAX_BATCH) };
-        let left = state.returned.len() - count;
+        let surplus = if only_acknowledges { Vec::new() } else { mem::take(&mut state.surplus) };
+        let left = state.returned.len() - count + state.surplus.len();
         let kept = state.buffer.len() + state.unsettled + left;
         let is_cancelled = state.is_cancelled || state.end.is_some();
-        let room = self.prefetch.saturating_sub(kept).min(MAX_BATCH);
+        let room = state.window.size(now).saturating_sub(kept).min(MAX_BATCH);
         let wanted = if is_cancelled || only_acknowledges { 0 } else { room };
-        let is_due = progress.claim_at.take_if(|at| *at <= self.session.env.now()).is_some();
+        let is_due = progress.claim_at.take_if(|at| *at <= now).is_some();
         let has_messages = wanted > 0 && self.signal.has_messages.swap(false, Ordering::AcqRel);
         if state.changes == *self.stored.borrow() && !has_messages && !(is_due && wanted > 0) {
             return None;
@@ -311,6 +293,7 @@ impl Subscription {
         Some(Request {
             acknowledged: mem::take(&mut state.acknowledged),
             returned: state.returned.drain(..count).collect(),
+            surplus,
             kept,
             wanted,
             is_cancelled,
@@ -327,7 +310,12 @@ impl Subscription {
         let shares = progress.leaving_some_since.is_none_or(|since| now < since + PATIENCE);
         let has_returned = progress.has_returned
             || request.returned.iter().any(|(_, it)| !matches!(it, Settlement::Reject { .. }));
-        let rows = self.take(request, shares, has_returned).await?;
+        let take = self.take(request, shares, has_returned);
+        let rows = if progress.has_failed {
+            self.session.turn(Lane::Consuming).await.take(Box::pin(take)).await?
+        } else {
+            take.await?
+        };
         if let Some((outlook, claimed)) = rows.split_last() {
             let now = self.session.env.now();
             self.buffer(claimed, now);
@@ -373,6 +361,12 @@ impl Subscription {
         shares: bool,
         has_returned: bool,
     ) -> Result<Vec<Row>, Failure> {
+        if !request.surplus.is_empty() {
+            let sql = "select postrider_broker.put_back($1, $2, $3)";
+            self.session
+                .attempt(Lane::Consuming, sql, &[&self.session.id, &self.id, &request.surplus])
+                .await?;
+        }
         let (mut returned, mut delays, mut reasons) = (Vec::new(), Vec::new(), Vec::new());
         for (id, settlement) in &request.returned {
             let (delay, reason) = match settlement {
@@ -399,7 +393,7 @@ impl Subscription {
         ];
         let sql =
             "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
-        self.session.query(Lane::Consuming, sql, &values).await
+        self.session.attempt(Lane::Consuming, sql, &values).await
     }
 
     fn buffer(&self, rows: &[Row], now: Instant) {
@@ -409,6 +403,8 @@ impl Subscription {
         self.session.claimed.fetch_add(rows.len() as u64, Ordering::Relaxed);
         let claimed = claimed::read_all(&self.queue, rows);
         let mut state = lock(&self.state);
+        let bytes = claimed.iter().map(|it| it.envelope.message.body.len()).sum();
+        state.window.note_claimed(claimed.len(), bytes);
         if self.timeout.is_some() {
             state.claimed_at.extend(claimed.iter().map(|claimed| (claimed.id, now)));
         }
@@ -418,24 +414,6 @@ impl Subscription {
         }
         drop(state);
         self.changed.notify_waiters();
-    }
-}
-
-impl State {
-    fn release_buffer(&mut self) {
-        for (Claimed { id, .. }, _) in self.buffer.drain(..) {
-            self.claimed_at.remove(&id);
-            self.returned.push_back((id, Settlement::Release));
-        }
-        self.changes += 1;
-    }
-
-    /// Repeating a settlement is harmless as long as nothing was claimed since.
-    fn take_back(&mut self, request: Request) {
-        self.acknowledged.extend(request.acknowledged);
-        for settlement in request.returned.into_iter().rev() {
-            self.returned.push_front(settlement);
-        }
     }
 }
 
@@ -455,7 +433,10 @@ impl SettlementSink for Subscription {
         state.changes += 1;
         state.claimed_at.remove(&id);
         match settlement {
-            Settlement::Ack => state.acknowledged.push(id),
+            Settlement::Ack => {
+                state.acknowledged.push(id);
+                state.window.note_acknowledged();
+            }
             other => state.returned.push_back((id, other)),
         }
         if state.is_cancelled {

@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     consumer::{Consumer, Reader},
     lock::lock,
-    migrations::TABLES,
+    migrations::{FILLED, TABLES},
     options::Options,
     publisher::PostgresPublisher,
     session::{Session, connect_writable},
@@ -45,7 +45,7 @@ impl Postgres {
     /// - `Unavailable`: no writable server answers
     /// - `Unauthorized`: the login fails, or the user may not create the tables
     /// - `NotFound`: the database does not exist
-    /// - `Unsupported`: the tables are too new for this release, or their schema was renamed
+    /// - `Unsupported`: the tables are too new for this release, or their schema was renamed or restored in part
     pub async fn connect(url: &str) -> Result<Self> {
         Self::connect_with(url, Options::default()).await
     }
@@ -82,8 +82,11 @@ impl Postgres {
     pub async fn migrate(url: &str) -> Result<()> {
         let url = Url::parse(url)?;
         let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
-        let apply =
-            async { TABLES.apply(&mut connect_writable(&hosts).await?.client, &schema).await };
+        let apply = async {
+            let mut connection = connect_writable(&hosts).await?;
+            TABLES.verify(&connection.client, &schema, FILLED).await?;
+            TABLES.apply(&mut connection.client, &schema).await
+        };
         apply.await.map_err(|error| error.with_context("url", &*url.redacted))
     }
 

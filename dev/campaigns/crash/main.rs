@@ -11,6 +11,7 @@ mod own_server;
 mod points;
 mod processes;
 mod program;
+mod released;
 #[allow(dead_code)]
 #[path = "../../../examples/src/bin/shop/services/mod.rs"]
 mod services;
@@ -88,6 +89,28 @@ mod tag_campaign {
         const TEST: &str = "tag_campaign::crash_campaign_with_postgres_alone";
         if !run_child().await {
             with_database(async |url| run_with_postgres_alone(TEST, &url).await).await;
+        }
+    }
+
+    mod tag_slow {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn crash_campaign_beside_the_last_release() {
+            const TEST: &str = "tag_campaign::tag_slow::crash_campaign_beside_the_last_release";
+            if run_child().await {
+                return;
+            }
+            with_database(async |url| {
+                // They create the tables, which today's services migrate under them.
+                let mut released = released::start(&url).await;
+                tokio::select! {
+                    () = run_with_postgres_alone(TEST, &url) => {}
+                    ended = released.join_next() => panic!("a released service has failed: {ended:?}"),
+                }
+                released.shutdown().await;
+            })
+            .await;
         }
     }
 

@@ -168,6 +168,10 @@ pub(crate) struct CrashingTransport {
 
 #[async_trait]
 impl Transport for CrashingTransport {
+    fn virtual_host(&self) -> String {
+        self.inner.virtual_host()
+    }
+
     fn url(&self) -> &str {
         self.inner.url()
     }

@@ -65,6 +65,8 @@ async fn the_trigger_publishes_only_if_its_transaction_commits() {
         let client = sql_client(&url).await;
         for statements in [
             sql("create table customers"),
+            // The names of fields of an envelope.
+            "alter table customers add data jsonb default '{}', add event_type text default 'x', add version text",
             "begin; insert into customers values (1, 'ann@example.org'); rollback",
             "insert into customers values (2, 'bob@example.org')",
         ] {

@@ -314,7 +314,10 @@ impl<P: Process> ConsumeLoop<P> {
     async fn replace_consumer(&mut self) -> Result<()> {
         let Some(source) = &self.source else { return Ok(()) };
         let prefetch = if self.is_sequential { 1 } else { self.prefetch };
-        let options = self.runner.settings.options().with_prefetch(prefetch);
+        let mut options = self.runner.settings.options();
+        if prefetch < options.prefetch {
+            (options.prefetch, options.max_prefetch) = (prefetch, None);
+        }
         self.consumer = source.consume(options).await?;
         Ok(())
     }

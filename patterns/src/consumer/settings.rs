@@ -12,6 +12,9 @@ use super::{
 };
 use crate::{io::Declared, message::Route, store::Store};
 
+/// Enough for a full claim while the handlers work on the last one.
+const MAX_GROWN_PREFETCH: u16 = 3_000;
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
     pub(crate) concurrency: usize,
@@ -21,7 +24,7 @@ pub(crate) struct Settings {
     pub(crate) prefetch: Option<u16>,
     pub(crate) handler_timeout: Option<Duration>,
     pub(crate) consumer_timeout: Option<Duration>,
-    /// Whether the consumer is replaced by one with a lower prefetch if waiting messages exceed the consumer timeout.
+    /// Whether the prefetch may grow with fast handlers, and is lowered if waiting messages exceed the consumer timeout.
     pub(crate) adapts_prefetch: bool,
     /// The maximum number of failures of a message that has not crashed its worker.
     pub(crate) max_failures: Option<u32>,
@@ -105,6 +108,7 @@ impl Settings {
     pub(crate) fn options(self) -> ConsumerOptions {
         let mut options = ConsumerOptions::default().with_prefetch(self.prefetch());
         options.timeout = self.consumer_timeout;
+        options.max_prefetch = self.adapts_prefetch.then_some(MAX_GROWN_PREFETCH);
         options
     }
 

@@ -295,9 +295,14 @@ impl Fleet {
     fn gaps(&self, answers: &Answers) -> Vec<FleetProblem> {
         let mut found = Vec::new();
         let degraded = |why| FleetProblem::new(Severity::Degraded, ProblemKind::Broker, why);
-        if self.link.transport.health().state == ConnectionState::Blocked {
+        let health = self.link.transport.health();
+        let is_incomplete = !answers.is_counted() || answers.silent() > 0;
+        if health.state == ConnectionState::Blocked {
             let why = "the broker blocks publishers, so no instance can answer; it lacks memory or disk space";
             found.push(FleetProblem { severity: Severity::Down, ..degraded(why.to_owned()) });
+        } else if let Some(cause) = health.obstacle.filter(|_| is_incomplete) {
+            let why = format!("instances cannot answer, because {cause}");
+            found.push(FleetProblem { severity: Severity::Down, ..degraded(why) });
         } else if !answers.is_counted() {
             found.push(degraded("the broker did not count the instances in time".to_owned()));
         } else if answers.silent() > 0 {

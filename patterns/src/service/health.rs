@@ -247,6 +247,7 @@ impl ServiceMonitor {
             missing,
             consumers,
             vanished: lost,
+            obstacle,
             ..
         } = self.transport.health();
         let (degraded, mut missing): (Vec<_>, Vec<_>) =
@@ -284,12 +285,14 @@ impl ServiceMonitor {
         };
         // During a shutdown, parts end as they should.
         if health.phase == ServicePhase::Running {
-            self.add_problems(&mut health, &lost);
+            let of_broker =
+                [problems::of_delay_queues(&lost), obstacle.as_deref().map(problems::of_obstacle)];
+            self.add_problems(&mut health, of_broker.into_iter().flatten());
         }
         health
     }
 
-    fn add_problems(&self, health: &mut ServiceHealth, lost: &[String]) {
+    fn add_problems(&self, health: &mut ServiceHealth, of_broker: impl Iterator<Item = Problem>) {
         let mut sampled = self.inventory.problems();
         sampled.extend(self.loops.iter().flat_map(LoopMonitor::obstacles));
         sampled.extend(self.loops.iter().flat_map(LoopMonitor::mismatches));
@@ -304,7 +307,7 @@ impl ServiceMonitor {
                 self.inventory.store_problem(&part.part).or_else(own).map(|it| it.message);
         }
         health.problems = problems::of_health(health);
-        health.problems.extend(problems::of_delay_queues(lost));
+        health.problems.extend(of_broker);
         health.problems.extend(sampled.into_iter().chain(self.pauses.problems()));
         health.problems.sort_by_key(|problem| (problem.severity, problem.kind));
     }
@@ -342,7 +345,9 @@ async fn detect_stalls(monitor: &ServiceMonitor, stalled_after: Duration) {
             let info = monitor.transport.queue_info(&consume_loop.gauge.queue).await;
             // A failed lookup is no stall.
             let has_messages = info.is_ok_and(|info| info.is_some_and(|info| info.ready > 0));
-            consume_loop.note(has_messages && monitor.transport.health().is_ready());
+            // A restart would not remove an obstacle, and would interrupt the other parts.
+            let is_free = |health: Health| health.is_ready() && health.obstacle.is_none();
+            consume_loop.note(has_messages && is_free(monitor.transport.health()));
         }
     }
 }

@@ -35,6 +35,11 @@ pub(super) fn of_delay_queues(lost: &[String]) -> Option<Problem> {
     Some(Problem::new(Severity::Degraded, ProblemKind::Missing, message).about(queue))
 }
 
+pub(super) fn of_obstacle(cause: &str) -> Problem {
+    let message = with_cause("work waits in the broker", Some(cause));
+    Problem::new(Severity::Degraded, ProblemKind::Broker, message)
+}
+
 fn of_connection(health: &ServiceHealth) -> Option<Problem> {
     let state = match health.connection {
         ConnectionState::Connected => return None,

@@ -205,7 +205,7 @@ pub enum Severity {
 pub enum ProblemKind {
     /// No instance of the service answers.
     NoInstance,
-    /// The broker is unreachable, or blocks publishers.
+    /// The broker is unreachable, blocks publishers, or waits for a lock.
     Broker,
     /// The store is unreachable, refuses changes, or has another time than the instance.
     Store,

@@ -222,6 +222,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns what has made some calls fail in the last seconds although others may succeed, such as the locks of another
+    /// session. A service reports it as a problem. A wrapper should forward it. Default: `None`.
+    fn obstacle(&self) -> Option<String> {
+        None
+    }
+
     /// Whether the store has a feature. Default: none.
     fn supports(&self, _feature: StoreFeature) -> bool {
         false

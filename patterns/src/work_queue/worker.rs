@@ -184,6 +184,7 @@ impl Worker {
 
     /// Sets the maximum number of unacknowledged tasks. Prefetched tasks are not available to other workers, and
     /// tasks with a higher priority do not overtake them. Default: three times the concurrency, at most 1,000.
+    /// On PostgreSQL, the default grows up to 3,000 while that is at most a tenth of a second of work.
     pub fn prefetch(mut self, tasks: u16) -> Self {
         self.settings.prefetch = Some(tasks);
         self

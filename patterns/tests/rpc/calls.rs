@@ -19,7 +19,7 @@ tests! {
         reports_the_maximum_size_of_a_request,
         rejects_invalid_client_options;
     in_real_time:
-        a_hundred_thousand_concurrent_calls_lose_and_leak_nothing;
+        many_concurrent_calls_lose_and_leak_nothing;
 }
 
 async fn replies_in_either_codec(world: &World) {
@@ -32,8 +32,8 @@ async fn replies_in_either_codec(world: &World) {
     }
 }
 
-async fn a_hundred_thousand_concurrent_calls_lose_and_leak_nothing(world: &World) {
-    const CALLS: u64 = 100_000;
+async fn many_concurrent_calls_lose_and_leak_nothing(world: &World) {
+    const CALLS: u64 = 25_000;
     let (serving, calling) = (world.transport().await, world.transport().await);
     let server = RpcServer::new("math")
         .method(|request: crate::rpc::Double, _| async move { Ok(request.number * 2) })

@@ -10,6 +10,7 @@ use std::{iter, sync::Arc};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::Changes;
+use postrider_postgres::Failure;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::yield_now,
@@ -25,28 +26,34 @@ use crate::database::Database;
 /// How many deleted messages cause a vacuum.
 const MAX_DELETED: usize = 50_000;
 
-type Reply = oneshot::Sender<Result<()>>;
+type Reply = oneshot::Sender<Result<(), Failure>>;
 
 /// The handle of a task that ends after the last commit, when the handle is dropped.
 #[derive(Debug)]
-pub(crate) struct Writer(mpsc::Sender<(Commit, Reply)>);
+pub(crate) struct Writer {
+    commits: mpsc::Sender<(Commit, Reply)>,
+    database: Arc<Database>,
+}
 
 impl Writer {
     /// `work` is notified of commits that create work.
     pub(crate) fn start(database: Arc<Database>, work: watch::Sender<()>) -> Self {
         let (commits, received) = mpsc::channel(MAX_GROUP);
-        tokio::spawn(run(database, received, work));
-        Self(commits)
+        tokio::spawn(run(Arc::clone(&database), received, work));
+        Self { commits, database }
     }
 
     pub(crate) async fn commit(&self, changes: Changes) -> Result<()> {
         let (reply, result) = oneshot::channel();
         let stopped = |kind| Error::new(kind, "commit", "the runtime of the store has stopped");
-        self.0
+        self.commits
             .send((Commit::new(changes)?, reply))
             .await
             .map_err(|_| stopped(ErrorKind::Closed))?;
-        result.await.map_err(|_| stopped(ErrorKind::Unknown))?
+        match result.await.map_err(|_| stopped(ErrorKind::Unknown))? {
+            Ok(()) => Ok(()),
+            Err(failure) => Err(Box::pin(self.database.explain(failure, "commit")).await),
+        }
     }
 }
 
@@ -97,6 +104,6 @@ fn reply(ended: Vec<Ended<Reply>>, work: &watch::Sender<()>) {
         work.send_replace(());
     }
     for Ended { reply, result, .. } in ended {
-        let _ = reply.send(result.map_err(|failure| failure.explain("commit")));
+        let _ = reply.send(result);
     }
 }

@@ -170,6 +170,7 @@ fn programs() -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut folders: Vec<_> = versions.map(|version| version.path().join("bin")).collect();
     folders.sort_by(|a, b| b.cmp(a));
+    folders.splice(..0, env::var_os("POSTRIDER_POSTGRES_PROGRAMS").map(PathBuf::from));
     folders.extend(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
     let folder = folders.into_iter().find(|folder| folder.join("initdb").exists());
     folder

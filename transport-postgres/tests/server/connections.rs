@@ -5,10 +5,11 @@ use postrider_core::{
     Capability, ConsumerOptions, Delay, ErrorKind, Queue, ReplyMode, Topology, Transport,
     TransportEvent,
 };
+use postrider_testkit::{proxy::FaultProxy, wait::eventually};
 use postrider_transport_postgres::Postgres;
 use tokio::time::timeout;
 
-use crate::support::{Database, PATIENCE, consume, next, send};
+use crate::support::{Database, PATIENCE, address_in, connect, consume, next, send};
 
 const OWN: &str =
     "pg_stat_activity where datname = current_database() and application_name = 'postrider'";
@@ -105,5 +106,23 @@ async fn recovers_if_its_session_ends_while_its_connections_stay() {
         send(&transport, "q", [ending]).await;
         assert_eq!(next(&mut consumer).await.message().body, ending);
     }
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn holds_a_message_longer_than_the_idle_timeout_of_a_proxy() {
+    let database = Database::create().await;
+    let server = address_in(&database.url);
+    let proxy = FaultProxy::start(server.parse().unwrap()).await.unwrap();
+    proxy.close_idle_after(Duration::from_secs(10));
+    let url = database.url.replace(server, &proxy.address().to_string());
+    send(&database.transport_with(Queue::durable("q")).await, "q", ["slow"]).await;
+    let transport = Postgres::connect(&url).await.unwrap();
+    let mut consumer = consume(&transport, "q").await;
+    let slow = next(&mut consumer).await;
+    let silent = connect(&url).await;
+    eventually(|| silent.is_closed(), |is_closed| *is_closed).await;
+    slow.ack();
+    database.wait_for_count("postrider_broker.messages", 0).await;
     database.delete().await;
 }

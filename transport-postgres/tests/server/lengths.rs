@@ -160,7 +160,7 @@ async fn the_totals_of_a_bulk_publish_are_merged_in_steps() {
         select id, '3', 1, 1, 0 from postrider_broker.queues, generate_series(1, {ROWS})"
     );
     database.execute(&fill).await;
-    let step = "select postrider_broker.sweep(), postrider_broker.tidy_usage()";
+    let step = "select postrider_broker.tidy_usage()";
     let read = entries_read(&database, "usage_pkey", step).await;
     assert!((1..ROWS / 2).contains(&read), "{read} entries");
     assert!(database.count("postrider_broker.usage").await < ROWS);

@@ -1,17 +1,11 @@
 //! Limits are reported, and lose nothing that was accepted.
 
-use std::{
-    fmt::{self, Write},
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use postrider_core::{Overflow, Queue, Transport, Verdict};
-use tokio::time::{sleep, timeout};
-use tracing::{Event, Level, Metadata, Subscriber, field::Field, span};
 
-use crate::support::{Database, PATIENCE, connect, consume, next, pass, send};
+use crate::support::{Database, consume, next, send};
 
 #[tokio::test]
 async fn a_message_over_the_limit_of_the_broker_does_not_affect_its_batch() {
@@ -64,55 +58,5 @@ async fn a_full_disk_rejects_messages_and_takes_acknowledgements() {
     let again = next(&mut consumer).await;
     assert_eq!((&again.message().body[..], again.info().failures), (&b"retried"[..], 1));
     assert!(transport.health().is_ready());
-    database.delete().await;
-}
-
-/// Collects the fields of warnings.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<String>>);
-
-impl Subscriber for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() == Level::WARN
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            write!(self.0.lock().unwrap(), "{field}={value:?} ").unwrap();
-        });
-    }
-
-    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        span::Id::from_u64(1)
-    }
-
-    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
-
-    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
-
-    fn enter(&self, _: &span::Id) {}
-
-    fn exit(&self, _: &span::Id) {}
-}
-
-#[tokio::test]
-async fn a_warning_names_a_long_transaction() {
-    let warnings = Warnings::default();
-    tracing::subscriber::set_global_default(warnings.clone()).unwrap();
-    let database = Database::create().await;
-    let transport = database.transport_with(Queue::durable("q")).await;
-    let report = connect(&format!("{}?application_name=monthly-report", database.url)).await;
-    report.batch_execute("begin isolation level repeatable read").await.unwrap();
-    let pid: i32 = report.query_one("select pg_backend_pid()", &[]).await.unwrap().get(0);
-    let expected = format!("end it pid={pid} application=monthly-report");
-    let warned = async {
-        // Again and again, because an older transaction of another test comes first.
-        while !warnings.0.lock().unwrap().contains(&expected) {
-            pass(&transport, "q", 2_500).await;
-            sleep(Duration::from_secs(1)).await;
-        }
-    };
-    timeout(2 * PATIENCE, warned).await.unwrap_or_else(|_| panic!("{:?}", warnings.0));
-    pass(&transport, "q", 100).await;
     database.delete().await;
 }

@@ -3,9 +3,14 @@
 mod backlogs;
 mod connections;
 mod copies;
+mod dumps;
+mod idle;
 mod lengths;
 mod limits;
+mod locks;
 mod messages;
+#[path = "../../../store-postgres/tests/support/own_server.rs"]
+mod own_server;
 mod processes;
 mod recovery;
 mod sharing;
@@ -13,3 +18,5 @@ mod sql;
 mod support;
 mod tables;
 mod tag_pgbouncer;
+mod urls;
+mod vacuum;

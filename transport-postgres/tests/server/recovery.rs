@@ -53,8 +53,7 @@ async fn an_exchange_that_goes_with_an_expired_queue_is_restored() {
     let database = Database::create().await;
     let transport = with_bound_queue(&database, Duration::from_secs(600)).await;
     // Without the clean-up, the expired queue stays until it is declared again.
-    let long_outage =
-        "update postrider_broker.queues set used = 0; delete from postrider_broker.clean_ups";
+    let long_outage = "select pg_advisory_lock(hashtext('postrider_broker'), 3); update postrider_broker.queues set used = 0";
     reconnect(&database, &transport, long_outage).await;
     database.execute(PUBLISH).await;
     assert_eq!(next(&mut consume(&transport, "q").await).await.message().body, "1");

@@ -106,3 +106,8 @@ pub(crate) async fn pass(transport: &Postgres, queue: &str, count: usize) {
     let (verdicts, ()) = tokio::join!(send(transport, queue, 0..count), receive);
     assert!(verdicts.iter().all(Verdict::is_accepted));
 }
+
+/// The `host:port` of a URL.
+pub(crate) fn address_in(url: &str) -> &str {
+    url.split(['@', '/']).nth(3).unwrap()
+}

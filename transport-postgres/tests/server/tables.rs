@@ -98,7 +98,7 @@ async fn what_has_expired_does_not_wait_for_the_clean_up() {
     transport.declare(&Topology::new().queue(short)).await.unwrap();
     let blocker = connect(&database.url).await;
     blocker
-        .batch_execute("begin; select from postrider_broker.clean_ups for update")
+        .batch_execute("select pg_advisory_lock(hashtext('postrider_broker'), 3)")
         .await
         .unwrap();
     send(&transport, "short", ["old"]).await;

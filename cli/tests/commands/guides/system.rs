@@ -137,7 +137,7 @@ impl System {
         live.execute("vacuum into ?1", [self.folder().join("shop.db").to_str()]).unwrap();
         if command.contains("reassign") {
             // The guide says to stop the tenant first.
-            let sql = "delete from postrider_items where kind = 'postrider.member'";
+            let sql = "delete from postrider_items where kind in ('postrider.member', 'postrider.presence', 'postrider.scheduler')";
             Connection::open(self.folder().join("shop.db")).unwrap().execute(sql, []).unwrap();
         }
         if command.contains("dead-letters") {

@@ -37,7 +37,11 @@ impl Sampler {
                         tracing::info!(service = key, "store available again");
                     }
                     (failing_since, is_down) = (None, false);
-                    output.send_replace(Reading::new((), None));
+let problem = store.obstacle().map(|cause| {
+let message = format!("work waits in the store: {}", brief(cause));
+Problem::new(Severity::Degraded, ProblemKind::Store, message)
+});
+output.send_replace(Reading::new((), problem));
                     sleep(INTERVAL).await;
                     continue;
                 };
@@ -73,6 +77,9 @@ async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), String> {
         }
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(format!("the store is unavailable: {}", brief(error))),
-        Err(_) => Err(format!("the store has not answered for {} seconds", TIMEOUT.as_secs())),
+        Err(_) => {
+            let cause = store.obstacle().map(|it| format!("; {}", brief(it))).unwrap_or_default();
+            Err(format!("the store has not answered for {} seconds{cause}", TIMEOUT.as_secs()))
+        }
     }
 }

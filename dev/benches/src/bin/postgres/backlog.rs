@@ -28,7 +28,7 @@ pub(crate) async fn run(long: u64, short: u64, rounds: u32) -> Result {
 }
 
 async fn measure(url: &str, length: u64) -> Result<Vec<f64>> {
-    let mut load = Load::start(url, None).await?;
+    let mut load = Load::start(url).await?;
     load.stop_worker().await;
     let began = Env::system().now();
     load.submit(length).await?;

@@ -15,20 +15,25 @@ const POSTRIDER: &str = "postrider";
 const RIVALS: [&str; 3] = ["pgmq", "graphile_worker", "apalis"];
 const QUEUES: [&str; 4] = [POSTRIDER, RIVALS[0], RIVALS[1], RIVALS[2]];
 
-/// How many tasks a worker claims at once.
+/// How many tasks a worker of a rival claims at once.
 const BATCHES: [u16; 3] = [100, 1_000, 5_000];
 
+/// Postrider's least speed, relative to each rival.
+const TARGETS: [f64; 3] = [0.85, 2.0, 2.0];
+
 pub(crate) async fn run(rivals: &Path, count: u64, rounds: u32) -> Result {
+    let own_speed = async || {
+        Result::Ok(count as f64 / with_database(async |url| postrider(url, count).await).await?)
+    };
     let speed = async |queue, batch| {
-        let seconds = with_database(async |url| match queue {
-            POSTRIDER => postrider(url, Some(batch), count).await,
-            _ => rival(rivals, &format!("{queue}:{batch}"), url, count).await,
-        });
+        let setup = format!("{queue}:{batch}");
+        let seconds = with_database(async |url| rival(rivals, &setup, url, count).await);
         Result::Ok(count as f64 / seconds.await?)
     };
+    println!("warm-up of Postrider: {:.0} per second", own_speed().await?);
     println!("per second with batches of {BATCHES:?}");
-    let mut fastest = [(0.0, 0); QUEUES.len()];
-    for (queue, fastest) in QUEUES.into_iter().zip(&mut fastest) {
+    let mut fastest = [(0.0, 0); RIVALS.len()];
+    for (queue, fastest) in RIVALS.into_iter().zip(&mut fastest) {
         print!("  {queue:<32}");
         for batch in BATCHES {
             let speed = speed(queue, batch).await?;
@@ -41,28 +46,25 @@ pub(crate) async fn run(rivals: &Path, count: u64, rounds: u32) -> Result {
     }
 
     let batches = fastest.map(|(_, batch)| batch);
-    let comparison = |title| Comparison::new(title, vec![Metric::new("per second", 0)], QUEUES);
-    let mut tuned = comparison(format!("{count} tasks, in batches of {batches:?}"))
-        .with_targets(RIVALS.map(|rival| Target::at_least(rival, "per second", 1.0)));
-    let mut default = comparison("the same, but Postrider with default options".to_owned());
+    let title = format!(
+        "{count} tasks; Postrider with default options, the others in batches of {batches:?}"
+    );
+    let targets = [0, 1, 2].map(|it| Target::at_least(RIVALS[it], "per second", TARGETS[it]));
+    let mut comparison =
+        Comparison::new(title, vec![Metric::new("per second", 0)], QUEUES).with_targets(targets);
     for _ in 0..rounds {
-        let seconds = with_database(async |url| postrider(url, None, count).await).await?;
-        default.record(0, vec![count as f64 / seconds]);
-        for (index, (queue, batch)) in QUEUES.into_iter().zip(batches).enumerate() {
-            let speed = speed(queue, batch).await?;
-            tuned.record(index, vec![speed]);
-            if queue != POSTRIDER {
-                default.record(index, vec![speed]);
-            }
+        comparison.record(0, vec![own_speed().await?]);
+        for (index, (queue, batch)) in RIVALS.into_iter().zip(batches).enumerate() {
+            comparison.record(index + 1, vec![speed(queue, batch).await?]);
         }
     }
-    println!("\n{tuned}\n{default}");
+    println!("\n{comparison}");
     Ok(())
 }
 
 /// Returns seconds.
-async fn postrider(url: &str, prefetch: Option<u16>, count: u64) -> Result<f64> {
-    let mut load = Load::start(url, prefetch).await?;
+async fn postrider(url: &str, count: u64) -> Result<f64> {
+    let mut load = Load::start(url).await?;
     let began = Env::system().now();
     load.submit(count).await?;
     load.drain().await?;

@@ -34,7 +34,6 @@ pub(crate) struct Load {
     pub(crate) database: Client,
     transports: [Arc<dyn Transport>; 2],
     queue: WorkQueue,
-    prefetch: Option<u16>,
     running: Option<Running>,
     submitted: u64,
     handled: Arc<Handled>,
@@ -48,13 +47,12 @@ struct Handled {
 
 impl Load {
     /// Starts the worker, and passes one batch as a warm-up.
-    pub(crate) async fn start(url: &str, prefetch: Option<u16>) -> Result<Self> {
+    pub(crate) async fn start(url: &str) -> Result<Self> {
         let transports = [postrider::connect(url).await?, postrider::connect(url).await?];
         let mut load = Self {
             database: connect(url).await?,
             queue: WorkQueue::new(&transports[0]).await?,
             transports,
-            prefetch,
             running: None,
             submitted: 0,
             handled: Arc::default(),
@@ -67,14 +65,11 @@ impl Load {
 
     pub(crate) async fn start_worker(&mut self) -> Result {
         let handled = Arc::clone(&self.handled);
-        let mut worker = Worker::new(Job::TYPE).on(move |job: Job, _| {
+        let worker = Worker::new(Job::TYPE).on(move |job: Job, _| {
             handled.sum.fetch_add(job.number, Ordering::Relaxed);
             handled.count.fetch_add(1, Ordering::Release);
             async { Ok(()) }
         });
-        if let Some(prefetch) = self.prefetch {
-            worker = worker.prefetch(prefetch);
-        }
         self.running = Some(worker.start(&self.transports[1]).await?);
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! Measures tasks with PostgreSQL as the broker: against other job queues, with a backlog, and under steady load.
+//! Measures tasks with PostgreSQL as the broker: against other job queues, with a backlog, under steady load, and idle.
 //!
 //! docs/performance.md has the command and the method.
 
 mod backlog;
 mod contest;
+mod idle;
 mod load;
 mod steady;
 
@@ -44,6 +45,15 @@ enum Workload {
         #[arg(long, default_value = "1000000")]
         length: NonZero<u64>,
     },
+    /// The cost of eight idle workers for the server, and how they share tasks
+    Idle {
+        /// Empty queues, each with a consumer
+        #[arg(long, default_value = "2000")]
+        queues: usize,
+        /// Length of the measurement
+        #[arg(long, default_value = "30000", value_name = "MILLISECONDS")]
+        period: NonZero<u64>,
+    },
     /// Speed and table size in 20 periods of full load
     Steady {
         /// Length of a period
@@ -60,6 +70,12 @@ async fn main() -> Result {
     match args.workload {
         Workload::Contest { rivals } => contest::run(&rivals, count, rounds).await,
         Workload::Backlog { length } => backlog::run(length.get(), count, rounds).await,
+        Workload::Idle { queues, period } => {
+            with_database(async |url| {
+                idle::run(url, queues, Duration::from_millis(period.get())).await
+            })
+            .await
+        }
         Workload::Steady { period } => {
             with_database(async |url| {
                 steady::run(url, Duration::from_millis(period.get()), rounds).await

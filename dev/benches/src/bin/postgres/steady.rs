@@ -19,7 +19,7 @@ const SIZE: &str = "select sum(pg_total_relation_size(oid))::float8 / 1048576 fr
     where relnamespace = 'postrider_broker'::regnamespace and relkind = 'r'";
 
 pub(crate) async fn run(url: &str, period: Duration, rounds: u32) -> Result {
-    let mut used = Load::start(url, None).await?;
+    let mut used = Load::start(url).await?;
     println!("period  per second  MiB of tables and indexes");
     for number in 1..=PERIODS {
         let speed = speed(&mut used, period).await?;
@@ -31,7 +31,7 @@ pub(crate) async fn run(url: &str, period: Duration, rounds: u32) -> Result {
     let mut comparison =
         Comparison::new(title, vec![Metric::new("per second", 0)], ["used", "new"]);
     let compare = async |url: &str| {
-        let mut new = Load::start(url, None).await?;
+        let mut new = Load::start(url).await?;
         for _ in 0..rounds {
             comparison.record(0, vec![speed(&mut used, period / 10).await?]);
             comparison.record(1, vec![speed(&mut new, period / 10).await?]);

@@ -16,6 +16,12 @@ fn measures_a_backlog_and_steady_load() {
     assert!(steady.contains("ratio to new"), "{steady}");
 }
 
+#[test]
+fn measures_idle_workers() {
+    let idle = printed_by(&["idle", "--queues=8", "--period=100"]);
+    assert!(idle.contains("of a core") && idle.contains("behind 80 fast ones"), "{idle}");
+}
+
 /// The rivals take minutes to build, so only Postrider's part runs.
 #[test]
 fn a_contest_names_the_missing_program_of_the_rivals() {
