@@ -269,9 +269,10 @@ impl<T: DeserializeOwned> ReplyStream<T> {
     fn decode(&mut self, frame: &Message) -> Result<Frame<T>, RpcError> {
         let limits = self.inner.limits;
         match &self.source {
-            None => self.source = Source::of(frame),
             Some(source) if run_of(frame) == Some(&*source.run) => {}
-            Some(_) => {
+            // An earlier run has sent keep-alive frames at most.
+            _ if self.next == 0 => self.source = Source::of(frame),
+            _ => {
                 return Err(
                     self.broken("the server was lost, and another one started the stream again")
                 );

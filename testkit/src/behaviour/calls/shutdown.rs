@@ -128,6 +128,8 @@ async fn other_server_restarts_streams_without_items(ctx: TestContext) {
         let item = ctx.wait_for("an item", streams[1].next()).await;
         assert_eq!(item.expect("an item").expect("an item"), expected);
     }
+    // Until the server has sent a keep-alive frame, which is no item.
+    time::sleep(Duration::from_secs(6)).await;
     let connection = ctx.connect().await;
     let other = Service::server().stream_method(|Double(_items), _context| async {
         Ok(stream::iter([7, 8]).map(Ok::<_, HandlerError>))
