@@ -55,8 +55,7 @@ impl Clients {
     }
 
     pub(super) async fn is_task_unfinished(&self, id: Uuid) -> Result<bool> {
-        let task = self.queue().await?.tasks()?.get(&id.to_string().into()).await?;
-        Ok(task.is_some_and(|task| !task.status.is_finished()))
+        self.queue().await?.tasks()?.holds_up(&id.to_string().into()).await
     }
 
     pub(super) async fn queue(&self) -> Result<&WorkQueue> {

@@ -128,7 +128,7 @@ impl Inner {
             let key = SubmissionKey::read(tasks, &self.tenant, &task, merge).await?;
             let earlier = match merge {
                 Merge::Debounce { times, .. } => times.submit(tasks, &lane, &key, &task).await,
-                _ if key.holder.is_some() => Ok(key.holder),
+                _ if key.holder().is_some() => key.join(&task).await,
                 _ => {
                     let key = Some(key.take(id, task.delay)?);
                     self.dispatch(name, slice::from_ref(&task), key).await.map(|()| None)

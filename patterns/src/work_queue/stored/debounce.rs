@@ -10,7 +10,7 @@ use postrider_core::{Envelope, Result};
 
 use super::{
     SubmissionKey, Tasks,
-    dispatch::{Messages, Submission},
+    dispatch::{Messages, Submission, with_id},
 };
 use crate::store::{
     Changes, Expected, ItemChange, Lane, decode, encode, encode_envelope, is_ahead,
@@ -47,10 +47,7 @@ impl Debounce {
         let (waiting, now) = (waiting(tasks, key).await?, tasks.records().now());
         let (mut task, mut changes) = (task.clone(), Changes::new());
         let (expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
-            if task.message.correlation_id == task.message.message_id {
-                task.message.correlation_id = Some(id.to_owned().into());
-            }
-            task.message.message_id = Some(id.to_owned().into());
+            task = with_id(task, id);
             (Expected::Version(version), latest)
         } else {
             let mut delayed = task.clone().after(self.quiet);
@@ -72,7 +69,7 @@ impl Debounce {
 }
 
 async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option<Waiting<'a>>> {
-    let Some(id) = key.holder.as_deref() else { return Ok(None) };
+    let Some(id) = key.holder() else { return Ok(None) };
     let item = tasks.records().store.item(TASK_DISPATCH, id).await?;
     let Some(item) = item.filter(|item| item.owner.is_none()) else { return Ok(None) };
     let (Messages { time, latest, .. }, now) = (decode(&item.data)?, tasks.records().now());

@@ -70,6 +70,15 @@ impl Submission<'_> {
     }
 }
 
+/// Gives a submission the ID of the earlier task that stands for it.
+pub(super) fn with_id(mut task: Envelope, id: &str) -> Envelope {
+    if task.message.correlation_id == task.message.message_id {
+        task.message.correlation_id = Some(id.to_owned().into());
+    }
+    task.message.message_id = Some(id.to_owned().into());
+    task
+}
+
 /// Recorded tasks of one queue that are being published.
 #[derive(Debug)]
 pub(in crate::work_queue) struct Dispatch<'a> {

@@ -6,19 +6,25 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use postrider_core::{Capability, ErrorKind, QueueInfo, Result, Transport};
+use postrider_core::{Capability, ErrorKind, Escaped, QueueInfo, Result, Transport};
 use tokio::{sync::Notify, time::sleep};
 
 use super::{
+    StoredStatus,
+    dispatch::{self, Messages},
     record::queue_owner,
-    records::Records,
+    records::{Records, Versioned},
     roll_call::{self, Answers},
     suspects::Suspects,
 };
 use crate::{
     background::Failures,
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles},
-    store::{Changes, ItemQuery, Tenant, kinds::TASK, needs_polling},
+    store::{
+        Changes, ItemChange, ItemQuery, Lane, Tenant, encode,
+        kinds::{TASK, TASK_DISPATCH},
+        needs_polling,
+    },
 };
 
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -53,8 +59,16 @@ enum Round {
     Waiting(Duration),
     /// It has looked twice, which takes longer than a pause.
     Searched,
-    /// As `Searched`. This many tasks are overdue, but not all consumers have answered.
-    Undecided(usize),
+    /// As `Searched`. This many tasks are overdue, but may be with a consumer or in a delay. With the ID of one.
+    Undecided(usize, String),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Alive,
+    Unknown,
+    Ended,
+    Renewed,
 }
 
 impl Search<'_> {
@@ -66,12 +80,12 @@ impl Search<'_> {
         loop {
             changes.mark_unchanged();
             let round = failures.check("lost tasks not searched", self.round(&mut cursor).await);
-            if !matches!(round, Some(Round::Undecided(_))) {
+            if !matches!(round, Some(Round::Undecided(..))) {
                 undecided = None;
             }
             let rest = match round {
-                Some(Round::Undecided(tasks)) => {
-                    undecided = Some(self.report(tasks, undecided.is_none()));
+                Some(Round::Undecided(tasks, example)) => {
+                    undecided = Some(self.report(tasks, &example, undecided.is_none()));
                     continue;
                 }
                 Some(Round::Searched) => continue,
@@ -92,14 +106,15 @@ impl Search<'_> {
         }
     }
 
-    fn report(&self, tasks: usize, is_new: bool) -> impl Drop + Send + use<> {
+    fn report(&self, tasks: usize, example: &str, is_new: bool) -> impl Drop + Send + use<> {
         let queue = self.queue;
         let reason = format!(
-            "the messages of {tasks} stored tasks may be lost, but a consumer of the queue does not say whether it has \
-             them; give all workers the store and this release, or cancel the tasks"
+            "the messages of {tasks} stored tasks may be lost, such as that of '{}', but a process has not said whether it \
+             holds or delays them; give all workers the store and this release, or cancel the tasks",
+            Escaped(example)
         );
         if is_new {
-            tracing::warn!(queue, tasks, "stored tasks may be lost; a consumer does not answer");
+            tracing::warn!(queue, tasks, example = %Escaped(example), "stored tasks may be lost");
         }
         self.obstacles.add(Obstacle { queue: queue.to_owned(), reason })
     }
@@ -143,7 +158,7 @@ impl Search<'_> {
             }
             sleep(Duration::from_secs(1)).await;
         }
-        let Some(QueueInfo { unsettled, consumers, .. }) = empty else { return again };
+        let Some(QueueInfo { unsettled, consumers, delayed, .. }) = empty else { return again };
         let is_idle = unsettled.unwrap_or(consumers.into()) == 0;
         // A worker that holds nothing may have passed a task on through a delay.
         let answers = match consumers {
@@ -159,23 +174,25 @@ impl Search<'_> {
         if answers == Answers::Busy || self.has_lost_consumers(consumers).await? {
             return again;
         }
-        let checked = stream::iter(suspects.versions)
-            .map(|(id, version)| self.end(id, version, answers == Answers::Free))
-            .buffer_unordered(CONCURRENT_COMMITS);
-        let tasks =
-            checked.try_fold(0, async |sum, is_lost| Ok(sum + usize::from(is_lost))).await?;
-        match (tasks, answers) {
-            (0, _) => {}
-            (_, Answers::Missing) => return Ok(Round::Undecided(tasks)),
-            _ => {
-                tracing::error!(
-                    queue,
-                    tasks,
-                    "stored tasks ended, because their messages are gone"
-                );
-            }
+        let (is_free, has_delays) = (answers == Answers::Free, delayed != Some(0));
+        let conclude = |(id, version): (String, u64)| async move {
+            Result::Ok((self.conclude(&id, version, is_free, has_delays).await?, id))
+        };
+        let fates =
+            stream::iter(suspects.versions).map(conclude).buffer_unordered(CONCURRENT_COMMITS);
+        let fates: Vec<_> = fates.try_collect().await?;
+        let with = |fate| fates.iter().filter(move |it| it.0 == fate).map(|it| &it.1);
+        if let tasks @ 1.. = with(Fate::Ended).count() {
+            tracing::error!(queue, tasks, "stored tasks ended, because their messages are gone");
         }
-        again
+        if let tasks @ 1.. = with(Fate::Renewed).count() {
+            tracing::warn!(queue, tasks, "lost tasks are published again for their duplicates");
+            dispatch::resume(transport, records, queue).await?;
+        }
+        match with(Fate::Unknown).min() {
+            Some(example) => Ok(Round::Undecided(with(Fate::Unknown).count(), example.clone())),
+            None => again,
+        }
     }
 
     /// Returns the counts of the queue if no message is ready. A deleted queue has none.
@@ -191,18 +208,37 @@ impl Search<'_> {
         Ok(self.transport.queue_info(self.queue).await?.map_or(0, |it| it.consumers) < before)
     }
 
-    /// Returns whether the record is unchanged, and ends the task then if its loss `is_certain`.
-    async fn end(&self, id: String, version: u64, is_certain: bool) -> Result<bool> {
-        let unchanged = self.records.read(&id).await?.filter(|it| it.version == version);
-        let Some(ended) = unchanged.and_then(|it| it.record.lose(self.records.now())) else {
-            return Ok(false);
-        };
-        if !is_certain {
-            return Ok(true);
+    /// Acts on a suspect. With `is_free`, no consumer has its message; without `has_delays`, no delay has.
+    async fn conclude(
+        &self,
+        id: &str,
+        version: u64,
+        is_free: bool,
+        has_delays: bool,
+    ) -> Result<Fate> {
+        let unchanged = self.records.read(id).await?.filter(|it| it.version == version);
+        let Some(Versioned { record, .. }) = unchanged else { return Ok(Fate::Alive) };
+        let now = self.records.now();
+        let Some(ended) = record.lose(now) else { return Ok(Fate::Alive) };
+        // A worker without the store has reported the start, and may need any time.
+        if !is_free && record.status == StoredStatus::Running && record.holder.is_none() {
+            return Ok(Fate::Alive);
         }
-        match self.records.store.commit(Changes::new().item(ended.put(&id, Some(version))?)).await {
-            Err(error) if error.kind() == ErrorKind::Conflict => Ok(false),
-            committed => committed.map(|()| true),
+        if !is_free || (has_delays && record.expected_at.is_none()) {
+            return Ok(Fate::Unknown);
+        }
+        let (fate, next, changes) = match record.spare.clone() {
+            Some(spare) => {
+                let copy = encode(&Messages { time: now, envelopes: vec![spare], latest: None })?;
+                let lane = Lane::new(record.tenant.clone(), self.queue);
+                let copy = ItemChange::put(TASK_DISPATCH, id, copy).due_at(now).in_lane(lane);
+                (Fate::Renewed, record.renewed(now), Changes::new().item(copy))
+            }
+            None => (Fate::Ended, ended, Changes::new()),
+        };
+        match self.records.store.commit(changes.item(next.put(id, Some(version))?)).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(Fate::Alive),
+            committed => committed.map(|()| fate),
         }
     }
 }

@@ -36,6 +36,12 @@ pub(super) struct Record {
     /// that does not know that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) expected_at: Option<DateTime<Utc>>,
+    /// Whether other work waits for a task without that time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_awaited: bool,
+    /// The envelope of a submission that has joined the waiting task, in case the message was gone before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) spare: Option<Bytes>,
     /// Set while a worker with a store runs the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) holder: Option<Holder>,
@@ -109,6 +115,8 @@ impl Record {
             updated_at: submitted_at,
             started_at: None,
             expected_at: None,
+            is_awaited: false,
+            spare: None,
             holder: None,
             has_cancellation: false,
             error: None,
@@ -127,7 +135,7 @@ impl Record {
             let seconds = self.retention_seconds.min(marks::MAX_RETENTION.as_secs());
             change.due =
                 self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
-        } else if change.owner.is_none() && self.expected_at.is_some() {
+        } else if change.owner.is_none() && (self.expected_at.is_some() || self.is_awaited) {
             change.owner = Some(queue_owner(&self.tenant, &self.queue));
         }
         Ok(change)
@@ -156,7 +164,30 @@ impl Record {
     }
 
     pub(super) fn with_status(&self, status: StoredStatus, now: DateTime<Utc>) -> Self {
-        Self { status, updated_at: now, holder: None, error: None, ..self.clone() }
+        Self {
+            status,
+            updated_at: now,
+            is_awaited: false,
+            spare: None,
+            holder: None,
+            error: None,
+            ..self.clone()
+        }
+    }
+
+    /// Whether the search for lost messages passes over the unfinished task.
+    pub(super) const fn is_unwatched(&self) -> bool {
+        self.expected_at.is_none() && !self.is_awaited && !self.status.is_finished()
+    }
+
+    pub(super) fn awaited(&self) -> Option<Self> {
+        self.is_unwatched().then(|| Self { is_awaited: true, ..self.clone() })
+    }
+
+    /// The [spare](Self::spare) message takes the place of the lost one.
+    pub(super) fn renewed(&self, now: DateTime<Utc>) -> Self {
+        let queued = self.with_status(StoredStatus::Queued, now).expected_after(Duration::ZERO);
+        Self { attempt: 0, redrives: 0, started_at: None, ..queued }
     }
 
     pub(super) fn running(&self, attempt: u32, holder: Option<Holder>, now: DateTime<Utc>) -> Self {

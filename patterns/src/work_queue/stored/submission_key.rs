@@ -7,10 +7,14 @@ use std::time::Duration;
 
 use postrider_core::{Envelope, Result};
 
-use super::{StoredStatus, Tasks, record::Record, unique_key::Key};
+use super::{
+    StoredStatus, Tasks, dispatch::with_id, record::Record, records::Versioned, unique_key::Key,
+};
 use crate::{
     message::derived_id,
-    store::{Expected, ItemChange, Tenant, decode, encode, kinds::TASK_KEY},
+    store::{
+        Changes, Expected, ItemChange, Tenant, decode, encode, encode_envelope, kinds::TASK_KEY,
+    },
     work_queue::options::Merge,
 };
 
@@ -23,8 +27,8 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
     tasks: &'a Tasks,
     key: String,
     expected: Expected,
-    /// The ID of the task that has the key, unless that is free.
-    pub(in crate::work_queue) holder: Option<String>,
+    /// The task that has the key, unless that is free.
+    holder: Option<(String, Versioned)>,
 }
 
 impl<'a> SubmissionKey<'a> {
@@ -54,13 +58,40 @@ impl<'a> SubmissionKey<'a> {
             Merge::UntilEnded(_) => !record.status.is_finished(),
             _ => record.status == StoredStatus::Queued && record.started_at.is_none(),
         };
-        let is_held = records.read(&last).await?.is_some_and(|it| has_key(&it.record));
+        let holder = records.read(&last).await?.filter(|it| has_key(&it.record));
         Ok(Self {
             tasks,
             key,
             expected: Expected::Version(item.version),
-            holder: is_held.then_some(last),
+            holder: holder.map(|record| (last, record)),
         })
+    }
+
+    /// Returns the ID of the task that has the key.
+    pub(in crate::work_queue) fn holder(&self) -> Option<&str> {
+        self.holder.as_ref().map(|(id, _)| &**id)
+    }
+
+    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate of a waiting task writes.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store, with `Conflict` if the holder has changed.
+    pub(in crate::work_queue) async fn join(&self, task: &Envelope) -> Result<Option<String>> {
+        let Some((id, Versioned { record, version })) = &self.holder else { return Ok(None) };
+        let mut joined = record.awaited();
+        if record.spare.is_none() && record.status != StoredStatus::Running {
+            let spare = encode_envelope(&with_id(task.clone(), id).after(Duration::ZERO))?;
+            joined.get_or_insert_with(|| record.clone()).spare = Some(spare.into());
+        }
+        if let Some(joined) = joined {
+            self.tasks
+                .records()
+                .store
+                .commit(Changes::new().item(joined.put(id, Some(*version))?))
+                .await?;
+        }
+        Ok(Some(id.clone()))
     }
 
     /// Returns the change that gives the key to a new task, which is published after `delay`.

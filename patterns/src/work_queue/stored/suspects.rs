@@ -17,6 +17,7 @@ use super::{
     records::{Records, Versioned},
 };
 use crate::{
+    consumer::RetryPolicy,
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, OutboxQuery, Tenant, decode, is_ahead,
         kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH},
@@ -102,8 +103,11 @@ impl Suspects {
 }
 
 fn overdue_at(record: &Record, now: DateTime<Utc>) -> DateTime<Utc> {
-    // If a wrong clock has written the record, it is unknown how much of a delay is left.
     let expected = record.expected_at.unwrap_or(record.updated_at);
+    if record.expected_at.is_none() && record.status == StoredStatus::Retrying {
+        return expected + RetryPolicy::default().max_delay + GRACE;
+    }
+    // If a wrong clock has written the record, it is unknown how much of a delay is left.
     if is_ahead(record.updated_at, now) && expected <= record.updated_at + GRACE {
         return now;
     }

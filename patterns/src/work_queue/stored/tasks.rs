@@ -158,14 +158,14 @@ impl Tasks {
             return Err(not_found("wait", id));
         }
         let (mut changes, mut is_first) = (self.waiters.watch(id.as_str()), true);
-        let mut is_cancelling = false;
+        let mut needs_care = false;
         loop {
-            if !is_cancelling {
+            if !needs_care {
                 // The sender stays while it has a receiver.
                 let _open = changes.changed().await;
             } else if timeout(PRESENCE_INTERVAL, changes.changed()).await.is_err() {
-                // This changes the record if the worker has vanished.
-                let _repeated = self.get(id).await;
+                // This changes the record if the worker has vanished, or the task is unwatched.
+                let _repeated = self.holds_up(id).await;
                 continue;
             }
             let seen = changes.borrow_and_update().clone();
@@ -176,7 +176,7 @@ impl Tasks {
                 Seen::Error => self.read(id).await?,
             };
             let record = record.ok_or_else(|| not_found("wait", id))?;
-            is_cancelling = record.has_cancellation;
+            needs_care = record.has_cancellation || record.is_unwatched();
             let may_be_redriven =
                 std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;
             if may_be_redriven {
@@ -261,6 +261,15 @@ impl Tasks {
             }
         }
         Ok(TaskPage { next: Some(items.after.into()), ..page })
+    }
+
+    /// Returns whether a task is unfinished. If so, the loss of its message will be noticed.
+    pub(crate) async fn holds_up(&self, id: &MessageId) -> Result<bool> {
+        let is_unfinished = self.get(id).await?.is_some_and(|task| !task.status.is_finished());
+        if is_unfinished {
+            self.records.update(id.as_str(), |record, _| record.awaited()).await?;
+        }
+        Ok(is_unfinished)
     }
 
     pub(super) const fn records(&self) -> &Records {

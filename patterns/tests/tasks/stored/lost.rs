@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use postrider_core::Address;
 use postrider_patterns::{
-    HandlerError, Jitter, Limit, MessageId, RetryPolicy, Service, StoredStatus, Task, Worker, codes,
+    HandlerError, Jitter, Limit, MessageId, RetryPolicy, Service, StoredStatus, Task, Worker,
+    codes,
+    store::{Changes, ItemChange, Tenant},
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{DAY, Setup, stored};
 use crate::support::{
@@ -19,6 +21,8 @@ tests! {
         purged_or_deleted_tasks_fail_and_are_deleted_after_their_retention,
         a_purge_beside_a_running_task_ends_only_the_purged_one,
         a_task_runs_if_its_message_turns_up,
+        a_submission_that_joins_a_purged_task_runs,
+        an_awaited_task_with_an_unknown_delay_ends_or_is_a_problem,
         tasks_that_wait_elsewhere_are_not_lost,
         a_task_without_a_handler_is_not_lost,
         a_consumer_that_does_not_answer_is_a_problem,
@@ -71,6 +75,46 @@ async fn a_task_runs_if_its_message_turns_up(world: &World) {
     publish(&*setup.transport, Address::queue(world.job_queue()), message).await;
     let _running = setup.start_doubling().await;
     assert_eq!(setup.wait_for(&id, StoredStatus::Done).await.result::<u32>().unwrap(), 8);
+}
+
+async fn a_submission_that_joins_a_purged_task_runs(world: &World) {
+    let setup = Setup::new(world).await;
+    for options in [stored().unique_until_started("key"), stored().unique("key")] {
+        let submit = async |number| {
+            setup.queue.submit_unique(&Job { number }, options.clone()).await.unwrap()
+        };
+        let first = submit(1).await;
+        setup.transport.purge(&world.job_queue()).await.unwrap();
+        assert_eq!(submit(2).await.id, first.id);
+        let running = setup.start_doubling().await;
+        sleep(TWO_MINUTES).await;
+        assert_eq!(setup.get(&first.id).await.result::<u32>().unwrap(), 4);
+        running.stop(SECOND).await;
+    }
+}
+
+async fn an_awaited_task_with_an_unknown_delay_ends_or_is_a_problem(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = setup.submit(1).await;
+    setup.transport.purge(&world.job_queue()).await.unwrap();
+    // The record as format 2 has it.
+    let now = setup.transport.env().timestamp();
+    let record = serde_json::json!({
+        "status": "queued", "tenant": Tenant::of(&setup.transport), "queue": world.job_queue(), "type": Job::TYPE,
+        "attempt": 0, "redrives": 0, "retention_seconds": 3_600, "submitted_at": now, "updated_at": now,
+    });
+    let put = ItemChange::put("postrider.task", id.as_str(), rmp_serde::to_vec(&record).unwrap());
+    setup.store.commit(Changes::new().item(put)).await.unwrap();
+    // The broker does not tell which task it delays.
+    setup.submit_with(2, stored().with_delay(2 * TWO_MINUTES)).await;
+    let worker = setup.worker().on_result(|job: Job, _| async move { Ok(job.number) });
+    let service = Service::new("jobs", &setup.transport).worker(worker).start().await.unwrap();
+    timeout(TWO_MINUTES, setup.tasks.wait(&id)).await.unwrap_err();
+    let problems = service.monitor().health().problems;
+    assert!(problems.iter().any(|it| it.message.contains(id.as_str())), "{problems:?}");
+    sleep(2 * TWO_MINUTES).await;
+    assert!(is_lost(&setup, &id).await);
+    assert_eq!(service.monitor().health().problems, []);
 }
 
 async fn tasks_that_wait_elsewhere_are_not_lost(world: &World) {
