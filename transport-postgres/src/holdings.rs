@@ -16,6 +16,9 @@ use crate::{
 /// Messages beyond the window go back when the handlers are so late. A shorter stall of the process is not worth it.
 const MAX_DELAY: Duration = HORIZON.saturating_mul(3);
 
+/// Of claims, and of settlements that are not acknowledgements.
+pub(crate) const MAX_BATCH: usize = 1_000;
+
 /// Why a subscription has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
@@ -74,6 +77,15 @@ impl Holdings {
             is_cancelled: false,
             end: None,
         }
+    }
+
+    /// Whether the next exchange can wait for more acknowledgements, because fast handlers have enough to do.
+    pub(crate) fn may_gather(&self) -> bool {
+        self.buffer.len() > self.window.min
+            && self.acknowledged.len() < MAX_BATCH
+            && self.returned.is_empty()
+            && self.surplus.is_empty()
+            && self.end.is_none()
     }
 
     /// Gives up late messages beyond the window. Returns when to call it again.

@@ -31,7 +31,8 @@ impl PostgresPublisher {
         Ok(Self { handle, timeout: options.timeout, window, window_size: options.window as u32 })
     }
 
-    async fn enqueue(&self, envelope: Envelope) -> Result<Confirm> {
+    /// Returns a place in the window, and the deadline of its verdict.
+    async fn room(&self) -> Result<(Link, OwnedSemaphorePermit, Instant)> {
         // A publisher that never has to wait must not starve other tasks.
         coop::consume_budget().await;
         let client = &self.handle.client;
@@ -42,7 +43,7 @@ impl PostgresPublisher {
             // Keeps the future small for the common case.
             None => Box::pin(self.wait_for_room(deadline)).await?,
         };
-        Ok(link.outbox.push(envelope, deadline, permit))
+        Ok((link, permit, deadline))
     }
 
     async fn wait_for_room(&self, deadline: Instant) -> Result<(Link, OwnedSemaphorePermit)> {
@@ -58,7 +59,8 @@ impl PostgresPublisher {
 impl Publisher for PostgresPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
         envelope.check("publish", &self.handle.client.capabilities)?;
-        self.enqueue(envelope).await
+        let (link, permit, deadline) = self.room().await?;
+        Ok(link.outbox.push(envelope, deadline, permit))
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
@@ -68,8 +70,10 @@ impl Publisher for PostgresPublisher {
         let count = envelopes.len();
         let mut confirms = Vec::with_capacity(count);
         for envelope in envelopes {
-            match self.enqueue(envelope).await {
-                Ok(confirm) => confirms.push(confirm),
+            match self.room().await {
+                Ok((link, permit, deadline)) => {
+                    confirms.push(link.outbox.push(envelope, deadline, permit));
+                }
                 Err(error) if confirms.is_empty() => return Err(error),
                 // The rest is not sent either: each would wait as long, and then be out of order.
                 Err(error) => {

@@ -21,15 +21,15 @@ use tokio_postgres::{Row, error::SqlState};
 use crate::{
     claimed::{self, Claimed},
     format,
-    holdings::{End, Holdings, Request},
+    holdings::{End, Holdings, MAX_BATCH, Request},
     lock::lock,
     session::{Lane, Session, explain},
     signals::Signal,
     window::Window,
 };
 
-/// Of claims, and of settlements that are not acknowledgements.
-const MAX_BATCH: usize = 1_000;
+/// How long the acknowledgements of fast handlers are gathered. Each exchange has a fixed cost on the server.
+const GATHER_TIME: Duration = Duration::from_millis(10);
 
 /// How long messages are left to other consumers, which may be frozen, and how often they are looked at meanwhile.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -49,6 +49,7 @@ struct Progress {
     claim_at: Option<Instant>,
     timeout_at: Option<Instant>,
     shrink_at: Option<Instant>,
+    gather_until: Option<Instant>,
     leaving_some_since: Option<Instant>,
     /// Whether it has returned messages that still wait for other consumers.
     has_returned: bool,
@@ -216,10 +217,14 @@ impl Subscription {
             }
             self.check_timeout(&mut progress);
             let Some(request) = self.request(&mut progress) else {
-                let next = [progress.claim_at, progress.timeout_at, progress.shrink_at]
-                    .into_iter()
-                    .flatten()
-                    .min();
+                let next = [
+                    progress.gather_until.or(progress.claim_at),
+                    progress.timeout_at,
+                    progress.shrink_at,
+                ]
+                .into_iter()
+                .flatten()
+                .min();
                 tokio::select! {
                     () = self.signal.changed.notified() => {}
                     () = sleep_until(next.unwrap_or_else(|| self.session.env.now())), if next.is_some() => {}
@@ -285,6 +290,16 @@ impl Subscription {
         let is_cancelled = state.is_cancelled || state.end.is_some();
         let room = state.window.size(now).saturating_sub(kept).min(MAX_BATCH);
         let wanted = if is_cancelled || only_acknowledges { 0 } else { room };
+        let has_news = progress.claim_at.is_some_and(|at| at <= now)
+            || self.signal.has_messages.load(Ordering::Acquire);
+        let is_hungry = has_news && wanted >= state.buffer.len().min(MAX_BATCH);
+        if state.may_gather()
+            && !is_hungry
+            && now < *progress.gather_until.get_or_insert(now + GATHER_TIME)
+        {
+            return None;
+        }
+        progress.gather_until = None;
         let is_due = progress.claim_at.take_if(|at| *at <= now).is_some();
         let has_messages = wanted > 0 && self.signal.has_messages.swap(false, Ordering::AcqRel);
         if state.changes == *self.stored.borrow() && !has_messages && !(is_due && wanted > 0) {
@@ -442,8 +457,12 @@ impl SettlementSink for Subscription {
         if state.is_cancelled {
             self.changed.notify_waiters();
         }
+        // The first one has started the timer.
+        let is_gathered = state.may_gather() && state.acknowledged.len() > 1;
         drop(state);
-        self.signal.changed.notify_one();
+        if !is_gathered {
+            self.signal.changed.notify_one();
+        }
     }
 
     fn revocation(&self) -> Option<&Revocation> {

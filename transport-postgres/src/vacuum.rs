@@ -13,8 +13,9 @@ const CHECK: Duration = Duration::from_secs(1);
 /// Autovacuum comes once a minute at most, and claims would pass over the remains of all messages since.
 const VACUUM_AFTER_CLAIMS: u64 = 10_000;
 
-/// Vacuums take at most one part in so many of the time, however long the queues are.
-const VACUUM_SHARE: u32 = 10;
+/// Vacuums take at most one part in so many of the time, however long the queues are. Under full load they need a tenth of it,
+/// and with no more than that, each would come later than the one before.
+const VACUUM_SHARE: u32 = 3;
 
 /// What keeps dead rows for so long is reported.
 const LONG: Duration = Duration::from_secs(5);

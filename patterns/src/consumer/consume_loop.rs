@@ -289,7 +289,8 @@ impl<P: Process> ConsumeLoop<P> {
         let span = self.runner.span(&delivery);
         let active = ActiveDelivery::new(&self.runner, delivery);
         let handling = async move { active.handle(&scope, None, slot).await };
-        self.handlers.spawn(handling.instrument(span));
+        // Boxed, because spawning and joining copy a future about ten times.
+        self.handlers.spawn(Box::pin(handling).instrument(span));
     }
 
     /// Lowers the prefetch so that no message waits for a handler. Returns whether it has changed.

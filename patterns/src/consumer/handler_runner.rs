@@ -1,4 +1,10 @@
-use std::{any::Any, panic::AssertUnwindSafe, pin::pin, sync::OnceLock, time::Duration};
+use std::{
+    any::Any,
+    panic::AssertUnwindSafe,
+    pin::{Pin, pin},
+    sync::OnceLock,
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use postrider_core::{Capabilities, Env, Escaped, Result};
@@ -94,11 +100,14 @@ impl HandlerRunner {
         let token = own_token.as_ref().unwrap_or(received.abort);
         let context = context(token).of_delivery(received);
         let timer = AttemptTimer::start(&context, middleware);
-        let handler = with_timeout(self.handler_timeout, token, &context, handler(context.clone()));
-        let result = if middleware.is_empty() {
-            handler.await
-        } else {
-            catch_panic(middleware.run(received, &context, Box::pin(handler))).await
+        let result = {
+            let handler = pin!(handler(context.clone()));
+            if middleware.is_empty() {
+                with_timeout(self.handler_timeout, token, &context, handler).await
+            } else {
+                let handler = with_timeout(self.handler_timeout, token, &context, handler);
+                catch_panic(middleware.run(received, &context, Box::pin(handler))).await
+            }
         };
         timer.end(&result);
         self.judge(received, result, 0)
@@ -148,10 +157,10 @@ async fn with_timeout(
     limit: Option<Duration>,
     token: &CancellationToken,
     context: &Context,
-    handler: impl Future<Output = Result<(), HandlerError>>,
+    mut handler: Pin<&mut impl Future<Output = Result<(), HandlerError>>>,
 ) -> Result<(), HandlerError> {
     let Some(limit) = limit else { return handler.await };
-    let (mut handler, mut left, mut granted) = (pin!(handler), limit, Duration::ZERO);
+    let (mut left, mut granted) = (limit, Duration::ZERO);
     loop {
         if let Ok(result) = timeout(left, &mut handler).await {
             return result;

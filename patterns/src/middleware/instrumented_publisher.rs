@@ -11,7 +11,8 @@ use crate::{
     telemetry::{Operation, System},
 };
 
-const WINDOW: usize = 256;
+/// That of a publisher by default. On PostgreSQL, it is also the largest batch.
+const WINDOW: usize = 1_000;
 
 /// Publishes events and tasks, each with a span and metrics.
 pub(crate) struct InstrumentedPublisher {
@@ -49,7 +50,7 @@ impl InstrumentedPublisher {
         &self,
         messages: impl Iterator<Item = Result<Envelope, E>>,
     ) -> Result<(), E> {
-        let mut unconfirmed = VecDeque::with_capacity(WINDOW);
+        let mut unconfirmed = VecDeque::with_capacity(messages.size_hint().0.min(WINDOW));
         let mut failed = None;
         for message in messages {
             if unconfirmed.len() >= WINDOW

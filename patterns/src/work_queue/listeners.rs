@@ -1,5 +1,7 @@
 //! The receivers of the status of a task: the handle of its submitter, and its record in the store.
 
+use std::pin::Pin;
+
 use super::{
     handler::EncodedResult,
     report::{Skipped, TaskEvent},
@@ -37,7 +39,7 @@ impl Listeners<'_> {
     pub(super) async fn saving(
         &self,
         context: Context,
-        handling: impl Future<Output = Result<EncodedResult, HandlerError>>,
+        handling: Pin<&mut impl Future<Output = Result<EncodedResult, HandlerError>>>,
     ) -> Result<EncodedResult, HandlerError> {
         self.stored.iter().try_for_each(Run::check)?;
         let report = handling.await?;
@@ -83,7 +85,7 @@ impl Listeners<'_> {
 
     pub(super) async fn done(&self, report: EncodedResult) -> Disposition {
         match self.reporter.as_ref().zip(report) {
-            Some((reporter, report)) => settling(reporter.report_done(report).await),
+            Some((reporter, report)) => settling(Box::pin(reporter.report_done(report)).await),
             None => Disposition::Ack,
         }
     }
@@ -102,7 +104,7 @@ impl Listeners<'_> {
 
     async fn end(&self, event: TaskEvent<'_>) -> Disposition {
         match &self.reporter {
-            Some(reporter) => settling(reporter.report_end(event).await),
+            Some(reporter) => settling(Box::pin(reporter.report_end(event)).await),
             None => Disposition::Ack,
         }
     }

@@ -92,7 +92,7 @@ impl TaskProcessor {
             async move {
                 let own = context.clone();
                 let handling = catch_panic(async move { handler(options, own).await });
-                *result_slot = listening.saving(context, handling).await?;
+                *result_slot = listening.saving(context, pin!(handling)).await?;
                 Ok(())
             }
         };
@@ -101,7 +101,7 @@ impl TaskProcessor {
             let running =
                 pin!(self.handler_runner.run(received, &self.middleware, context, handle));
             match &mut claim {
-                Some(claim) => claim.run(running).await,
+                Some(claim) => Box::pin(claim.run(running)).await,
                 None => running.await,
             }
         };
@@ -292,8 +292,9 @@ impl TaskProcessor {
             let body = report.as_ref().and_then(|report| report.as_ref().ok().cloned());
             let id = message.message_id.as_deref();
             let completion = id.zip(body).map(|(id, body)| unique::completion(id, body));
-            if let Err(error) = complete_key(claim, completion, self.middleware.store_wait()).await
-            {
+            let completing =
+                Box::pin(complete_key(claim, completion, self.middleware.store_wait()));
+            if let Err(error) = completing.await {
                 tracing::warn!(
                     error = %Escaped(&error),
                     "unique key not stored; duplicates may be handled"

@@ -135,9 +135,15 @@ begin
         end loop;
         if places <> '{}' then
             perform postrider_broker.begin_batch();
+            -- A binary search finds the position of each row. A join would restart the scan for each, with a system call.
             return query
-            update postrider_broker.messages m set holder = c.id, rank = 0, attempts = attempts + 1, claimed = moment + n
-            from unnest(places) with ordinality as list (spot, n) where m.ctid = spot
+            with list as (
+                select array_agg(spot) as spots, array_agg(n) as positions
+                from (select * from unnest(places) with ordinality as it (spot, n) order by spot) sorted
+            )
+            update postrider_broker.messages set holder = c.id, rank = 0, attempts = attempts + 1,
+                claimed = moment + (select positions from list)[width_bucket(ctid, (select spots from list))]
+            where ctid = any(places)
             returning id, attempts, failures, first_failed, ttl, priority, exchange::text collate "default",
                 key::text collate "default", properties::text, headers::text, body, claimed, null::bigint, null::boolean;
             perform postrider_broker.end_batch(q, -cardinality(places), -bytes);

@@ -218,7 +218,8 @@ async fn take(database: &Database, reason: &str, wanted: u32) -> Vec<String> {
         "select convert_from(body, 'UTF8') from (
             select coalesce(array_agg(id), '{{}}') as ids, array_agg({reason}) as reasons
             from postrider_broker.messages where holder > 0
-        ) held, postrider_broker.take(7, 1, '{{}}', ids, '{{}}', reasons, 0, {wanted}, false, false, false) where id is not null"
+        ) held, postrider_broker.take(7, 1, '{{}}', ids, '{{}}', reasons, 0, {wanted}, false, false, false)
+        where id is not null order by claimed"
     );
     database.client.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
