@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 use clap::Args;
 use postrider::{
     Store,
+    core::{self, Env},
     operations::{
-        FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview, shell_word,
+        Fleet, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview, shell_word,
     },
     service::{ProblemKind, ServiceSnapshot, Severity},
 };
@@ -20,6 +21,9 @@ use super::{
 use crate::Result;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A new connection needs a few seconds to learn why the broker does not answer, such as a lock in PostgreSQL.
+const CAUSE_TIME: Duration = Duration::from_secs(6);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -49,8 +53,8 @@ pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) ->
     };
     let (store, store_problem) = open(store).await?;
     let surveying = fleet.with(async |fleet| match store {
-        Some(store) => fleet.store(store).survey().await,
-        None => fleet.survey().await,
+        Some(store) => survey(fleet.store(store)).await,
+        None => survey(fleet).await,
     });
     let mut overview = surveying.await?;
     overview.problems.splice(..0, store_problem);
@@ -61,6 +65,23 @@ pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) ->
         return output::json(&overview);
     }
     Ok(text(&overview, service.is_some(), &given))
+}
+
+/// Repeats a survey that has found neither services nor the reason for that.
+async fn survey(fleet: Fleet) -> core::Result<Overview> {
+    let began = Env::system().now();
+    loop {
+        let overview = fleet.survey().await?;
+        let is_unexplained =
+            overview.services.is_empty() && has_broker_problem(&overview, Severity::Degraded);
+        if !is_unexplained || began.elapsed() >= CAUSE_TIME {
+            return Ok(overview);
+        }
+    }
+}
+
+fn has_broker_problem(overview: &Overview, severity: Severity) -> bool {
+    overview.problems.iter().any(|it| it.kind == ProblemKind::Broker && it.severity == severity)
 }
 
 /// A store that cannot be opened is a problem to show, because the operator may be looking for just that.
@@ -90,7 +111,12 @@ fn text(overview: &Overview, has_parts: bool, given: &Given) -> String {
     }
     if services.is_empty() {
         let advice = "No service is known. If one is running, compare its URL and prefix with --broker and --prefix.\n";
-        sections.push(advice.to_owned());
+        if ![Severity::Degraded, Severity::Down]
+            .into_iter()
+            .any(|it| has_broker_problem(overview, it))
+        {
+            sections.push(advice.to_owned());
+        }
         return sections.join("\n");
     }
     sections.push(table(["SERVICE", "STATE", "INSTANCES", "PARTS"], services.iter().map(service)));

@@ -7,6 +7,7 @@ use postrider::{
     core::Env,
     transport_postgres::{MIGRATIONS, Postgres},
 };
+use postrider_testkit::wait::eventually;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{sync::mpsc, task::block_in_place, time::timeout};
@@ -157,4 +158,22 @@ fn export_warns_that_its_definitions_are_for_rabbitmq() {
     tool.args(["topology", "export", &address]).env("POSTRIDER_BROKER", "postgres:///shop");
     let error = String::from_utf8(tool.output().unwrap().stderr).unwrap();
     assert!(error.starts_with("warning: these definitions are only for RabbitMQ"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn status_names_the_session_that_locks_the_messages() {
+    in_new_database(async |url| {
+        run(&["migrate", "--broker", url]);
+        run(&["status", "--broker", url]);
+        let report = format!("{url}?application_name=report");
+        let (client, connection) =
+            tokio_postgres::connect(&report, tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        client.batch_execute("begin; lock table postrider_broker.messages").await.unwrap();
+        let status =
+            eventually(|| run(&["status", "--broker", url]), |it| it.contains("('report')")).await;
+        assert!(!status.contains("--prefix"), "{status}");
+    })
+    .await;
 }
