@@ -17,6 +17,7 @@ use crate::{
     rotation::{error_of_addresses, error_of_hosts, first_success},
     secrets::Secrets,
     socket::connect_to,
+    token::{Validity, keep_valid},
     url::check_connection_name,
 };
 
@@ -161,10 +162,14 @@ impl Endpoint {
         epoch: u64,
         handshake: impl Fn(Node) -> F,
     ) -> Result<Arc<dyn Connection>> {
-        let open = |node| {
+        let open = |node: Node| {
+            let validity = node.password().and_then(Validity::of);
             let opening = handshake(node);
             async move {
                 let connection: Arc<dyn Connection> = opening.await?;
+                if let Some(validity) = validity {
+                    keep_valid(&connection, self.options.clone(), validity);
+                }
                 if self.hosts.len() > 1 {
                     connection.status().set_other_nodes();
                     await_majority(&connection, &self.env, self.options.connect_timeout).await;

@@ -57,6 +57,7 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod token;
 mod transport;
 mod turns;
 mod unacked;

@@ -111,7 +111,8 @@ impl Options {
     }
 
     /// Gets the password or token from `callback` before each attempt to connect. It replaces the password in the URL.
-    /// A [password file](Self::with_password_file) takes precedence.
+    /// A [password file](Self::with_password_file) takes precedence. A JSON Web Token from either is also read again before
+    /// it expires, at most once a second for each connection, and renewed on the open connection.
     ///
     /// The callback is cancelled after [`connect_timeout`](Self::connect_timeout). If it fails, the attempt fails with
     /// [`ErrorKind::Unavailable`](postrider_core::ErrorKind::Unavailable). Its error appears in logs and health, so it must

@@ -26,8 +26,8 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use postrider_core::{
-    Address, Binding, Capabilities, Envelope, Error, Exchange, Plan, Queue, QueueInfo, QueueKind,
-    ReplyMode, Result, Topology,
+    Address, Binding, Capabilities, Envelope, Error, ErrorKind, Exchange, Plan, Queue, QueueInfo,
+    QueueKind, ReplyMode, Result, Topology,
 };
 use tokio::time::Instant;
 
@@ -148,7 +148,7 @@ pub trait Connection: Administration {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid).
+    /// [`ErrorKind::Invalid`].
     fn check_address(&self, _operation: &'static str, _address: &Address) -> Result<()> {
         Ok(())
     }
@@ -157,7 +157,7 @@ pub trait Connection: Administration {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid).
+    /// [`ErrorKind::Invalid`].
     fn check_envelope(&self, operation: &'static str, envelope: &Envelope) -> Result<()> {
         self.check_address(operation, &envelope.address)
     }
@@ -176,7 +176,7 @@ pub trait Connection: Administration {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unsupported`](postrider_core::ErrorKind::Unsupported).
+    /// [`ErrorKind::Unsupported`].
     fn check_reply_mode(&self, mode: ReplyMode) -> Result<()>;
 
     /// Starts to consume, and calls [`ConsumerState::attached`]. The future is dropped if the consumer ends and the broker
@@ -199,6 +199,15 @@ pub trait Connection: Administration {
         window: usize,
     ) -> Result<Arc<dyn PublisherLink>> {
         self.open_publisher(call, client, window).await
+    }
+
+    /// Replaces the OAuth 2 token of the connection. If the call is cancelled, the broker may have either token.
+    ///
+    /// # Errors
+    ///
+    /// Those of the broker. By default [`ErrorKind::Unsupported`], and the connection ends with its token.
+    async fn renew_token(&self, call: Call, _token: &str) -> Result<()> {
+        Err(Error::new(ErrorKind::Unsupported, call.operation, "the protocol cannot do that"))
     }
 
     /// Waits until all consumers of the connection have ended.

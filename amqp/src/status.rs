@@ -73,6 +73,11 @@ impl ConnectionStatus {
         self.lost.cancelled().await;
     }
 
+    /// Is cancelled when the connection is lost or closed.
+    pub(crate) fn loss(&self) -> CancellationToken {
+        self.lost.child_token()
+    }
+
     /// Whether the connection is lost or closed.
     #[must_use]
     pub fn is_lost(&self) -> bool {

@@ -420,6 +420,14 @@ impl Connection for Amqp091Connection {
         Ok(PublisherChannel::open(self, call, window, false).await?)
     }
 
+    async fn renew_token(&self, call: Call, token: &str) -> Result<()> {
+        // The publishing one last, because it is not read during a resource alarm.
+        for BrokerConnection { lapin, .. } in [&self.consuming, &self.publishing] {
+            self.wait_for(call, lapin.update_secret(token.into(), "renewal".into())).await?;
+        }
+        Ok(())
+    }
+
     async fn consumers_ended(&self) {
         self.consumers.close();
         self.consumers.wait().await;

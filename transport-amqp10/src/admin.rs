@@ -72,7 +72,13 @@ impl Amqp10Connection {
         path: String,
         body: Option<Headers>,
     ) -> Result<Response> {
-        self.send(Request { call, method, path, body }, ()).await
+        self.send(Request { call, method, path, body: body.map(HeaderValue::Map) }, ()).await
+    }
+
+    pub(crate) async fn put_token(&self, call: Call, token: &str) -> Result<()> {
+        let (path, body) =
+            ("/auth/tokens".to_owned(), Some(HeaderValue::Bytes(token.to_owned().into())));
+        self.send(Request { call, method: "PUT", path, body }, ()).await.map(drop)
     }
 
     async fn management_turn(&self, call: Call, kind: QueueRequest, queue: &str) -> Result<Turn> {
@@ -199,7 +205,8 @@ impl Administration for Amqp10Connection {
         let path = path(call, "queues", &queue.name)?;
         let turn = self.management_turn(call, QueueRequest::Declare, &queue.name).await?;
         let before = self.exclusive_queues().count();
-        let sent = self.send(Request { call, method: "PUT", path, body: Some(body) }, turn).await;
+        let sent =
+            self.send(Request { call, method: "PUT", path, body: Some(body.into()) }, turn).await;
         // After an unknown outcome, a lookup must not report this connection's own queue as locked.
         let may_exist = sent.as_ref().err().is_none_or(|it| it.kind() == ErrorKind::Unavailable);
         if queue.exclusive && may_exist {

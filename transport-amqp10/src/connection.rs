@@ -360,6 +360,18 @@ impl Connection for Amqp10Connection {
         provisioned::plan(self, call, topology).await
     }
 
+    async fn renew_token(&self, call: Call, token: &str) -> Result<()> {
+        let Version { major, minor } = self.version();
+        if (major, minor) < (4, 1) || self.dialect.unmanaged().is_some() {
+            return Err(Error::new(
+                ErrorKind::Unsupported,
+                call.operation,
+                "it needs RabbitMQ 4.1",
+            ));
+        }
+        self.put_token(call, token).await
+    }
+
     fn check_reply_mode(&self, mode: ReplyMode) -> Result<()> {
         replies::check_mode(self.version(), mode)
     }

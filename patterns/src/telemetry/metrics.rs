@@ -5,7 +5,10 @@ use postrider_core::{Env, Message};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{System, names::ID_BYTES};
+use super::{
+    System,
+    names::{ID_BYTES, type_of},
+};
 
 const SENT: &str = "messaging.client.sent.messages";
 const CONSUMED: &str = "messaging.client.consumed.messages";
@@ -25,7 +28,8 @@ const SYSTEM: &str = "messaging.system";
 pub(crate) struct Timer {
     env: Env,
     started_at: Instant,
-    labels: [Label; 3],
+    operation: &'static str,
+    destination: Queue,
 }
 
 impl Timer {
@@ -35,22 +39,22 @@ impl Timer {
         operation: &'static str,
         destination: &str,
     ) -> Self {
-        let operation = Label::from_static_parts(OPERATION, operation);
-        let [system, destination] = Queue::new(system, destination).0;
-        let labels = [operation, destination, system];
-        Self { env: env.clone(), started_at: env.now(), labels }
+        let destination = Queue::new(system, destination);
+        Self { env: env.clone(), started_at: env.now(), operation, destination }
     }
 
-    fn labels(&self, error_type: Option<&'static str>) -> Arc<[Label]> {
+    fn labels(&self, error_type: Option<&'static str>) -> Vec<Label> {
         let error = error_type.map(|error| Label::from_static_parts("error.type", error));
-        self.labels.iter().cloned().chain(error).collect()
+        self.destination.labels_of(self.operation, error)
     }
 }
 
 pub(crate) fn sent(timer: &Timer, error_type: Option<&'static str>) {
     let (labels, duration) = (timer.labels(error_type), timer.env.now() - timer.started_at);
-    counter!(SENT, Arc::clone(&labels)).increment(1);
-    histogram!(OPERATION_DURATION, labels).record(duration);
+    let kind = Label::from_static_parts("messaging.operation.type", type_of(timer.operation));
+    let with_type: Vec<_> = labels.iter().cloned().chain([kind]).collect();
+    counter!(SENT, labels).increment(1);
+    histogram!(OPERATION_DURATION, with_type).record(duration);
 }
 
 pub(crate) fn processed(timer: &Timer, error_type: Option<&'static str>) {
@@ -60,7 +64,11 @@ pub(crate) fn processed(timer: &Timer, error_type: Option<&'static str>) {
 
 /// The labels of a queue: its system, and its name without the ID of an instance or the number of a partition.
 #[derive(Debug)]
-pub(crate) struct Queue([Label; 2]);
+pub(crate) struct Queue {
+    system: Label,
+    name: Label,
+    server: Option<Label>,
+}
 
 impl Default for Queue {
     fn default() -> Self {
@@ -75,11 +83,24 @@ impl Queue {
             _ => name,
         };
         let name = SharedString::from_shared(without_id(name).into());
-        Self([Label::new(SYSTEM, system.0.clone()), Label::new(DESTINATION, name)])
+        let server =
+            system.server.as_ref().map(|(host, _)| SharedString::from_shared(Arc::clone(host)));
+        Self {
+            system: Label::new(SYSTEM, system.name.clone()),
+            name: Label::new(DESTINATION, name),
+            server: server.map(|host| Label::new("server.address", host)),
+        }
     }
 
     fn labels(&self, more: Option<Label>) -> Vec<Label> {
-        self.0.iter().cloned().chain(more).collect()
+        [self.system.clone(), self.name.clone()].into_iter().chain(more).collect()
+    }
+
+    /// For the metrics that OpenTelemetry defines.
+    fn labels_of(&self, operation: &'static str, more: Option<Label>) -> Vec<Label> {
+        let operation = Label::from_static_parts(OPERATION, operation);
+        let labels = [operation, self.name.clone(), self.system.clone()];
+        labels.into_iter().chain(self.server.clone()).chain(more).collect()
     }
 }
 
@@ -102,7 +123,7 @@ pub(crate) fn received(queue: &Queue, message: &Message, env: &Env) {
 
 pub(crate) fn consumed(queue: &Queue, outcome: &'static str) {
     let outcome = Label::from_static_parts("postrider.outcome", outcome);
-    counter!(CONSUMED, queue.labels(Some(outcome))).increment(1);
+    counter!(CONSUMED, queue.labels_of("process", Some(outcome))).increment(1);
 }
 
 pub(crate) fn skipped(queue: &Queue, reason: &'static str) {
@@ -144,7 +165,7 @@ mod tests {
     #[test]
     fn labels_have_no_ids() {
         let id = "01890a5d-ac96-774b-bcce-b302099a8057";
-        let label = |name: &str| Queue::new(&System::default(), name).0[1].value().to_owned();
+        let label = |name: &str| Queue::new(&System::default(), name).name.value().to_owned();
         assert_eq!(label(&format!("rates.{id}")), "rates.{id}");
         assert_eq!(label(&format!("{id}.rates")), format!("{id}.rates"));
         assert_eq!(label("ä"), "ä");

@@ -43,7 +43,13 @@ pub(crate) fn delivery_span(
         "postrider.message.type" = message.message_type.as_deref(),
         postrider.attempt = info.attempt,
     );
-    trace_context::describe(&span, system, "process", &info.queue, kind);
+    trace_context::describe(
+        &span,
+        system,
+        ("process", kind),
+        &info.queue,
+        (&envelope.address, message),
+    );
     set_parent(&span, message);
     span
 }

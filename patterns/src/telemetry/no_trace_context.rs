@@ -1,6 +1,6 @@
 //! Replaces `trace_context.rs` in builds without the feature `opentelemetry`.
 
-use postrider_core::Message;
+use postrider_core::{Address, Message};
 use tracing::Span;
 
 use super::System;
@@ -8,9 +8,9 @@ use super::System;
 pub(super) const fn describe(
     _span: &Span,
     _system: &System,
-    _operation: &str,
+    _operation: (&str, &str),
     _destination: &str,
-    _kind: &str,
+    _message: (&Address, &Message),
 ) {
 }
 

@@ -58,7 +58,7 @@ impl Operation {
             messaging.message.id = message.message_id.as_deref(),
             "postrider.message.type" = message.message_type.as_deref(),
         );
-        trace_context::describe(&span, system, name, destination, kind);
+        trace_context::describe(&span, system, (name, kind), destination, (address, message));
         trace_context::write(&span, message);
         let timer = metrics::Timer::start(env, system, name, destination);
         Self { span, timer, error_type: Some(OTHER_ERROR) }

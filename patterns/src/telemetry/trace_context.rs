@@ -1,17 +1,17 @@
 //! Connects the spans of all processes by the headers of W3C Trace Context and W3C Baggage.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use opentelemetry::{
     Context,
     baggage::{Baggage, BaggageExt},
     trace::{SpanContext, SpanId, TraceContextExt, TraceFlags, TraceId},
 };
-use postrider_core::{HeaderValue, Message};
+use postrider_core::{Address, HeaderValue, Message};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use super::{System, baggage, without_ids};
+use super::{System, baggage, names::type_of, without_ids};
 use crate::message::headers;
 
 /// The header from which the baggage of a context comes.
@@ -21,19 +21,36 @@ struct Received(String);
 pub(super) fn describe(
     span: &Span,
     system: &System,
-    operation: &str,
+    (operation, kind): (&'static str, &str),
     destination: &str,
-    kind: &str,
+    (address, message): (&Address, &Message),
 ) {
-    if !span.is_disabled() {
-        let template = without_ids(destination);
-        span.record("otel.name", format!("{operation} {template}"))
-            .record("otel.kind", kind)
-            .record("messaging.operation.name", operation);
-        span.set_attribute("messaging.system", system.0.clone());
-        if let Cow::Owned(template) = template {
-            span.set_attribute("messaging.destination.template", template);
+    if span.is_disabled() {
+        return;
+    }
+    let template = without_ids(destination);
+    span.record("otel.name", format!("{operation} {template}"))
+        .record("otel.kind", kind)
+        .record("messaging.operation.name", operation);
+    span.set_attribute("messaging.operation.type", type_of(operation));
+    span.set_attribute("messaging.system", system.name.clone());
+    if let Cow::Owned(template) = template {
+        span.set_attribute("messaging.destination.template", template);
+    }
+    if let Some((host, port)) = &system.server {
+        span.set_attribute("server.address", Arc::clone(host));
+        if let Some(port) = *port {
+            span.set_attribute("server.port", i64::from(port));
         }
+    }
+    if let Some(id) = &message.correlation_id {
+        span.set_attribute("messaging.message.conversation_id", id.clone());
+    }
+    if system.name == "rabbitmq" && !address.routing_key().is_empty() {
+        span.set_attribute(
+            "messaging.rabbitmq.destination.routing_key",
+            address.routing_key().to_owned(),
+        );
     }
 }
 

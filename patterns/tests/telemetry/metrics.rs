@@ -116,7 +116,7 @@ async fn measures_published_and_consumed_messages(world: &World) {
     sleep(10 * SECOND).await;
     for (outcome, count) in [("acked", 2.0), ("retried", 1.0), ("dead_lettered", 2.0)] {
         let labels = format!(
-            "messaging.destination.name=job,messaging.system=memory,postrider.outcome={outcome}"
+            "messaging.destination.name=job,messaging.operation.name=process,messaging.system=memory,postrider.outcome={outcome}"
         );
         let name = format!("messaging.client.consumed.messages{{{labels}}}");
         assert_eq!(recorded.sum(&name), count, "{name}");
@@ -133,6 +133,7 @@ async fn measures_published_and_consumed_messages(world: &World) {
     let labels =
         "{messaging.destination.name=job,messaging.operation.name=send,messaging.system=memory}";
     assert_eq!(recorded.sum(&format!("messaging.client.sent.messages{labels}")), 3.0);
+    let labels = labels.replace("=send", "=send,messaging.operation.type=send");
     let durations = recorded.values(&format!("messaging.client.operation.duration{labels}"));
     assert_eq!(durations.len(), 3);
 }
@@ -160,7 +161,10 @@ async fn measures_calls(world: &World) {
                 "{{{error}{queue},messaging.operation.name={operation},messaging.system=memory}}"
             )
         };
-        let called = format!("messaging.client.operation.duration{}", labels("call"));
+        let called = format!(
+            "messaging.client.operation.duration{}",
+            labels("call,messaging.operation.type=send")
+        );
         assert_eq!(recorded.values(&called).len(), 1);
         let handled = format!("messaging.process.duration{}", labels("process"));
         assert_eq!(recorded.values(&handled).len(), 1);
@@ -207,8 +211,7 @@ async fn counts_requeued_messages_as_released(world: &World) {
     world.submit(&transport, [1]).await;
     gate.wait_for(1).await;
     running.stop(SECOND).await;
-    let labels =
-        "messaging.destination.name=job,messaging.system=memory,postrider.outcome=released";
+    let labels = "messaging.destination.name=job,messaging.operation.name=process,messaging.system=memory,postrider.outcome=released";
     let name = format!("messaging.client.consumed.messages{{{labels}}}");
     assert_eq!(recorded.sum(&name), 1.0);
 }

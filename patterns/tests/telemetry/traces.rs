@@ -180,6 +180,20 @@ async fn spans_name_their_system_and_contain_no_ids_in_their_names(world: &World
     };
     for span in spans_of(trace).iter().filter(|span| span.name != "request") {
         assert_eq!(attribute(span, "messaging.system"), system);
+        assert_eq!(
+            span.name.split(' ').next().unwrap(),
+            attribute(span, "messaging.operation.type")
+        );
+        assert_ne!(attribute(span, "messaging.message.conversation_id"), "");
+        let key = attribute(span, "messaging.rabbitmq.destination.routing_key");
+        assert_eq!(!key.is_empty(), system == "rabbitmq", "{span:?}");
+        if matches!(&*system, "rabbitmq" | "postgresql") {
+            let server = [attribute(span, "server.address"), attribute(span, "server.port")];
+            assert!(
+                !server[0].is_empty() && transport.url().contains(&server.join(":")),
+                "{span:?}"
+            );
+        }
         assert!(!attribute(span, "messaging.destination.name").contains("{id}"), "{span:?}");
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use postrider_amqp::Call;
-use postrider_core::{HeaderValue, Headers};
+use postrider_core::HeaderValue;
 
 use crate::codec::{Cursor, HeaderDecoder, Problem, Section, Writer};
 
@@ -49,12 +49,12 @@ impl Response {
     }
 }
 
-#[derive(Debug)]
+/// Without `Debug`, because the body may be a token.
 pub(crate) struct Request {
     pub(crate) call: Call,
     pub(crate) method: &'static str,
     pub(crate) path: String,
-    pub(crate) body: Option<Headers>,
+    pub(crate) body: Option<HeaderValue>,
 }
 
 impl Request {
@@ -70,7 +70,7 @@ impl Request {
             5
         });
         writer.section(Section::Value);
-        writer.optional(self.body.as_ref(), Writer::headers);
+        writer.optional(self.body.as_ref(), Writer::header_value);
         writer.into_bytes()
     }
 

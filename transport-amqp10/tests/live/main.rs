@@ -16,4 +16,5 @@ mod strict_memory;
 mod tag_foreign;
 #[cfg(feature = "tls")]
 mod tls;
+mod tokens;
 mod unavailable_queues;
