@@ -208,7 +208,7 @@ impl Search<'_> {
         Ok(self.transport.queue_info(self.queue).await?.map_or(0, |it| it.consumers) < before)
     }
 
-    /// Acts on a suspect. With `is_free`, no consumer has its message; without `has_delays`, no delay has.
+    /// Acts on a suspect. `is_free`: no consumer holds its message. `has_delays`: the queue may have delayed messages.
     async fn conclude(
         &self,
         id: &str,

@@ -36,7 +36,7 @@ pub(super) struct Record {
     /// that does not know that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) expected_at: Option<DateTime<Utc>>,
-    /// Whether other work waits for a task without that time.
+    /// Whether other work waits for the task while `expected_at` is unknown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_awaited: bool,
     /// The envelope of a submission that has joined the waiting task, in case the message was gone before.

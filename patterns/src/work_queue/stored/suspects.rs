@@ -104,12 +104,12 @@ impl Suspects {
 
 fn overdue_at(record: &Record, now: DateTime<Utc>) -> DateTime<Utc> {
     let expected = record.expected_at.unwrap_or(record.updated_at);
-    if record.expected_at.is_none() && record.status == StoredStatus::Retrying {
-        return expected + RetryPolicy::default().max_delay + GRACE;
-    }
     // If a wrong clock has written the record, it is unknown how much of a delay is left.
     if is_ahead(record.updated_at, now) && expected <= record.updated_at + GRACE {
         return now;
+    }
+    if record.expected_at.is_none() && record.status == StoredStatus::Retrying {
+        return expected + RetryPolicy::default().max_delay + GRACE;
     }
     expected + GRACE
 }

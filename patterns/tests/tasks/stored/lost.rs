@@ -22,6 +22,7 @@ tests! {
         a_purge_beside_a_running_task_ends_only_the_purged_one,
         a_task_runs_if_its_message_turns_up,
         a_submission_that_joins_a_purged_task_runs,
+        a_retry_that_a_wrong_clock_has_recorded_ends_in_time,
         an_awaited_task_with_an_unknown_delay_ends_or_is_a_problem,
         tasks_that_wait_elsewhere_are_not_lost,
         a_task_without_a_handler_is_not_lost,
@@ -93,19 +94,36 @@ async fn a_submission_that_joins_a_purged_task_runs(world: &World) {
     }
 }
 
-async fn an_awaited_task_with_an_unknown_delay_ends_or_is_a_problem(world: &World) {
-    let setup = Setup::new(world).await;
+/// Purges a task, and writes its record in format 2 with a clock that is `ahead`.
+async fn purged_in_format_2(
+    world: &World,
+    setup: &Setup<'_>,
+    status: &str,
+    ahead: Duration,
+) -> MessageId {
     let id = setup.submit(1).await;
     setup.transport.purge(&world.job_queue()).await.unwrap();
-    // The record as format 2 has it.
-    let now = setup.transport.env().timestamp();
+    let now = setup.transport.env().timestamp_after(ahead);
     let record = serde_json::json!({
-        "status": "queued", "tenant": Tenant::of(&setup.transport), "queue": world.job_queue(), "type": Job::TYPE,
+        "status": status, "tenant": Tenant::of(&setup.transport), "queue": world.job_queue(), "type": Job::TYPE,
         "attempt": 0, "redrives": 0, "retention_seconds": 3_600, "submitted_at": now, "updated_at": now,
     });
     let put = ItemChange::put("postrider.task", id.as_str(), rmp_serde::to_vec(&record).unwrap());
     setup.store.commit(Changes::new().item(put)).await.unwrap();
-    // The broker does not tell which task it delays.
+    id
+}
+
+async fn a_retry_that_a_wrong_clock_has_recorded_ends_in_time(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = purged_in_format_2(world, &setup, "retrying", DAY).await;
+    timeout(TWO_MINUTES, setup.tasks.wait(&id)).await.unwrap().unwrap();
+    assert!(is_lost(&setup, &id).await);
+}
+
+async fn an_awaited_task_with_an_unknown_delay_ends_or_is_a_problem(world: &World) {
+    let setup = Setup::new(world).await;
+    let id = purged_in_format_2(world, &setup, "queued", Duration::ZERO).await;
+    // The broker only counts delayed messages, so this one could be the purged task.
     setup.submit_with(2, stored().with_delay(2 * TWO_MINUTES)).await;
     let worker = setup.worker().on_result(|job: Job, _| async move { Ok(job.number) });
     let service = Service::new("jobs", &setup.transport).worker(worker).start().await.unwrap();
