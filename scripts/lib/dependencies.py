@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-LOCK_FILES = [ROOT / "Cargo.lock", ROOT / "dev/benches/rivals/Cargo.lock"]
+LOCK_FILES = [ROOT / "Cargo.lock", *ROOT.glob("dev/benches/*/Cargo.lock")]
 FROM_REGISTRY = re.compile(r'^name = "(.*)"\nversion = .*\nsource = "registry', re.MULTILINE)
 
 # Crates that are no longer used stay in the cache until it exceeds this size and starts anew.

@@ -5,6 +5,7 @@
 #![allow(clippy::missing_panics_doc, reason = "see above")]
 
 pub mod echo;
+pub mod front_door;
 pub mod in_memory;
 pub mod postgres;
 pub mod process;

@@ -67,10 +67,10 @@ pub struct Comparison {
 
 impl Comparison {
     /// Compares the first candidate with the others.
-    pub fn new<const N: usize>(
+    pub fn new(
         title: impl Into<String>,
         metrics: Vec<Metric>,
-        candidates: [&'static str; N],
+        candidates: impl IntoIterator<Item = &'static str>,
     ) -> Self {
         let candidates = candidates.into_iter().map(|name| (name, Vec::new())).collect();
         Self { title: title.into(), metrics, candidates, targets: Vec::new() }

@@ -47,7 +47,7 @@ pub async fn consume(bench: &Bench, kind: QueueKind) -> Comparison {
     comparison
 }
 
-async fn filled_queue(bench: &Bench, kind: QueueKind, messages: u64) -> NewQueue {
+pub(super) async fn filled_queue(bench: &Bench, kind: QueueKind, messages: u64) -> NewQueue {
     let queue = bench.queue(kind).await;
     let publisher = queue.admin.publisher(PublisherOptions::default()).await.expect("open");
     let address = Address::queue(queue.name.clone());
@@ -118,7 +118,12 @@ async fn consume_simple_with_lapin(bench: &Bench, kind: QueueKind, messages: u64
     cost
 }
 
-async fn consume_with_fe2o3(bench: &Bench, kind: QueueKind, messages: u64, usage: Usage) -> Cost {
+pub(super) async fn consume_with_fe2o3(
+    bench: &Bench,
+    kind: QueueKind,
+    messages: u64,
+    usage: Usage,
+) -> Cost {
     let queue = filled_queue(bench, kind, messages).await;
     let mut open = raw_amqp10::Open::connect(&bench.url).await;
     let mut receiver = open.receiver(&queue.name, PREFETCH).await;

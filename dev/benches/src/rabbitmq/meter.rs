@@ -63,6 +63,11 @@ impl Meter {
 }
 
 impl Cost {
+    /// Takes the times that a child process has measured without its start.
+    pub(super) const fn of_other_process(self, wall: Duration, client: Duration) -> Self {
+        Self { wall, client, ..self }
+    }
+
     /// Operations per second, and CPU time per operation.
     pub(super) fn metrics(&self) -> Vec<f64> {
         let mut metrics = vec![self.count as f64 / self.wall.as_secs_f64()];

@@ -6,6 +6,7 @@
 
 mod broker;
 mod consume;
+mod contest;
 mod idle;
 mod meter;
 mod protocol;
@@ -14,6 +15,7 @@ mod pubsub;
 mod raw;
 mod raw_amqp10;
 mod rpc;
+mod rpc_bodies;
 mod rpc_raw;
 mod rpc_raw_amqp10;
 pub mod streams;
@@ -26,6 +28,7 @@ use postrider_patterns::Naming;
 pub use self::{
     broker::Broker,
     consume::{consume, consume_with_lapin, consume_with_postrider},
+    contest::Contest,
     idle::idle,
     meter::{Cost, Meter},
     protocol::Protocol,

@@ -125,7 +125,12 @@ async fn publish_simple_with_lapin(bench: &Bench, kind: QueueKind, messages: u64
     cost
 }
 
-async fn publish_with_fe2o3(bench: &Bench, kind: QueueKind, messages: u64, usage: Usage) -> Cost {
+pub(super) async fn publish_with_fe2o3(
+    bench: &Bench,
+    kind: QueueKind,
+    messages: u64,
+    usage: Usage,
+) -> Cost {
     let queue = bench.queue(kind).await;
     let mut open = raw_amqp10::Open::connect(&bench.url).await;
     let mut sender = open.sender(&queue.name).await;

@@ -65,13 +65,17 @@ impl Open {
         attaching.await.expect("attached")
     }
 
-    /// The broker sends no outcomes. Without a queue, each message has its address.
-    pub(super) async fn settled_sender(&mut self, queue: Option<&str>) -> Sender {
+    /// Without a queue, each message has its address.
+    pub(super) async fn call_sender(&mut self, queue: Option<&str>, confirms: bool) -> Sender {
         let address = queue.map(|queue| format!("/queues/{queue}"));
         let attaching = Sender::builder()
             .name("bench-sender")
             .target(Target { address, ..Target::default() })
-            .sender_settle_mode(SenderSettleMode::Settled)
+            .sender_settle_mode(if confirms {
+                SenderSettleMode::Unsettled
+            } else {
+                SenderSettleMode::Settled
+            })
             .attach(&mut self.session);
         attaching.await.expect("attached")
     }
@@ -90,7 +94,7 @@ impl Open {
             .attach(&mut self.session);
         let receiver = attaching.await.expect("attached");
         // The broker drops replies until it has received the credit, and it handles the frames of a session in order.
-        self.settled_sender(None).await.close().await.expect("closed");
+        self.call_sender(None, false).await.close().await.expect("closed");
         receiver
     }
 
@@ -111,7 +115,7 @@ fn body() -> Bytes {
     Bytes::copy_from_slice(&BODY)
 }
 
-fn accepted(outcome: &Outcome) {
+pub(super) fn accepted(outcome: &Outcome) {
     assert!(matches!(outcome, Outcome::Accepted(_)), "{outcome:?}");
 }
 

@@ -18,7 +18,7 @@ use crate::{
     rounds::{Comparison, Metric, Target},
 };
 
-const P50: &str = "p50, µs";
+pub(super) const P50: &str = "p50, µs";
 const P99: &str = "p99, µs";
 
 const MAX_IN_FLIGHT: u16 = 64;
@@ -44,7 +44,7 @@ const VARIANTS: [(&str, Extras); 12] = [
 ];
 
 /// The cost of all calls, and the duration of each.
-type Measured = (Cost, Vec<Duration>);
+pub(super) type Measured = (Cost, Vec<Duration>);
 
 fn echo() -> Echo {
     Echo { body: Bytes::copy_from_slice(&BODY) }
@@ -121,7 +121,7 @@ pub async fn call_costs(bench: &Bench) -> Comparison {
     comparison
 }
 
-async fn measure_calls<F: Future<Output = ()> + Send + 'static>(
+pub(super) async fn measure_calls<F: Future<Output = ()> + Send + 'static>(
     in_flight: u16,
     calls: u64,
     call: impl Fn() -> F + Clone + Send + 'static,
@@ -178,11 +178,16 @@ async fn with_postrider(bench: &Bench, confirms: bool, in_flight: u16, calls: u6
 async fn with_library(bench: &Bench, in_flight: u16, calls: u64) -> Measured {
     match bench.protocol {
         Protocol::Amqp091 => with_lapin(bench, &[], in_flight, calls).await,
-        Protocol::Amqp10 => with_fe2o3(bench, in_flight, calls).await,
+        Protocol::Amqp10 => with_fe2o3(bench, false, in_flight, calls).await,
     }
 }
 
-async fn with_lapin(bench: &Bench, extras: Extras, in_flight: u16, calls: u64) -> Measured {
+pub(super) async fn with_lapin(
+    bench: &Bench,
+    extras: Extras,
+    in_flight: u16,
+    calls: u64,
+) -> Measured {
     let limited = |name| {
         let queue = Queue::classic(name).with_expires(Duration::from_secs(60));
         queue.with_max_length(10_000).with_overflow(Overflow::RejectPublish)
@@ -208,9 +213,15 @@ async fn with_lapin(bench: &Bench, extras: Extras, in_flight: u16, calls: u64) -
     measured
 }
 
-async fn with_fe2o3(bench: &Bench, in_flight: u16, calls: u64) -> Measured {
+pub(super) async fn with_fe2o3(
+    bench: &Bench,
+    has_guarantees: bool,
+    in_flight: u16,
+    calls: u64,
+) -> Measured {
     let queue = bench.queue(QueueKind::Classic).await;
-    let (pair, client) = Pair::start(&bench.url, &queue.name, concurrency(in_flight)).await;
+    let (pair, client) =
+        Pair::start(&bench.url, &queue.name, has_guarantees, concurrency(in_flight)).await;
     let call = move || {
         let client = client.clone();
         async move { client.call().await }

@@ -26,8 +26,8 @@ use postrider_core::{CAUSATION_ID_HEADER, DEADLINE_HEADER, Env};
 use postrider_patterns::Request;
 use tokio::{sync::oneshot, time::timeout};
 
-use super::raw;
-use crate::{BODY, echo::Echo};
+use super::{raw, rpc_bodies};
+use crate::echo::Echo;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -58,9 +58,23 @@ pub(super) enum Extra {
     Connections,
     /// Combined acknowledgements of requests, which is a saving.
     CombinedAcks,
+    /// Bodies in MessagePack, which both sides decode.
+    Decoding,
 }
 
 pub(super) type Extras = &'static [Extra];
+
+/// What a call of Postrider has: an ID, a deadline, confirms and decoding.
+pub(super) const GUARANTEES: Extras = &[
+    Extra::Properties,
+    Extra::Headers,
+    Extra::Expiry,
+    Extra::Mandatory,
+    Extra::RequestConfirms,
+    Extra::ReplyConfirms,
+    Extra::QueueLimits,
+    Extra::Decoding,
+];
 
 /// The connections and channels of one side.
 struct Side {
@@ -166,11 +180,12 @@ impl Server {
     }
 }
 
-async fn answer(side: &Side, request: Delivery) {
+async fn answer(side: &Side, mut request: Delivery) {
     let (to, id) = (request.properties.reply_to(), request.properties.correlation_id());
     let (to, id) = (to.clone().expect("an address"), id.clone().expect("an ID"));
     let cause = (CAUSATION_ID_HEADER, AMQPValue::LongString(id.as_str().into()));
-    side.publish(to, &request.data, side.properties(id, cause)).await;
+    let body = rpc_bodies::reply(side.has(Extra::Decoding), std::mem::take(&mut request.data));
+    side.publish(to, &body, side.properties(id, cause)).await;
     if !side.has(Extra::CombinedAcks) {
         request.ack(BasicAckOptions::default()).await.expect("acked");
     }
@@ -221,9 +236,11 @@ impl Client {
             properties = properties.with_expiration(LIMIT.as_millis().to_string().into());
         }
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(id, sender);
-        let sent = self.side.publish(self.queue.as_str().into(), &BODY, properties);
+        let is_encoded = self.side.has(Extra::Decoding);
+        let body = rpc_bodies::request(is_encoded);
+        let sent = self.side.publish(self.queue.as_str().into(), &body, properties);
         let ((), reply) = join(sent, timeout(LIMIT, reply)).await;
-        assert_eq!(reply.expect("in time").expect("answered").len(), BODY.len());
+        rpc_bodies::check(is_encoded, &reply.expect("in time").expect("answered"));
     }
 
     pub(super) async fn close(&self) {

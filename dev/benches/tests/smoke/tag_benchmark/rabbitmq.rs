@@ -38,4 +38,12 @@ fn measures_every_workload_with_both_protocols() {
     let only_lapin = ["publisher to subscriber", "request and reply with lapin"];
     assert_measured(&printed, &only_lapin, 30);
     assert_measured(&quick_run("amqp10"), &BOTH_PROTOCOLS, 16);
+    let contest = Command::new(env!("CARGO_BIN_EXE_contest"))
+        .args(["--quick", "--rounds=1"])
+        .output()
+        .expect("runs");
+    assert!(contest.status.success(), "{}", String::from_utf8_lossy(&contest.stderr));
+    let workloads =
+        ["64 calls, amqp091", "64 calls, amqp10", "tasks in memory", "messages in memory"];
+    assert_measured(&String::from_utf8_lossy(&contest.stdout), &workloads, 32);
 }
