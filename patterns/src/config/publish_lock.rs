@@ -21,6 +21,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A lock also rejects a message while it is being deleted.
 const PROBES: u32 = 4;
 
+/// Until the cluster has given up the node of a lock, probes get no answer. A declaration would then wait far longer.
+const MAX_UNANSWERED: u32 = 3;
+
 /// No deletion takes this long, but the broker needs up to 7 seconds for each rejection by a frozen node.
 const MAX_PROBE_TIME: Duration = Duration::from_secs(3);
 
@@ -112,7 +115,15 @@ impl PublishLock {
 
 /// Whether the node of the lock at this address is down.
 async fn is_stranded(env: &Env, publisher: &dyn Publisher, lock: Address) -> bool {
-    let verdict = async |to| Some(publisher.send(wire::probe(to)).await.ok()?.await);
+    let verdict = async |to: Address| {
+        for _ in 0..MAX_UNANSWERED {
+            match publisher.send(wire::probe(to.clone())).await.ok()?.await {
+                Verdict::Unknown(_) => {}
+                verdict => return Some(verdict),
+            }
+        }
+        None
+    };
     let enough = env.deadline(MAX_PROBE_TIME);
     for probe in 0..PROBES {
         if probe > 0 && env.now() >= enough {
@@ -127,4 +138,48 @@ async fn is_stranded(env: &Env, publisher: &dyn Publisher, lock: Address) -> boo
     // Messages are also rejected if the exchange is missing or forbidden.
     let nowhere = Address::exchange(lock.exchange_name().to_owned(), "config.lock#none");
     verdict(nowhere).await == Some(Verdict::Unroutable)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use postrider_core::{Confirm, Envelope};
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct Scripted(Mutex<Vec<Verdict>>);
+
+    #[async_trait::async_trait]
+    impl Publisher for Scripted {
+        async fn send(&self, _: Envelope) -> Result<Confirm> {
+            sleep(MAX_PROBE_TIME).await;
+            Ok(Confirm::ready(self.0.lock().unwrap().remove(0)))
+        }
+
+        async fn send_batch(&self, _: Vec<Envelope>) -> Result<Vec<Confirm>> {
+            unreachable!()
+        }
+
+        async fn flush(&self) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_without_an_answer_is_repeated_and_proves_nothing() {
+        let (silence, rejection) = (Verdict::Unknown("".into()), Verdict::Rejected("".into()));
+        for (verdicts, expected) in [
+            (vec![silence.clone(), rejection, Verdict::Unroutable], true),
+            (vec![silence.clone(), Verdict::Accepted], false),
+            (vec![silence; 3], false),
+        ] {
+            let publisher = Scripted(Mutex::new(verdicts));
+            assert_eq!(
+                is_stranded(&Env::simulated(1), &publisher, Address::queue("lock")).await,
+                expected
+            );
+        }
+    }
 }
