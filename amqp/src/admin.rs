@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::{
     Client, Connection, FoundQueue, arguments::with_existing_limit, difference, protocol::Call,
-    queue_arguments, replaceable::routes::Routes,
+    queue_arguments, record::is_temporary_queue, replaceable::routes::Routes,
 };
 
 /// The time limit of a lookup that an operation can do without.
@@ -108,6 +108,20 @@ impl<'a> Admin<'a> {
         bound.map_err(|error| error.with_context("binding", binding.to_string()))
     }
 
+    /// Declares the replaceable queues that `topology` binds, if this connection has not restored them yet. The binding would
+    /// otherwise lead to the queue on a dead node, where it cannot be removed.
+    pub(crate) async fn restore_targets(&self, client: &Client, topology: &Topology) -> Result<()> {
+        for binding in &topology.bindings {
+            let Target::Queue(name) = &binding.target else { continue };
+            let lost =
+                client.record().queue(name).filter(|it| self.routes().may_be_locked(it)).cloned();
+            if let Some(queue) = lost {
+                self.declare_queue(&queue).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Declares an existing queue again. If an argument differs, the broker returns it.
     async fn plan_queue(&self, queue: &Queue) -> Result<Action> {
         if self.routes().may_be_locked(queue) || self.queue(&queue.name).await?.is_none() {
@@ -166,6 +180,9 @@ impl<'a> Admin<'a> {
         if let Some((entity, difference)) = plan.differences().next() {
             return Err(difference.clone().into_error(entity));
         }
+        // Creating a binding again is a write to the metadata of the whole cluster.
+        let may_be_bound = plan.steps.iter().all(|it| it.action != Action::Create)
+            && !topology.queues.iter().any(is_temporary_queue);
         for step in &plan.steps {
             match (&step.entity, &step.action) {
                 (Entity::Exchange(exchange), Action::Create) => {
@@ -175,6 +192,8 @@ impl<'a> Admin<'a> {
                     self.routes().remove_inlet(&queue.name).await?;
                     self.declare_queue(queue).await?;
                 }
+                (Entity::Binding(binding), Action::Ensure)
+                    if may_be_bound && self.routes().shows(binding).await => {}
                 (Entity::Binding(binding), Action::Ensure) => self.bind(binding).await?,
                 _ => {}
             }

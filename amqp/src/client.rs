@@ -1,3 +1,5 @@
+mod health;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -9,8 +11,7 @@ use std::{
 };
 
 use postrider_core::{
-    Capabilities, ConnectionState, Env, Envelope, Error, ErrorKind, EventSender, Health,
-    MissingResource, Result, TransportEvent,
+    Capabilities, Env, Envelope, Error, ErrorKind, EventSender, Result, TransportEvent,
 };
 use tokio::{
     sync::{Notify, broadcast, watch},
@@ -18,10 +19,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use self::health::Missing;
 use crate::{
     Connection, ConnectionStatus, Connector, ConsumerState, Options, Subscription, closed,
-    connect_history::ConnectHistory, delay::queues::DelayQueues, lock, protocol::Call,
-    record::TopologyRecord, weak_list::WeakList,
+    connect_history::ConnectHistory, delay::queues::DelayQueues, lent_link::LentLinks, lock,
+    protocol::Call, record::TopologyRecord, weak_list::WeakList,
 };
 
 /// The minimum time for sending acknowledgements while closing.
@@ -66,13 +68,6 @@ impl State {
     }
 }
 
-#[derive(Debug, Clone, Default)]
-struct Missing {
-    cause: String,
-    /// After a [`TransportEvent::NotRestored`], a [`TransportEvent::ResourceRestored`] must follow.
-    is_reported: bool,
-}
-
 /// The state shared by a transport, its publishers and its consumers, across reconnects.
 pub struct Client {
     url: String,
@@ -91,6 +86,7 @@ pub struct Client {
     /// Notified when a delivery is settled or a message has its verdict.
     settled: Notify,
     delay_queues: DelayQueues,
+    links: LentLinks,
     /// The resources that are not restored yet, with the last error.
     missing: Mutex<BTreeMap<String, Missing>>,
     /// The number of tasks that restore each resource; zero if they were interrupted by a lost connection.
@@ -139,6 +135,7 @@ impl Client {
             unconfirmed: AtomicUsize::new(0),
             settled: Notify::new(),
             delay_queues: DelayQueues::default(),
+            links: LentLinks::default(),
             missing: Mutex::default(),
             restoring: Mutex::default(),
             declared: Notify::new(),
@@ -195,6 +192,10 @@ impl Client {
 
     pub(crate) const fn delay_queues(&self) -> &DelayQueues {
         &self.delay_queues
+    }
+
+    pub(crate) const fn links(&self) -> &LentLinks {
+        &self.links
     }
 
     pub(crate) const fn declared(&self) -> &Notify {
@@ -369,97 +370,10 @@ impl Client {
         if !is_expected {
             return;
         }
-        self.forget_interrupted();
-        self.reports_missing.store(true, Ordering::Release);
-        for (entity, missing) in &mut *self.missing() {
-            self.report_missing(entity, missing);
-        }
+        self.report_all_missing();
         let epoch = connection.status().epoch();
         tracing::info!(url = self.url, node = connection.status().node(), epoch, "reconnected");
         self.events.send(TransportEvent::Restored { epoch });
-    }
-
-    // Health
-
-    fn missing(&self) -> MutexGuard<'_, BTreeMap<String, Missing>> {
-        lock(&self.missing)
-    }
-
-    /// After a lost connection, reports the resource as missing if it is not restored soon.
-    pub(crate) fn start_restoring<'a>(&'a self, entity: &'a str) -> Restoring<'a> {
-        *lock(&self.restoring).entry(entity.to_owned()).or_default() += 1;
-        if !self.reports_missing.load(Ordering::Acquire) {
-            let cause = "the broker has not restored it yet".to_owned();
-            let missing = Missing { cause, is_reported: false };
-            self.missing().entry(entity.to_owned()).or_insert(missing);
-        }
-        Restoring { client: self, entity, is_finished: false }
-    }
-
-    /// Clears the resources that the new connection does not need, because their consumers were dropped.
-    fn forget_interrupted(&self) {
-        let mut restoring = lock(&self.restoring);
-        for (entity, _) in restoring.iter().filter(|(_, tasks)| **tasks == 0) {
-            self.clear_missing(entity);
-        }
-        restoring.retain(|_, tasks| *tasks > 0);
-    }
-
-    pub(crate) fn is_missing(&self, entity: &str) -> bool {
-        self.missing().contains_key(entity)
-    }
-
-    pub(crate) fn set_missing(&self, entity: &str, error: &Error) {
-        let mut missing = self.missing();
-        let missing = missing.entry(entity.to_owned()).or_default();
-        missing.cause = error.to_string();
-        if !missing.is_reported && self.reports_missing.load(Ordering::Acquire) {
-            self.report_missing(entity, missing);
-        }
-    }
-
-    fn report_missing(&self, entity: &str, missing: &mut Missing) {
-        let cause = missing.cause.clone();
-        tracing::warn!(entity, cause, url = self.url, "cannot restore resource; retrying");
-        missing.is_reported = true;
-        self.events.send(TransportEvent::NotRestored { entity: entity.to_owned(), cause });
-    }
-
-    pub(crate) fn clear_missing(&self, entity: &str) {
-        let missing = self.missing().remove(entity);
-        if missing.is_some_and(|missing| missing.is_reported) {
-            tracing::info!(entity, url = self.url, "resource restored");
-            self.events.send(TransportEvent::ResourceRestored { entity: entity.to_owned() });
-        }
-    }
-
-    pub(crate) fn health(&self) -> Health {
-        let connection = {
-            let state = self.state.borrow();
-            match (&state.phase, &state.blocked) {
-                (Phase::Connected(_), Some(_)) => ConnectionState::Blocked,
-                (Phase::Connected(_) | Phase::Closing(_), _) => ConnectionState::Connected,
-                (Phase::Reconnecting, _) => ConnectionState::Reconnecting,
-                (Phase::Closed, _) => ConnectionState::Closed,
-            }
-        };
-        let consumers = self.consumers.alive().iter().filter_map(|it| it.health()).collect();
-        let missing = self.missing().clone().into_iter();
-        let missing = missing.map(|(entity, missing)| {
-            let mut resource = MissingResource::new(entity, missing.cause);
-            resource.is_replaceable = self.is_replaceable(&resource.entity);
-            resource
-        });
-        let mut health = Health::new(connection, consumers).with_missing(missing.collect());
-        health.vanished = self.delay_queues.vanished(self.env().now());
-        health
-    }
-
-    /// Whether a missing resource is a replaceable queue, the lease of such queues, or a consumer of either.
-    fn is_replaceable(&self, entity: &str) -> bool {
-        let is_about = |queue: &str| entity.ends_with(&format!("queue '{queue}'"));
-        self.consumers().iter().any(|it| it.is_internal() && is_about(it.queue()))
-            || self.record().topology().queues.iter().any(|it| it.replaceable && is_about(&it.name))
     }
 
     /// Directs a message and its replies to the replacements of queues.
@@ -555,31 +469,6 @@ impl Client {
         }
         self.shutdown.cancel();
         self.delay_queues.close();
-    }
-}
-
-/// A task that restores a resource. The resource stays missing until the last of them has finished.
-pub(crate) struct Restoring<'a> {
-    client: &'a Client,
-    entity: &'a str,
-    is_finished: bool,
-}
-
-impl Restoring<'_> {
-    pub(crate) fn finish(mut self) {
-        self.is_finished = true;
-    }
-}
-
-impl Drop for Restoring<'_> {
-    fn drop(&mut self) {
-        let mut restoring = lock(&self.client.restoring);
-        let Some(tasks) = restoring.get_mut(self.entity) else { return };
-        *tasks -= 1;
-        if *tasks == 0 && self.is_finished {
-            restoring.remove(self.entity);
-            self.client.clear_missing(self.entity);
-        }
     }
 }
 

@@ -16,6 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{ClientHandle, Delivered, Subscription, delay::early::Gate, lock};
 
+/// A worker runs a redriven task whose record was deleted only at its first delivery, so such messages are no surplus.
+const REDRIVES: &str = "postrider-redrives";
+
 #[derive(Debug)]
 struct Unread {
     subscription: Arc<Subscription>,
@@ -46,6 +49,13 @@ struct Inner {
     is_isolated: bool,
     /// See `isolation.rs`.
     takes_one_at_a_time: bool,
+    has_fixed_prefetch: bool,
+}
+
+impl Inner {
+    fn is_on(&self, subscription: &Subscription) -> bool {
+        matches!(&self.phase, Phase::Attached(own) if std::ptr::eq(&raw const **own, subscription))
+    }
 }
 
 #[derive(Debug)]
@@ -95,6 +105,7 @@ impl ConsumerState {
                 quick_ends: 0,
                 is_isolated: false,
                 takes_one_at_a_time: false,
+                has_fixed_prefetch: false,
             }),
             ended: CancellationToken::new(),
         });
@@ -183,7 +194,7 @@ impl ConsumerState {
         let Some(replies) = &self.replies else { return };
         let inner = self.inner();
         // Under the lock, so that the subscription is not lost in between.
-        if matches!(&inner.phase, Phase::Attached(own) if Arc::ptr_eq(own, subscription)) {
+        if inner.is_on(subscription) {
             replies.address.set(Some(subscription.queue().clone()));
         }
     }
@@ -203,7 +214,7 @@ impl ConsumerState {
         subscription.add(deliveries);
         let arrival = subscription.client().env().now();
         let mut inner = self.inner();
-        if matches!(&inner.phase, Phase::Attached(own) if Arc::ptr_eq(own, subscription)) {
+        if inner.is_on(subscription) {
             inner.buffer.extend(deliveries.drain(..).map(|(tag, delivered)| Unread {
                 subscription: subscription.clone(),
                 tag,
@@ -254,6 +265,40 @@ impl ConsumerState {
         (inner.is_isolated, inner.takes_one_at_a_time) = (is_isolated, is_isolated);
     }
 
+    /// Keeps the [`Prefetch`](crate::Prefetch) of later subscriptions from growing.
+    pub fn fix_prefetch(&self) {
+        self.inner().has_fixed_prefetch = true;
+    }
+
+    pub(crate) fn has_fixed_prefetch(&self) -> bool {
+        self.inner().has_fixed_prefetch
+    }
+
+    /// How long the first unread delivery has waited. `None` if `subscription` no longer delivers.
+    pub(crate) fn longest_wait(
+        &self,
+        subscription: &Subscription,
+        now: Instant,
+    ) -> Option<Duration> {
+        let inner = self.inner();
+        inner
+            .is_on(subscription)
+            .then(|| inner.buffer.front().map_or(Duration::ZERO, |it| now - it.arrival))
+    }
+
+    /// Removes all unread deliveries but `kept`, and returns their tags. It takes the oldest, because the broker would
+    /// replace those that count toward a new prefetch at once.
+    pub(crate) fn take_unread(&self, subscription: &Subscription, kept: usize) -> Vec<u64> {
+        let mut inner = self.inner();
+        let may_return =
+            |it: &Unread| it.delivered.envelope.message.headers.get(REDRIVES).is_none();
+        let mut tags: Vec<_> =
+            inner.buffer.iter().filter(|it| may_return(it)).map(|it| it.tag).collect();
+        tags.truncate(if inner.is_on(subscription) { tags.len().saturating_sub(kept) } else { 0 });
+        inner.buffer.retain(|it| tags.binary_search(&it.tag).is_err());
+        tags
+    }
+
     pub(crate) const fn is_internal(&self) -> bool {
         self.is_internal
     }
@@ -275,7 +320,7 @@ impl ConsumerState {
     pub fn detach_from(&self, subscription: &Arc<Subscription>) {
         subscription.lose();
         let mut inner = self.inner();
-        if matches!(&inner.phase, Phase::Attached(own) if Arc::ptr_eq(own, subscription)) {
+        if inner.is_on(subscription) {
             self.detach_locked(&mut inner);
         }
     }

@@ -34,12 +34,14 @@ mod endpoint;
 mod error;
 mod existing;
 mod isolation;
+mod lent_link;
 mod lock;
 mod lost_exchange;
 mod majority;
 mod options;
 mod outgoing;
 mod permission;
+mod prefetch;
 pub mod protocol;
 mod provisioned;
 mod publisher;
@@ -82,6 +84,7 @@ pub use error::{
 pub use lock::lock;
 pub use options::Options;
 pub use outgoing::OutgoingBytes;
+pub use prefetch::Prefetch;
 pub use protocol::{
     Administration, Call, Connection, Connector, FoundQueue, PublisherLink, QueueProperties,
 };

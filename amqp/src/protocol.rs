@@ -119,6 +119,11 @@ pub trait Administration: fmt::Debug + Send + Sync + 'static {
     /// Creates a binding.
     async fn bind(&self, call: Call, binding: &Binding) -> Result<()>;
 
+    /// Whether a binding is known to exist. Default: false, for protocols that cannot look it up.
+    async fn shows_binding(&self, _call: Call, _binding: &Binding) -> bool {
+        false
+    }
+
     /// Removes a binding.
     async fn unbind(&self, call: Call, binding: &Binding) -> Result<()>;
 
@@ -210,6 +215,10 @@ pub trait Connection: Administration {
         Err(Error::new(ErrorKind::Unsupported, call.operation, "the protocol cannot do that"))
     }
 
+    /// Closes unused channels or sessions, in the background. The client calls this every few seconds. The default does
+    /// nothing.
+    fn close_spare(&self) {}
+
     /// Waits until all consumers of the connection have ended.
     async fn consumers_ended(&self);
 
@@ -223,7 +232,7 @@ pub trait Connection: Administration {
     fn abandon(&self) {}
 }
 
-/// Sends the messages of one publisher over one connection.
+/// Sends the messages of one publisher at a time over one connection.
 #[async_trait]
 pub trait PublisherLink: fmt::Debug + Send + Sync + 'static {
     /// Whether messages can still be sent.

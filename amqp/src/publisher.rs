@@ -8,6 +8,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use futures_util::future::Either;
 use postrider_core::{
     Confirm, ConfirmSender, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherOptions,
     Result, Verdict,
@@ -18,7 +19,12 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
-use crate::{Client, ClientHandle, PublisherLink, lock, no_answer, protocol::Call};
+use crate::{
+    Client, ClientHandle, PublisherLink,
+    lent_link::{InUse, LentLink},
+    lock, no_answer,
+    protocol::Call,
+};
 
 const LINK_PAUSE: Duration = Duration::from_millis(50);
 
@@ -29,7 +35,7 @@ pub struct PendingPublish {
     deadline: Instant,
     publisher: Arc<PublisherState>,
     /// `None` after the verdict.
-    confirm: Mutex<Option<ConfirmSender>>,
+    confirm: Mutex<Option<(ConfirmSender, InUse)>>,
     is_sent: AtomicBool,
 }
 
@@ -49,14 +55,19 @@ impl PendingPublish {
 
     /// Sets the verdict. Only the first call has an effect.
     pub fn resolve(&self, verdict: Verdict) {
-        let confirm = lock(&self.confirm).take();
-        if let Some(confirm) = confirm {
-            if matches!(verdict, Verdict::Unroutable) {
-                self.publisher.client.delay_queues().note_unroutable(&self.envelope.address);
-            }
-            confirm.resolve(verdict);
-            self.publisher.release();
+        self.resolve_with(|| verdict);
+    }
+
+    /// `verdict` runs when the message already counts as resolved.
+    fn resolve_with(&self, verdict: impl FnOnce() -> Verdict) {
+        let Some((confirm, in_use)) = lock(&self.confirm).take() else { return };
+        let verdict = verdict();
+        if matches!(verdict, Verdict::Unroutable) {
+            self.publisher.client.delay_queues().note_unroutable(&self.envelope.address);
         }
+        drop(in_use);
+        confirm.resolve(verdict);
+        self.publisher.release();
     }
 
     /// Whether the message has a verdict, for example because the deadline has passed.
@@ -80,10 +91,12 @@ impl PendingPublish {
     }
 
     fn expire(&self) {
-        self.resolve(if self.is_sent.load(Ordering::Acquire) {
-            Verdict::Unknown("the broker did not confirm the message in time".into())
-        } else {
-            Verdict::Rejected("the message could not be sent in time".into())
+        self.resolve_with(|| {
+            self.publisher.link.set_suspect();
+            match self.is_sent.load(Ordering::Acquire) {
+                true => Verdict::Unknown("the broker did not confirm the message in time".into()),
+                false => Verdict::Rejected("the message could not be sent in time".into()),
+            }
         });
     }
 }
@@ -108,7 +121,7 @@ struct PublisherState {
     client: Arc<Client>,
     options: PublisherOptions,
     window: Semaphore,
-    link: Mutex<Option<Arc<dyn PublisherLink>>>,
+    link: Arc<LentLink>,
     /// Locked while a link is opened.
     opening: tokio::sync::Mutex<()>,
     /// Messages of ended links, which the next link sends first.
@@ -127,14 +140,19 @@ impl PublisherState {
         if !self.client.accepts_publishes() {
             return None;
         }
-        lock(&self.link).clone().filter(|link| link.is_open())
+        self.link.get()
     }
 
     /// Opens the link if necessary.
     async fn link(&self, deadline: Instant) -> Result<Arc<dyn PublisherLink>> {
-        if let Some(link) = self.open_link() {
-            return Ok(link);
+        match self.open_link() {
+            Some(link) => Ok(link),
+            // Boxed, because this future is part of that of each message.
+            None => Box::pin(self.next_link(deadline)).await,
         }
+    }
+
+    async fn next_link(&self, deadline: Instant) -> Result<Arc<dyn PublisherLink>> {
         let opening = timeout_at(deadline, self.opening.lock()).await;
         let _opening = opening.map_err(|_| no_answer("publish"))?;
         loop {
@@ -146,18 +164,16 @@ impl PublisherState {
                 Err(error) => break Err(error),
             };
             let call = Call { operation: "publish", deadline };
-            let opening = match self.options {
-                PublisherOptions { confirms: true, window, .. } => {
-                    connection.open_publisher(call, &self.client, window)
-                }
-                PublisherOptions { window, .. } => {
-                    connection.open_unconfirmed_publisher(call, &self.client, window)
-                }
+            let PublisherOptions { confirms, window, .. } = self.options;
+            let opened = match self.link.get().or_else(|| self.client.links().borrow(&self.link)) {
+                Some(link) => Ok(link),
+                None if confirms => connection.open_publisher(call, &self.client, window).await,
+                None => connection.open_unconfirmed_publisher(call, &self.client, window).await,
             };
-            match opening.await {
+            match opened {
                 Ok(link) => {
                     self.send_unsent(&*link);
-                    *lock(&self.link) = Some(link.clone());
+                    self.link.replace(Some(link.clone()));
                     break Ok(link);
                 }
                 Err(error) if error.kind() == ErrorKind::Unauthorized => break Err(error),
@@ -284,8 +300,8 @@ impl MessageSender {
         Ok(Self(Arc::new(PublisherState {
             client: client.clone(),
             window: Semaphore::new(options.window),
+            link: client.links().add(&options),
             options,
-            link: Mutex::default(),
             opening: tokio::sync::Mutex::default(),
             unsent: Mutex::default(),
             deadlines: Mutex::default(),
@@ -317,7 +333,7 @@ impl MessageSender {
 
     pub(crate) async fn send(&self, mut envelope: Envelope) -> Result<Confirm> {
         let publisher = &self.0;
-        let deadline = self.deadline();
+        let (deadline, in_use) = (self.deadline(), publisher.link.hold());
         let mut link = publisher.link(deadline).await?;
         publisher.client.readdress(&mut envelope);
         let exchange = envelope.address.exchange_name();
@@ -332,7 +348,7 @@ impl MessageSender {
             envelope,
             deadline,
             publisher: publisher.clone(),
-            confirm: Mutex::new(Some(sender)),
+            confirm: Mutex::new(Some((sender, in_use))),
             is_sent: AtomicBool::new(false),
         });
         loop {
@@ -369,7 +385,7 @@ impl MessageSender {
 
 impl Drop for MessageSender {
     fn drop(&mut self) {
-        if let Some(link) = lock(&self.0.link).take() {
+        if let Some(link) = self.0.link.replace(None) {
             link.close();
         }
     }
@@ -399,10 +415,14 @@ impl AmqpPublisher {
         }
     }
 
-    async fn dispatch(&self, mut envelope: Envelope) -> Result<Confirm> {
-        if envelope.delay.is_zero() {
-            return self.sender.send(envelope).await;
+    fn dispatch(&self, envelope: Envelope) -> impl Future<Output = Result<Confirm>> {
+        match envelope.delay.is_zero() {
+            true => Either::Left(self.sender.send(envelope)),
+            false => Either::Right(Box::pin(self.delay(envelope))),
         }
+    }
+
+    async fn delay(&self, mut envelope: Envelope) -> Result<Confirm> {
         let client = self.client.client();
         let call = Call { operation: "publish", deadline: self.sender.deadline() };
         let exchange = envelope.address.exchange_name();

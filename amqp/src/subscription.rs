@@ -1,6 +1,9 @@
 use std::{
     fmt, mem,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -17,7 +20,7 @@ pub struct Subscription {
     /// Keeps the transport open until all deliveries are settled.
     client: Arc<ClientHandle>,
     queue: Arc<str>,
-    ack_batch: usize,
+    ack_batch: AtomicUsize,
     is_presettled: bool,
     state: Mutex<State>,
     changed: Notify,
@@ -47,6 +50,8 @@ struct State {
     unread: Vec<u64>,
     /// Whether the consumer task is sending changes.
     is_busy: bool,
+    /// A moving average.
+    body_bytes: usize,
 }
 
 /// The changes to send to the broker, except settlements.
@@ -83,7 +88,7 @@ impl Subscription {
         let subscription = Arc::new(Self {
             client,
             queue,
-            ack_batch,
+            ack_batch: AtomicUsize::new(ack_batch),
             is_presettled,
             state: Mutex::default(),
             changed: Notify::new(),
@@ -112,6 +117,14 @@ impl Subscription {
 
     // For the consumer task
 
+    pub(crate) fn set_ack_batch(&self, acks: usize) {
+        self.ack_batch.store(acks, Ordering::Relaxed);
+    }
+
+    pub(crate) fn mean_body_bytes(&self) -> usize {
+        self.state().body_bytes
+    }
+
     /// Waits for changes to send, or until the subscription is lost. Cancellation safe.
     pub async fn changed(&self) {
         self.changed.notified().await;
@@ -132,6 +145,7 @@ impl Subscription {
         for (tag, delivered) in deliveries {
             let next_offset = delivered.info.offset.map(|offset| offset + 1);
             state.next_offset = next_offset.or(state.next_offset);
+            state.body_bytes = (15 * state.body_bytes + delivered.envelope.message.body.len()) / 16;
             state.unacked.add(*tag, delivered.clone(), now);
         }
     }
@@ -363,11 +377,12 @@ impl SettlementSink for Subscription {
                     state.unacked.finish(tag);
                     state.unsettled = state.unsettled.saturating_sub(1);
                     state.presettled = state.presettled.wrapping_add(1);
-                    state.is_stopped || state.presettled.is_multiple_of(self.ack_batch)
+                    state.is_stopped
+                        || state.presettled.is_multiple_of(self.ack_batch.load(Ordering::Relaxed))
                 } else if settlement == Settlement::Ack {
                     state.unacked.ack(tag);
                     let waiting = state.unacked.acked();
-                    waiting == 1 || waiting.is_multiple_of(self.ack_batch)
+                    waiting == 1 || waiting.is_multiple_of(self.ack_batch.load(Ordering::Relaxed))
                 } else {
                     state.settlements.push((tag, settlement));
                     state.settlements.len() == 1

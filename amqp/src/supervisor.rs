@@ -8,7 +8,7 @@ use crate::{
     backoff::{Backoff, jittered},
     majority::leave_minority,
     recovery::{FIRST_PAUSE, STABLE_AFTER, restore},
-    replaceable::lease,
+    replaceable::{lease, lease_names::LeaseNames},
 };
 
 /// The number of consecutive unstable connections after which the next one is delayed.
@@ -19,11 +19,11 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Replaces lost connections until the client is closed.
 pub(crate) async fn supervise(client: &Arc<Client>, mut connection: Arc<dyn Connection>) {
-    let mut unstable = 0;
+    let (mut unstable, mut leases) = (0, LeaseNames::default());
     loop {
         let opened = client.env().now();
         tokio::select! {
-            () = watch(client, &connection) => {}
+            () = watch(client, &connection, &mut leases) => {}
             () = client.shutdown().cancelled() => {
                 connection.close().await;
                 return;
@@ -44,7 +44,7 @@ pub(crate) async fn supervise(client: &Arc<Client>, mut connection: Arc<dyn Conn
 }
 
 /// Restores topology and consumers, and ends with the connection.
-async fn watch(client: &Arc<Client>, connection: &Arc<dyn Connection>) {
+async fn watch(client: &Arc<Client>, connection: &Arc<dyn Connection>, leases: &mut LeaseNames) {
     let status = connection.status();
     let restoring = async {
         if status.epoch() > 1 {
@@ -73,7 +73,8 @@ async fn watch(client: &Arc<Client>, connection: &Arc<dyn Connection>) {
         () = watching => {}
         () = leave_minority(client, connection) => {}
         () = restoring => {}
-        () = lease::keep(client, connection) => {}
+        () = lease::keep(client, connection, leases) => {}
+        () = client.links().close_idle(&**connection) => {}
     }
 }
 

@@ -128,6 +128,7 @@ impl AmqpTransport {
 
     /// Returns what is restored after a lost connection.
     async fn declare_on(&self, admin: &Admin<'_>, topology: &Topology) -> Result<Topology> {
+        admin.restore_targets(self.client(), topology).await?;
         if self.capabilities().provisioned {
             return provisioned::declare(self.client(), admin, topology).await;
         }

@@ -42,6 +42,9 @@ use crate::{
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a request waits for the channel of others before it opens one.
+const BUSY_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// Timeout for the end of the consumers of a lost connection.
 const CONSUMERS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -308,6 +311,7 @@ impl Amqp091Connection {
             Some((kind, queue)) => Some(self.turns.take(&self.status, call, kind, queue).await?),
             None => None,
         };
+        let current = timeout(BUSY_TIMEOUT, self.requests.current.lock()).await;
         let channel = match self.requests.take_spare() {
             Some(channel) => channel,
             None => self.consuming_channel(call).await?,
@@ -323,7 +327,13 @@ impl Amqp091Connection {
                 requests.close(&channel).await;
             }
         });
-        let answer = wait_for_answer(&self.status, call, answer).await?;
+        let mut answer = std::pin::pin!(wait_for_answer(&self.status, call, answer));
+        let prompt = timeout(BUSY_TIMEOUT, &mut answer).await;
+        drop(current);
+        let answer = match prompt {
+            Ok(answer) => answer?,
+            Err(_elapsed) => answer.await?,
+        };
         answer.unwrap_or_else(|_| Err(connection_lost(call.operation)))
     }
 
@@ -426,6 +436,10 @@ impl Connection for Amqp091Connection {
             self.wait_for(call, lapin.update_secret(token.into(), "renewal".into())).await?;
         }
         Ok(())
+    }
+
+    fn close_spare(&self) {
+        self.requests.close_spare();
     }
 
     async fn consumers_ended(&self) {

@@ -1,11 +1,12 @@
 //! Each consumer has a channel and a task that sends its settlements to the broker.
 
+mod receiver;
+
 use std::{
-    borrow::Cow,
     mem,
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -17,25 +18,22 @@ use lapin::{
     types::{AMQPValue, FieldTable, LongString},
 };
 use postrider_amqp::{
-    Ack, Administration, Call, Connection, ConsumerState, Delivered, QueueRequest, Subscription,
-    Turn, Version, connection_lost, delay::take_count, no_answer, queue_retry_delay, resume,
-    retry_later, set_counters, wait_until,
+    Ack, Administration, Call, Connection, ConsumerState, FoundQueue, Prefetch, QueueRequest,
+    Subscription, Turn, connection_lost, no_answer, queue_retry_delay, resume, retry_later,
+    wait_until,
 };
-use postrider_core::{
-    Address, DeliveryInfo, Envelope, Error, ErrorKind, Escaped, Headers, QueueKind, Result,
-    Settlement, StreamStart,
-};
+use postrider_core::{Error, ErrorKind, Escaped, QueueKind, Result, Settlement, StreamStart};
 use tokio::{
     sync::oneshot,
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
 
+use self::receiver::{Receiver, STREAM_OFFSET};
 use crate::{
     codec::{write_ack, write_nack, write_reject},
     connection::Amqp091Connection,
-    error::{channel_error, is_consumer_timeout},
-    wire::{ChannelHandler, RawDelivery},
+    error::is_consumer_timeout,
 };
 
 /// Small batches of acknowledgements wait for more, because each frame costs the broker as much as a message.
@@ -46,21 +44,13 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for cancelling a consumer before its connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Timeout for checking whether the queue of a cancelled consumer exists.
+/// Timeout for looking up the queue of a consumer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shortest consumer timeout that a broker is assumed to have.
 const MIN_CONSUMER_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
-
-/// Counter of quorum queues: failures, or before 4.3 all returns. Missing if zero.
-const DELIVERY_COUNT: &str = "x-delivery-count";
-
-/// Counter of quorum queues since 4.3: earlier deliveries.
-const ACQUIRED_COUNT: &str = "x-acquired-count";
-
-const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// Cancellation safe: a task waits for the answer of the broker, and ends a consumer that comes too late.
 pub(crate) async fn consume(
@@ -99,7 +89,8 @@ async fn attach(
     let is_stream = consumer.options().start.is_some() || kind == Some(QueueKind::Stream);
     let options = consumer.options();
     let keeps_order = declared.is_some_and(|queue| queue.single_active_consumer);
-    let ack_batch = usize::from(options.prefetch / 4).max(1);
+    let prefetch = Prefetch::new(&consumer, client.client());
+    let ack_batch = prefetch.ack_batch();
     let subscription =
         Subscription::with_mode(client, queue.clone(), ack_batch, consumer.is_presettled());
     let (ended, end) = oneshot::channel();
@@ -145,6 +136,7 @@ async fn attach(
                 handle,
                 receiver,
                 end,
+                prefetch,
                 is_consuming: true,
                 keeps_order,
                 is_cancelled_if_slow: connection.version().cancels_slow_consumers()
@@ -210,93 +202,6 @@ fn consume_arguments(start: Option<StreamStart>, timeout_millis: Option<u32>) ->
     table
 }
 
-#[derive(Debug)]
-struct Receiver {
-    consumer: Arc<ConsumerState>,
-    subscription: Arc<Subscription>,
-    version: Version,
-    is_stream: bool,
-    /// Deliveries since the last flush.
-    deliveries: Mutex<Vec<(u64, Delivered)>>,
-    ended: Mutex<Option<oneshot::Sender<Error>>>,
-    /// Whether the broker has closed the channel.
-    is_closed: AtomicBool,
-}
-
-impl Receiver {
-    fn end(&self, error: Error) {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // The task may have ended.
-        let _ended = ended.map(|ended| ended.send(error));
-    }
-}
-
-impl ChannelHandler for Receiver {
-    fn deliver(&self, delivery: RawDelivery) {
-        let tag = delivery.tag;
-        let delivered = decode(self.subscription.queue(), self.is_stream, self.version, delivery);
-        self.deliveries.lock().unwrap_or_else(PoisonError::into_inner).push((tag, delivered));
-    }
-
-    fn flush(&self) {
-        let mut deliveries = self.deliveries.lock().unwrap_or_else(PoisonError::into_inner);
-        if !deliveries.is_empty() {
-            self.consumer.deliver(&self.subscription, &mut deliveries);
-        }
-    }
-
-    fn cancelled(&self) {
-        self.end(Error::new(ErrorKind::NotFound, "consume", "the broker cancelled the consumer"));
-    }
-
-    fn closed(&self, code: u16, text: &str) {
-        self.is_closed.store(true, Ordering::Release);
-        self.end(channel_error("consume", code, text));
-    }
-
-    fn lost(&self) {
-        self.subscription.lose();
-    }
-}
-
-fn decode(queue: &Arc<str>, is_stream: bool, version: Version, delivery: RawDelivery) -> Delivered {
-    let RawDelivery { redelivered, exchange, routing_key, mut message, problem, .. } = delivery;
-    let address = if exchange.is_empty() {
-        Address::Queue(Cow::Owned(routing_key))
-    } else {
-        Address::Exchange { exchange: Cow::Owned(exchange), routing_key: Cow::Owned(routing_key) }
-    };
-    let mut info = DeliveryInfo::first(queue.clone());
-    info.malformed = problem.map(Into::into);
-    info.redelivered = redelivered;
-    if !message.headers.is_empty() || redelivered {
-        decode_counters(&mut message.headers, &mut info, is_stream, version);
-    }
-    Delivered { envelope: Arc::new(Envelope::new(address, message)), info }
-}
-
-/// Ignores the headers of a first delivery, because the publisher has set them.
-fn decode_counters(
-    headers: &mut Headers,
-    info: &mut DeliveryInfo,
-    is_stream: bool,
-    version: Version,
-) {
-    let failures = take_count(headers, DELIVERY_COUNT).unwrap_or(0);
-    let acquired = take_count(headers, ACQUIRED_COUNT).unwrap_or(0);
-    // Dead letters may have counters of their former queue.
-    let (failures, acquired) = match version.counts_failures_separately() {
-        _ if !info.redelivered => (0, 0),
-        true => (failures.min(acquired), acquired),
-        false => (failures, failures),
-    };
-    if is_stream {
-        let offset = headers.remove(STREAM_OFFSET).and_then(|offset| offset.as_int());
-        info.offset = offset.and_then(|offset| u64::try_from(offset).ok());
-    }
-    set_counters(info, headers, acquired, failures);
-}
-
 enum Outcome {
     /// The consumer was dropped and its deliveries are settled.
     Settled,
@@ -314,6 +219,7 @@ struct ConsumerTask {
     handle: lapin::Consumer,
     receiver: Arc<Receiver>,
     end: oneshot::Receiver<Error>,
+    prefetch: Prefetch,
     /// `false` after the application dropped the consumer.
     is_consuming: bool,
     /// Set for a single active consumer. Cancelling it would activate the next one before its messages return. It
@@ -410,6 +316,7 @@ impl ConsumerTask {
                 }
                 () = self.subscription.changed() => {}
                 Some(Ok((tag, copied))) = self.retries.join_next() => self.finish_retry(tag, copied),
+                () = wait_until(self.prefetch.next_check()) => {}
                 () = wait_until(flush_at) => {
                     self.flush();
                 }
@@ -436,7 +343,7 @@ impl ConsumerTask {
         self.flush();
         let open = self.subscription.open_tags();
         self.subscription.lose();
-        if open.is_empty() || self.is_queue_deleted().await {
+        if open.is_empty() || matches!(self.find_queue().await, Ok(None)) {
             return;
         }
         self.subscription.revoke(held);
@@ -447,11 +354,11 @@ impl ConsumerTask {
         }
     }
 
-    async fn is_queue_deleted(&self) -> bool {
+    async fn find_queue(&self) -> Result<Option<FoundQueue>> {
         let call =
             Call { operation: "consume", deadline: self.connection.env.deadline(LOOKUP_TIMEOUT) };
         let queue = self.connection.status().queue_name(self.subscription.queue());
-        matches!(self.connection.find_queue(call, &queue).await, Ok(None))
+        self.connection.find_queue(call, &queue).await
     }
 
     async fn apply_changes(&mut self) -> Result<()> {
@@ -467,14 +374,11 @@ impl ConsumerTask {
         }
         self.settlements = settlements;
         if !self.keeps_order {
-            for tag in changes.unread {
-                if self.subscription.finish(tag, false) {
-                    self.requeue(tag);
-                }
-            }
+            self.requeue_unread(changes.unread);
         }
+        self.adapt_prefetch().await?;
         let waiting = self.subscription.waiting_acks();
-        if waiting >= self.ack_batch() || (waiting > 0 && !self.is_consuming) {
+        if waiting >= self.prefetch.ack_batch() || (waiting > 0 && !self.is_consuming) {
             self.flush();
         } else if waiting > 0 && self.flush_at.is_none() {
             self.flush_at = Some(self.connection.env.now() + ACK_DELAY);
@@ -483,8 +387,46 @@ impl ConsumerTask {
         Ok(())
     }
 
-    fn ack_batch(&self) -> usize {
-        usize::from(self.consumer.options().prefetch / 4).max(1)
+    fn requeue_unread(&self, tags: Vec<u64>) {
+        tags.into_iter()
+            .filter(|tag| self.subscription.finish(*tag, false))
+            .for_each(|tag| self.requeue(tag));
+    }
+
+    async fn adapt_prefetch(&mut self) -> Result<()> {
+        let before = self.prefetch.size();
+        if self.prefetch.adapt(&self.consumer, &self.subscription) {
+            self.flush();
+            // A queue without a leader reports no consumers, and consuming from it would block the channel.
+            if self.prefetch.size() < before
+                && !matches!(self.find_queue().await, Ok(Some(it)) if it.info.consumers > 0)
+            {
+                self.prefetch.undo(before, &self.subscription);
+            } else {
+                // The broker may allow only one consumer on a channel.
+                self.resubscribe().await.inspect_err(|_| self.consumer.fix_prefetch())?;
+            }
+        }
+        self.requeue_unread(self.prefetch.take_surplus(&self.consumer, &self.subscription));
+        Ok(())
+    }
+
+    /// A prefetch applies only to new consumers. The deliveries of the old one stay on the channel. It ends last, so that the
+    /// queue never has fewer consumers than workers.
+    async fn resubscribe(&mut self) -> Result<()> {
+        let (requests, channel) = (self.connection.requests(), &self.channel);
+        let limiting = channel.basic_qos(self.prefetch.size(), BasicQosOptions::default());
+        requests.answer("consume", channel, limiting).await?;
+        let (queue, options) = (self.handle.queue(), BasicConsumeOptions::default());
+        let consuming = channel.basic_consume(queue, "".into(), options, FieldTable::default());
+        let next = requests.answer("consume", channel, consuming).await?;
+        let cancelled = requests.answer("consume", channel, self.cancel()).await;
+        if cancelled.is_err() {
+            // Before a consumer is dropped, which would send another cancellation.
+            self.connection.close_channel(channel).await;
+        }
+        self.handle = next;
+        cancelled
     }
 
     async fn stop(&mut self) -> Result<()> {
@@ -585,5 +527,6 @@ impl ConsumerTask {
         }
         self.acks = acks;
         self.subscription.finish_acks(count);
+        self.prefetch.count_acks(count);
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct Requests {
     status: Arc<ConnectionStatus>,
     wire: Arc<Wire>,
     spare: Mutex<Vec<Channel>>,
+    /// Held by a request that is expected to return its channel in a moment.
+    pub(crate) current: tokio::sync::Mutex<()>,
     /// Dropped after the connection: a task of lapin hangs if a dropped channel and its connection are closed at the
     /// same time.
     retired: Mutex<Vec<Channel>>,
@@ -29,7 +31,13 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub(crate) fn new(status: Arc<ConnectionStatus>, wire: Arc<Wire>) -> Arc<Self> {
-        Arc::new(Self { status, wire, spare: Mutex::default(), retired: Mutex::default() })
+        Arc::new(Self {
+            status,
+            wire,
+            spare: Mutex::default(),
+            current: tokio::sync::Mutex::default(),
+            retired: Mutex::default(),
+        })
     }
 
     pub(crate) fn take_spare(&self) -> Option<Channel> {
@@ -45,6 +53,16 @@ impl Requests {
         }
         spare.push(channel);
         None
+    }
+
+    /// Closes all spare channels but one, in the background.
+    pub(crate) fn close_spare(self: &Arc<Self>) {
+        let mut spare = lock(&self.spare);
+        let kept = spare.len().min(1);
+        for channel in spare.drain(kept..) {
+            let this = self.clone();
+            tokio::spawn(async move { this.close(&channel).await });
+        }
     }
 
     /// Sends `request`, and waits for its answer without a deadline. Nothing else may use the channel meanwhile.

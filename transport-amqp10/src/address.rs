@@ -15,7 +15,9 @@ pub(crate) fn encoded(name: &str) -> impl std::fmt::Display {
 
 /// The address of a queue, for consumers and replies.
 pub(crate) fn queue(name: &str) -> String {
-    format!("/queues/{}", encoded(name))
+    let mut address = String::with_capacity("/queues/".len() + name.len());
+    address.extend(["/queues/"].into_iter().chain(utf8_percent_encode(name, RESERVED)));
+    address
 }
 
 /// The default exchange has no address, so its messages go to the queue itself.

@@ -50,6 +50,15 @@ fn path(call: Call, kind: &'static str, name: &str) -> Result<String> {
     Ok(format!("/{kind}/{}", encoded(name)))
 }
 
+fn binding_parts(binding: &Binding) -> [String; 3] {
+    let target = match &binding.target {
+        Target::Queue(name) => ("dstq", name),
+        Target::Exchange(name) => ("dste", name),
+    };
+    [("src", &binding.exchange), target, ("key", &binding.key)]
+        .map(|(name, value)| format!("{name}={}", encoded(value)))
+}
+
 fn kind_of(status: u16, why: &str) -> ErrorKind {
     match status {
         _ if is_about_unavailable_queue(why) || is_about_limit(why) => ErrorKind::Unavailable,
@@ -79,6 +88,17 @@ impl Amqp10Connection {
         let (path, body) =
             ("/auth/tokens".to_owned(), Some(HeaderValue::Bytes(token.to_owned().into())));
         self.send(Request { call, method: "PUT", path, body }, ()).await.map(drop)
+    }
+
+    async fn binding_paths(&self, call: Call, binding: &Binding) -> Result<Vec<String>> {
+        let path = format!("/bindings?{}", binding_parts(binding).join("&"));
+        let listed = self.request(call, "GET", path, None).await?.body;
+        let Some(HeaderValue::List(listed)) = listed else { return Ok(Vec::new()) };
+        let path = |found: &Headers| {
+            let is_equal = are_equal(found.get("arguments")?.as_map()?, &binding.arguments);
+            found.get("location")?.as_text().filter(|_| is_equal).map(str::to_owned)
+        };
+        Ok(listed.iter().filter_map(HeaderValue::as_map).filter_map(path).collect())
     }
 
     async fn management_turn(&self, call: Call, kind: QueueRequest, queue: &str) -> Result<Turn> {
@@ -244,29 +264,20 @@ impl Administration for Amqp10Connection {
     }
 
     async fn unbind(&self, call: Call, binding: &Binding) -> Result<()> {
-        let (parameter, name) = match &binding.target {
-            Target::Queue(name) => ("dstq", name),
-            Target::Exchange(name) => ("dste", name),
-        };
-        let (source, name, key) =
-            (encoded(&binding.exchange), encoded(name), encoded(&binding.key));
+        let [source, target, key] = binding_parts(binding);
         if binding.arguments.is_empty() {
-            let path = format!("/bindings/src={source};{parameter}={name};key={key};args=");
+            let path = format!("/bindings/{source};{target};{key};args=");
             return self.request(call, "DELETE", path, None).await.map(drop);
         }
         // The path of a binding with arguments contains a hash of the broker.
-        let path = format!("/bindings?src={source}&{parameter}={name}&key={key}");
-        let listed = self.request(call, "GET", path, None).await?.body;
-        let Some(HeaderValue::List(listed)) = listed else { return Ok(()) };
-        for found in listed.iter().filter_map(HeaderValue::as_map) {
-            let arguments = found.get("arguments").and_then(HeaderValue::as_map);
-            let matches = arguments.is_some_and(|found| are_equal(found, &binding.arguments));
-            let location = found.get("location").and_then(HeaderValue::as_text);
-            if let Some(location) = location.filter(|_| matches) {
-                self.request(call, "DELETE", location.to_owned(), None).await?;
-            }
+        for path in self.binding_paths(call, binding).await? {
+            self.request(call, "DELETE", path, None).await?;
         }
         Ok(())
+    }
+
+    async fn shows_binding(&self, call: Call, binding: &Binding) -> bool {
+        self.binding_paths(call, binding).await.is_ok_and(|paths| !paths.is_empty())
     }
 
     async fn delete_queue(&self, call: Call, name: &str) -> Result<()> {

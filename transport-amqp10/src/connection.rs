@@ -37,7 +37,7 @@ use crate::{
     provisioned, publisher, replies, sasl,
     sessions::{Role, SessionSlot, Sessions},
     uri::Uri,
-    wire::{CreditEcho, EMPTY_FRAME, Inbox, MAX_FRAME_BYTES, Wire, WireState},
+    wire::{EMPTY_FRAME, MAX_FRAME_BYTES, Wire, WireState},
 };
 
 /// The broker may ignore a session if it has just ended one on the same channel.
@@ -227,14 +227,8 @@ impl Amqp10Connection {
         self.turns.take(self.status(), call, request, queue).await
     }
 
-    /// See [`WireState::credit_echo`].
-    pub(crate) fn credit_echo(&self, link: &str, credit: u32) -> CreditEcho {
-        self.state.credit_echo(link, credit)
-    }
-
-    /// Call this before attaching the link.
-    pub(crate) fn inbox(&self, link: &str) -> Inbox {
-        self.state.inbox(link)
+    pub(crate) const fn wire(&self) -> &Arc<WireState> {
+        &self.state
     }
 
     pub(crate) const fn sessions(&self) -> &Sessions {
@@ -396,6 +390,13 @@ impl Connection for Amqp10Connection {
         window: usize,
     ) -> Result<Arc<dyn PublisherLink>> {
         publisher::open(self, call, window, false).await
+    }
+
+    fn close_spare(&self) {
+        self.sessions.end_free(0);
+        // Exchanges are probed each second.
+        self.probing_sessions.end_free(1);
+        self.management.get().into_iter().for_each(Management::end_spare);
     }
 
     async fn consumers_ended(&self) {

@@ -1,13 +1,14 @@
 use std::fmt::Debug;
 
 use fe2o3_amqp::{
+    Receiver,
     connection::OpenError,
     link::{
-        DetachError, LinkStateError, ReceiverAttachError, RecvError, SendError, SenderAttachError,
+        DetachError, LinkStateError, ReceiverAttachError, RecvError, SenderAttachError,
         SessionStopReason,
     },
 };
-use fe2o3_amqp_types::definitions;
+use fe2o3_amqp_types::{definitions, messaging::Data};
 use postrider_amqp::{connection_lost, is_about_limit, is_about_unavailable_queue};
 use postrider_core::{Error, ErrorKind};
 
@@ -69,6 +70,7 @@ pub(crate) fn link_error(operation: &'static str, error: &LinkStateError) -> Err
 
 pub(crate) fn detach_error(operation: &'static str, error: &DetachError) -> Error {
     match error {
+        DetachError::SessionStopped(reason) => session_error(operation, reason),
         DetachError::RemoteClosedWithError(error) | DetachError::RemoteDetachedWithError(error) => {
             broker_error(operation, error)
         }
@@ -76,17 +78,11 @@ pub(crate) fn detach_error(operation: &'static str, error: &DetachError) -> Erro
     }
 }
 
-pub(crate) fn send_error(operation: &'static str, error: &SendError) -> Error {
-    match error {
-        SendError::LinkStateError(error) => link_error(operation, error),
-        other => link_lost(operation, other),
-    }
-}
-
-pub(crate) fn receive_error(operation: &'static str, error: &RecvError) -> Error {
-    match error {
-        RecvError::LinkStateError(error) => link_error(operation, error),
-        other => link_lost(operation, other),
+/// Waits until the broker ends the link or its session. The client library receives no messages. Cancellation safe.
+pub(crate) async fn receiver_ended(operation: &'static str, receiver: &mut Receiver) -> Error {
+    match receiver.recv::<Data>().await {
+        Err(RecvError::LinkStateError(error)) => link_error(operation, &error),
+        other => link_lost(operation, &other.err()),
     }
 }
 

@@ -13,7 +13,7 @@ use postrider_amqp::{
 };
 use postrider_core::{
     Address, CAUSATION_ID_HEADER, DEADLINE_HEADER, DeliveryInfo, Envelope, HeaderValue, Headers,
-    KEY_HEADER, Message, amqp_rules::AMQP10_OVERHEAD_BYTES,
+    KEY_HEADER, Message,
 };
 
 use crate::{
@@ -42,10 +42,13 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 
 const STREAM_OFFSET: &str = "x-stream-offset";
 
-pub(crate) fn encode(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
+/// Room for the usual properties.
+const HEAD_BYTES: usize = 512;
+
+/// Encodes all that comes before the bytes of the body.
+pub(crate) fn encode_head(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
     let message = &envelope.message;
-    let size = message.body.len() + message.headers.wire_bytes() + AMQP10_OVERHEAD_BYTES;
-    let mut writer = Writer::with_capacity(size);
+    let mut writer = Writer::with_capacity(HEAD_BYTES + message.headers.wire_bytes());
     writer.section(Section::Header);
     writer.list(|writer| {
         // Explicit, because the default differs between versions of RabbitMQ.
@@ -78,7 +81,7 @@ pub(crate) fn encode(envelope: &Envelope, dialect: &Dialect) -> Vec<u8> {
     });
     writer.map_section(Section::ApplicationProperties, |writer| properties(writer, message));
     writer.section(Section::Data);
-    writer.binary(&message.body);
+    writer.binary_head(message.body.len());
     writer.into_bytes()
 }
 

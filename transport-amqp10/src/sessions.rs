@@ -253,6 +253,12 @@ impl Sessions {
         left.push_back(queue);
     }
 
+    /// Ends the sessions without a link, except the first `kept` of them.
+    pub(crate) fn end_free(&self, kept: usize) {
+        let mut free = 0..;
+        self.lock().sessions.retain(|(_, session)| !session.is_free() || free.next() < Some(kept));
+    }
+
     /// Each session ends after its last link.
     pub(crate) fn clear(&self) {
         self.lock().sessions.clear();

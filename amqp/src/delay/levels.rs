@@ -6,16 +6,27 @@
 //!
 //! Below the levels, an exit queue dead-letters to the destination. While that is missing or full, the broker keeps all
 //! messages of the exit queue.
+//!
+//! Queues share their levels if the user may use those. Each keeps its exit queue, so that it holds up no other.
 
 use std::{borrow::Cow, time::Duration};
 
 use postrider_core::{
-    Address, Binding, DeadLetter, Exchange, Headers, Overflow, Queue, Topology, clamp_setting,
+    Address, Binding, DeadLetter, Exchange, HeaderValue, Headers, Overflow, Queue, Topology,
+    clamp_setting,
 };
 use uuid::Uuid;
 
 use super::headers::{PREFIX, ROUTE};
 use crate::Argument;
+
+/// The start of the names of shared levels.
+pub(super) const SHARED: &str = "postrider.delay.shared.";
+
+const STRAY: &str = "postrider.delay.shared.stray";
+
+/// It has no alternate exchange, so the broker keeps what it cannot route.
+const AFTER_STRAY: &str = "postrider.delay.shared.overdue";
 
 /// The time of the lowest level. With an eighth of a second, delays of whole seconds skip three levels.
 const TICK: Duration = Duration::from_millis(125);
@@ -37,6 +48,9 @@ pub(crate) const STRATEGY: (&str, Argument) =
 /// A delay queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
+    /// Keeps messages while their exit queue is missing. They would stay in their last shared level otherwise, and
+    /// stop it for all destinations.
+    Stray,
     Exit(u8),
     Level(u8),
 }
@@ -45,24 +59,21 @@ impl Stage {
     /// The position of the exchange in front of the queue. The exchange of the exit queues has 0.
     pub(super) const fn height(self) -> u8 {
         match self {
-            Self::Exit(_) => 0,
+            Self::Stray | Self::Exit(_) => 0,
             Self::Level(level) => level + 1,
         }
     }
 
     fn time(self) -> Duration {
         match self {
-            Self::Exit(_) => Duration::ZERO,
+            Self::Stray | Self::Exit(_) => Duration::ZERO,
             Self::Level(level) => TICK * (1 << level),
         }
     }
+}
 
-    fn header(self) -> (String, i64) {
-        match self {
-            Self::Exit(exit) => (format!("{ROUTE}exit"), exit.into()),
-            Self::Level(level) => (format!("{ROUTE}{level}"), 1),
-        }
-    }
+pub(super) fn stray_exchanges() -> [Exchange; 2] {
+    [Exchange::headers(AFTER_STRAY).internal(), Exchange::fanout(STRAY).internal()]
 }
 
 /// Rounds up, so that no message is early.
@@ -91,12 +102,14 @@ pub(super) enum Destination {
     Exchange(String),
 }
 
-/// The topology that delays the messages of one destination. Its names contain that of the destination, so that
-/// permissions can distinguish them.
+/// The topology that delays the messages of one destination. Names that are not shared contain that of the destination, so
+/// that permissions can distinguish them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Levels {
     pub(super) destination: Destination,
     prefix: String,
+    /// The start of the names of the levels, if they are shared.
+    shared: Option<String>,
 }
 
 impl Levels {
@@ -109,29 +122,62 @@ impl Levels {
         let lane = if is_high { "high-" } else { "" };
         let start = &name[..name.floor_char_boundary(MAX_NAME_BYTES)];
         let rest = if start == name { String::new() } else { hash(name).simple().to_string() };
-        Self { destination, prefix: format!("{PREFIX}{kind}.{start}{rest}.{lane}") }
+        Self { destination, prefix: format!("{PREFIX}{kind}.{start}{rest}.{lane}"), shared: None }
+    }
+
+    /// For the address of a queue.
+    pub(super) fn shared(address: &Address, is_high: bool) -> Self {
+        let shared = format!("{SHARED}{}", if is_high { "high-" } else { "" });
+        Self { shared: Some(shared), ..Self::new(address, is_high) }
+    }
+
+    pub(super) const fn is_shared(&self) -> bool {
+        self.shared.is_some()
     }
 
     fn exchange_name(&self, height: u8) -> String {
+        let prefix = self.shared.as_ref().unwrap_or(&self.prefix);
         match height.checked_sub(1) {
-            Some(level) => format!("{}{}ms", self.prefix, Stage::Level(level).time().as_millis()),
-            None => format!("{}due", self.prefix),
+            Some(level) => format!("{prefix}{}ms", Stage::Level(level).time().as_millis()),
+            None => format!("{prefix}due"),
         }
     }
 
     pub(super) fn queue_name(&self, stage: Stage) -> String {
         match (stage, &self.destination) {
+            (Stage::Stray, _) => STRAY.to_owned(),
             (Stage::Exit(exit), Destination::Exchange(_)) => format!("{}due-{exit}", self.prefix),
-            _ => self.exchange_name(stage.height()),
+            (Stage::Exit(_), Destination::Queue(_)) => format!("{}due", self.prefix),
+            (Stage::Level(_), _) => self.exchange_name(stage.height()),
         }
     }
 
     pub(super) fn exchange(&self, height: u8) -> Exchange {
         let mut exchange = Exchange::headers(self.exchange_name(height));
-        exchange.alternate = height.checked_sub(1).map(|below| self.exchange_name(below).into());
+        let below = height.checked_sub(1).map(|below| self.exchange_name(below).into());
+        exchange.alternate = below.or_else(|| self.is_shared().then_some(STRAY.into()));
         // Messages for a queue enter by the default exchange, with the same permission as without a delay.
         exchange.internal = matches!(self.destination, Destination::Queue(_));
         exchange
+    }
+
+    /// Returns the binding through which an exit queue receives what has waited for it in [`Stage::Stray`].
+    pub(super) fn stray_binding(&self, stage: Stage) -> Option<Binding> {
+        let mut binding = self.binding(stage);
+        binding.exchange = AFTER_STRAY.into();
+        (self.is_shared() && matches!(stage, Stage::Exit(_))).then_some(binding)
+    }
+
+    fn header(&self, stage: Stage) -> (String, HeaderValue) {
+        match stage {
+            Stage::Level(level) => (format!("{ROUTE}{level}"), HeaderValue::Int(1)),
+            Stage::Exit(exit) if !self.is_shared() => {
+                (format!("{ROUTE}exit"), HeaderValue::Int(exit.into()))
+            }
+            Stage::Exit(_) | Stage::Stray => {
+                (format!("{ROUTE}to"), hash(&self.prefix).simple().to_string().into())
+            }
+        }
     }
 
     fn to_destination(&self) -> DeadLetter {
@@ -146,6 +192,7 @@ impl Levels {
         let next = match stage {
             Stage::Level(_) => DeadLetter::to(self.exchange_name(stage.height() - 1)),
             Stage::Exit(_) => self.to_destination(),
+            Stage::Stray => DeadLetter::to(AFTER_STRAY),
         };
         Queue::durable(self.queue_name(stage))
             .with_message_ttl(stage.time())
@@ -154,7 +201,10 @@ impl Levels {
     }
 
     pub(super) fn binding(&self, stage: Stage) -> Binding {
-        let (header, value) = stage.header();
+        if stage == Stage::Stray {
+            return Binding::queue(STRAY, STRAY, "");
+        }
+        let (header, value) = self.header(stage);
         Binding::queue(self.exchange_name(stage.height()), self.queue_name(stage), "")
             .with_argument(header, value)
     }
@@ -175,7 +225,7 @@ impl Levels {
         headers: &mut Headers,
     ) -> Address {
         headers.retain(|name, _| !name.starts_with(ROUTE));
-        for (header, value) in stages.iter().map(|stage| stage.header()) {
+        for (header, value) in stages.iter().map(|stage| self.header(*stage)) {
             headers.set(header, value);
         }
         let first = self.queue_name(stages[0]);

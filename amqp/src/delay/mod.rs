@@ -1,6 +1,6 @@
 //! Delay queues, for brokers that cannot delay messages.
 //!
-//! Each destination has queues that hold a message for 125 ms, 250 ms, 500 ms and so on. A message passes those that add
+//! Delay queues hold a message for 125 ms, 250 ms, 500 ms and so on. A message passes those that add
 //! up to its delay, and the broker moves it by dead-lettering. All messages of a queue wait equally long, so none waits
 //! for another. The queues never expire, because RabbitMQ would delete them with their messages.
 //!

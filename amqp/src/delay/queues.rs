@@ -4,19 +4,19 @@ use std::{
     collections::{BTreeMap, HashMap},
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use postrider_core::{
-    Address, Envelope, ErrorKind, Escaped, PublisherOptions, Result, TransportEvent,
+    Address, Envelope, ErrorKind, Escaped, PublisherOptions, Result, Topology, TransportEvent,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     headers::{DUE, PREFIX},
-    levels::{Destination, Levels, STRATEGY, Stage, stages},
+    levels::{Destination, Levels, SHARED, STRATEGY, Stage, stages, stray_exchanges},
 };
 use crate::{
     Client, Connection, admin::Admin, closed, is_about_limit, lock, no_answer,
@@ -41,6 +41,8 @@ pub(crate) struct DelayQueues {
     watched: Mutex<HashMap<Levels, Watched>>,
     /// The number of messages whose delay queue was missing.
     unroutable: AtomicU64,
+    /// Whether the user lacks the permissions for the shared levels.
+    is_sharing_refused: AtomicBool,
     /// With the end of their report.
     vanished: Mutex<BTreeMap<String, Instant>>,
     /// Dropped on closing, because it refers to the client.
@@ -105,6 +107,11 @@ impl Declared {
                 }
             }
             while self.exchanges <= stage.height() {
+                if levels.is_shared() && self.exchanges == 0 {
+                    for exchange in stray_exchanges() {
+                        admin.declare_exchange(&exchange).await?;
+                    }
+                }
                 admin.declare_exchange(&levels.exchange(self.exchanges)).await?;
                 if let Some(binding) = levels.permission_check().filter(|_| self.exchanges == 0) {
                     admin.bind(&binding).await?;
@@ -116,7 +123,9 @@ impl Declared {
                 let mut arguments = queue_arguments(&queue, connection.version());
                 arguments.push(STRATEGY);
                 connection.declare_queue(call, &queue, arguments).await?;
-                admin.bind(&levels.binding(stage)).await?;
+                for binding in levels.stray_binding(stage).iter().chain([&levels.binding(stage)]) {
+                    admin.bind(binding).await?;
+                }
                 *exists = true;
             }
         }
@@ -129,17 +138,41 @@ impl DelayQueues {
     pub(crate) async fn route(
         &self,
         client: &Arc<Client>,
-        envelope: Envelope,
+        mut envelope: Envelope,
         call: Call,
     ) -> Result<Envelope> {
-        let Envelope { address, mut message, mut delay, .. } = envelope;
-        let env = client.env();
-        let due = env.deadline(delay);
-        message.headers.set(DUE, env.timestamp_after(delay).timestamp_millis());
-        let is_high =
-            client.capabilities().priority_levels == 2 && message.priority >= Some(HIGH_PRIORITY);
-        let levels = Levels::new(&address, is_high);
+        let (env, broker) = (client.env(), client.capabilities());
+        let Envelope { address, message, delay, .. } = &mut envelope;
+        let due = env.deadline(*delay);
+        message.headers.set(DUE, env.timestamp_after(*delay).timestamp_millis());
+        let is_high = broker.priority_levels == 2 && message.priority >= Some(HIGH_PRIORITY);
+        let may_share = !broker.provisioned && !self.is_sharing_refused.load(Ordering::Relaxed);
+        if may_share && address.exchange_name().is_empty() {
+            let levels = Levels::shared(address, is_high);
+            match self.route_through(client, levels, envelope.clone(), due, call).await {
+                Err(error)
+                    if error.kind() == ErrorKind::Unauthorized
+                        && error.message().contains(SHARED) =>
+                {
+                    self.is_sharing_refused.store(true, Ordering::Relaxed);
+                    tracing::info!(error = %Escaped(&error), "delay queues are not shared");
+                }
+                routed => return routed,
+            }
+        }
+        self.route_through(client, Levels::new(&envelope.address, is_high), envelope, due, call)
+            .await
+    }
 
+    async fn route_through(
+        &self,
+        client: &Arc<Client>,
+        levels: Levels,
+        Envelope { address, mut message, mut delay, .. }: Envelope,
+        due: Instant,
+        call: Call,
+    ) -> Result<Envelope> {
+        let env = client.env();
         let connection = client.publishing_connection(call.deadline).await?;
         if connection.version().major < 4 {
             // RabbitMQ 3 reads this header, and never dead-letters to a queue that it lists.
@@ -165,13 +198,17 @@ impl DelayQueues {
         }
         loop {
             let stages = stages(&address, delay);
-            for stage in &stages {
-                declared.queues.entry(*stage).or_default();
+            let needed =
+                || stages.iter().copied().chain(levels.is_shared().then_some(Stage::Stray));
+            for stage in needed() {
+                declared.queues.entry(stage).or_default();
             }
             if let Err(error) = declared.complete(&*connection, call, &levels).await {
                 if error.kind() == ErrorKind::Unauthorized || is_about_limit(error.message()) {
                     // Shorter delays may have all their queues.
-                    declared.queues.retain(|stage, exists| *exists || !stages.contains(stage));
+                    declared
+                        .queues
+                        .retain(|stage, exists| *exists || needed().all(|it| it != *stage));
                 }
                 return Err(with_advice(error, declared.is_provisioned));
             }
@@ -277,6 +314,10 @@ async fn restore(client: &Client, levels: &Levels, declared: &Shared) -> Result<
             let mut declared = declared.lock().await;
             declared.check(client, &admin, levels).await?;
             return declared.complete(&*connection, call, levels).await;
+        }
+        // A client that does not share may have declared a deleted exit queue again, without these bindings.
+        if let Some(stray) = levels.stray_binding(stage) {
+            admin.declare(&Topology::new().bind(stray).bind(levels.binding(stage))).await?;
         }
     }
     Ok(())

@@ -4,10 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use postrider_core::{ConsumerOptions, Error, ErrorKind, Escaped, Queue, Result};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    names::{Anchor, Route, sibling},
+    lease_names::LeaseNames,
+    names::{Anchor, Route},
     routes::Routes,
 };
 use crate::{
@@ -41,24 +42,21 @@ struct Keeper<'a> {
     client: &'a Arc<Client>,
     connection: &'a Arc<dyn Connection>,
     lease: Option<Lease>,
-    /// The number of leases so far. A node that was cut off may still have a member of an earlier one.
-    leases: u64,
+    names: &'a mut LeaseNames,
     is_refused: bool,
     /// Queues whose first inlet is still to be deleted.
     replaced: Vec<String>,
 }
 
 /// Never returns. Drop the future when the connection is lost.
-pub(crate) async fn keep(client: &Arc<Client>, connection: &Arc<dyn Connection>) {
+pub(crate) async fn keep(
+    client: &Arc<Client>,
+    connection: &Arc<dyn Connection>,
+    names: &mut LeaseNames,
+) {
     let queues = connection.status().replaceable();
-    let mut keeper = Keeper {
-        client,
-        connection,
-        lease: None,
-        leases: 0,
-        is_refused: false,
-        replaced: Vec::new(),
-    };
+    let mut keeper =
+        Keeper { client, connection, lease: None, names, is_refused: false, replaced: Vec::new() };
     loop {
         if queues.declared_names().is_empty() {
             queues.changed.notified().await;
@@ -72,7 +70,19 @@ pub(crate) async fn keep(client: &Arc<Client>, connection: &Arc<dyn Connection>)
     }
 }
 
+impl Drop for Keeper<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
 impl Keeper<'_> {
+    fn leave(&mut self) {
+        if self.lease.take().is_some() {
+            self.names.left_at = Some(self.client.env().now());
+        }
+    }
+
     fn routes(&self) -> Routes<'_> {
         Routes { connection: &**self.connection, call: self.client.call("lease") }
     }
@@ -138,7 +148,7 @@ impl Keeper<'_> {
             needs_lease |= route.has_inlet;
         }
         if !needs_lease {
-            self.lease = None;
+            self.leave();
         }
         Ok(())
     }
@@ -154,12 +164,27 @@ impl Keeper<'_> {
         join_all(queues.iter().map(|it| restore_queue(self.client, self.connection, it))).await;
     }
 
+    /// Returns the last lease if it will not expire in a moment, and since when it has no consumer. Declaring it again would
+    /// not postpone its expiry.
+    async fn last_lease(&mut self) -> Result<Option<(String, Instant)>> {
+        let Some((queue, left_at)) = self.names.take_left(self.connection.status().node()) else {
+            return Ok(None);
+        };
+        let now = self.client.env().now();
+        let Some(found) = self.admin().queue(&queue).await? else { return Ok(None) };
+        // The broker may not have noticed the end of the old connection.
+        let unused_since = if found.info.consumers > 0 { now } else { left_at };
+        Ok((now - unused_since < MAX_DECLARE_TIME).then_some((queue, unused_since)))
+    }
+
     /// The lease is named after the queue `like`.
     async fn acquire(&mut self, like: &str) -> Result<()> {
-        self.leases += 1;
-        let epoch = self.connection.status().epoch();
-        let queue = sibling(like, &format!("lease {epoch} {}", self.leases));
-        match self.declare_and_consume(&queue).await {
+        let (env, node) = (self.client.env(), self.connection.status().node());
+        let (queue, unused_since) = match self.last_lease().await? {
+            Some(last) => last,
+            None => (self.names.next(like, node, env.now()), env.now()),
+        };
+        match self.declare_and_consume(&queue, unused_since).await {
             Ok(consumer) => self.lease = Some(Lease { queue, _consumer: consumer }),
             Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotFound => {
                 return Err(error);
@@ -176,11 +201,10 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    async fn declare_and_consume(&self, queue: &str) -> Result<Deliveries> {
+    async fn declare_and_consume(&self, queue: &str, unused_since: Instant) -> Result<Deliveries> {
         let lease = Queue::durable(queue.to_owned()).with_expires(EXPIRY);
         let env = self.client.env();
-        let started = env.now();
-        let check_age = |limit| match env.now() - started < limit {
+        let check_age = |limit| match env.now() - unused_since < limit {
             true => Ok(()),
             false => {
                 Err(Error::new(ErrorKind::TimedOut, "lease", "the new lease may have expired"))

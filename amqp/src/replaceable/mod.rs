@@ -19,6 +19,7 @@
 //! - The *outlet* exists because a binding from the inlet to the queue would keep the inlet.
 
 pub(crate) mod lease;
+pub(crate) mod lease_names;
 pub(crate) mod names;
 pub(crate) mod routes;
 #[cfg(test)]

@@ -92,6 +92,21 @@ impl Routes<'_> {
         Ok(name.into())
     }
 
+    /// Whether any binding is known to exist.
+    pub(crate) async fn shows(self, binding: &Binding) -> bool {
+        let Self { connection, call } = self;
+        if let Target::Queue(queue) = &binding.target
+            && let Some(entry) = connection.status().replaceable().get(queue)
+            && connection.version().keeps_unreachable_queues()
+        {
+            let route = entry.route.lock().await;
+            return route.anchor != Anchor::None
+                && route.bindings.contains(binding)
+                && connection.shows_binding(call, &to_inlet(binding, queue, route.anchor)).await;
+        }
+        connection.shows_binding(call, binding).await
+    }
+
     /// Creates any binding.
     pub(crate) async fn bind(self, binding: &Binding) -> Result<()> {
         let Self { connection, call } = self;

@@ -161,6 +161,13 @@ pub(crate) struct Elements<'a> {
     shared: Option<u8>,
 }
 
+impl<'a> Elements<'a> {
+    /// The encoded elements that have not been read.
+    pub(crate) const fn rest(&self) -> &'a [u8] {
+        self.cursor.rest()
+    }
+}
+
 impl<'a> Iterator for Elements<'a> {
     type Item = Result<Encoded<'a>, Problem>;
 

@@ -72,6 +72,11 @@ impl Writer {
         self.variable(BINARY_8, BINARY_32, bytes);
     }
 
+    /// Begins binary data, whose `bytes` must follow.
+    pub(crate) fn binary_head(&mut self, bytes: usize) {
+        self.variable_head(BINARY_8, BINARY_32, bytes);
+    }
+
     /// Encodes a value, or null.
     pub(crate) fn optional<T>(&mut self, value: Option<T>, encode: impl FnOnce(&mut Self, T)) {
         match value {
@@ -125,11 +130,15 @@ impl Writer {
     }
 
     fn variable(&mut self, short: u8, long: u8, data: &[u8]) {
-        match u8::try_from(data.len()) {
-            Ok(size) => self.bytes.extend_from_slice(&[short, size]),
-            Err(_) => self.fixed(long, size(data.len())),
-        }
+        self.variable_head(short, long, data.len());
         self.bytes.extend_from_slice(data);
+    }
+
+    fn variable_head(&mut self, short: u8, long: u8, bytes: usize) {
+        match u8::try_from(bytes) {
+            Ok(size) => self.bytes.extend_from_slice(&[short, size]),
+            Err(_) => self.fixed(long, size(bytes)),
+        }
     }
 
     fn compound(&mut self, constructor: u8, encode: impl FnOnce(&mut Self) -> u32) {

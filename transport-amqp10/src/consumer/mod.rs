@@ -1,9 +1,10 @@
 //! Each consumer has a link and a task.
 
+mod arrivals;
 mod receipts;
 mod task;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use fe2o3_amqp::{Receiver, link::CreditMode};
 use fe2o3_amqp_types::{
@@ -12,14 +13,17 @@ use fe2o3_amqp_types::{
     primitives::{Symbol, Timestamp, Value},
 };
 use postrider_amqp::{
-    Administration, Call, Connection, ConsumerState, QueueRequest, Subscription, Turn,
+    Administration, Call, Connection, ConsumerState, Prefetch, QueueRequest, Subscription, Turn,
     connection_lost,
 };
 use postrider_core::{Error, ErrorKind, QueueKind, ReplyMode, Result, StreamStart};
 use serde_amqp::{described::Described, descriptor::Descriptor};
-use tokio::task::JoinSet;
+use tokio::{
+    sync::{Notify, mpsc},
+    task::JoinSet,
+};
 
-use self::{receipts::Receipts, task::ConsumerTask};
+use self::{arrivals::Arrivals, task::ConsumerTask};
 use crate::{
     connection::Amqp10Connection,
     error::receiver_error,
@@ -72,8 +76,8 @@ pub(crate) async fn consume(
         true => reply_address(connection.dialect(), &receiver).map_err(in_context)?,
         false => queue.clone(),
     };
-    let prefetch = consumer.options().prefetch;
-    let ack_batch = usize::from(prefetch / 2).max(1);
+    let prefetch = Prefetch::new(consumer, client.client());
+    let ack_batch = prefetch.ack_batch();
     let subscription = Subscription::with_mode(client, queue, ack_batch, consumer.is_presettled());
     consumer.attached(&subscription);
     if connection.is_lost() {
@@ -82,6 +86,17 @@ pub(crate) async fn consume(
         return Err(in_context(connection_lost("consume")));
     }
     let is_auto_delete = declared.as_ref().is_some_and(|queue| queue.auto_delete);
+    let (releases, released) = mpsc::unbounded_channel();
+    let arrivals = Arc::new(Arrivals {
+        consumer: consumer.clone(),
+        subscription: subscription.clone(),
+        dialect: connection.dialect().clone(),
+        is_stream: kind == Some(QueueKind::Stream),
+        releases,
+        needs_credit: Notify::new(),
+        state: Mutex::default(),
+    });
+    inbox.open(arrivals.clone());
     let task = ConsumerTask {
         consumer: consumer.clone(),
         subscription,
@@ -89,11 +104,11 @@ pub(crate) async fn consume(
         receiver,
         inbox,
         slot,
-        prefetch: prefetch.into(),
+        prefetch,
+        arrivals,
+        released,
         requeues_on_detach: declared.is_some_and(|queue| queue.single_active_consumer),
         is_quorum: kind == Some(QueueKind::Quorum),
-        is_stream: kind == Some(QueueKind::Stream),
-        is_presettled: consumer.is_presettled(),
         broker_delays_retries: kind == Some(QueueKind::Quorum)
             && connection.version().delays_retries(),
         // Requeueing messages one by one may delete an auto-delete queue after the first one.
@@ -102,14 +117,12 @@ pub(crate) async fn consume(
         initial_credit: None,
         withdrawal: None,
         drain_until: None,
-        credit: 0,
+        limit: 0,
         flush_at: None,
         retries: JoinSet::new(),
-        receipts: Receipts::default(),
         acks: Vec::new(),
         settlements: Vec::new(),
         unread: Vec::new(),
-        received: Vec::new(),
     };
     connection.spawn_consumer(task.run());
     Ok(())
@@ -144,7 +157,7 @@ async fn attach(
 ) -> Result<(Receiver, Inbox)> {
     let id = connection.env().new_id().simple();
     let name = format!("{} {id}", consumer.options().name.as_deref().unwrap_or("postrider"));
-    let inbox = connection.inbox(&name);
+    let inbox = Inbox::new(connection.wire(), &name);
     let mut source = match consumer.reply_mode() {
         Some(ReplyMode::Direct) => direct_source(),
         _ => Source::builder()

@@ -3,44 +3,38 @@
 use std::{future::pending, mem, pin::pin, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use fe2o3_amqp::{
-    Delivery, Receiver,
-    link::{RecvError, delivery::DeliveryInfo as Receipt, receiver::TerminalDeliveryState},
-};
+use fe2o3_amqp::Receiver;
 use fe2o3_amqp_types::{
     definitions,
-    messaging::{Accepted, Data, Modified, Rejected, Released},
+    messaging::{Accepted, DeliveryState, Modified, Rejected, Released},
     primitives::{OrderedMap, Symbol, Timestamp, Value},
 };
-use futures_util::FutureExt;
 use postrider_amqp::{
-    Ack, Connection, ConsumerState, Delivered, Subscription, connection_lost,
+    Ack, Connection, ConsumerState, Prefetch, Subscription,
     delay::{DELIVERY_TIME, FIRST_FAILED},
-    no_answer, queue_retry_delay, resume, retry_later, wait_until,
+    queue_retry_delay, resume, retry_later, wait_until,
 };
-use postrider_core::{DeliveryInfo, Error, ErrorKind, Escaped, ReplyMode, Result, Settlement};
+use postrider_core::{Error, ErrorKind, Escaped, ReplyMode, Result, Settlement};
 use tokio::{
+    sync::mpsc,
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 
-use super::receipts::Receipts;
+use super::arrivals::Arrivals;
 use crate::{
     connection::Amqp10Connection,
-    error::receive_error,
-    message,
+    error::receiver_ended,
     sessions::SessionSlot,
-    wire::{CreditEcho, ECHO_REQUEST, Inbox, ReleasedRange},
+    wire::{DeliveryRange, Inbox},
 };
 
 /// How long a small batch of acknowledgements waits for more.
-const ACK_DELAY: Duration = Duration::from_millis(1);
+const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// The maximum number of deliveries to receive before sending settlements.
-const MAX_BATCH: usize = 64;
-
-/// Timeout for passing a frame to the client library.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A disposition must fit into one frame.
+const MAX_REASON_BYTES: usize = 4_096;
 
 /// After this time, the broker has received a credit, even if it does not confirm it.
 const ECHO_TIMEOUT: Duration = Duration::from_millis(500);
@@ -50,6 +44,8 @@ const DRAIN_TIME: Duration = Duration::from_millis(50);
 
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
+const RELEASED: DeliveryState = DeliveryState::Released(Released {});
+
 enum Outcome {
     /// The consumer was dropped and its deliveries are settled.
     Settled,
@@ -58,7 +54,7 @@ enum Outcome {
 }
 
 pub(super) struct PendingEcho {
-    echo: CreditEcho,
+    echo: CancellationToken,
     deadline: Instant,
 }
 
@@ -66,7 +62,7 @@ pub(super) struct PendingEcho {
 async fn confirmed(pending_echo: Option<&PendingEcho>) {
     match pending_echo {
         Some(PendingEcho { echo, deadline }) => {
-            let _late = timeout_at(*deadline, echo.confirmed()).await;
+            let _late = timeout_at(*deadline, echo.cancelled()).await;
         }
         None => pending().await,
     }
@@ -77,17 +73,15 @@ pub(super) struct ConsumerTask {
     pub(super) subscription: Arc<Subscription>,
     pub(super) connection: Arc<Amqp10Connection>,
     pub(super) receiver: Receiver,
-    /// Contains the messages of the deliveries that `receiver` returns.
     pub(super) inbox: Inbox,
     pub(super) slot: SessionSlot,
-    pub(super) prefetch: u32,
+    pub(super) prefetch: Prefetch,
+    pub(super) arrivals: Arc<Arrivals>,
+    pub(super) released: mpsc::UnboundedReceiver<DeliveryRange>,
     /// Whether unread messages are returned by detaching the link, which preserves their order. Set for a single active
     /// consumer, or if no other deliveries are unsettled.
     pub(super) requeues_on_detach: bool,
     pub(super) is_quorum: bool,
-    pub(super) is_stream: bool,
-    /// Whether the broker settles deliveries when it sends them, as direct replies.
-    pub(super) is_presettled: bool,
     pub(super) broker_delays_retries: bool,
     /// Whether messages that a detached link returns count as failed, as in classic queues.
     pub(super) detach_counts_as_failure: bool,
@@ -99,18 +93,16 @@ pub(super) struct ConsumerTask {
     pub(super) withdrawal: Option<PendingEcho>,
     /// Set while deliveries may be in flight after the withdrawal.
     pub(super) drain_until: Option<Instant>,
-    /// The remaining credit of the broker.
-    pub(super) credit: u32,
+    /// The number of messages that the broker may have sent in all.
+    pub(super) limit: u64,
     pub(super) flush_at: Option<Instant>,
     /// Delayed retries whose copies are unconfirmed.
     pub(super) retries: JoinSet<(u64, Result<()>)>,
-    pub(super) receipts: Receipts,
     /// Settlements and unread deliveries to send to the broker.
     pub(super) settlements: Vec<(u64, Settlement)>,
     pub(super) unread: Vec<u64>,
-    // Reused buffers.
+    /// A reused buffer.
     pub(super) acks: Vec<Ack>,
-    pub(super) received: Vec<(u64, Delivered)>,
 }
 
 impl ConsumerTask {
@@ -156,19 +148,14 @@ impl ConsumerTask {
     async fn serve(&mut self) -> Outcome {
         let connection = self.connection.clone();
         let mut lost = pin!(connection.status().lost());
-        if let Err(error) = self.open().await {
-            return self.outcome(error);
-        }
+        self.open();
         loop {
-            if let Err(error) = self.apply_changes().await {
-                return self.outcome(error);
-            }
+            self.apply_changes();
             if self.subscription.is_lost() {
                 return Outcome::ConnectionLost;
             }
             // Detaching also returns what is in flight, and the next consumer of the queue may be waiting.
-            let skips_drain =
-                !self.is_consuming && self.requeues_on_detach && self.inbox.is_empty();
+            let skips_drain = !self.is_consuming && self.requeues_on_detach;
             let is_drained =
                 self.withdrawal.is_none() && (self.drain_until.is_none() || skips_drain);
             let is_settled = self.subscription.is_settled(!self.requeues_on_detach);
@@ -176,43 +163,39 @@ impl ConsumerTask {
                 return Outcome::Settled;
             }
             let (flush_at, drain_until) = (self.flush_at, self.drain_until);
-            let done = tokio::select! {
+            tokio::select! {
                 biased;
                 () = &mut lost => return Outcome::ConnectionLost,
-                () = self.subscription.changed() => Ok(()),
-                Some(Ok((tag, copied))) = self.retries.join_next() => self.finish_retry(tag, copied).await,
-                Some(range) = self.inbox.released() => self.revoke(range).await,
-                received = self.receiver.recv::<Data>() => self.receive(received),
-                () = wait_until(flush_at) => self.flush().await,
+                () = self.subscription.changed() => {}
+                () = self.arrivals.needs_credit.notified() => {}
+                Some(Ok((tag, copied))) = self.retries.join_next() => self.finish_retry(tag, copied),
+                Some(range) = self.released.recv() => if let Err(error) = self.revoke(range) {
+                    return self.outcome(error);
+                },
+                error = receiver_ended("consume", &mut self.receiver) => return self.outcome(error),
+                () = wait_until(flush_at) => self.flush(),
+                () = wait_until(self.prefetch.next_check()) => {}
                 () = confirmed(self.initial_credit.as_ref()) => {
                     self.initial_credit = None;
                     self.consumer.set_reply_address(&self.subscription);
-                    Ok(())
                 }
                 () = confirmed(self.withdrawal.as_ref()) => {
                     self.withdrawal = None;
                     self.drain_until = Some(self.connection.env().now() + DRAIN_TIME);
-                    Ok(())
                 }
-                () = wait_until(drain_until) => {
-                    self.drain_until = None;
-                    Ok(())
-                }
-            };
-            if let Err(error) = done {
-                return self.outcome(error);
+                () = wait_until(drain_until) => self.drain_until = None,
             }
         }
     }
 
     /// Ends the link if deliveries in `range` are its own. Detaching returns the later ones too, so that they are not
     /// handled before the released ones, and counts no failures.
-    async fn revoke(&mut self, range: ReleasedRange) -> Result<()> {
+    fn revoke(&mut self, range: DeliveryRange) -> Result<()> {
         // Settling a released delivery would make a single active consumer active again, beside its successor.
         if !self.requeues_on_detach {
-            self.flush().await?;
+            self.flush();
         }
-        if !self.receipts.has_any(range) {
+        if !self.arrivals.state().receipts.has_any(range) {
             return Ok(());
         }
         self.subscription.revoke(self.subscription.longest_hold());
@@ -225,78 +208,70 @@ impl ConsumerTask {
         if self.connection.is_lost() { Outcome::ConnectionLost } else { Outcome::LinkEnded(error) }
     }
 
-    async fn open(&mut self) -> Result<()> {
+    fn open(&mut self) {
         if self.consumer.reply_mode() == Some(ReplyMode::Direct) {
-            self.initial_credit = Some(self.grant_with_echo(self.prefetch()).await?);
+            self.initial_credit = Some(self.grant_with_echo(self.prefetch()));
         } else {
-            self.top_up().await?;
+            self.top_up();
             self.consumer.set_reply_address(&self.subscription);
         }
-        Ok(())
     }
 
-    async fn apply_changes(&mut self) -> Result<()> {
+    fn apply_changes(&mut self) {
         let changes = self.subscription.take_changes(&mut self.settlements);
         self.unread.extend(changes.unread);
         if changes.is_stopping && self.is_consuming {
             self.is_consuming = false;
             // Only one credit can be confirmed at a time.
             self.initial_credit = None;
-            if self.credit > 0 {
-                self.withdrawal = Some(self.grant_with_echo(0).await?);
+            if self.limit > self.arrivals.state().receipts.received() {
+                self.withdrawal = Some(self.grant_with_echo(0));
             }
         }
+        self.adapt_prefetch();
         if self.withdrawal.is_some() {
-            return Ok(());
+            return;
         }
         let mut settlements = mem::take(&mut self.settlements);
         for (tag, settlement) in settlements.drain(..) {
-            self.settle(tag, settlement).await?;
+            self.settle(tag, settlement);
         }
         self.settlements = settlements;
-        self.requeue_unread().await?;
+        self.requeue_unread();
         let waiting = self.subscription.waiting_acks();
-        if waiting >= (self.prefetch() as usize / 2).max(1) || (waiting > 0 && !self.is_consuming) {
-            self.flush().await?;
+        let is_urgent = !self.is_consuming || self.consumer.takes_one_at_a_time();
+        if waiting >= self.prefetch.ack_batch() || (waiting > 0 && is_urgent) {
+            self.flush();
         } else if waiting > 0 && self.flush_at.is_none() {
             self.flush_at = Some(self.connection.env().now() + ACK_DELAY);
         }
         self.subscription.finish_changes();
-        self.top_up().await
+        self.top_up();
     }
 
     /// Requeues messages that the application has not received.
-    async fn requeue_unread(&mut self) -> Result<()> {
+    fn requeue_unread(&mut self) {
         if self.is_consuming {
-            return Ok(());
+            return;
         }
         if self.subscription.is_settled(false) && !self.detach_counts_as_failure {
             self.requeues_on_detach = true;
         }
         let unread = mem::take(&mut self.unread);
-        if self.requeues_on_detach {
-            return Ok(());
+        if !self.requeues_on_detach {
+            self.release_unread(unread);
         }
-        let mut receipts = Vec::new();
-        for tag in unread {
-            if self.subscription.finish(tag, false) {
-                receipts.extend(self.receipts.take(tag));
-            }
-        }
-        self.dispose(receipts, Released {}).await
     }
 
-    async fn settle(&mut self, tag: u64, settlement: Settlement) -> Result<()> {
+    fn settle(&mut self, tag: u64, settlement: Settlement) {
         match settlement {
-            Settlement::Ack => {
-                self.subscription.ack(tag);
-                Ok(())
-            }
-            Settlement::Retry { after } => self.retry(tag, after).await,
+            Settlement::Ack => self.subscription.ack(tag),
+            Settlement::Retry { after } => self.retry(tag, after),
             Settlement::Reject { reason } => {
                 let condition = definitions::AmqpError::InvalidField;
-                let error = definitions::Error::new(condition, Some(reason.into_owned()), None);
-                self.finish(tag, Rejected { error: Some(error) }).await
+                let reason = reason[..reason.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
+                let error = definitions::Error::new(condition, Some(reason), None);
+                self.finish(tag, &DeliveryState::Rejected(Rejected { error: Some(error) }));
             }
             // If the withdrawal is late, the broker would deliver the message again, behind the unread ones.
             _ if self.requeues_on_detach
@@ -304,18 +279,17 @@ impl ConsumerTask {
                 && !self.detach_counts_as_failure =>
             {
                 self.subscription.put_back();
-                Ok(())
             }
-            _ => self.finish(tag, Released {}).await,
+            _ => self.finish(tag, &RELEASED),
         }
     }
 
-    async fn retry(&mut self, tag: u64, after: Duration) -> Result<()> {
-        let Some(delivered) = self.subscription.unsettled_delivery(tag) else { return Ok(()) };
+    fn retry(&mut self, tag: u64, after: Duration) {
+        let Some(delivered) = self.subscription.unsettled_delivery(tag) else { return };
         if delivered.info.offset.is_some() {
             // Streams do not redeliver.
             self.subscription.ack(tag);
-            return Ok(());
+            return;
         }
         let client = self.subscription.client().clone();
         let delay = if after.is_zero() {
@@ -324,19 +298,13 @@ impl ConsumerTask {
             after
         };
         if delay.is_zero() || self.broker_delays_retries {
-            return self.fail(tag, delay, delivered.info.first_failed).await;
+            return self.fail(tag, delay, delivered.info.first_failed);
         }
         self.retries.spawn(async move { (tag, retry_later(&client, &delivered, delay).await) });
-        Ok(())
     }
 
     /// `delay` needs [`broker_delays_retries`](Self::broker_delays_retries).
-    async fn fail(
-        &mut self,
-        tag: u64,
-        delay: Duration,
-        first_failed: Option<DateTime<Utc>>,
-    ) -> Result<()> {
+    fn fail(&self, tag: u64, delay: Duration, first_failed: Option<DateTime<Utc>>) {
         let now = self.connection.env().timestamp();
         let mut annotations = OrderedMap::new();
         if !delay.is_zero() {
@@ -352,14 +320,14 @@ impl ConsumerTask {
             undeliverable_here: None,
             message_annotations: (!annotations.is_empty()).then_some(annotations),
         };
-        self.finish(tag, failed).await
+        self.finish(tag, &DeliveryState::Modified(failed));
     }
 
     /// Acknowledges the original after its copy was published, or returns it to its queue.
-    async fn finish_retry(&mut self, tag: u64, copied: Result<()>) -> Result<()> {
+    fn finish_retry(&self, tag: u64, copied: Result<()>) {
         let Err(error) = copied else {
             self.subscription.ack(tag);
-            return Ok(());
+            return;
         };
         let queue = self.subscription.queue();
         tracing::warn!(
@@ -368,119 +336,82 @@ impl ConsumerTask {
         );
         let delivered = self.subscription.unsettled_delivery(tag);
         let first_failed = delivered.and_then(|delivered| delivered.info.first_failed);
-        self.fail(tag, Duration::ZERO, first_failed).await
+        self.fail(tag, Duration::ZERO, first_failed);
     }
 
     /// Settles a delivery with an outcome other than accepted.
-    async fn finish(&mut self, tag: u64, state: impl Into<TerminalDeliveryState>) -> Result<()> {
-        if let Some(receipt) = self.receipts.take(tag) {
-            self.dispose(vec![receipt], state).await?;
-        }
+    fn finish(&self, tag: u64, state: &DeliveryState) {
+        let delivery = self.arrivals.state().receipts.take(tag);
+        self.inbox.settle(delivery.as_slice(), state);
         self.subscription.finish(tag, true);
-        Ok(())
     }
 
-    async fn dispose(
-        &self,
-        receipts: Vec<Receipt>,
-        state: impl Into<TerminalDeliveryState>,
-    ) -> Result<()> {
-        if receipts.is_empty() {
-            return Ok(());
-        }
-        let state: TerminalDeliveryState = state.into();
-        match timeout(WRITE_TIMEOUT, self.receiver.dispose_all(receipts, state)).await {
-            Ok(disposed) => disposed.map_err(|error| connection_lost("settle").with_source(error)),
-            Err(_) => Err(no_answer("settle")),
-        }
+    fn release_unread(&self, mut tags: Vec<u64>) {
+        tags.retain(|tag| self.subscription.finish(*tag, false));
+        let deliveries: Vec<_> =
+            tags.into_iter().filter_map(|tag| self.arrivals.state().receipts.take(tag)).collect();
+        self.inbox.settle(&deliveries, &RELEASED);
     }
 
-    async fn flush(&mut self) -> Result<()> {
+    fn flush(&mut self) {
         self.flush_at = None;
         let count = self.subscription.take_acks(&mut self.acks);
-        let mut receipts = Vec::with_capacity(count);
-        for ack in self.acks.drain(..) {
-            self.receipts.take_acked(ack, &mut receipts);
+        let mut deliveries = Vec::with_capacity(count);
+        {
+            let receipts = &mut self.arrivals.state().receipts;
+            self.acks.drain(..).for_each(|ack| receipts.take_acked(ack, &mut deliveries));
+            if self.requeues_on_detach {
+                receipts.remember(&deliveries);
+            }
         }
-        if self.requeues_on_detach {
-            self.receipts.remember(&receipts);
-        }
-        self.dispose(receipts, Accepted {}).await?;
+        deliveries.sort_unstable();
+        self.inbox.settle(&deliveries, &DeliveryState::Accepted(Accepted {}));
         self.subscription.finish_acks(count);
-        self.top_up().await
+        self.prefetch.count_acks(count);
     }
 
     // Credit
 
-    fn prefetch(&self) -> u32 {
-        if self.consumer.takes_one_at_a_time() { 1 } else { self.prefetch }
+    fn prefetch(&self) -> u64 {
+        if self.consumer.takes_one_at_a_time() { 1 } else { self.prefetch.size().into() }
+    }
+
+    fn adapt_prefetch(&mut self) {
+        if self.prefetch.adapt(&self.consumer, &self.subscription) {
+            // The credit that is left may be too large.
+            self.limit = self.arrivals.state().receipts.received();
+            self.inbox.allow(self.limit, None);
+        }
+        let surplus = self.prefetch.take_surplus(&self.consumer, &self.subscription);
+        if !surplus.is_empty() {
+            self.release_unread(surplus);
+        }
     }
 
     /// Renews the credit when half of the prefetch is used.
-    async fn top_up(&mut self) -> Result<()> {
-        let prefetch = self.prefetch();
-        if !self.is_consuming || self.credit > prefetch / 2 {
-            return Ok(());
+    fn top_up(&mut self) {
+        if !self.is_consuming {
+            return;
         }
+        let (prefetch, mut state) = (self.prefetch(), self.arrivals.state());
+        let received = state.receipts.received();
         let unsettled = self.subscription.open_deliveries() + self.subscription.waiting_acks();
-        let credit = prefetch.saturating_sub(u32::try_from(unsettled).unwrap_or(u32::MAX));
-        if credit <= self.credit {
-            return Ok(());
-        }
-        self.grant(credit).await?;
-        self.credit = credit;
-        Ok(())
-    }
-
-    async fn grant(&mut self, credit: u32) -> Result<()> {
-        match timeout(WRITE_TIMEOUT, self.receiver.set_credit(credit)).await {
-            Ok(granted) => granted.map_err(|error| connection_lost("consume").with_source(error)),
-            Err(_) => Err(no_answer("consume")),
+        let limit = received + prefetch.saturating_sub(unsettled as u64);
+        let due = self.limit.saturating_sub(prefetch / 2);
+        let has_room = limit > self.limit.max(received);
+        state.renewal = (has_room && received < due).then_some(due);
+        drop(state);
+        if has_room && received >= due {
+            self.limit = limit;
+            self.inbox.allow(limit, None);
         }
     }
 
-    /// Grants credit and requests a confirmation.
-    async fn grant_with_echo(&mut self, credit: u32) -> Result<PendingEcho> {
-        let echo = self.connection.credit_echo(self.receiver.name(), credit);
-        self.grant(ECHO_REQUEST + credit).await?;
-        self.credit = credit;
-        Ok(PendingEcho { echo, deadline: self.connection.env().now() + ECHO_TIMEOUT })
-    }
-
-    /// Passes a delivery to the consumer, with others that have already arrived.
-    fn receive(&mut self, first: Result<Delivery<Data>, RecvError>) -> Result<()> {
-        let mut next = Some(first);
-        let mut failure = None;
-        while let Some(received) = next.take() {
-            match received {
-                Ok(delivery) => {
-                    let Some(payload) = self.inbox.take(*delivery.delivery_id()) else {
-                        failure = Some(connection_lost("consume"));
-                        break;
-                    };
-                    self.credit = self.credit.saturating_sub(1);
-                    let (dialect, queue) = (self.connection.dialect(), self.subscription.queue());
-                    let mut delivered = message::decode(dialect, queue, &payload, self.is_stream);
-                    if self.is_presettled {
-                        let malformed = delivered.info.malformed.take();
-                        delivered.info = DeliveryInfo::first(queue.clone());
-                        delivered.info.malformed = malformed;
-                    }
-                    let receipt = (!self.is_presettled).then(|| delivery.into());
-                    self.received.push((self.receipts.add(receipt), delivered));
-                }
-                Err(error) => {
-                    failure = Some(receive_error("consume", &error));
-                    break;
-                }
-            }
-            if self.received.len() < MAX_BATCH {
-                next = self.receiver.recv::<Data>().now_or_never();
-            }
-        }
-        if !self.received.is_empty() {
-            self.consumer.deliver(&self.subscription, &mut self.received);
-        }
-        failure.map_or(Ok(()), Err)
+    /// Sets the limit, and requests a confirmation.
+    fn grant_with_echo(&mut self, limit: u64) -> PendingEcho {
+        let echo = CancellationToken::new();
+        self.limit = limit;
+        self.inbox.allow(limit, Some(echo.clone()));
+        PendingEcho { echo, deadline: self.connection.env().now() + ECHO_TIMEOUT }
     }
 }

@@ -5,28 +5,31 @@
 use fe2o3_amqp::{Receiver, Sender, link::CreditMode, session::SessionHandle};
 use fe2o3_amqp_types::{
     definitions::{Fields, ReceiverSettleMode, SenderSettleMode},
-    messaging::{Data, Source, Target},
+    messaging::{Source, Target},
     primitives::{Symbol, Value},
 };
-use postrider_amqp::{Call, connection_lost};
+use postrider_amqp::Call;
 use postrider_core::{Error, ErrorKind, Result};
+use tokio::sync::mpsc;
 
 use super::{Request, Response};
 use crate::{
     connection::Amqp10Connection,
-    error::{receive_error, receiver_error, send_error, sender_error},
-    wire::{Inbox, MANAGEMENT_LINK, RECEIVER_SUFFIX},
+    error::{detach_error, receiver_ended, receiver_error, sender_error},
+    wire::{Arrived, Inbox, MANAGEMENT_LINK, Outbox, RECEIVER_SUFFIX},
 };
 
 const ADDRESS: &str = "/management";
 
 /// Link credit for responses.
-const CREDIT: u32 = 100;
+const CREDIT: u64 = 100;
 
 pub(super) struct Links {
     sender: Sender,
     receiver: Receiver,
     inbox: Inbox,
+    outbox: Outbox,
+    responses: mpsc::UnboundedReceiver<Arrived>,
     /// Dropping it ends the session.
     session: SessionHandle<()>,
     last_id: u64,
@@ -43,7 +46,11 @@ impl Links {
         let mut session = connection.begin(call).await?;
         let name = format!("{MANAGEMENT_LINK}{number}");
         let receiver_name = format!("{name}{RECEIVER_SUFFIX}");
-        let inbox = connection.inbox(&receiver_name);
+        let (inbox, outbox) =
+            (Inbox::new(connection.wire(), &receiver_name), Outbox::new(connection.wire(), None));
+        let (sink, responses) = mpsc::unbounded_channel();
+        inbox.open(std::sync::Arc::new(sink));
+        outbox.expect(&name);
         let properties: Fields =
             [(Symbol::from("paired"), Value::Bool(true))].into_iter().collect();
         let source = || Source::builder().address(ADDRESS).build();
@@ -59,7 +66,7 @@ impl Links {
                 .attach(&mut session)
                 .await
                 .map_err(|error| sender_error(operation, &error))?;
-            let mut receiver = Receiver::builder()
+            let receiver = Receiver::builder()
                 .name(receiver_name)
                 .source(source())
                 .target(target())
@@ -71,11 +78,11 @@ impl Links {
                 .await
                 .map_err(|error| receiver_error(operation, &error))?;
             // Without credit, the broker ends the session at the first request.
-            receiver.set_credit(CREDIT).await.map_err(|_| connection_lost(operation))?;
-            Ok((sender, receiver))
+            inbox.allow(CREDIT, None);
+            Result::Ok((sender, receiver))
         };
         let (sender, receiver) = connection.wait_for(call, attached).await??;
-        Ok(Self { sender, receiver, inbox, session, last_id: 0 })
+        Ok(Self { sender, receiver, inbox, outbox, responses, session, last_id: 0 })
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -86,14 +93,16 @@ impl Links {
     pub(super) async fn exchange(&mut self, request: &Request) -> Result<Response> {
         let operation = request.call.operation;
         self.last_id += 1;
-        if self.last_id.is_multiple_of((CREDIT / 2).into()) {
-            self.receiver.set_credit(CREDIT).await.map_err(|_| connection_lost(operation))?;
+        if self.last_id.is_multiple_of(CREDIT / 2) {
+            self.inbox.allow(self.last_id + CREDIT, None);
         }
-        let message = Data::from(request.encode(self.last_id));
-        self.sender.send(message).await.map_err(|error| send_error(operation, &error))?;
-        let delivery = self.receiver.recv::<Data>().await;
-        let delivery = delivery.map_err(|error| receive_error(operation, &error))?;
-        let payload = self.inbox.take(*delivery.delivery_id()).unwrap_or_default();
+        self.outbox.push(request.encode(self.last_id), None);
+        let payload = tokio::select! {
+            biased;
+            Some((_, payload)) = self.responses.recv() => payload,
+            error = receiver_ended(operation, &mut self.receiver) => return Err(error),
+            error = self.sender.on_detach() => return Err(detach_error(operation, &error)),
+        };
         let why = match Response::decode(&payload) {
             Ok((id, response)) if id == self.last_id => return Ok(response),
             Ok(_) => "the broker answered another request".to_owned(),

@@ -87,6 +87,12 @@ impl Management {
         MAX_SESSIONS - self.room.available_permits()
     }
 
+    /// Ends all idle sessions but one.
+    pub(crate) fn end_spare(&self) {
+        let Ok(mut idle) = self.idle.try_lock() else { return };
+        while idle.len() > 1 && idle.try_recv().is_ok() {}
+    }
+
     fn connection(&self, call: Call) -> Result<Arc<Amqp10Connection>> {
         self.connection.upgrade().ok_or_else(|| connection_lost(call.operation))
     }

@@ -14,7 +14,8 @@ use super::*;
 const NEWEST: Dialect = Dialect::RabbitMq(Version { major: 4, minor: 3 });
 
 fn encoded(message: &Message) -> Vec<u8> {
-    encode(&Envelope::new(Address::exchange("events", "order.new"), message.clone()), &NEWEST)
+    let envelope = Envelope::new(Address::exchange("events", "order.new"), message.clone());
+    [encode_head(&envelope, &NEWEST), message.body.to_vec()].concat()
 }
 
 fn decoded(encoded: Vec<u8>) -> Delivered {

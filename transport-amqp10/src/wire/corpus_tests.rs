@@ -9,12 +9,9 @@ use postrider_amqp::{Delivered, Version};
 use postrider_core::{Env, MAX_HEADER_BYTES};
 use postrider_testkit::corpus::{Sample, fuzz, samples};
 
-use super::{
-    WireState,
-    frames::{
-        Direction, FrameRewriter,
-        tests::{attached, frames},
-    },
+use super::frames::{
+    Direction, FrameRewriter,
+    tests::{attached, frames},
 };
 use crate::{dialect::Dialect, message};
 
@@ -46,19 +43,16 @@ fn corpus() -> Vec<Sample> {
 fn receive(message: &[u8], sizes: &[usize]) -> Delivered {
     let sizes: Vec<_> = sizes.iter().map(|size| (*size).min(MAX_PAYLOAD)).collect();
     let sizes = &[sizes, vec![MAX_PAYLOAD; message.len() / MAX_PAYLOAD]].concat();
-    let state = WireState::new(1);
-    let (mut inbox, attach) = attached(&state);
+    let (state, _inbox, mut messages) = attached();
     let mut rewriter = FrameRewriter::new(Direction::Incoming);
     let mut forwarded = BytesMut::new();
     let other = [0x00, 0x53, 0x75, 0xa0, 2, b'o', b'k'];
-    for frames in
-        [attach, frames(1, &other, &[]), frames(2, message, sizes), frames(3, &other, &[])]
-    {
+    for frames in [frames(1, &other, &[]), frames(2, message, sizes), frames(3, &other, &[])] {
         rewriter.rewrite(&frames, &mut forwarded, &state).unwrap();
     }
     let dialect = Dialect::RabbitMq(Version { major: 4, minor: 3 });
     let [before, delivered, after] = [1, 2, 3]
-        .map(|number| message::decode(&dialect, &"q".into(), &inbox.take(number).unwrap(), false));
+        .map(|_| message::decode(&dialect, &"q".into(), &messages.try_recv().unwrap().1, false));
     for other in [before, after] {
         assert_eq!(other.info.malformed, None);
         assert_eq!(other.envelope.message.body, "ok");

@@ -1,27 +1,29 @@
 //! Rewrites the frames between the socket and the client library.
 //!
-//! - Messages bypass the client library. Received ones go to an [`Inbox`](super::Inbox). Sent ones are wrapped in a data
-//!   section, which is removed here.
+//! - The library opens and closes sessions and links. Transfers, flows and dispositions bypass it, and go to
+//!   [`traffic`](super::traffic). It would pass each message through three tasks, and decode it recursively without a limit.
 //! - RabbitMQ's management needs two links with the same name in one session. AMQP allows this, but fe2o3-amqp 0.18.4
 //!   does not, so the receiver is renamed.
 //! - [`WireState`] stores what the client library does not report.
 //!
 //! Frames: AMQP 1.0 part 2, section 2.3. Performatives: part 2, section 2.7.
 
-use std::{collections::HashMap, io};
+use std::{io, sync::Arc};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use fe2o3_amqp_types::{
     definitions::Role,
-    performatives::{Attach, Begin, Close, Detach, Flow},
+    performatives::{Attach, Begin, Close, Detach, Flow, Open},
 };
 use serde::{Deserialize, Serialize};
 use serde_amqp::{from_slice, to_vec};
 
 use super::{
-    WireState,
-    inbox::{DeliveryNumber, InboxSender},
-    released::ReleasedRange,
+    EMPTY_FRAME, WireState,
+    disposition::Disposition,
+    receiving::{Arrived, Sink},
+    session::{HEADER, Place},
+    traffic::Traffic,
     transfer::Transfer,
 };
 use crate::codec::Cursor;
@@ -32,23 +34,11 @@ pub(crate) const MANAGEMENT_LINK: &str = "management-link-pair";
 /// What the name of the receiving management link ends with in the client library.
 pub(crate) const RECEIVER_SUFFIX: &str = "#receiver";
 
-/// Added to a credit to request a confirmation by the broker.
-///
-/// The client library sees the larger credit until the next grant. Otherwise it would report a protocol violation for
-/// deliveries in flight when the credit is withdrawn.
-pub(crate) const ECHO_REQUEST: u32 = 0x4000_0000;
-
 /// The default of RabbitMQ, which may exceed a lower limit when it reports errors.
 pub(crate) const MAX_FRAME_BYTES: u32 = 131_072;
 
-/// The size of a frame header, in bytes.
-const HEADER: usize = 8;
-
 /// The protocol ID in the header after the SASL exchange.
 const AMQP: u8 = 0;
-
-/// An empty data section, which the client library receives instead of a message.
-const EMPTY_MESSAGE: [u8; 5] = [0x00, 0x53, 0x75, 0xa0, 0];
 
 const OPEN: u64 = 0x10;
 const BEGIN: u64 = 0x11;
@@ -71,22 +61,14 @@ pub(crate) struct FrameRewriter {
     direction: Direction,
     /// An incomplete frame.
     partial: BytesMut,
-    /// Links that receive messages, by channel and handle.
-    links: HashMap<(u16, u32), ReceivingLink>,
-}
-
-#[derive(Debug)]
-struct ReceivingLink {
-    name: String,
-    /// `None` if no messages are expected.
-    inbox: Option<InboxSender>,
-    /// An incomplete message.
-    partial: Option<(DeliveryNumber, BytesMut)>,
+    /// Consecutive messages of one link are passed on together.
+    arrived: Vec<Arrived>,
+    sink: Option<Arc<dyn Sink>>,
 }
 
 impl FrameRewriter {
     pub(crate) fn new(direction: Direction) -> Self {
-        Self { direction, partial: BytesMut::new(), links: HashMap::new() }
+        Self { direction, partial: BytesMut::new(), arrived: Vec::new(), sink: None }
     }
 
     /// Buffers incomplete frames. Returns an error if the input is not AMQP 1.0.
@@ -139,175 +121,161 @@ impl FrameRewriter {
             rest = next;
             let (header, body) = frame.split_at(offset);
             let channel = u16::from_be_bytes([header[6], header[7]]);
-            let code = performative_code(body)?;
-            if code == Some(TRANSFER) {
-                self.transfer(header, channel, body, output)?;
-            } else if let Some(code) = code
-                && let Some(body) = self.performative(code, channel, body, state)?
-            {
-                put_frame(output, header, &[&body]);
-            } else {
-                output.extend_from_slice(frame);
+            let changed = match (self.direction, performative_code(body)?) {
+                (Direction::Incoming, Some(code @ (TRANSFER | FLOW | DISPOSITION))) => {
+                    self.bypass(code, channel, body, state)?;
+                    // The library must see that the broker is alive.
+                    if output.is_empty() {
+                        output.extend_from_slice(&EMPTY_FRAME);
+                    }
+                    continue;
+                }
+                (Direction::Incoming, Some(code)) => incoming(code, channel, body, state)?,
+                (Direction::Outgoing, Some(code)) => outgoing(code, channel, body, state)?,
+                (_, None) => None,
+            };
+            match changed {
+                Some(body) => put_frame(output, header, &[&body]),
+                None => output.extend_from_slice(frame),
             }
         }
+        self.pass_on();
         Ok(input.len() - rest.len())
     }
 
-    /// Forwards a transfer without its message.
-    fn transfer(
-        &mut self,
-        header: &[u8],
-        channel: u16,
-        body: &[u8],
-        output: &mut BytesMut,
-    ) -> io::Result<()> {
-        let transfer = Transfer::read(body).map_err(|_| invalid("a transfer cannot be decoded"))?;
-        let payload = match self.direction {
-            Direction::Outgoing => encoded_message(&transfer),
-            Direction::Incoming => {
-                if let Some(link) = self.links.get_mut(&(channel, transfer.handle)) {
-                    link.receive(&transfer);
-                }
-                if transfer.more { &[] } else { &EMPTY_MESSAGE[..] }
-            }
-        };
-        put_frame(output, header, &[transfer.performative, payload]);
-        Ok(())
+    fn pass_on(&mut self) {
+        if let Some(sink) = self.sink.take() {
+            sink.receive(&mut self.arrived);
+        }
     }
 
-    /// Returns the new body if it changes.
-    fn performative(
+    fn bypass(
         &mut self,
         code: u64,
         channel: u16,
         body: &[u8],
         state: &WireState,
-    ) -> io::Result<Option<Vec<u8>>> {
-        match (self.direction, code) {
-            (Direction::Outgoing, ATTACH) => {
-                let mut attach: Attach = decode(body)?;
-                let name = attach.name.strip_suffix(RECEIVER_SUFFIX);
-                if let Some(name) = name.filter(|name| is_management_link(name)) {
-                    attach.name = name.to_owned();
-                    return encode(&attach).map(Some);
+    ) -> io::Result<()> {
+        if code == TRANSFER {
+            let transfer =
+                Transfer::read(body).map_err(|_| invalid("a transfer cannot be decoded"))?;
+            if let Some((sink, arrived)) = state.traffic(|it| it.transfer(channel, &transfer)) {
+                if !self.sink.as_ref().is_some_and(|last| Arc::ptr_eq(last, &sink)) {
+                    self.pass_on();
+                    self.sink = Some(sink);
                 }
+                self.arrived.push(arrived);
             }
-            (Direction::Outgoing, FLOW) => {
-                let mut flow: Flow = decode(body)?;
-                if let Some(credit) = flow.link_credit.and_then(|it| it.checked_sub(ECHO_REQUEST)) {
-                    flow.link_credit = Some(credit);
-                    flow.echo = true;
-                    return encode(&flow).map(Some);
-                }
-            }
-            (Direction::Outgoing, BEGIN) => state.begin_session(channel),
-            (Direction::Outgoing, END) => state.end_session(channel),
-            (Direction::Outgoing, _) => {}
-            (Direction::Incoming, OPEN) => state.set_open(&decode(body)?),
-            (Direction::Incoming, BEGIN) => {
-                self.links.retain(|(other, _), _| *other != channel);
-                state.set_window(decode::<Begin>(body)?.incoming_window);
-            }
-            (Direction::Incoming, ATTACH) => {
-                let mut attach: Attach = decode(body)?;
-                if attach.role == Role::Receiver {
-                    return Ok(None);
-                }
-                let is_management = is_management_link(&attach.name);
-                if is_management {
-                    attach.name.push_str(RECEIVER_SUFFIX);
-                }
-                let link = ReceivingLink {
-                    name: attach.name.clone(),
-                    inbox: state.take_inbox(&attach.name),
-                    partial: None,
-                };
-                self.links.insert((channel, attach.handle.0), link);
-                return is_management.then(|| encode(&attach)).transpose();
-            }
-            (Direction::Incoming, FLOW) => {
-                let mut flow: Flow = decode(body)?;
-                state.set_window(flow.incoming_window);
-                let link = flow.handle.as_ref().map(|handle| (channel, handle.0));
-                if let Some(link) = link.and_then(|link| self.links.get(&link)) {
-                    if let Some(credit) = flow.link_credit {
-                        state.confirm_credit(&link.name, credit);
-                    }
-                    remove_link_state(&mut flow);
-                    return encode(&flow).map(Some);
-                }
-            }
-            (Direction::Incoming, DISPOSITION) => {
-                if let Some(range) = ReleasedRange::read(body) {
-                    let links = self.links.iter().filter(|((other, _), _)| *other == channel);
-                    for inbox in links.filter_map(|(_, link)| link.inbox.as_ref()) {
-                        inbox.release(range);
-                    }
-                }
-            }
-            (Direction::Incoming, DETACH) => {
-                let detach: Detach = decode(body)?;
-                self.links.remove(&(channel, detach.handle.0));
-            }
-            (Direction::Incoming, END) => self.links.retain(|(other, _), _| *other != channel),
-            (Direction::Incoming, CLOSE) => match decode(body) {
-                Ok(close) => state.set_close(&close),
-                // The reason may contain bytes of a malformed message.
-                Err(_) => {
-                    state.set_unreadable_close();
-                    return encode(&Close { error: None }).map(Some);
-                }
-            },
-            (Direction::Incoming, _) => {}
+            return Ok(());
         }
-        Ok(None)
+        // An echo or a release may be about the messages before it.
+        self.pass_on();
+        if code == FLOW {
+            let flow: Flow = decode(body)?;
+            state.set_window(flow.incoming_window);
+            state.traffic(|it| it.flow(channel, &flow));
+            return Ok(());
+        }
+        match Disposition::read(body).map_err(|_| invalid("a disposition cannot be decoded"))? {
+            Disposition::Outcome { range, verdict, is_settled } => {
+                state.traffic(|it| it.outcome(channel, range, &verdict, is_settled));
+            }
+            Disposition::Released(range) => {
+                state.traffic(|it| it.sinks(channel)).iter().for_each(|sink| sink.released(range));
+            }
+            Disposition::Other => {}
+        }
+        Ok(())
     }
 }
 
-impl ReceivingLink {
-    /// Sends a message to the inbox after its last transfer.
-    fn receive(&mut self, transfer: &Transfer<'_>) {
-        let partial = self.partial.take();
-        let Some(inbox) = self.inbox.as_ref().filter(|_| !transfer.aborted) else { return };
-        if let (None, false) = (&partial, transfer.more) {
-            let delivery = transfer.delivery.unwrap_or_default();
-            inbox.send(delivery, Bytes::copy_from_slice(transfer.payload));
-            return;
+/// Returns the new body if it changes.
+fn outgoing(
+    code: u64,
+    channel: u16,
+    body: &[u8],
+    state: &WireState,
+) -> io::Result<Option<Vec<u8>>> {
+    match code {
+        BEGIN => {
+            let begin = decode(body)?;
+            state.begin_session(channel);
+            state.traffic(|it| it.begin(channel, begin));
         }
-        let (delivery, mut message) =
-            partial.unwrap_or_else(|| (transfer.delivery.unwrap_or_default(), BytesMut::new()));
-        message.extend_from_slice(transfer.payload);
-        if transfer.more {
-            self.partial = Some((delivery, message));
-        } else {
-            inbox.send(delivery, message.freeze());
+        ATTACH => {
+            let mut attach: Attach = decode(body)?;
+            state.traffic(|it| it.attach(&attach));
+            let name = attach.name.strip_suffix(RECEIVER_SUFFIX);
+            if let Some(name) = name.filter(|name| is_management_link(name)) {
+                attach.name = name.to_owned();
+                return encode(&attach).map(Some);
+            }
         }
+        DETACH => {
+            let handle = decode::<Detach>(body)?.handle.0;
+            state.traffic(|it| it.detach(Place { channel, handle }));
+        }
+        END => {
+            state.end_session(channel);
+            state.traffic(|it| it.end(channel));
+        }
+        CLOSE => state.traffic(Traffic::close),
+        _ => {}
     }
+    Ok(None)
+}
+
+/// Returns the new body if it changes.
+fn incoming(
+    code: u64,
+    channel: u16,
+    body: &[u8],
+    state: &WireState,
+) -> io::Result<Option<Vec<u8>>> {
+    match code {
+        OPEN => {
+            let open: Open = decode(body)?;
+            state.set_open(&open);
+            state.traffic(|it| it.max_frame = open.max_frame_size.0.min(MAX_FRAME_BYTES) as usize);
+        }
+        BEGIN => {
+            let begin: Begin = decode(body)?;
+            state.set_window(begin.incoming_window);
+            state.traffic(|it| it.begun(channel, &begin));
+        }
+        ATTACH => {
+            let mut attach: Attach = decode(body)?;
+            let is_renamed = attach.role == Role::Sender && is_management_link(&attach.name);
+            if is_renamed {
+                attach.name.push_str(RECEIVER_SUFFIX);
+            }
+            state.traffic(|it| it.attached(channel, &attach));
+            return is_renamed.then(|| encode(&attach)).transpose();
+        }
+        DETACH => {
+            let handle = decode::<Detach>(body)?.handle.0;
+            state.traffic(|it| it.detached(channel, handle));
+        }
+        END => {
+            state.traffic(|it| it.ended(channel));
+        }
+        CLOSE => {
+            state.traffic(Traffic::close);
+            // The reason may contain bytes of a malformed message.
+            let Ok(close) = decode(body) else {
+                state.set_unreadable_close();
+                return encode(&Close { error: None }).map(Some);
+            };
+            state.set_close(&close);
+        }
+        _ => {}
+    }
+    Ok(None)
 }
 
 fn is_management_link(name: &str) -> bool {
     let number = name.strip_prefix(MANAGEMENT_LINK);
     number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()))
-}
-
-/// Removes the header of the data section that the client library adds to the first transfer.
-fn encoded_message<'a>(transfer: &Transfer<'a>) -> &'a [u8] {
-    match transfer.payload {
-        payload if transfer.delivery.is_none() => payload,
-        [0x00, 0x53, 0x75, 0xa0, _, message @ ..]
-        | [0x00, 0x53, 0x75, 0xb0, _, _, _, _, message @ ..] => message,
-        payload => payload,
-    }
-}
-
-/// Removes the state of a receiving link. With it, the client library would count deliveries in flight twice.
-fn remove_link_state(flow: &mut Flow) {
-    flow.handle = None;
-    flow.delivery_count = None;
-    flow.link_credit = None;
-    flow.available = None;
-    flow.drain = false;
-    flow.properties = None;
 }
 
 /// Returns the code of a performative; `None` for a heartbeat.

@@ -1,66 +1,69 @@
-//! Received messages that bypass the client library.
-//!
-//! fe2o3-amqp decodes messages recursively without a limit, so a message could overflow the stack. It receives empty
-//! messages from [`FrameRewriter`](super::frames::FrameRewriter).
+//! What a consumer does with its link.
 
-use bytes::Bytes;
-use tokio::sync::mpsc;
+use std::sync::Arc;
 
-use super::released::ReleasedRange;
+use fe2o3_amqp_types::{definitions::Role, messaging::DeliveryState};
+use tokio_util::sync::CancellationToken;
 
-/// See AMQP 1.0 part 2, section 2.8.9.
-pub(crate) type DeliveryNumber = u32;
+use super::{
+    WireState,
+    disposition::DeliveryRange,
+    receiving::{Receiving, Sink},
+    session::LinkId,
+};
 
+/// Its methods do nothing after the link has ended, which the client library reports.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    messages: mpsc::UnboundedReceiver<(DeliveryNumber, Bytes)>,
-    releases: mpsc::UnboundedReceiver<ReleasedRange>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct InboxSender {
-    messages: mpsc::UnboundedSender<(DeliveryNumber, Bytes)>,
-    releases: mpsc::UnboundedSender<ReleasedRange>,
+    state: Arc<WireState>,
+    link: LinkId,
 }
 
 impl Inbox {
-    /// The credit of the link bounds the number of messages.
-    pub(crate) fn new() -> (InboxSender, Self) {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let (release_sender, releases) = mpsc::unbounded_channel();
-        (
-            InboxSender { messages: sender, releases: release_sender },
-            Self { messages: receiver, releases },
-        )
+    /// Call this before attaching the link.
+    pub(crate) fn new(state: &Arc<WireState>, name: &str) -> Self {
+        let link = state.traffic(|traffic| {
+            let link = traffic.new_link();
+            traffic.receiving.insert(link, Receiving::default());
+            traffic.expect(name, link);
+            link
+        });
+        Self { state: state.clone(), link }
     }
 
-    /// Waits until the broker takes deliveries back, possibly those of another link of the session. Cancellation safe.
-    pub(crate) async fn released(&mut self) -> Option<ReleasedRange> {
-        self.releases.recv().await
+    /// Call this before the first credit.
+    pub(crate) fn open(&self, sink: Arc<dyn Sink>) {
+        self.state.traffic(|traffic| traffic.receiving.get_mut(&self.link)?.sink.replace(sink));
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.messages.is_empty()
+    /// Grants credit until the link has received `limit` messages in all. `echo` is cancelled when the broker confirms it.
+    pub(crate) fn allow(&self, limit: u64, echo: Option<CancellationToken>) {
+        self.state.traffic(|traffic| {
+            let link = traffic.receiving.get_mut(&self.link)?;
+            link.limit = limit;
+            link.grant(echo, traffic.sessions.get_mut(&link.place?.channel)?, &mut traffic.output);
+            Some(())
+        });
     }
 
-    /// Returns the message of a delivery, and drops earlier ones.
-    pub(crate) fn take(&mut self, delivery: DeliveryNumber) -> Option<Bytes> {
-        std::iter::from_fn(|| self.messages.try_recv().ok())
-            .find(|(number, _)| *number == delivery)
-            .map(|(_, message)| message)
+    /// Consecutive deliveries share a frame.
+    pub(crate) fn settle(&self, deliveries: &[u32], state: &DeliveryState) {
+        self.state.traffic(|traffic| {
+            let channel = traffic.receiving.get(&self.link)?.place?.channel;
+            for run in deliveries.chunk_by(|one, next| one.checked_add(1) == Some(*next)) {
+                let range = DeliveryRange { first: *run.first()?, last: *run.last()? };
+                traffic.output.frame(channel, &range.settled(Role::Receiver, Some(state.clone())));
+            }
+            Some(())
+        });
     }
 }
 
-impl InboxSender {
-    pub(crate) fn send(&self, delivery: DeliveryNumber, message: Bytes) {
-        let _dropped = self.messages.send((delivery, message));
-    }
-
-    pub(crate) fn release(&self, range: ReleasedRange) {
-        let _dropped = self.releases.send(range);
-    }
-
-    pub(crate) fn is_closed(&self) -> bool {
-        self.messages.is_closed()
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        self.state.traffic(|traffic| {
+            traffic.forget(self.link);
+            traffic.receiving.remove(&self.link)
+        });
     }
 }

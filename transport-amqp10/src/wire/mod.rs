@@ -1,9 +1,14 @@
 //! The stream between the socket and the client library; see [`frames`].
 
+mod disposition;
 mod frames;
 mod inbox;
-mod released;
+mod outbox;
+mod receiving;
+mod sending;
+mod session;
 mod state;
+mod traffic;
 mod transfer;
 
 #[cfg(test)]
@@ -22,10 +27,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, split};
 
 use self::frames::{Direction, FrameRewriter};
 pub(crate) use self::{
-    frames::{ECHO_REQUEST, MANAGEMENT_LINK, MAX_FRAME_BYTES, RECEIVER_SUFFIX},
+    disposition::DeliveryRange,
+    frames::{MANAGEMENT_LINK, MAX_FRAME_BYTES, RECEIVER_SUFFIX},
     inbox::Inbox,
-    released::ReleasedRange,
-    state::{CreditEcho, WireState},
+    outbox::Outbox,
+    receiving::{Arrived, Sink},
+    state::WireState,
 };
 
 /// A frame without a body, which is a heartbeat: part 2, section 2.4.5.
@@ -49,13 +56,15 @@ impl Wire {
     /// Wraps a socket. Dropping the stream ends the status in `state`.
     pub(crate) fn new(stream: Box<dyn Stream>, state: Arc<WireState>) -> Self {
         let (reader, writer) = split(stream);
+        let writer = OutgoingBytes::start(writer);
+        state.set_writer(writer.clone());
         Self {
             reader,
             read_buffer: vec![0; READ_SIZE].into(),
             received: BytesMut::new(),
             incoming: FrameRewriter::new(Direction::Incoming),
             outgoing: FrameRewriter::new(Direction::Outgoing),
-            writer: OutgoingBytes::start(writer),
+            writer,
             state,
         }
     }
@@ -98,8 +107,11 @@ impl AsyncWrite for Wire {
             writer.close();
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        ready!(writer.poll_ready(cx))?;
-        writer.append(|buffer| outgoing.rewrite(bytes, buffer, state))?;
+        // These frames are few and small. Waiting for room would also keep the library from reading.
+        let _is_congested = writer.poll_ready(cx)?;
+        let mut frames = BytesMut::new();
+        outgoing.rewrite(bytes, &mut frames, state)?;
+        writer.append(|buffer| buffer.extend_from_slice(&frames));
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -118,6 +130,7 @@ impl Drop for Wire {
     fn drop(&mut self) {
         self.writer.close();
         self.state.status().end();
+        self.state.traffic(traffic::Traffic::close);
     }
 }
 

@@ -1,22 +1,31 @@
 //! Connection state that the client library does not report.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
+    mem,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use bytes::BytesMut;
 use fe2o3_amqp_types::{
     performatives::{Close, Open},
     primitives::{Symbol, Value},
 };
-use postrider_amqp::{ConnectionStatus, Version};
-use tokio_util::sync::CancellationToken;
+use postrider_amqp::{ConnectionStatus, OutgoingBytes, Version, lock};
+use postrider_core::Env;
+use tokio::time::Instant;
 
-use super::inbox::{Inbox, InboxSender};
+use super::traffic::Traffic;
+
+/// A larger buffer for frames is freed after its use.
+const MAX_KEPT_BYTES: usize = 1 << 20;
+
+/// After this time, the broker has freed the channel of an ended session.
+const ENDING_TIME: Duration = Duration::from_secs(5);
 
 /// See "Using the AMQP Anonymous Terminus for Message Routing", section 2.
 const ANONYMOUS_RELAY: &str = "ANONYMOUS-RELAY";
@@ -35,33 +44,11 @@ pub(crate) struct WireState {
     close_reason: OnceLock<String>,
     is_authenticated: AtomicBool,
     is_closing: AtomicBool,
-    /// Unconfirmed credits by link name.
-    echoes: Mutex<HashMap<String, (u32, CancellationToken)>>,
-    /// Inboxes of links that are being attached, by link name.
-    inboxes: Mutex<HashMap<String, InboxSender>>,
-    /// Channels whose session has ended, until the next one is begun.
-    ended_channels: Mutex<HashSet<u16>>,
+    traffic: Mutex<Traffic>,
+    writer: OnceLock<Arc<OutgoingBytes>>,
+    /// When the session of a channel has ended, until the next one is begun.
+    ended_channels: Mutex<HashMap<u16, Instant>>,
     reuses_channel: AtomicBool,
-}
-
-/// The confirmation of a credit by the broker.
-pub(crate) struct CreditEcho {
-    link: String,
-    confirmed: CancellationToken,
-    state: Arc<WireState>,
-}
-
-impl CreditEcho {
-    /// Cancellation safe.
-    pub(crate) async fn confirmed(&self) {
-        self.confirmed.cancelled().await;
-    }
-}
-
-impl Drop for CreditEcho {
-    fn drop(&mut self) {
-        self.state.echoes().remove(&self.link);
-    }
 }
 
 impl WireState {
@@ -75,8 +62,8 @@ impl WireState {
             close_reason: OnceLock::new(),
             is_authenticated: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
-            echoes: Mutex::default(),
-            inboxes: Mutex::default(),
+            traffic: Mutex::default(),
+            writer: OnceLock::new(),
             ended_channels: Mutex::default(),
             reuses_channel: AtomicBool::new(false),
         }
@@ -123,50 +110,47 @@ impl WireState {
         is_authenticated && self.product.get().is_none() && self.close_reason().is_none()
     }
 
-    fn echoes(&self) -> MutexGuard<'_, HashMap<String, (u32, CancellationToken)>> {
-        self.echoes.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn set_writer(&self, writer: Arc<OutgoingBytes>) {
+        self.writer.get_or_init(|| writer);
     }
 
-    /// Expects a confirmation of `credit` on a link. A link can have one at a time.
-    pub(crate) fn credit_echo(self: &Arc<Self>, link: &str, credit: u32) -> CreditEcho {
-        let confirmed = CancellationToken::new();
-        self.echoes().insert(link.to_owned(), (credit, confirmed.clone()));
-        CreditEcho { link: link.to_owned(), confirmed, state: self.clone() }
+    pub(crate) fn writer(&self) -> Option<&OutgoingBytes> {
+        self.writer.get().map(Arc::as_ref)
     }
 
-    /// Call this before attaching the link.
-    pub(crate) fn inbox(&self, link: &str) -> Inbox {
-        let (sender, inbox) = Inbox::new();
-        let mut inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        // Failed attaches leave their inboxes behind.
-        inboxes.retain(|_, sender| !sender.is_closed());
-        inboxes.insert(link.to_owned(), sender);
-        inbox
-    }
-
-    /// Returns the inbox of an attached link, if it has one.
-    pub(crate) fn take_inbox(&self, link: &str) -> Option<InboxSender> {
-        self.inboxes.lock().unwrap_or_else(PoisonError::into_inner).remove(link)
-    }
-
-    pub(crate) fn confirm_credit(&self, link: &str, confirmed_credit: u32) {
-        if let Some((credit, confirmed)) = self.echoes().get(link)
-            && *credit == confirmed_credit
-        {
-            confirmed.cancel();
+    /// Changes the traffic, and writes the frames that result. `change` must not drop a message or a sink, because that can
+    /// drop a link, which needs the same lock.
+    pub(super) fn traffic<T>(&self, change: impl FnOnce(&mut Traffic) -> T) -> T {
+        let mut traffic = lock(&self.traffic);
+        let changed = change(&mut traffic);
+        let frames = &mut traffic.output.frames;
+        if let Some(writer) = self.writer().filter(|_| !frames.is_empty()) {
+            // Under the lock, so that frames are written in the order of their numbers.
+            if !self.is_abandoned() {
+                writer.append(|buffer| buffer.extend_from_slice(frames));
+            }
+            frames.clear();
+            if frames.capacity() > MAX_KEPT_BYTES {
+                *frames = BytesMut::new();
+            }
         }
+        let verdicts = mem::take(&mut traffic.output.verdicts);
+        drop(traffic);
+        verdicts.into_iter().for_each(|(message, verdict)| message.resolve(verdict));
+        changed
     }
 
     pub(crate) fn end_session(&self, channel: u16) {
-        self.ended_channels.lock().unwrap_or_else(PoisonError::into_inner).insert(channel);
+        lock(&self.ended_channels).insert(channel, Env::system().now());
     }
 
     pub(crate) fn begin_session(&self, channel: u16) {
-        let mut ended = self.ended_channels.lock().unwrap_or_else(PoisonError::into_inner);
-        self.reuses_channel.store(ended.remove(&channel), Ordering::Release);
+        let ended = lock(&self.ended_channels).remove(&channel);
+        self.reuses_channel
+            .store(ended.is_some_and(|at| at.elapsed() < ENDING_TIME), Ordering::Release);
     }
 
-    /// Whether the latest session was begun on the channel of an ended one.
+    /// Whether the latest session was begun on the channel of one that has just ended.
     pub(crate) fn reuses_channel(&self) -> bool {
         self.reuses_channel.load(Ordering::Acquire)
     }
@@ -226,17 +210,5 @@ impl WireState {
         }
         self.status.set_cause(reason.clone());
         let _first = self.close_reason.set(reason);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn removes_dropped_credit_echoes() {
-        let state = Arc::new(WireState::new(1));
-        drop((state.credit_echo("one", 0), state.credit_echo("other", 5)));
-        assert!(state.echoes().is_empty());
     }
 }

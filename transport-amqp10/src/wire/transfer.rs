@@ -1,6 +1,33 @@
 //! Transfers: AMQP 1.0 part 2, section 2.7.5.
 
-use crate::codec::{Cursor, Problem};
+use bytes::{BufMut, BytesMut};
+
+use crate::codec::{
+    Cursor, Problem,
+    constructor::{BINARY_8, DESCRIBED, FALSE, LIST_8, TRUE, UINT, UINT_0, ULONG_8},
+};
+
+/// The size of what [`write()`] writes.
+pub(super) const TRANSFER_BYTES: usize = 25;
+
+/// Writes the performative. Each frame of a message may repeat its ID, which is also its tag.
+pub(super) fn write(
+    frames: &mut BytesMut,
+    handle: u32,
+    delivery: u32,
+    is_settled: bool,
+    more: bool,
+) {
+    let flag = |is_set| if is_set { TRUE } else { FALSE };
+    // The descriptor, and the size and number of the fields.
+    frames.put_slice(&[DESCRIBED, ULONG_8, 0x14, LIST_8, 20, 6, UINT]);
+    frames.put_u32(handle);
+    frames.put_u8(UINT);
+    frames.put_u32(delivery);
+    frames.put_slice(&[BINARY_8, 4]);
+    frames.put_u32(delivery);
+    frames.put_slice(&[UINT_0, flag(is_settled), flag(more)]);
+}
 
 /// The decoded body of a transfer frame.
 #[derive(Debug, Clone, Copy, Default)]
@@ -11,8 +38,6 @@ pub(crate) struct Transfer<'a> {
     /// Whether the message continues in the next transfer.
     pub(crate) more: bool,
     pub(crate) aborted: bool,
-    /// The body without the payload.
-    pub(crate) performative: &'a [u8],
     /// A message or a part of it.
     pub(crate) payload: &'a [u8],
 }
@@ -23,8 +48,7 @@ impl<'a> Transfer<'a> {
         cursor.descriptor()?;
         let fields = cursor.value()?;
         let payload = cursor.rest();
-        let performative = &body[..body.len() - payload.len()];
-        let mut transfer = Self { performative, payload, ..Self::default() };
+        let mut transfer = Self { payload, ..Self::default() };
         for (index, field) in fields.fields()?.enumerate().take(10) {
             let field = field?;
             let number = || field.as_unsigned().and_then(|number| u32::try_from(number).ok());

@@ -1,17 +1,16 @@
-use std::sync::Arc;
-
 use fe2o3_amqp_types::{
     definitions::{DeliveryTag, Handle},
-    messaging::Source,
-    performatives,
+    messaging::{Accepted, DeliveryState, Source},
+    performatives::{self, Performative},
 };
-use futures_util::FutureExt;
 use proptest::prelude::*;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::{
-    codec::{Received, Section, Writer},
-    wire::Inbox,
+    codec::Received,
+    wire::{Inbox, Outbox},
 };
 
 fn attach(name: &str, role: Role) -> Attach {
@@ -77,9 +76,78 @@ fn rewritten(direction: Direction, state: &WireState, pieces: &[&[u8]]) -> io::R
     Ok(output.to_vec())
 }
 
-/// Returns an inbox and the frame that attaches its link.
-pub(crate) fn attached(state: &WireState) -> (Inbox, Vec<u8>) {
-    (state.inbox("consumer"), frame(&attach("consumer", Role::Sender), &[]))
+/// The client's window, and the first number of all counters that may start anywhere.
+const WINDOW: u32 = 8;
+const FIRST: u32 = u32::MAX - 1;
+
+/// Plays the frames that attach a link in which the client has `role`.
+fn attach_link(state: &WireState, role: Role) {
+    let begin = |remote_channel| Begin {
+        remote_channel,
+        next_outgoing_id: FIRST,
+        incoming_window: WINDOW,
+        outgoing_window: WINDOW,
+        handle_max: Handle(9),
+        offered_capabilities: None,
+        desired_capabilities: None,
+        properties: None,
+    };
+    let other = if role == Role::Sender { Role::Receiver } else { Role::Sender };
+    for (direction, begin, role) in
+        [(Direction::Outgoing, begin(None), role), (Direction::Incoming, begin(Some(7)), other)]
+    {
+        rewritten(direction, state, &[&frame(&begin, &[]), &frame(&attach("link", role), &[])])
+            .unwrap();
+    }
+}
+
+/// Returns an attached inbox, and its messages.
+pub(crate) fn attached() -> (Arc<WireState>, Inbox, mpsc::UnboundedReceiver<Arrived>) {
+    let (state, (sink, messages)) = (Arc::new(WireState::new(1)), mpsc::unbounded_channel());
+    let inbox = Inbox::new(&state, "link");
+    inbox.open(Arc::new(sink));
+    attach_link(&state, Role::Receiver);
+    (state, inbox, messages)
+}
+
+fn flow(handle: u32, (count, credit): (u32, u32), (frames, window): (u32, u32)) -> Flow {
+    Flow {
+        next_incoming_id: Some(FIRST.wrapping_add(frames)),
+        incoming_window: window,
+        next_outgoing_id: FIRST,
+        outgoing_window: 10,
+        handle: Some(Handle(handle)),
+        delivery_count: Some(count),
+        link_credit: Some(credit),
+        available: None,
+        drain: false,
+        echo: false,
+        properties: None,
+    }
+}
+
+fn receive(state: &WireState, performative: &impl Serialize) {
+    rewritten(Direction::Incoming, state, &[&frame(performative, &[])]).unwrap();
+}
+
+/// Returns the frames for the broker as the client library decodes them, with their payloads.
+fn written(state: &WireState) -> Vec<(Performative, Vec<u8>)> {
+    let (mut bytes, mut frames) = (state.traffic(|it| it.output.frames.split()), Vec::new());
+    while let Some(size) = bytes.first_chunk().map(|size| u32::from_be_bytes(*size)) {
+        assert!(size <= 512);
+        let frame = bytes.split_to(size as usize);
+        let mut payload = Cursor::new(&frame[HEADER..]);
+        payload.value().unwrap();
+        frames.push((from_slice(&frame[HEADER..]).unwrap(), payload.rest().to_vec()));
+    }
+    frames
+}
+
+fn only_flow(state: &WireState) -> Flow {
+    match &written(state)[..] {
+        [(Performative::Flow(flow), _)] => flow.clone(),
+        other => panic!("{other:?}"),
+    }
 }
 
 #[test]
@@ -111,62 +179,69 @@ fn rejects_invalid_frame_sizes() {
 }
 
 #[test]
-fn requests_an_echo_for_a_marked_credit() {
-    let flow = |credit, echo| Flow {
-        next_incoming_id: Some(1),
-        incoming_window: 10,
-        next_outgoing_id: 1,
-        outgoing_window: 10,
-        handle: Some(Handle(0)),
-        delivery_count: Some(7),
-        link_credit: Some(credit),
-        available: None,
-        drain: false,
-        echo,
-        properties: None,
-    };
-    let state = WireState::new(1);
-    for (here, there, echo) in [(ECHO_REQUEST, 0, true), (ECHO_REQUEST + 5, 5, true), (5, 5, false)]
-    {
-        let here = frame(&flow(here, false), &[]);
-        let there = frame(&flow(there, echo), &[]);
-        assert_eq!(rewritten(Direction::Outgoing, &state, &[&here]).unwrap(), there);
+fn an_echo_needs_the_same_link_and_credit() {
+    let ((state, inbox, _messages), echo) = (attached(), CancellationToken::new());
+    inbox.allow(5, Some(echo.clone()));
+    assert!(matches!(only_flow(&state), Flow { link_credit: Some(5), echo: true, .. }));
+    for (handle, credit, is_confirmed) in [(1, 5, false), (0, 3, false), (0, 5, true)] {
+        receive(&state, &flow(handle, (0, credit), (0, 9)));
+        assert_eq!(echo.is_cancelled(), is_confirmed);
     }
 }
 
 #[test]
-fn confirms_a_credit_of_one_link_only() {
-    let state = Arc::new(WireState::new(1));
-    let (one, other) = (state.credit_echo("one", 0), state.credit_echo("other", 0));
-    let mut one_attach = attach("one", Role::Sender);
-    one_attach.handle = Handle(1);
-    let flow = |handle, credit| Flow {
-        next_incoming_id: Some(1),
-        incoming_window: 10,
-        next_outgoing_id: 1,
-        outgoing_window: 10,
-        handle: Some(Handle(handle)),
-        delivery_count: Some(7),
-        link_credit: Some(credit),
-        available: None,
-        drain: false,
-        echo: false,
-        properties: None,
-    };
-    let before = [
-        frame(&one_attach, &[]),
-        frame(&attach("other", Role::Sender), &[]),
-        frame(&flow(1, 3), &[]),
-        frame(&flow(2, 0), &[]),
+fn renews_the_window_within_a_large_message_and_deducts_received_ones_from_the_credit() {
+    let (state, inbox, _messages) = attached();
+    rewritten(Direction::Incoming, &state, &[&frames(1, b"large", &[1; 4])]).unwrap();
+    assert_eq!(only_flow(&state).next_incoming_id, Some(FIRST.wrapping_add(WINDOW / 2)));
+    inbox.allow(5, None);
+    assert!(matches!(
+        only_flow(&state),
+        Flow { delivery_count: Some(1), link_credit: Some(4), .. }
+    ));
+}
+
+#[test]
+fn settles_runs_of_deliveries_and_nothing_after_the_end_of_the_link() {
+    let accepted = DeliveryState::Accepted(Accepted {});
+    let ends = [
+        frame(&Detach { handle: Handle(0), closed: true, error: None }, &[]),
+        frame(&performatives::End { error: None }, &[]),
+        frame(&Close { error: None }, &[]),
     ];
-    let answer = frame(&flow(1, 0), &[]);
-    let pieces: Vec<&[u8]> = before.iter().map(|piece| &piece[..]).collect();
-    rewritten(Direction::Incoming, &state, &pieces).unwrap();
-    assert!(one.confirmed().now_or_never().is_none());
-    let pieces: Vec<&[u8]> = pieces.into_iter().chain([&answer[..]]).collect();
-    rewritten(Direction::Incoming, &state, &pieces).unwrap();
-    assert_eq!(one.confirmed().now_or_never(), Some(()));
-    assert_eq!(other.confirmed().now_or_never(), None);
+    for (direction, end) in
+        ends.iter().flat_map(|end| [(Direction::Incoming, end), (Direction::Outgoing, end)])
+    {
+        let (state, inbox, _messages) = attached();
+        inbox.settle(&[1, 2, 3, 5], &accepted);
+        rewritten(direction, &state, &[end]).unwrap();
+        inbox.settle(&[4], &accepted);
+        inbox.allow(9, None);
+        let ranges = written(&state).into_iter().map(|(frame, _)| match frame {
+            Performative::Disposition(it) => (it.first, it.last),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(ranges.collect::<Vec<_>>(), [(1, Some(3)), (5, None)]);
+    }
+}
+
+fn attached_outbox() -> (Arc<WireState>, Outbox) {
+    let state = Arc::new(WireState::new(1));
+    let outbox = Outbox::new(&state, None);
+    outbox.expect("link");
+    attach_link(&state, Role::Sender);
+    (state, outbox)
+}
+
+#[test]
+fn gives_back_a_drained_credit() {
+    let (state, outbox) = attached_outbox();
+    receive(&state, &Flow { drain: true, ..flow(0, (0, 3), (0, 9)) });
+    outbox.push(vec![1], None);
+    assert!(matches!(
+        only_flow(&state),
+        Flow { delivery_count: Some(3), link_credit: Some(0), .. }
+    ));
 }
 
 #[test]
@@ -179,67 +254,59 @@ fn reports_a_window_of_zero_as_blocked() {
 }
 
 #[test]
-fn sends_messages_without_the_data_section() {
-    for size in [0, 1, 255, 256, 70_000] {
-        let message: Vec<u8> = (0..size).map(|number: u32| number.to_be_bytes()[3]).collect();
-        let mut writer = Writer::with_capacity(0);
-        writer.section(Section::Data);
-        writer.binary(&message);
-        let wrapped = writer.into_bytes();
-        let sent = rewritten(
-            Direction::Outgoing,
-            &WireState::new(1),
-            // The last part looks like a data section.
-            &[&frames(1, &wrapped, &[100, 200]), &frames(2, &wrapped, &[])],
-        );
-        let sent = sent.unwrap();
-        let cut = 100_usize.saturating_sub(wrapped.len() - message.len()).min(message.len());
-        let expected = [frames(1, &message, &[cut, 200]), frames(2, &message, &[])].concat();
-        assert_eq!(sent, expected, "{size} bytes");
-    }
-}
-
-#[test]
-fn drops_messages_without_an_inbox_and_aborted_ones() {
-    let state = WireState::new(1);
-    let unexpected = frame(&attach("unexpected", Role::Sender), &[]);
-    rewritten(Direction::Incoming, &state, &[&unexpected, &frames(1, b"one", &[1])]).unwrap();
-    let (mut inbox, attached) = attached(&state);
-    let mut aborted = transfer(None, false);
-    aborted.aborted = true;
-    let pieces = [
-        attached,
-        frame(&transfer(Some(1), true), b"half a "),
-        frame(&aborted, &[]),
-        frames(2, b"two", &[1]),
-        frames(3, b"three", &[]),
-    ];
-    let pieces: Vec<&[u8]> = pieces.iter().map(|piece| &piece[..]).collect();
-    rewritten(Direction::Incoming, &state, &pieces).unwrap();
-    assert_eq!(inbox.take(3).as_deref(), Some(&b"three"[..]));
-    assert_eq!(inbox.take(4), None);
+fn drops_an_aborted_message_and_returns_its_credit() {
+    let (state, inbox, mut messages) = attached();
+    inbox.allow(1, None);
+    written(&state);
+    let aborted = performatives::Transfer { aborted: true, ..transfer(None, false) };
+    let sent =
+        [frame(&transfer(Some(1), true), b"half a "), frame(&aborted, &[]), frames(2, b"two", &[])];
+    rewritten(Direction::Incoming, &state, &[&sent.concat()]).unwrap();
+    assert!(matches!(
+        only_flow(&state),
+        Flow { delivery_count: Some(1), link_credit: Some(1), .. }
+    ));
+    assert_eq!(messages.try_recv().unwrap(), (2, "two".into()));
+    assert!(messages.is_empty());
 }
 
 proptest! {
     #[test]
-    fn replaces_received_messages_by_empty_ones(
+    fn sends_all_messages_within_the_credit_and_the_window(
+        messages in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..1_500), 1..8),
+        grants in prop::collection::vec((0_u32..3, 0_u32..4), 0..12),
+    ) {
+        let (state, outbox) = attached_outbox();
+        prop_assert!(messages.iter().all(|message| outbox.push(message.clone(), None)));
+        let (mut received, mut count, mut frames, mut more) = (Vec::<Vec<u8>>::new(), 0, 0, false);
+        for (credit, window) in grants.into_iter().chain([(u32::MAX, u32::MAX)]) {
+            // The second one has crossed the transfers, so it allows no more.
+            let (granted, before) = (flow(0, (count, credit), (frames, window)), (count, frames));
+            receive(&state, &granted);
+            receive(&state, &granted);
+            for (frame, payload) in written(&state) {
+                let Performative::Transfer(transfer) = frame else { panic!("{frame:?}") };
+                if !std::mem::replace(&mut more, transfer.more) {
+                    received.push(Vec::new());
+                    count += 1;
+                }
+                prop_assert_eq!(transfer.delivery_id, Some(FIRST.wrapping_add(count - 1)));
+                received.last_mut().unwrap().extend(payload);
+                frames += 1;
+            }
+            prop_assert!(count - before.0 <= credit && frames - before.1 <= window);
+        }
+        prop_assert_eq!(received, messages);
+    }
+
+    #[test]
+    fn received_messages_bypass_the_client_library(
         messages in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..8),
         cuts in prop::collection::vec(0_usize..100, 0..4),
         reads in prop::collection::vec(1_usize..50, 1..200),
     ) {
-        let state = WireState::new(1);
-        let (mut inbox, attached) = attached(&state);
-        let (mut sent, mut expected) = (b"AMQP\x00\x01\x00\x00".to_vec(), Vec::new());
-        sent.extend(attached);
-        expected.extend(&sent);
-        for (number, message) in (1..).zip(&messages) {
-            sent.extend(frames(number, message, &cuts));
-            let mut first = Some(number);
-            for _ in &cuts {
-                expected.extend(frame(&transfer(first.take(), true), &[]));
-            }
-            expected.extend(frame(&transfer(first, false), &EMPTY_MESSAGE));
-        }
+        let (state, _inbox, mut arrived) = attached();
+        let sent: Vec<_> = (1..).zip(&messages).flat_map(|(number, it)| frames(number, it, &cuts)).collect();
         let (mut pieces, mut rest) = (Vec::new(), &sent[..]);
         for read in reads.iter().cycle() {
             if rest.is_empty() {
@@ -250,11 +317,11 @@ proptest! {
             rest = next;
         }
         let received = rewritten(Direction::Incoming, &state, &pieces).unwrap();
-        prop_assert_eq!(received, expected);
+        prop_assert_eq!(received, EMPTY_FRAME);
         for (number, message) in (1..).zip(&messages) {
-            let taken = inbox.take(number);
-            prop_assert_eq!(taken.as_deref(), Some(&message[..]));
-            Received::decode(&taken.unwrap_or_default());
+            let (delivery, taken) = arrived.try_recv().unwrap();
+            prop_assert_eq!((delivery, &taken[..]), (number, &message[..]));
+            Received::decode(&taken);
         }
     }
 
@@ -263,8 +330,8 @@ proptest! {
         at in 0_usize..400,
         bytes in prop::collection::vec(any::<u8>(), 0..40),
     ) {
-        let state = WireState::new(1);
-        let (_inbox, mut sent) = attached(&state);
+        let (state, _inbox, _messages) = attached();
+        let mut sent = frame(&attach("link", Role::Sender), &[]);
         sent.extend(frames(1, &[0; 100], &[10, 20]));
         let at = at.min(sent.len());
         sent.splice(at..(at + bytes.len()).min(sent.len()), bytes);

@@ -77,7 +77,7 @@ async fn tasks_with_random_delays_all_arrive() {
         println!(
             "{scheme}: {queues} queues; late by {median} ms (median), {most} ms (99 %), {all} ms (all)"
         );
-        assert!(queues <= longest.as_secs().ilog2() as usize + 5, "{queues} queues");
+        assert!(queues <= longest.as_secs().ilog2() as usize + 6, "{queues} queues");
     }
 }
 
@@ -117,7 +117,7 @@ async fn the_default_retry_policy_needs_few_queues() {
     let worker = Worker::new("reminder").on(fail).start(&transport).await.unwrap();
     submit(&transport, vec![Duration::ZERO; 200]).await;
     until(async || {
-        assert!(host.delay_queues().len() <= 9);
+        assert!(host.delay_queues().len() <= 10);
         worker.stats().dead_lettered == 200
     })
     .await;

@@ -49,6 +49,32 @@ async fn a_missing_or_full_destination_loses_nothing_and_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_exit_queue_loses_no_later_message_and_holds_up_no_other_queue() {
+    on_both(async |host| {
+        let transport = host.connect().await;
+        let mut retired = consume(&transport, Queue::durable("retired")).await;
+        let mut healthy = consume(&transport, Queue::durable("healthy")).await;
+        let to = |queue, count| vec![delayed(Address::queue(queue), SECOND / 8); count];
+        publish(&transport, to("retired", 1)).await.unwrap();
+        next(&mut retired).await.ack();
+        let exit = Queue::durable("postrider.delay.queue.retired.due");
+        transport.remove(&Topology::new().queue(exit)).await.unwrap();
+        publish(&transport, [to("retired", 100), to("healthy", 1)].concat()).await.unwrap();
+        next(&mut healthy).await.ack();
+
+        publish(&host.connect().await, to("retired", 1)).await.unwrap();
+        // A new policy makes the broker try again at once.
+        host.set_policy("^postrider", &json!({ "delivery-limit": 10 }));
+        for _ in 0..101 {
+            let delivery = next(&mut retired).await;
+            assert!(delivery.message().headers.is_empty(), "{delivery:?}");
+            delivery.ack();
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_exclusive_destination_leaves_no_lasting_queues() {
     on_both(async |host| {
         let (owner, other) = (host.connect().await, host.connect().await);

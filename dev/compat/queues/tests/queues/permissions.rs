@@ -35,8 +35,7 @@ async fn a_delay_gives_no_further_access() {
         let mut orders = consume(&user, Queue::durable("shop.orders")).await;
         publish(&user, vec![delayed(Address::queue("shop.orders"), SECOND)]).await.unwrap();
         next(&mut orders).await.ack();
-        let other =
-            user.consumer("postrider.delay.queue.payroll.1000ms", ConsumerOptions::default());
+        let other = user.consumer("postrider.delay.shared.1000ms", ConsumerOptions::default());
         assert_eq!(other.await.unwrap_err().kind(), ErrorKind::Unauthorized);
     })
     .await;

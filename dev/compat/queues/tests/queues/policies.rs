@@ -85,7 +85,7 @@ async fn reports_and_restores_expired_delay_queues() {
         host.set_policy(".*", &json!({ "expires": 1_000 }));
         until(async || host.delay_queues().is_empty()).await;
         host.set_policy("^none$", &json!({ "expires": 1_000 }));
-        assert!(soon(vanished.next()).await.unwrap().starts_with("postrider.delay.queue.q."));
+        assert!(soon(vanished.next()).await.unwrap().starts_with("postrider.delay."));
         let problems = service.monitor().health().problems;
         assert!(problems.iter().any(|it| it.message.contains("may be lost")), "{problems:?}");
         publish(&transport, vec![delayed(Address::queue("q"), SECOND)]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Workers of 0.1.1 and of this version on the same queues.
+//! Workers of earlier releases and of this version on the same queues.
 
 use std::{collections::HashSet, env, process::Stdio};
 
@@ -73,6 +73,30 @@ async fn shares_the_queues_of_the_release() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_release_shares_these_queues() {
     on_both(async |host| share_queues(NEW, &old(), host).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_jobs_survive_a_rolling_deploy_and_its_rollback() {
+    let old =
+        env::var("POSTRIDER_OLD_QUEUES_0_1_2").expect("the exports of `scripts/old-program env`");
+    on_both(async |host| {
+        let (mut worker, mut done) = start_worker(&old, host).await;
+        let mut open: HashSet<usize> = (0..98).collect();
+        for (from, leaving, coming) in [(0, &*old, NEW), (49, NEW, &*old)] {
+            let next = start_worker(coming, host).await;
+            submit(leaving, host, from, from + 49).await;
+            drop(worker.stdin.take());
+            while let Some(line) = soon(done.next_line()).await.unwrap() {
+                open.remove(&line.parse().unwrap());
+            }
+            (worker, done) = next;
+        }
+        while !open.is_empty() {
+            let line = soon(done.next_line()).await.unwrap().expect("a running worker");
+            open.remove(&line.parse().unwrap());
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
