@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Print the queues, exchanges and bindings that a running service declares
+    /// Print the queues, exchanges and bindings that a running service declares, and its footprint on RabbitMQ
     Plan {
         /// Address of the service's admin endpoint, such as 127.0.0.1:8080
         address: String,

@@ -50,6 +50,7 @@ async fn prints_the_plan_of_a_running_service() {
     let address = service.admin_address().unwrap().to_string();
     let plan = run(&["topology", "plan", &address]);
     assert!(plan.contains("\n  queue        rpc_mail: "), "{plan}");
+    assert!(plan.contains("\n  instance     queues 2, exchanges 2"), "{plan}");
     service.stop().await;
     let error = fail(1, &["topology", "plan", &format!("http://{address}/")]);
     assert!(error.starts_with(&format!("error: cannot read the plan from {address}: ")), "{error}");

@@ -48,7 +48,7 @@ mod shape;
 mod unpack;
 pub(crate) mod value;
 
-use std::{fmt, io::ErrorKind, marker::PhantomData, str::FromStr};
+use std::{cell::Cell, fmt, io::ErrorKind, marker::PhantomData, str::FromStr};
 
 use bytes::Bytes;
 use serde::{
@@ -342,10 +342,19 @@ pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + D
 
 /// Structs become maps, so that fields can be added and removed.
 fn encode_msgpack<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut body = Vec::with_capacity(128);
+    // A small body then needs one allocation of its exact size.
+    const MAX_KEPT_BYTES: usize = 16 * 1024;
+    thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+    let mut body = BUFFER.try_with(Cell::take).unwrap_or_default();
+    body.clear();
     rmp_serde::encode::write_named(&mut body, value)
         .map_err(|error| CodecError::Encode { codec: Codec::MessagePack, source: error.into() })?;
-    Ok(body)
+    if body.capacity() > MAX_KEPT_BYTES {
+        return Ok(body);
+    }
+    let exact = body.clone();
+    let _thread_ends = BUFFER.try_with(|buffer| buffer.set(body));
+    Ok(exact)
 }
 
 fn decode_msgpack<'de, S: DeserializeSeed<'de>>(

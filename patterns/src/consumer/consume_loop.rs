@@ -1,4 +1,4 @@
-//! Receives the messages of a queue, and spawns a task for each.
+//! Receives the messages of a queue, and starts a handler for each.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,11 +11,12 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout, timeout_at},
 };
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::{
     Inlet, PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
     active_delivery::ActiveDelivery,
+    handler_pool::{HandlerPool, Job},
 };
 
 const CONSUME_BACKOFF: Duration = Duration::from_secs(1);
@@ -84,7 +85,7 @@ impl<P: Process> Runner<P> {
         let consume_loop = ConsumeLoop {
             shares_slots: store_source.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
-            handlers: JoinSet::new(),
+            handlers: HandlerPool::new(),
             consumer,
             source,
             is_sequential: false,
@@ -141,7 +142,7 @@ struct ConsumeLoop<P: Process> {
     /// The prefetch unless the loop is sequential.
     prefetch: u16,
     scopes: Scopes,
-    handlers: JoinSet<()>,
+    handlers: HandlerPool<Handling<P>>,
     slots: Arc<Semaphore>,
     /// Whether an [`Inlet`] shares the slots.
     shares_slots: bool,
@@ -156,8 +157,8 @@ impl<P: Process> ConsumeLoop<P> {
         // Returns prefetched messages to the queue.
         drop(consumer);
         runner.control.state.send_replace(State::Ended(error));
-        let _finished = runner.control.abort.run_until_cancelled(join_all(&mut handlers)).await;
-        handlers.shutdown().await;
+        let _finished = runner.control.abort.run_until_cancelled(handlers.finish()).await;
+        handlers.abort().await;
         // An abort ends its handlers, too. It then still returns their messages.
         from_store.join_all().await;
     }
@@ -210,7 +211,7 @@ impl<P: Process> ConsumeLoop<P> {
             let switches_mode = self.source.is_some() && is_suspect != self.is_sequential;
             if switches_mode && is_suspect {
                 self.consumer = Consumer::new(stream::empty());
-                let finished = timeout(MAX_IDLE_WAIT, join_all(&mut self.handlers));
+                let finished = timeout(MAX_IDLE_WAIT, self.handlers.finish());
                 let _finished = stop.run_until_cancelled(finished).await?;
                 delivery.release();
             } else {
@@ -222,7 +223,6 @@ impl<P: Process> ConsumeLoop<P> {
             {
                 return Some(Arc::new(error));
             }
-            while self.handlers.try_join_next().is_some() {}
         }
     }
 
@@ -275,7 +275,7 @@ impl<P: Process> ConsumeLoop<P> {
             let slot = Arc::clone(&self.slots).acquire_owned();
             if finishes && let Some(slot) = stop.run_until_cancelled(slot).await {
                 let (scope, _revoked) = self.scopes.enter(&delivery, &runner.control.abort);
-                self.handle(delivery, scope, slot);
+                self.handle(delivery, scope, slot.ok());
             } else {
                 delivery.release();
             }
@@ -284,13 +284,16 @@ impl<P: Process> ConsumeLoop<P> {
         stop.run_until_cancelled(self.replace_consumer()).await
     }
 
-    fn handle(&mut self, delivery: Delivery, scope: Arc<Scope>, slot: impl Send + 'static) {
+    fn handle(
+        &mut self,
+        delivery: Delivery,
+        scope: Arc<Scope>,
+        slot: Option<OwnedSemaphorePermit>,
+    ) {
         self.runner.record_received(&delivery);
         let span = self.runner.span(&delivery);
         let active = ActiveDelivery::new(&self.runner, delivery);
-        let handling = async move { active.handle(&scope, None, slot).await };
-        // Boxed, because spawning and joining copy a future about ten times.
-        self.handlers.spawn(Box::pin(handling).instrument(span));
+        self.handlers.start(Handling { active, scope, slot, span });
     }
 
     /// Lowers the prefetch so that no message waits for a handler. Returns whether it has changed.
@@ -324,6 +327,20 @@ impl<P: Process> ConsumeLoop<P> {
     }
 }
 
-async fn join_all(handlers: &mut JoinSet<()>) {
-    while handlers.join_next().await.is_some() {}
+struct Handling<P: Process> {
+    active: ActiveDelivery<P>,
+    scope: Arc<Scope>,
+    slot: Option<OwnedSemaphorePermit>,
+    span: Span,
+}
+
+impl<P: Process> Job for Handling<P> {
+    async fn run(self) {
+        let Self { active, scope, slot, span } = self;
+        // Otherwise the future would be copied.
+        if span.is_disabled() {
+            return active.handle(&scope, None, slot).await;
+        }
+        active.handle(&scope, None, slot).instrument(span).await;
+    }
 }

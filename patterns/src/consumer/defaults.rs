@@ -10,7 +10,7 @@ use postrider_core::{
 use super::Middleware;
 use crate::{
     codec::{Codec, Limits},
-    io::{ExchangeWatch, PublisherMiddleware},
+    io::{ExchangeWatch, InstanceQueue, PublisherMiddleware, SharedQueue},
     message::Naming,
     store::{Identity, Origin, Tenant},
 };
@@ -52,6 +52,8 @@ pub struct Defaults {
     publish_timeout: Option<Duration>,
     tenant: Option<String>,
     dead_letter_check_interval: Option<Duration>,
+    /// Set for the parts of a service.
+    shared_queue: Option<Arc<SharedQueue>>,
 }
 
 impl Defaults {
@@ -130,6 +132,25 @@ impl Defaults {
 
     pub(crate) fn check_interval(&self) -> Duration {
         self.dead_letter_check_interval.unwrap_or(Duration::from_secs(30))
+    }
+
+    /// Makes the patterns on the returned transport share their [instance queues](Self::instance_queue), where each would be
+    /// an entry in the metadata of a cluster.
+    pub(crate) fn sharing_a_queue(transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
+        if !transport.capabilities().cluster {
+            return Arc::clone(transport);
+        }
+        Self { shared_queue: Some(Arc::default()), ..Self::of(transport) }.on(transport)
+    }
+
+    /// `topology` has the queue `name`, and all that it needs.
+    pub(crate) fn instance_queue(
+        transport: &Arc<dyn Transport>,
+        topology: Topology,
+        name: &str,
+    ) -> InstanceQueue {
+        let Self { naming, shared_queue, .. } = Self::of(transport);
+        InstanceQueue::new(transport, &naming, topology, name).within(shared_queue)
     }
 
     pub(crate) fn watch(

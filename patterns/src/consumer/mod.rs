@@ -1,7 +1,7 @@
 //! The consume loop of all servers, subscriptions and workers, with retries and graceful shutdown.
 //!
-//! - A message is settled after its handler has finished. Handlers run concurrently, each in its
-//!   own task.
+//! - A message is settled after its handler has finished. Handlers run concurrently, in
+//!   separate tasks.
 //! - A failed message is retried as its [`RetryPolicy`] says, and then dead-lettered. For tasks and
 //!   durable subscriptions, the broker counts and delays retries, so they continue after a restart.
 //!   Messages that crash the process are dead-lettered at the delivery limit of the queue.
@@ -79,6 +79,7 @@ mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod disposition;
+mod handler_pool;
 mod handler_runner;
 mod in_progress;
 mod inlet;

@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use postrider_core::{Binding, Exchange, Queue, Result, Topology, Transport};
 
-use crate::{
-    io::{
-        BackgroundPublisher, BroadcastEvent, BroadcastListener,
-        standby::{self, LOOKUP_TIMEOUT, Lookup, look_up},
-    },
-    message::Naming,
+use super::Defaults;
+use crate::io::{
+    BackgroundPublisher, BroadcastEvent, BroadcastListener,
+    standby::{self, LOOKUP_TIMEOUT, Lookup, look_up},
 };
 
 const MAX_WAITING: u64 = 1_000;
@@ -17,7 +15,6 @@ const MAX_WAITING: u64 = 1_000;
 /// Answers while `queue` is up, until the transport is closed. `bindings` are those of `queue`.
 pub(super) async fn answer(
     transport: &Arc<dyn Transport>,
-    naming: &Naming,
     queue: &str,
     bindings: &[Binding],
 ) -> Result<()> {
@@ -33,7 +30,8 @@ pub(super) async fn answer(
             topology = topology.exchange(exchange);
         }
     }
-    let mut listener = BroadcastListener::start(transport, naming, topology, &name).await?;
+    let mut listener =
+        BroadcastListener::on(Defaults::instance_queue(transport, topology, &name)).await?;
     let publisher = BackgroundPublisher::start(transport).await?;
     while let Some(event) = listener.next().await {
         if let BroadcastEvent::Message(ping) = event

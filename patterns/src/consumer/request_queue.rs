@@ -140,12 +140,12 @@ impl RequestQueue {
 
     /// Never completes. Without answers, clients only take longer to report a full queue.
     fn answer_pings(&self) -> impl Future<Output = ()> + use<> {
-        let (transport, naming) = (Arc::clone(&self.transport), self.naming.clone());
+        let transport = Arc::clone(&self.transport);
         let (queue, bindings) = (self.queue.name.to_string(), self.bindings.clone());
         async move {
             let mut backoff = Backoff::new(CHECK_INTERVAL, MAX_PAUSE);
             while !bindings.is_empty()
-                && let Err(error) = pings::answer(&transport, &naming, &queue, &bindings).await
+                && let Err(error) = pings::answer(&transport, &queue, &bindings).await
             {
                 tracing::debug!(queue, error = %Escaped(&error), "pings not answered");
                 if !error.is_retryable() {

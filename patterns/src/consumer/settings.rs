@@ -108,7 +108,9 @@ impl Settings {
     pub(crate) fn options(self) -> ConsumerOptions {
         let mut options = ConsumerOptions::default().with_prefetch(self.prefetch());
         options.timeout = self.consumer_timeout;
-        options.max_prefetch = self.adapts_prefetch.then_some(MAX_GROWN_PREFETCH);
+        // A single handler sees the order, which a returned surplus can change.
+        options.max_prefetch =
+            (self.adapts_prefetch && self.concurrency > 1).then_some(MAX_GROWN_PREFETCH);
         options
     }
 

@@ -98,7 +98,8 @@ impl Announcement {
         first.message(codec).map_err(too_large)?;
         let topology = wire::announcer_topology(&naming, &first.instance.service, &queue);
         Need::DISCOVERY.check(&**transport)?;
-        let listener = BroadcastListener::start(transport, &naming, topology, &queue).await?;
+        let listener =
+            BroadcastListener::on(Defaults::instance_queue(transport, topology, &queue)).await?;
         let background = BackgroundPublisher::start(transport).await?;
         let instance = Arc::new(first.instance.clone());
         let (health, health_receiver) = watch::channel(first.instance.health.clone());

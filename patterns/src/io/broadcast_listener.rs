@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::DropGuard;
 
-use super::{declare, declare_quietly};
+use super::InstanceQueue;
 use crate::{
     background::{self, Backoff},
     message::{Naming, well_formed},
@@ -49,20 +49,16 @@ impl BroadcastListener {
         topology: Topology,
         queue: &str,
     ) -> Result<Self> {
+        Self::on(InstanceQueue::new(transport, naming, topology, queue)).await
+    }
+
+    pub(crate) async fn on(queue: InstanceQueue) -> Result<Self> {
         // First, so that no loss is missed.
-        let transport_events = transport.events();
+        let transport_events = queue.transport.events();
         let (sender, events) = mpsc::channel(CAPACITY);
         let resubscribe = Arc::new(Notify::new());
-        let task = ListenerTask {
-            transport: Arc::clone(transport),
-            naming: naming.clone(),
-            topology,
-            queue: queue.to_owned(),
-            resubscribe: Arc::clone(&resubscribe),
-            sender,
-        };
-        declare(&**transport, naming, &task.topology).await?;
-        let consumer = transport.consumer(queue, ConsumerOptions::default()).await?;
+        let task = ListenerTask { queue, resubscribe: Arc::clone(&resubscribe), sender };
+        let consumer = task.consume().await?;
         let run = task.run(consumer, transport_events);
         let task = background::spawn(run);
         Ok(Self { events, resubscribe, _task: task })
@@ -79,23 +75,15 @@ impl BroadcastListener {
 }
 
 struct ListenerTask {
-    transport: Arc<dyn Transport>,
-    naming: Naming,
-    topology: Topology,
-    queue: String,
+    queue: InstanceQueue,
     resubscribe: Arc<Notify>,
     sender: mpsc::Sender<BroadcastEvent>,
 }
 
 /// Methods return `None` if the listener was dropped or the transport was closed.
 impl ListenerTask {
-    async fn declare(&self) -> Result<()> {
-        declare_quietly(&*self.transport, &self.naming, &self.topology).await
-    }
-
     async fn consume(&self) -> Result<Consumer> {
-        self.declare().await?;
-        self.transport.consumer(&self.queue, ConsumerOptions::default()).await
+        self.queue.open(ConsumerOptions::default()).await
     }
 
     async fn run(
@@ -115,7 +103,7 @@ impl ListenerTask {
                     Ok(delivery) => self.forward(delivery).await?,
                     Err(error) => {
                         tracing::warn!(
-                            queue = %self.queue, error = %Escaped(&error),
+                            queue = %self.queue.name(), error = %Escaped(&error),
                             "resubscribing after an error"
                         );
                         drop(consumer);
@@ -142,15 +130,15 @@ impl ListenerTask {
             TransportEvent::Lost { .. } => self.send(BroadcastEvent::Lost).await,
             TransportEvent::Restored { .. } => {
                 sleep(REBIND_DELAY).await;
-                if let Err(error) = self.declare().await {
+                if let Err(error) = self.queue.rebind().await {
                     tracing::warn!(
-                        queue = %self.queue, error = %Escaped(&error),
+                        queue = %self.queue.name(), error = %Escaped(&error),
                         "bindings not declared again"
                     );
                 }
                 self.send(BroadcastEvent::Restored).await
             }
-            TransportEvent::ResourceRestored { entity } if entity.contains(&self.queue) => {
+            TransportEvent::ResourceRestored { entity } if entity.contains(self.queue.name()) => {
                 self.send(BroadcastEvent::Restored).await
             }
             _ => Some(()),
@@ -169,11 +157,11 @@ impl ListenerTask {
                 }
                 Err(error) if error.kind() == ErrorKind::Closed => return None,
                 Err(error) => tracing::warn!(
-                    queue = %self.queue, error = %Escaped(&error),
+                    queue = %self.queue.name(), error = %Escaped(&error),
                     "cannot resubscribe yet"
                 ),
             }
-            let jitter = 0.5 + 0.5 * self.transport.env().random_unit();
+            let jitter = 0.5 + 0.5 * self.queue.transport.env().random_unit();
             sleep(backoff.next_delay().mul_f64(jitter)).await;
         }
     }

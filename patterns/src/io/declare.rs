@@ -101,23 +101,22 @@ pub(crate) async fn declare_quietly(
     resolve(transport, naming, topology, &[]).await.map(drop)
 }
 
-/// Declares the temporary queues of a `feature` that a pattern can do without. Returns false, with a warning, if the
-/// topology is provisioned and does not allow them.
-pub(crate) async fn declare_if_permitted(
+/// Checks the temporary queue of a `feature` that a pattern can do without. Returns `None`, with a warning, if the
+/// topology is provisioned and does not allow it.
+pub(crate) fn if_permitted<T>(
     transport: &dyn Transport,
-    naming: &Naming,
-    topology: &Topology,
     feature: &str,
-) -> Result<bool> {
-    match declare(transport, naming, topology).await {
+    opened: Result<T>,
+) -> Result<Option<T>> {
+    match opened {
         Err(error)
             if transport.capabilities().provisioned
                 && matches!(error.kind(), ErrorKind::Unauthorized | ErrorKind::NotFound) =>
         {
             tracing::warn!(feature, error = %Escaped(&error), "feature disabled");
-            Ok(false)
+            Ok(None)
         }
-        declared => declared.map(|_| true),
+        opened => opened.map(Some),
     }
 }
 

@@ -5,12 +5,14 @@ mod background_publisher;
 mod broadcast_listener;
 mod declare;
 mod exchange_watch;
+mod instance_queue;
 mod need;
 mod outbox;
 mod publisher_middleware;
 mod rebinding;
 mod recent_ids;
 mod sent_routes;
+mod shared_queue;
 pub(crate) mod standby;
 
 pub use self::publisher_middleware::PublisherMiddleware;
@@ -18,11 +20,13 @@ pub(crate) use self::{
     adopt::is_limited,
     background_publisher::{BackgroundPublisher, ignore_unroutable},
     broadcast_listener::{BroadcastEvent, BroadcastListener},
-    declare::{Declared, declare, declare_if_permitted, declare_or, declare_quietly},
+    declare::{Declared, declare, declare_or, declare_quietly, if_permitted},
     exchange_watch::ExchangeWatch,
+    instance_queue::InstanceQueue,
     need::{Need, naming_transport},
     outbox::{from_outbox, shorten_ttl, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
     sent_routes::SentRoutes,
+    shared_queue::SharedQueue,
 };

@@ -40,18 +40,25 @@ impl Instance {
     }
 
     pub(super) fn topology(&self, naming: &Naming, service: &str, max_waiting: u64) -> Topology {
-        let name = naming.rpc_exchange(service);
-        let exclusive =
-            |queue: &String| Queue::exclusive(queue.clone()).replaceable().auto_delete();
-        let broadcast = exclusive(&self.broadcast_queue)
-            .with_max_length(max_waiting)
-            .with_overflow(Overflow::RejectPublish);
-        exchange(naming, service)
-            .queue(broadcast)
-            .queue(exclusive(&self.control_queue).with_max_length(MAX_QUEUED))
-            .bind(Binding::queue(name.clone(), self.broadcast_queue.clone(), BROADCAST_KEY))
-            .bind(Binding::queue(name, self.control_queue.clone(), CONTROL_KEY))
+        let mut control = self.control(naming, service);
+        control.exchanges.clear();
+        self.broadcast(naming, service, max_waiting).and(control)
     }
+
+    pub(super) fn broadcast(&self, naming: &Naming, service: &str, max_waiting: u64) -> Topology {
+        let queue = Queue::exclusive(self.broadcast_queue.clone()).with_max_length(max_waiting);
+        bound(naming, service, queue.with_overflow(Overflow::RejectPublish), BROADCAST_KEY)
+    }
+
+    pub(super) fn control(&self, naming: &Naming, service: &str) -> Topology {
+        let queue = Queue::exclusive(self.control_queue.clone()).with_max_length(MAX_QUEUED);
+        bound(naming, service, queue, CONTROL_KEY)
+    }
+}
+
+fn bound(naming: &Naming, service: &str, queue: Queue, key: &'static str) -> Topology {
+    let binding = Binding::queue(naming.rpc_exchange(service), queue.name.clone(), key);
+    exchange(naming, service).queue(queue.replaceable().auto_delete()).bind(binding)
 }
 
 /// Identifies a call by the correlation ID and reply address of a message.

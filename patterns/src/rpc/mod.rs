@@ -68,6 +68,7 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use crate::codec::Limits;
 pub use crate::error::{DomainError, RejectionDetail, RpcError};
+pub(crate) use server::MAX_WAITING;
 
 pub(crate) use bus::{Bus, CommandBody, QueryBody};
 pub use client::{

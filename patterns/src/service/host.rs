@@ -19,6 +19,7 @@ use super::{
     validation,
 };
 use crate::{
+    consumer::Defaults,
     discovery::Announcement,
     error::HandlerError,
     event_sourcing::Projection,
@@ -293,7 +294,8 @@ impl Service {
     ///   consumer timeout.
     /// - [`ErrorKind::Unavailable`] if the admin address cannot be bound.
     /// - Errors of the parts, with the name of the part.
-    pub async fn start(self) -> Result<RunningService> {
+    pub async fn start(mut self) -> Result<RunningService> {
+        self.transport = Defaults::sharing_a_queue(&self.transport);
         let plan = self.plan()?;
         for part in &plan.parts {
             if part.handler_timeout.is_some_and(|timeout| timeout > self.stop_deadline) {

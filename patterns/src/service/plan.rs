@@ -14,7 +14,8 @@ use crate::{
 /// What a service will declare and consume.
 ///
 /// `{id}` in a name stands for the instance's random ID. The queues of single streams and delay queues are not
-/// included. `Display` prints a table.
+/// included. On RabbitMQ, the first exclusive queue for control messages replaces the others, and gets their bindings.
+/// `Display` prints a table.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ServicePlan {

@@ -160,17 +160,17 @@ impl TaskProcessor {
         Ok(Admitted { envelope: foreign.map(|it| it.envelope), handler, params, listeners, claim })
     }
 
-    pub(super) fn head(
+    pub(super) fn head<'a>(
         &self,
-        message: &Message,
+        message: &'a Message,
         foreign: Option<&Foreign>,
-    ) -> Result<Head, HandlerError> {
+    ) -> Result<Head<'a>, HandlerError> {
         let Some(foreign) = foreign else {
             let has_handler = |name: &str| self.handlers.contains(name);
             let head = wire::decode_head(message, self.limits, has_handler);
             return head.map_err(|error| HandlerError::undecodable(&error));
         };
-        let task_type = Some(foreign.message_type.clone());
+        let task_type = Some(foreign.message_type.clone().into());
         Ok(Head {
             codec: foreign.codec(),
             version: foreign.version.unwrap_or(1),

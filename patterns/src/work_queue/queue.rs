@@ -104,7 +104,16 @@ impl WorkQueue {
     ) -> Result<MessageId, PublishError> {
         let options = options.of::<T>();
         let (id, envelope) = self.inner.envelope(task, &options)?;
-        Ok(self.inner.submit(T::QUEUE, envelope, &options).await?.unwrap_or(id))
+        if options.merge.is_some() || options.retention.is_some() {
+            return Ok(Box::pin(self.inner.submit(T::QUEUE, envelope, &options))
+                .await?
+                .unwrap_or(id));
+        }
+        // Encoding it again in a rare case is cheaper than a copy of each task.
+        let again =
+            || self.inner.envelope_as(Some(id.to_string()), task, &options).ok().map(|(_, it)| it);
+        self.inner.publish_or(T::QUEUE, envelope, again).await?;
+        Ok(id)
     }
 
     /// As [`submit_with`](Self::submit_with), for a task whose [queue](Task::QUEUE) and [type](Task::TYPE) are known only
@@ -295,18 +304,28 @@ impl Inner {
     }
 
     pub(super) async fn publish(&self, queue: &str, envelope: Envelope) -> Result<()> {
+        self.publish_or(queue, envelope.clone(), || Some(envelope)).await
+    }
+
+    /// Sends what `again` returns if the queue was deleted after it was declared.
+    async fn publish_or(
+        &self,
+        queue: &str,
+        envelope: Envelope,
+        again: impl FnOnce() -> Option<Envelope>,
+    ) -> Result<()> {
         self.declare(queue).await?;
-        let address = envelope.address.clone();
-        let submitted = match self.publisher.publish(envelope.clone()).await {
-            // The queue was deleted after it was declared.
-            Err(error) if error.kind() == ErrorKind::Unroutable => {
-                self.forget(queue);
-                self.declare(queue).await?;
-                self.publisher.publish(envelope).await
-            }
-            result => result,
-        };
-        submitted.map_err(|error| error.with_context("address", address.to_string()))
+        let mut submitted = self.publisher.publish(envelope).await;
+        if submitted.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable)
+            && let Some(envelope) = again()
+        {
+            self.forget(queue);
+            self.declare(queue).await?;
+            submitted = self.publisher.publish(envelope).await;
+        }
+        submitted.map_err(|error| {
+            error.with_context("address", Address::queue(self.naming.task_queue(queue)).to_string())
+        })
     }
 
     pub(super) fn envelope<T: Task>(

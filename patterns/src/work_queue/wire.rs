@@ -1,3 +1,5 @@
+use std::borrow::Cow;
+
 use chrono::{DateTime, Utc};
 use postrider_core::Message;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -46,12 +48,12 @@ struct TaskHead<'a> {
 }
 
 /// The fields that are read before the parameters.
-pub(super) struct Head {
+pub(super) struct Head<'a> {
     /// That of its reports.
     pub(super) codec: Codec,
     pub(super) version: u32,
     /// From the body, or otherwise from the message properties.
-    pub(super) task_type: Option<String>,
+    pub(super) task_type: Option<Cow<'a, str>>,
     /// From the body if possible, because the message property is in whole seconds.
     pub(super) submitted: Option<DateTime<Utc>>,
 }
@@ -60,12 +62,12 @@ pub(super) fn decode_head(
     message: &Message,
     limits: Limits,
     has_handler: impl Fn(&str) -> bool,
-) -> Result<Head, CodecError> {
+) -> Result<Head<'_>, CodecError> {
     let version = version::header::read(&message.headers)?.unwrap_or(1);
     let codec =
         match (Codec::of(message.content_type.as_deref(), &message.body), &message.message_type) {
             (Err(_), Some(name)) => {
-                let (task_type, submitted) = (Some(name.to_string()), message.timestamp);
+                let (task_type, submitted) = (Some(Cow::Borrowed(&**name)), message.timestamp);
                 return Ok(Head { codec: Codec::Json, version, task_type, submitted });
             }
             (codec, _) => codec?,
@@ -83,7 +85,11 @@ pub(super) fn decode_head(
     // The body of a tick is as old as its schedule.
     let submitted =
         tick_of(message).or(in_body.map(|moment| moment.to_utc())).or(message.timestamp);
-    Ok(Head { codec, version, task_type: task_type.map(str::to_owned), submitted })
+    let task_type = match message.message_type.as_deref() {
+        property if property == task_type => property.map(Cow::Borrowed),
+        _ => task_type.map(|it| it.to_owned().into()),
+    };
+    Ok(Head { codec, version, task_type, submitted })
 }
 
 pub(super) fn params(message: &Message, limits: Limits) -> Payload<'_> {

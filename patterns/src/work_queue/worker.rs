@@ -30,7 +30,7 @@ use crate::{
     deprecated::Overrides,
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
-    io::{BackgroundPublisher, Need, declare, declare_if_permitted},
+    io::{BackgroundPublisher, Need, declare, if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
     store::{Store, StoreFeature, Tenant, with_clock_of},
@@ -184,7 +184,8 @@ impl Worker {
 
     /// Sets the maximum number of unacknowledged tasks. Prefetched tasks are not available to other workers, and
     /// tasks with a higher priority do not overtake them. Default: three times the concurrency, at most 1,000.
-    /// On PostgreSQL, the default grows up to 3,000 while that is at most a tenth of a second of work.
+    /// With a concurrency above 1, the default grows while it is about a tenth of a second of work: up to 1,000 on
+    /// RabbitMQ 4.3, and 3,000 on PostgreSQL.
     pub fn prefetch(mut self, tasks: u16) -> Self {
         self.settings.prefetch = Some(tasks);
         self
@@ -380,8 +381,19 @@ impl Worker {
             None => self.queue_limits.ttl,
         };
         let control = cancellation::topology(naming, &self.queue, &id);
-        let is_cancellable = Need::CANCELLING.is_met(capabilities)
-            && declare_if_permitted(&**transport, naming, &control, "cancelling tasks").await?;
+        let control = Defaults::instance_queue(
+            transport,
+            control,
+            &naming.task_instance_queue(&self.queue, &id),
+        );
+        let cancellations = match Need::CANCELLING.is_met(capabilities) {
+            true => if_permitted(
+                &**transport,
+                "cancelling tasks",
+                control.open(ConsumerOptions::default()).await,
+            )?,
+            false => None,
+        };
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let env = transport.env().clone();
         let counters = Arc::new(Counters::on(&**transport, &queue));
@@ -400,10 +412,7 @@ impl Worker {
             }
             None => None,
         };
-        if is_cancellable {
-            let instance_queue = naming.task_instance_queue(&self.queue, &id);
-            let cancellations =
-                transport.consumer(&instance_queue, ConsumerOptions::default()).await?;
+        if let Some(cancellations) = cancellations {
             let (tasks, attendee) =
                 (Arc::downgrade(&cancelled_tasks), recorder.as_ref().map(Recorder::attendee));
             tokio::spawn(cancellation::listen(cancellations, tasks, attendee, ended.clone()));

@@ -1,6 +1,6 @@
 use std::{collections::BTreeSet, sync::Arc};
 
-use postrider_core::{Action, Topology, Transport};
+use postrider_core::{Action, Target, Topology, Transport};
 use postrider_patterns::{
     RetryPolicy, StreamReceiver, Subscription,
     routing::{Aggregator, Completion, Condition, Field, Router, Splitter},
@@ -44,6 +44,21 @@ fn without_ids(text: &str) -> String {
     clean
 }
 
+/// On RabbitMQ, the first queue for control messages takes the bindings of the others.
+fn share_one_queue(topology: &mut Topology) {
+    let is_shared = |name: &str| {
+        [".control.", "rpc_rules.all.", "discovery.instance."].iter().any(|it| name.contains(it))
+    };
+    let first = topology.queues.iter().find(|it| is_shared(&it.name)).unwrap().clone();
+    topology.queues.retain(|it| !is_shared(&it.name));
+    for binding in &mut topology.bindings {
+        if matches!(&binding.target, Target::Queue(name) if is_shared(name)) {
+            binding.target = Target::Queue(first.name.clone());
+        }
+    }
+    topology.queues.push(first.with_max_length_bytes(64 << 20));
+}
+
 async fn plan_contains_everything_that_is_declared(world: &World) {
     let test = TestTransport::new(world.transport().await);
     let recording: Arc<dyn Transport> = test.clone();
@@ -78,8 +93,13 @@ async fn plan_contains_everything_that_is_declared(world: &World) {
     assert_eq!(plan.parts[4].retry, None);
 
     let running = service.start().await.unwrap();
-    let (planned, declared) =
-        (entities(world, &plan.topology()), entities(world, &test.declared()));
+    let mut planned = plan.topology();
+    if transport.capabilities().cluster {
+        share_one_queue(&mut planned);
+        let temporary = planned.queues.iter().filter(|it| it.exclusive).count();
+        assert_eq!(plan.footprint().instance_queues, temporary + 1, "and the lease");
+    }
+    let (planned, declared) = (entities(world, &planned), entities(world, &test.declared()));
     let differences: Vec<_> = planned.symmetric_difference(&declared).collect();
     assert!(differences.is_empty(), "{differences:?}");
     // The broker has the same topology, apart from names with an ID.

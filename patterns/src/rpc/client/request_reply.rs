@@ -173,8 +173,11 @@ impl Inner {
         decode: fn(&Message, Limits) -> Result<R, RpcError>,
     ) -> Result<R, RpcError> {
         let operation = Operation::call(self.env(), &self.system, &call.address, &mut request);
-        let reply = within_parent(parent, self.retry_until_deadline(call, request));
-        let reply = reply.instrument(operation.span()).await.flatten();
+        let reply = {
+            // Pinned, because each future that took it would copy it.
+            let reply = pin!(self.retry_until_deadline(call, request));
+            within_parent(parent, reply).instrument(operation.span()).await.flatten()
+        };
         let result = reply.and_then(|reply| decode(&reply.message, self.limits));
         operation.end(result.as_ref().err().map(|error| error.class().as_str()));
         result

@@ -35,7 +35,7 @@ use crate::{
     deprecated::{Overrides, key_stores::RequestKeys},
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
-    io::{Need, declare, declare_if_permitted, keep_bound},
+    io::{Need, if_permitted, keep_bound},
     message::{Naming, Route, RouteKind, check_name_part, dead_letter_topology},
     middleware::Defaults,
     store::{Store, Tenant},
@@ -43,6 +43,8 @@ use crate::{
 };
 
 const CONTROL_PREFETCH: u16 = 1_000;
+
+pub(crate) const MAX_WAITING: u64 = 10_000;
 
 /// Handles requests to a service. Several servers share the requests of their service.
 ///
@@ -91,7 +93,7 @@ impl RpcServer {
             settings: Settings::default(),
             expose_details: false,
             confirms: true,
-            max_waiting: 10_000,
+            max_waiting: MAX_WAITING,
             queue_kind: QueueKind::Classic,
             clock_tolerance: Duration::ZERO,
             idempotency_store: None,
@@ -335,21 +337,40 @@ impl RpcServer {
             .map_or_else(Topology::new, |it| it.topology(naming, &self.service, self.max_waiting))
     }
 
-    /// Returns whether the server has queues of its own. Streamed replies cannot do without them.
-    async fn declare_instance(
+    /// A limit that the program has chosen needs a queue that rejects further requests.
+    const fn shares_broadcast_queue(&self) -> bool {
+        self.max_waiting == MAX_WAITING
+    }
+
+    /// Returns the consumers of control messages and of requests to all servers, if the server may have them. Streamed replies
+    /// cannot do without.
+    async fn open_instance(
         &self,
-        transport: &dyn Transport,
+        transport: &Arc<dyn Transport>,
         naming: &Naming,
-        id: &str,
-    ) -> Result<bool> {
-        let topology = self.instance_topology(naming, id);
+        instance: &mut Instance,
+    ) -> Result<Option<(Consumer, Consumer)>> {
         if self.bus.is_some() {
-            Ok(false)
-        } else if self.methods.names().any(|name| self.streams(name)) {
-            declare(transport, naming, &topology).await.map(|_| true)
-        } else {
-            declare_if_permitted(transport, naming, &topology, "gathering and cancelling calls")
-                .await
+            return Ok(None);
+        }
+        let control = instance.control(naming, &self.service);
+        let control =
+            Defaults::instance_queue(transport, control, &instance.control_queue).addressed();
+        let broadcast = instance.broadcast(naming, &self.service, self.max_waiting);
+        let mut broadcast =
+            Defaults::instance_queue(transport, broadcast, &instance.broadcast_queue);
+        if !self.shares_broadcast_queue() {
+            broadcast = broadcast.within(None);
+        }
+        let options = ConsumerOptions::default().with_prefetch(CONTROL_PREFETCH);
+        let opened = async {
+            Ok((control.open(options).await?, broadcast.open(self.settings.options()).await?))
+        }
+        .await;
+        control.name().clone_into(&mut instance.control_queue);
+        match self.methods.names().any(|name| self.streams(name)) {
+            true => opened.map(Some),
+            false => if_permitted(&**transport, "gathering and cancelling calls", opened),
         }
     }
 
@@ -400,8 +421,8 @@ impl RpcServer {
         }
         let topology = self.shared_topology(naming);
         let requests = RequestQueue::declare(transport, naming, &topology).await?;
-        let has_instance_queues = self.declare_instance(&**transport, naming, &id).await?;
-        let instance = Instance::new(naming, &self.service, id);
+        let mut instance = Instance::new(naming, &self.service, id);
+        let instance_queues = self.open_instance(transport, naming, &mut instance).await?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let unconfirmed = unconfirmed::publisher(&**transport, self.confirms).await?;
         let counters = Arc::new(Counters::on(&**transport, &queue));
@@ -416,9 +437,9 @@ impl RpcServer {
             let method = withdraw::method(service, self.bus, store, &self.methods);
             self = self.add(Accepts::of(Versions::<Withdraw>::of_request()), method);
         }
-        let broadcast = match has_instance_queues {
-            true => self.consume_instance_queues(transport, &instance, &calls, ended).await?,
-            false => Consumer::new(stream::empty()),
+        let broadcast = match instance_queues {
+            Some(queues) => Self::serve_instance(queues, &calls, ended),
+            None => Consumer::new(stream::empty()),
         };
         // Last, because clients send requests as soon as the queue has a consumer.
         let requests = requests.consume(self.settings.options(), &counters).await?;
@@ -479,21 +500,15 @@ impl RpcServer {
     }
 
     /// Starts to receive cancellations until `ended`. Returns the requests to all servers.
-    async fn consume_instance_queues(
-        &self,
-        transport: &Arc<dyn Transport>,
-        instance: &Instance,
+    fn serve_instance(
+        (control, broadcast): (Consumer, Consumer),
         calls: &Arc<ActiveCalls>,
         ended: CancellationToken,
-    ) -> Result<Consumer> {
-        let control = ConsumerOptions::default().with_prefetch(CONTROL_PREFETCH);
-        let control = transport.consumer(&instance.control_queue, control).await?;
+    ) -> Consumer {
         let receive_control = active_calls::receive_control(control, Arc::clone(calls));
         tokio::spawn(ended.run_until_cancelled_owned(receive_control));
-        let options = self.settings.options();
-        let broadcast = transport.consumer(&instance.broadcast_queue, options).await?;
         // The server continues without requests to all servers.
-        Ok(Consumer::new(broadcast.take_while(|delivery| {
+        Consumer::new(broadcast.take_while(|delivery| {
             if let Err(error) = delivery {
                 tracing::error!(
                     error = %Escaped(&error),
@@ -501,7 +516,7 @@ impl RpcServer {
                 );
             }
             ready(delivery.is_ok())
-        })))
+        }))
     }
 
     fn check(&self, defaults: &Defaults) -> Result<()> {

@@ -109,10 +109,11 @@ impl Process for Processor {
             return Disposition::Ack;
         };
         let run = Run { server: self, request, accepts, context: &context, call, received };
+        // Boxed, because this future is part of that of each delivery.
         match (method, claim) {
-            (Method::Unary(handler), Some(claim)) => run.reply_once(handler, claim).await,
+            (Method::Unary(handler), Some(claim)) => Box::pin(run.reply_once(handler, claim)).await,
             (Method::Unary(handler), None) => run.reply(handler).await,
-            (Method::Streaming(handler), _) => run.reply_with_stream(handler).await,
+            (Method::Streaming(handler), _) => Box::pin(run.reply_with_stream(handler)).await,
         }
     }
 

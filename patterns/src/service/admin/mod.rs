@@ -45,7 +45,8 @@ impl Listener {
         let bound = async {
             let socket = TcpListener::bind(address).await?;
             let definitions = definitions(plan, transport).to_string();
-            Ok(Self { address: socket.local_addr()?, socket, plan: plan.to_string(), definitions })
+            let plan = format!("{plan}\n{}", plan.footprint());
+            Ok(Self { address: socket.local_addr()?, socket, plan, definitions })
         };
         bound.await.map_err(|error: std::io::Error| {
             let why = format!("cannot listen on the admin address: {error}");

@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     background::Backoff,
-    io::{BroadcastEvent, BroadcastListener, Need, declare_quietly},
+    consumer::Defaults,
+    io::{BroadcastEvent, BroadcastListener, InstanceQueue, Need},
     service::ServiceMonitor,
 };
 
@@ -113,16 +114,18 @@ impl Server {
     }
 
     async fn open(&self, id: &str) -> Result<(BroadcastListener, Arc<dyn Publisher>)> {
-        let Link { transport, naming } = &self.link;
+        let listener = BroadcastListener::on(self.queue(id)).await?;
+        Ok((listener, self.link.transport.publisher(PublisherOptions::default()).await?))
+    }
+
+    fn queue(&self, id: &str) -> InstanceQueue {
         let (queue, topology) = self.link.instance_topology(id);
-        let listener = BroadcastListener::start(transport, naming, topology, &queue).await?;
-        Ok((listener, transport.publisher(PublisherOptions::default()).await?))
+        Defaults::instance_queue(&self.link.transport, topology, &queue)
     }
 
     /// Restores what an operator has deleted.
     async fn declare(&self, id: &str) -> Result<()> {
-        let (_queue, topology) = self.link.instance_topology(id);
-        declare_quietly(&*self.link.transport, &self.link.naming, &topology).await
+        self.queue(id).rebind().await
     }
 
     /// Returns when the transport is closed.

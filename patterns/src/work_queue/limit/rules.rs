@@ -163,7 +163,14 @@ pub(super) fn is_for_others(received: &Arc<Envelope>, processor: &TaskProcessor)
     let task_type = || {
         let foreign = processor.decoding.read(received, processor.limits).ok()?;
         let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
-        Some(processor.head(message, foreign.as_ref()).ok()?.task_type.unwrap_or_default())
+        Some(
+            processor
+                .head(message, foreign.as_ref())
+                .ok()?
+                .task_type
+                .unwrap_or_default()
+                .into_owned(),
+        )
     };
     processor.shares_queue && task_type().is_some_and(|it| !processor.handlers.contains(&it))
 }

@@ -4,12 +4,14 @@
 mod blocked_runtime;
 mod delayed_tasks;
 mod destinations;
+mod footprint;
 mod instances;
 mod jobs_beside_a_release;
 mod limits;
 mod operations;
 mod permissions;
 mod policies;
+mod prefetch;
 mod support;
 mod virtual_host;
 mod workers_beside_a_release;

@@ -9,6 +9,14 @@ pub(crate) async fn on_both(test: impl AsyncFn(&VirtualHost)) {
     tokio::join!(test(&hosts[0]), test(&hosts[1]));
 }
 
+fn get(url: &str) -> Vec<Value> {
+    match ureq::get(url).call() {
+        // A closed connection is listed for a moment.
+        Err(ureq::Error::StatusCode(404)) => Vec::new(),
+        response => response.unwrap().body_mut().read_json().unwrap(),
+    }
+}
+
 /// A new virtual host, which is deleted when it is dropped.
 pub(crate) struct VirtualHost {
     name: String,
@@ -70,10 +78,32 @@ impl VirtualHost {
         ureq::put(url).send_json(json!({ "value": value })).unwrap();
     }
 
+    pub(crate) fn list(&self, kind: &str) -> Vec<Value> {
+        get(&self.api(kind, ""))
+    }
+
+    fn connections(&self) -> impl Iterator<Item = String> {
+        get(&self.api("vhosts", "/connections")).into_iter().map(|it| {
+            let name = it["name"].as_str().unwrap().replace(' ', "%20").replace('>', "%3E");
+            format!("{}/api/connections/{name}", self.management)
+        })
+    }
+
+    /// Counts sessions over AMQP 1.0.
+    pub(crate) fn channels(&self) -> usize {
+        match self.scheme {
+            "amqp" => get(&self.api("vhosts", "/channels")).len(),
+            _ => self.connections().map(|it| get(&format!("{it}/sessions")).len()).sum(),
+        }
+    }
+
+    pub(crate) fn close_connections(&self) {
+        self.connections().for_each(|it| drop(ureq::delete(it).call()));
+    }
+
     /// Returns the delay queues as the management API lists them. Their counts lag by seconds.
     pub(crate) fn delay_queues(&self) -> Vec<Value> {
-        let mut response = ureq::get(self.api("queues", "")).call().unwrap();
-        let mut queues: Vec<Value> = response.body_mut().read_json().unwrap();
+        let mut queues = self.list("queues");
         queues.retain(|queue| queue["name"].as_str().unwrap().starts_with("postrider.delay."));
         queues
     }
