@@ -16,7 +16,7 @@ use crate::{Call, Connection, Options, secrets::Secrets};
 const MIN_PAUSE: i64 = 1;
 const MAX_PAUSE: i64 = 3_600;
 
-/// In seconds, if neither the token nor the clock tells.
+/// In seconds, if the lifetime of the token is unknown.
 const ASSUMED_LIFETIME: i64 = 300;
 
 /// The claims of a JSON Web Token, in seconds since 1970. Only the broker verifies them.

@@ -155,7 +155,9 @@ impl DelayQueues {
                         && error.message().contains(SHARED) =>
                 {
                     self.is_sharing_refused.store(true, Ordering::Relaxed);
-                    tracing::info!(error = %Escaped(&error), "delay queues are not shared");
+                    tracing::info!(
+                        "no permission for {SHARED}*; using separate delay queues for each queue"
+                    );
                 }
                 routed => return routed,
             }

@@ -66,7 +66,7 @@ impl fmt::Display for Footprint {
             self;
         writeln!(
             f,
-            "footprint on RabbitMQ, where the exclusive queues for control messages are one"
+            "footprint on RabbitMQ, where the parts of an instance share one control queue"
         )?;
         writeln!(f, "  service      queues {queues}, exchanges {exchanges}")?;
         writeln!(

@@ -6,13 +6,14 @@ use futures_util::{StreamExt, future::ready, stream};
 use postrider::{
     Defaults, Event, EventBus, Naming, Request, RpcClient, RpcServer, Service, Subscription, Task,
     Transport, Worker,
-    core::{Address, TransportEvent},
+    core::{Address, ConnectionState, TransportEvent},
     message::NameTemplate,
 };
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::{
-    support::{SECOND, delayed, publish, soon, until},
+    support::{SECOND, delayed, publish, until},
     virtual_host::{VirtualHost, on_both},
 };
 
@@ -83,8 +84,12 @@ async fn a_service_has_the_footprint_of_its_plan_and_the_guide_also_after_a_reco
             let mut restored = transport
                 .events()
                 .filter(|it| ready(matches!(it, TransportEvent::Restored { .. })));
-            host.close_connections();
-            soon(restored.next()).await;
+            // The management API lists a connection later than its channels.
+            while timeout(SECOND, restored.next()).await.is_err() {
+                if transport.health().state == ConnectionState::Connected {
+                    host.close_connections();
+                }
+            }
             until(is_as_planned).await;
             leases(host) == before
         })
