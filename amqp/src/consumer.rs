@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{ClientHandle, Delivered, Subscription, delay::early::Gate, lock};
 
-/// A worker runs a redriven task whose record was deleted only at its first delivery, so such messages are no surplus.
+/// Marks a redriven task, which is never requeued as surplus. If its record was deleted, a redelivery would dead-letter it.
 const REDRIVES: &str = "postrider-redrives";
 
 #[derive(Debug)]

@@ -25,7 +25,7 @@ pub(super) const SHARED: &str = "postrider.delay.shared.";
 
 const STRAY: &str = "postrider.delay.shared.stray";
 
-/// It has no alternate exchange, so the broker keeps what it cannot route.
+/// It has no alternate exchange, so unroutable messages stay in the stray queue.
 const AFTER_STRAY: &str = "postrider.delay.shared.overdue";
 
 /// The time of the lowest level. With an eighth of a second, delays of whole seconds skip three levels.
@@ -161,7 +161,7 @@ impl Levels {
         exchange
     }
 
-    /// Returns the binding through which an exit queue receives what has waited for it in [`Stage::Stray`].
+    /// Returns the binding that routes messages from [`Stage::Stray`] to an exit queue.
     pub(super) fn stray_binding(&self, stage: Stage) -> Option<Binding> {
         let mut binding = self.binding(stage);
         binding.exchange = AFTER_STRAY.into();

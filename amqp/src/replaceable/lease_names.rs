@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::names::sibling;
 
-/// How long a name is not used after its lease was given up. A node that was cut off may still have a member of that
+/// The time before the name of an old lease is reused. A node that was cut off may still have a member of that
 /// lease, which would delete the new one when it expires.
 const QUARANTINE: Duration = Duration::from_secs(10 * 60);
 

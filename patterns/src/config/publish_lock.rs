@@ -21,7 +21,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A lock also rejects a message while it is being deleted.
 const PROBES: u32 = 4;
 
-/// Until the cluster has given up the node of a lock, probes get no answer. A declaration would then wait far longer.
+/// Probes get no confirm until the cluster detects that a node is down. A declaration would then wait far longer.
 const MAX_UNANSWERED: u32 = 3;
 
 /// No deletion takes this long, but the broker needs up to 7 seconds for each rejection by a frozen node.

@@ -55,7 +55,7 @@ impl InstanceQueue {
         self.transport.consumer(&self.own_name, options).await
     }
 
-    /// Restores the bindings of an open queue, and what they need.
+    /// Declares the topology again, except the queue itself.
     pub(crate) async fn rebind(&self) -> Result<()> {
         declare_quietly(&*self.transport, &self.naming, &self.bound_to(self.name())).await
     }

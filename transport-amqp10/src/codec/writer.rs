@@ -72,7 +72,7 @@ impl Writer {
         self.variable(BINARY_8, BINARY_32, bytes);
     }
 
-    /// Begins binary data, whose `bytes` must follow.
+    /// Writes the constructor and size of binary data. The caller appends the data.
     pub(crate) fn binary_head(&mut self, bytes: usize) {
         self.variable_head(BINARY_8, BINARY_32, bytes);
     }

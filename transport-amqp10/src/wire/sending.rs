@@ -44,7 +44,7 @@ impl Unsent {
 #[derive(Debug, Default)]
 pub(super) struct Sending {
     pub(super) place: Option<Place>,
-    /// The number of messages without an outcome at which the link is given up. `None` if they are sent settled.
+    /// The number of unsettled messages at which the link is detached. `None` if they are sent settled.
     pub(super) max_unsettled: Option<usize>,
     pub(super) max_message_size: Option<u64>,
     /// Whether further messages are refused.
