@@ -8,7 +8,7 @@ use postrider_core::{
 };
 
 use crate::delay::headers::{
-    DELIVERY_TIME, remove_delay_deaths, remove_route, take_counts, take_first_failed,
+    DELIVERY_TIME, STRAY, remove_delay_deaths, remove_route, take_counts, take_first_failed,
 };
 
 /// Moves the causation ID, the key and the deadline of a received message from its headers to its
@@ -47,6 +47,10 @@ pub fn set_counters(
     failures: u32,
 ) {
     headers.remove(DELIVERY_TIME);
+    // Such a message is still on its way.
+    if *info.queue == *STRAY {
+        return;
+    }
     let earlier = take_counts(headers);
     remove_route(headers);
     remove_delay_deaths(headers);

@@ -16,6 +16,7 @@ use crate::{
     backoff::{Backoff, jittered},
     blocked_runtime::warn_if_blocked,
     consumer::{ChangingReplies, Deliveries},
+    delay::strays,
     existing, lost_exchange,
     permission::with_advice,
     protocol::Call,
@@ -115,7 +116,11 @@ impl AmqpTransport {
             }
             supervised.set_disconnected();
         });
-        Ok(Self(Arc::new(ClientHandle::new(client))))
+        let handle = Arc::new(ClientHandle::new(client.clone()));
+        let (weak, shutdown) = (Arc::downgrade(&handle), client.shutdown().clone());
+        let watching = strays::watch(client, move || weak.upgrade().map(Self));
+        tokio::spawn(shutdown.run_until_cancelled_owned(watching));
+        Ok(Self(handle))
     }
 
     fn client(&self) -> &Arc<Client> {

@@ -14,7 +14,7 @@ use postrider_core::{Escaped, Settlement, SettlementSink};
 use tokio::time::{Sleep, sleep};
 
 use super::{
-    headers::{Counts, DUE},
+    headers::{Counts, DUE, STRAY},
     retry::{MAX_HOLD, delayed_copy, store_copy},
 };
 use crate::{Delivered, Subscription};
@@ -37,7 +37,8 @@ impl Gate {
         subscription: &Subscription,
         Delivered { envelope, info }: &mut Delivered,
     ) -> Poll<Option<Duration>> {
-        let Some(due) = envelope.message.headers.get(DUE) else { return Poll::Ready(None) };
+        let due = envelope.message.headers.get(DUE).filter(|_| *info.queue != *STRAY);
+        let Some(due) = due else { return Poll::Ready(None) };
         // All readers of a stream would receive the copy.
         let due = due.as_int().filter(|_| info.offset.is_none()).unwrap_or(0);
         let now = subscription.client().env().timestamp().timestamp_millis();

@@ -9,6 +9,12 @@ pub(crate) const PREFIX: &str = "postrider.delay.";
 /// The start of the headers that select the delay queues of a message.
 pub(super) const ROUTE: &str = "postrider-delay-";
 
+/// The queue for which a message passes the shared delay queues.
+pub(super) const DESTINATION: &str = "postrider-delay-to";
+
+/// The queue of the messages whose exit queue was missing.
+pub(crate) const STRAY: &str = "postrider.delay.shared.stray";
+
 /// The Unix time in milliseconds at which the delay ends.
 pub(super) const DUE: &str = "postrider-due";
 

@@ -17,16 +17,11 @@ use postrider_core::{
 };
 use uuid::Uuid;
 
-use super::headers::{PREFIX, ROUTE};
+use super::headers::{DESTINATION, PREFIX, ROUTE, STRAY};
 use crate::Argument;
 
 /// The start of the names of shared levels.
 pub(super) const SHARED: &str = "postrider.delay.shared.";
-
-const STRAY: &str = "postrider.delay.shared.stray";
-
-/// It has no alternate exchange, so unroutable messages stay in the stray queue.
-const AFTER_STRAY: &str = "postrider.delay.shared.overdue";
 
 /// The time of the lowest level. With an eighth of a second, delays of whole seconds skip three levels.
 const TICK: Duration = Duration::from_millis(125);
@@ -48,8 +43,8 @@ pub(crate) const STRATEGY: (&str, Argument) =
 /// A delay queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
-    /// Keeps messages while their exit queue is missing. They would stay in their last shared level otherwise, and
-    /// stop it for all destinations.
+    /// Takes the messages whose exit queue is missing, until a client recovers them. They would stay in their last shared
+    /// level otherwise, and stop it for all destinations.
     Stray,
     Exit(u8),
     Level(u8),
@@ -72,8 +67,8 @@ impl Stage {
     }
 }
 
-pub(super) fn stray_exchanges() -> [Exchange; 2] {
-    [Exchange::headers(AFTER_STRAY).internal(), Exchange::fanout(STRAY).internal()]
+pub(super) fn stray_exchange() -> Exchange {
+    Exchange::fanout(STRAY).internal()
 }
 
 /// Rounds up, so that no message is early.
@@ -161,13 +156,6 @@ impl Levels {
         exchange
     }
 
-    /// Returns the binding that routes messages from [`Stage::Stray`] to an exit queue.
-    pub(super) fn stray_binding(&self, stage: Stage) -> Option<Binding> {
-        let mut binding = self.binding(stage);
-        binding.exchange = AFTER_STRAY.into();
-        (self.is_shared() && matches!(stage, Stage::Exit(_))).then_some(binding)
-    }
-
     fn header(&self, stage: Stage) -> (String, HeaderValue) {
         match stage {
             Stage::Level(level) => (format!("{ROUTE}{level}"), HeaderValue::Int(1)),
@@ -175,7 +163,8 @@ impl Levels {
                 (format!("{ROUTE}exit"), HeaderValue::Int(exit.into()))
             }
             Stage::Exit(_) | Stage::Stray => {
-                (format!("{ROUTE}to"), hash(&self.prefix).simple().to_string().into())
+                let (Destination::Queue(name) | Destination::Exchange(name)) = &self.destination;
+                (DESTINATION.to_owned(), name.clone().into())
             }
         }
     }
@@ -187,12 +176,16 @@ impl Levels {
         }
     }
 
-    /// Declare it with [`STRATEGY`].
+    /// Declare it with [`STRATEGY`] if it dead-letters.
     pub(super) fn queue(&self, stage: Stage) -> Queue {
         let next = match stage {
             Stage::Level(_) => DeadLetter::to(self.exchange_name(stage.height() - 1)),
             Stage::Exit(_) => self.to_destination(),
-            Stage::Stray => DeadLetter::to(AFTER_STRAY),
+            Stage::Stray => {
+                return Queue::durable(STRAY)
+                    .without_delivery_limit()
+                    .with_overflow(Overflow::RejectPublish);
+            }
         };
         Queue::durable(self.queue_name(stage))
             .with_message_ttl(stage.time())

@@ -20,6 +20,7 @@ pub(crate) mod headers;
 pub(crate) mod levels;
 pub(crate) mod queues;
 pub(crate) mod retry;
+pub(crate) mod strays;
 
 pub use headers::{
     Counts, DELIVERY_TIME, FIRST_FAILED, remove_delay_deaths, take_count, take_counts,

@@ -10,20 +10,20 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Envelope, ErrorKind, Escaped, PublisherOptions, Result, Topology, TransportEvent,
+    Address, Envelope, ErrorKind, Escaped, PublisherOptions, Result, TransportEvent,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
     headers::{DUE, PREFIX},
-    levels::{Destination, Levels, SHARED, STRATEGY, Stage, stages, stray_exchanges},
+    levels::{Destination, Levels, SHARED, STRATEGY, Stage, stages, stray_exchange},
 };
 use crate::{
     Client, Connection, admin::Admin, closed, is_about_limit, lock, no_answer,
     permission::with_advice, protocol::Call, publisher::MessageSender, queue_arguments,
 };
 
-const WATCH_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long the health lists a queue that has vanished.
 const REPORT_TIME: Duration = Duration::from_secs(3_600);
@@ -78,14 +78,7 @@ impl Declared {
             let queue = levels.queue_name(*stage);
             if *exists && admin.queue(&queue).await?.is_none() {
                 (*exists, self.exchanges) = (false, 0);
-                tracing::error!(
-                    queue,
-                    "a delay queue has vanished with its messages; declaring it again. Exempt \
-                     postrider.delay.* from policies with `expires`"
-                );
-                let end = client.env().deadline(REPORT_TIME);
-                lock(&client.delay_queues().vanished).insert(queue.clone(), end);
-                client.events().send(TransportEvent::QueueVanished { queue });
+                DelayQueues::report_vanished(client, queue);
             }
         }
         Ok(())
@@ -108,9 +101,7 @@ impl Declared {
             }
             while self.exchanges <= stage.height() {
                 if levels.is_shared() && self.exchanges == 0 {
-                    for exchange in stray_exchanges() {
-                        admin.declare_exchange(&exchange).await?;
-                    }
+                    admin.declare_exchange(&stray_exchange()).await?;
                 }
                 admin.declare_exchange(&levels.exchange(self.exchanges)).await?;
                 if let Some(binding) = levels.permission_check().filter(|_| self.exchanges == 0) {
@@ -121,11 +112,9 @@ impl Declared {
             if !*exists {
                 let queue = levels.queue(stage);
                 let mut arguments = queue_arguments(&queue, connection.version());
-                arguments.push(STRATEGY);
+                arguments.extend(queue.dead_letter.is_some().then_some(STRATEGY));
                 connection.declare_queue(call, &queue, arguments).await?;
-                for binding in levels.stray_binding(stage).iter().chain([&levels.binding(stage)]) {
-                    admin.bind(binding).await?;
-                }
+                admin.bind(&levels.binding(stage)).await?;
                 *exists = true;
             }
         }
@@ -223,6 +212,33 @@ impl DelayQueues {
         }
     }
 
+    pub(super) fn report_vanished(client: &Client, queue: String) {
+        tracing::error!(
+            queue,
+            "a delay queue has vanished with its messages; declaring it again. Exempt \
+             postrider.delay.* from policies with `expires`"
+        );
+        let end = client.env().deadline(REPORT_TIME);
+        lock(&client.delay_queues().vanished).insert(queue.clone(), end);
+        client.events().send(TransportEvent::QueueVanished { queue });
+    }
+
+    /// Whether this client has messages in the shared levels.
+    pub(super) fn is_sharing(&self) -> bool {
+        !self.is_sharing_refused.load(Ordering::Relaxed)
+            && lock(&self.watched).keys().any(Levels::is_shared)
+    }
+
+    /// Makes the next delayed message declare and bind its queues again.
+    pub(super) async fn distrust(&self, levels: &Levels) {
+        let declared = lock(&self.watched).get(levels).map(|it| it.declared.clone());
+        if let Some(declared) = declared {
+            let mut declared = declared.lock().await;
+            declared.exchanges = 0;
+            declared.queues.values_mut().for_each(|exists| *exists = false);
+        }
+    }
+
     /// Returns the queues that have recently vanished.
     pub(crate) fn vanished(&self, now: Instant) -> Vec<String> {
         let mut vanished = lock(&self.vanished);
@@ -316,10 +332,6 @@ async fn restore(client: &Client, levels: &Levels, declared: &Shared) -> Result<
             let mut declared = declared.lock().await;
             declared.check(client, &admin, levels).await?;
             return declared.complete(&*connection, call, levels).await;
-        }
-        // A client that does not share may have declared a deleted exit queue again, without these bindings.
-        if let Some(stray) = levels.stray_binding(stage) {
-            admin.declare(&Topology::new().bind(stray).bind(levels.binding(stage))).await?;
         }
     }
     Ok(())

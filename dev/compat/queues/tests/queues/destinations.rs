@@ -49,27 +49,35 @@ async fn a_missing_or_full_destination_loses_nothing_and_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_exit_queue_loses_no_later_message_and_holds_up_no_other_queue() {
+async fn a_consumer_reports_a_deleted_exit_queue_and_recovers_its_later_messages() {
     on_both(async |host| {
-        let transport = host.connect().await;
-        let mut retired = consume(&transport, Queue::durable("retired")).await;
+        let (transport, publishing) = (host.connect().await, host.connect().await);
         let mut healthy = consume(&transport, Queue::durable("healthy")).await;
+        let mut orders = consume(&publishing, Queue::durable("orders")).await;
         let to = |queue, count| vec![delayed(Address::queue(queue), SECOND / 8); count];
-        publish(&transport, to("retired", 1)).await.unwrap();
-        next(&mut retired).await.ack();
-        let exit = Queue::durable("postrider.delay.queue.retired.due");
-        transport.remove(&Topology::new().queue(exit)).await.unwrap();
-        publish(&transport, [to("retired", 100), to("healthy", 1)].concat()).await.unwrap();
+        publish(&publishing, [to("orders", 1), to("retired", 1)].concat()).await.unwrap();
+        let failed = next(&mut orders).await;
+        drop(orders);
+        let exits = ["orders", "retired"].map(|it| format!("postrider.delay.queue.{it}.due"));
+        for exit in exits.clone() {
+            transport.remove(&Topology::new().queue(Queue::durable(exit))).await.unwrap();
+        }
+        let later = [to("retired", 150), to("orders", 100), to("healthy", 1)].concat();
+        publish(&publishing, later).await.unwrap();
+        failed.retry(SECOND / 8);
+        publishing.close(30 * SECOND).await.unwrap();
         next(&mut healthy).await.ack();
 
-        publish(&host.connect().await, to("retired", 1)).await.unwrap();
-        // A new policy makes the broker try again at once.
-        host.set_policy("^postrider", &json!({ "delivery-limit": 10 }));
+        let (mut orders, mut failures) = (consume(&transport, Queue::durable("orders")).await, 0);
         for _ in 0..101 {
-            let delivery = next(&mut retired).await;
+            let delivery =
+                tokio::time::timeout(90 * SECOND, orders.recv()).await.unwrap().unwrap().unwrap();
             assert!(delivery.message().headers.is_empty(), "{delivery:?}");
+            assert_eq!(delivery.envelope().address, Address::queue("orders"));
+            failures += delivery.info().failures;
             delivery.ack();
         }
+        assert_eq!((failures, transport.health().vanished), (1, exits.to_vec()));
     })
     .await;
 }
