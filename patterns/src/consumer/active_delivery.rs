@@ -3,10 +3,11 @@
 use std::{pin::pin, sync::Arc};
 
 use postrider_core::{Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     Attempts, Ending, FromStore, Outcome, Process, Runner, Scope, carried::Carried,
-    dead_letter_writer::is_refused,
+    dead_letter_writer::is_refused, received::Slot,
 };
 use crate::error::HandlerError;
 
@@ -22,7 +23,13 @@ impl<P: Process> ActiveDelivery<P> {
     }
 
     /// Keeps `slot` while the message needs a handler.
-    pub(super) async fn handle(self, scope: &Scope, stored: Option<&FromStore>, slot: impl Send) {
+    pub(super) async fn handle(
+        self,
+        scope: &Scope,
+        stored: Option<&FromStore>,
+        slot: Option<OwnedSemaphorePermit>,
+    ) {
+        let slot = Slot(slot.into());
         let Some(delivery) = &self.delivery else { return };
         let (mut envelope, mut info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
         let runner = &*self.runner;
@@ -36,6 +43,8 @@ impl<P: Process> ActiveDelivery<P> {
         let ending = {
             let mut attempts =
                 Attempts::new((runner, scope), (&envelope, &mut info), carried, stored);
+            // A single handler also keeps the order of what follows it.
+            attempts.slot = (runner.settings.concurrency > 1).then_some(&slot);
             scope.run(pin!(attempts.run())).await
         };
         match ending {
@@ -58,7 +67,7 @@ impl<P: Process> ActiveDelivery<P> {
         (envelope, info): (&Arc<Envelope>, &DeliveryInfo),
         error: &HandlerError,
         may_reject: bool,
-        (scope, slot): (&Scope, impl Send),
+        (scope, slot): (&Scope, Slot),
     ) {
         let (runner, queue) = (&*self.runner, &info.queue);
         let (writer, mut is_rejected) = (&runner.dead_letters, false);

@@ -15,6 +15,7 @@ use super::{
     carried::{Carried, Memo, add_failures, count_pass},
     copies::Refused,
     disposition::{Action, History, MAX_PASS_DELAY, QueueRules, Requeue, choose},
+    received::Slot,
     store_wait::LastWait,
 };
 use crate::{error::HandlerError, telemetry};
@@ -38,6 +39,8 @@ pub(crate) struct Attempts<'a, P> {
     rules: QueueRules,
     /// Set if each attempt needs a slot. Otherwise the delivery has one until it is settled.
     slots: Option<&'a Semaphore>,
+    /// The slot of the delivery, if the pattern may free it early.
+    pub(super) slot: Option<&'a Slot>,
     /// Ends the hold of a message.
     halt: &'a CancellationToken,
     stored: Option<&'a FromStore>,
@@ -83,6 +86,7 @@ impl<'a, P: Process> Attempts<'a, P> {
             info,
             rules,
             slots,
+            slot: None,
             halt,
             stored,
             carried,
@@ -133,6 +137,7 @@ impl<'a, P: Process> Attempts<'a, P> {
                     stored: self.stored,
                     last_wait: &last_wait,
                     has_started: AtomicBool::new(false),
+                    slot: self.slot,
                 };
                 let disposition = runner.process.process(&received).await;
                 self.carried.expires =

@@ -84,7 +84,8 @@ impl<P: Process> Inlet<P> {
         runner.counters.add(Count::Received);
         let (span, (scope, _revoked)) =
             (runner.span(&delivery), Scopes::default().enter(&delivery, abort));
-        let handling = ActiveDelivery::new(runner, delivery).handle(&scope, Some(stored), slot);
+        let handling =
+            ActiveDelivery::new(runner, delivery).handle(&scope, Some(stored), Some(slot));
         abort.run_until_cancelled(handling.instrument(span)).await;
     }
 }

@@ -1,13 +1,13 @@
 use std::{
     any::Any,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use postrider_core::{DeliveryInfo, Envelope};
-use tokio::time::Instant;
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::store_wait::LastWait;
@@ -25,12 +25,27 @@ pub(crate) struct Received<'a> {
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
     pub(super) has_started: AtomicBool,
+    pub(super) slot: Option<&'a Slot>,
 }
 
 impl Received<'_> {
+    /// Lets the next message start while this one only waits for the broker. No further attempt may follow.
+    pub(crate) fn free_slot(&self) {
+        self.slot.into_iter().for_each(Slot::free);
+    }
+
     /// Ends the time to live for later attempts.
     pub(super) fn set_started(&self) {
         self.has_started.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A delivery's part of the concurrency limit.
+pub(super) struct Slot(pub(super) Mutex<Option<OwnedSemaphorePermit>>);
+
+impl Slot {
+    fn free(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 

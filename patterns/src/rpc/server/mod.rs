@@ -222,6 +222,8 @@ impl RpcServer {
     }
 
     /// Sets how many requests are handled concurrently. Default: 16.
+    ///
+    /// Above 1, a request no longer counts while a reply of up to 64 KiB waits for its confirm.
     pub fn concurrency(mut self, requests: usize) -> Self {
         self.settings.concurrency = requests;
         self

@@ -37,6 +37,8 @@ use crate::{
     version::{self, Accepts, HandlerTable, Labelled},
 };
 
+const MAX_SMALL_REPLY_BYTES: usize = 64 << 10;
+
 pub(super) struct Processor {
     pub(super) service: String,
     pub(super) methods: HandlerTable<Method>,
@@ -425,6 +427,10 @@ impl Run<'_> {
         if self.call.is_cancelled() {
             self.server.count(Count::Cancelled);
             return Disposition::Ack;
+        }
+        // Large replies keep their slot, which limits their memory.
+        if reply.body.len() <= MAX_SMALL_REPLY_BYTES {
+            self.received.free_slot();
         }
         self.server.publish(&self.request, reply).await
     }
