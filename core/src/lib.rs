@@ -44,6 +44,8 @@ mod error;
 mod escaped;
 mod event;
 mod headers;
+#[doc(hidden)]
+pub mod matching;
 mod message;
 mod name;
 mod original_address;

@@ -52,7 +52,6 @@ mod connection;
 mod consumer;
 mod dead_letter;
 mod flow_control;
-mod matching;
 mod phase;
 mod publisher;
 mod queue;

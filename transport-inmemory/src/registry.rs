@@ -3,9 +3,11 @@ use std::{
     sync::Arc,
 };
 
-use postrider_core::{Address, Binding, Error, ErrorKind, Exchange, Headers, Result, Target};
+use postrider_core::{
+    Address, Binding, Error, ErrorKind, Exchange, Headers, Result, Target, matching,
+};
 
-use crate::{matching, queue::Queue};
+use crate::queue::Queue;
 
 #[derive(Debug)]
 pub(crate) struct Registry {

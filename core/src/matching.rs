@@ -1,8 +1,10 @@
-//! Matches messages against bindings.
+//! Matches messages against bindings, for the transports that route in the client. Only for the crates of Postrider.
 
-use postrider_core::{Binding, ExchangeKind, HeaderValue, Headers};
+use crate::{Binding, ExchangeKind, HeaderValue, Headers};
 
-pub(crate) fn matches(
+/// Whether a binding of this `kind` of exchange applies to a message.
+#[must_use]
+pub fn matches(
     kind: ExchangeKind,
     binding: &Binding,
     routing_key: &str,
@@ -12,20 +14,20 @@ pub(crate) fn matches(
         ExchangeKind::Direct => binding.key == routing_key,
         ExchangeKind::Topic => topic_matches(&binding.key, routing_key),
         ExchangeKind::Headers => headers_match(&binding.arguments, headers),
-        _ => true,
+        ExchangeKind::Fanout => true,
     }
 }
 
 /// `*` matches one word, `#` any number of words. Dots separate words.
 fn topic_matches(pattern: &str, key: &str) -> bool {
+    if !pattern.contains(['*', '#']) {
+        return pattern == key;
+    }
     let mut pattern: Vec<&str> = pattern.split('.').collect();
     // Adjacent `#` are equivalent to one.
     pattern.dedup_by(|a, b| *a == "#" && *b == "#");
     // As in RabbitMQ, the empty key has no words.
     let key: Vec<&str> = if key.is_empty() { Vec::new() } else { key.split('.').collect() };
-    if pattern == [""] {
-        return key.is_empty();
-    }
 
     // `reach[k]`: whether the pattern so far matches the first `k` words.
     let mut reach = vec![false; key.len() + 1];
