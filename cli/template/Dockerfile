@@ -4,7 +4,7 @@ FROM rust:1-slim-trixie AS build
 WORKDIR /build/quickstart
 COPY --from=postrider . ..
 COPY . .
-RUN cargo build --release --features amqp091,postgres --target-dir /target
+RUN cargo build --release --features amqp091,nats,postgres --target-dir /target
 
 FROM debian:trixie-slim
 # The certificate authorities for amqps:// and postgres://

@@ -1,11 +1,11 @@
 use std::sync::Arc;
 
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 use postrider_amqp::Options;
 use postrider_core::{Error, ErrorKind, Result, Transport};
 
 /// The options of a build without a broker on the network.
-#[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "postgres")))]
+#[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres")))]
 #[derive(Default)]
 struct Options {
     #[cfg(feature = "inmemory")]
@@ -28,6 +28,8 @@ pub(crate) const SCHEMES: &[&str] = &[
     "postgres",
     #[cfg(feature = "postgres")]
     "postgresql",
+    #[cfg(feature = "nats")]
+    "nats",
 ];
 
 /// Connects to the broker at `url`. Cancellation safe.
@@ -36,6 +38,8 @@ pub(crate) const SCHEMES: &[&str] = &[
 ///
 /// `postgres://user:password@host/database`, or `postgresql://`, uses PostgreSQL as the broker. The same URL can serve as
 /// the [`store`](crate::store()). The tables are created if they are missing.
+///
+/// `nats://user:password@a:4222,b:4222` uses NATS JetStream. `nats::Nats::connect` lists its parameters.
 ///
 /// `memory://name` is a broker inside this process, shared by all connections with this name.
 /// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, the connection refuses what RabbitMQ refuses
@@ -60,15 +64,15 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 }
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
-/// [`Options::env`]. Requires the feature `amqp091`, `amqp10` or `postgres`.
+/// [`Options::env`]. Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
 ///
-/// PostgreSQL uses [`Options::env`], [`Options::wait_for_broker`], [`Options::operation_timeout`] and
+/// NATS and PostgreSQL use [`Options::env`], [`Options::wait_for_broker`], [`Options::operation_timeout`] and
 /// [`Options::max_reconnect_pause`].
 ///
 /// # Errors
 ///
-/// As [`connect`]. [`ErrorKind::Unsupported`] if an option that PostgreSQL cannot apply differs from its default.
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
+/// As [`connect`]. [`ErrorKind::Unsupported`] if an option that they cannot apply differs from its default.
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub async fn connect_with(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
     open(url, options).await
 }
@@ -104,8 +108,10 @@ async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => {
             let url = format!("{}{}", scheme.to_ascii_lowercase(), &url[scheme.len()..]);
-            Ok(Arc::new(crate::connect_postgres::connect(&url, options).await?))
+            Ok(Arc::new(crate::connect_other::postgres(&url, options).await?))
         }
+        #[cfg(feature = "nats")]
+        "nats" => Ok(Arc::new(crate::connect_other::nats(url, options).await?)),
         scheme => Err(unsupported(scheme)),
     }
 }
@@ -116,6 +122,7 @@ fn unsupported(scheme: &str) -> Error {
         "amqp" | "amqps" => Some("amqp091"),
         "amqp10" | "amqp10s" => Some("amqp10"),
         "postgres" | "postgresql" => Some("postgres"),
+        "nats" => Some("nats"),
         _ => None,
     };
     let why = match feature {
@@ -129,7 +136,7 @@ fn unsupported(scheme: &str) -> Error {
 
 fn support(schemes: &[&str]) -> String {
     match schemes {
-        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091', 'amqp10' or 'postgres'"
+        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats' or 'postgres'"
             .to_owned(),
         schemes => format!("this build supports {}://", schemes.join("://, ")),
     }
@@ -151,8 +158,9 @@ mod tests {
     #[test]
     fn names_the_features_if_there_is_no_transport() {
         assert!(
-            support(&[])
-                .ends_with("enable the feature 'inmemory', 'amqp091', 'amqp10' or 'postgres'")
+            support(&[]).ends_with(
+                "enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats' or 'postgres'"
+            )
         );
     }
 }

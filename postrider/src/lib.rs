@@ -37,6 +37,7 @@
 //! | `amqp10` | `amqp10://user:password@host/vhost` | RabbitMQ 4 and others over AMQP 1.0 |
 //! | `postgres` | `postgres://user:password@host/database` | PostgreSQL 15 or later |
 //! | `tls` with one of these | `amqps://…`, `amqp10s://…`, `postgres://…?sslmode=verify-full` | the same with TLS |
+//! | `nats` | `nats://user:password@host` | NATS 2.15 or later with JetStream, also with TLS |
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
 //! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a
@@ -46,8 +47,8 @@
 
 pub mod app;
 mod connect;
-#[cfg(feature = "postgres")]
-mod connect_postgres;
+#[cfg(any(feature = "nats", feature = "postgres"))]
+mod connect_other;
 mod deprecated;
 mod open;
 pub mod prelude;
@@ -62,15 +63,17 @@ pub use postrider_transport_amqp10 as amqp10;
 pub use postrider_transport_amqp091 as amqp091;
 #[cfg(feature = "inmemory")]
 pub use postrider_transport_inmemory as inmemory;
+#[cfg(feature = "nats")]
+pub use postrider_transport_nats as nats;
 #[cfg(feature = "postgres")]
 pub use postrider_transport_postgres as transport_postgres;
 
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub use self::connect::connect_with;
 pub use self::{app::Postrider, connect::connect, open::store};
 #[cfg(any(feature = "amqp091", feature = "amqp10"))]
 pub use postrider_amqp::delay::topology as delay_topology;
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "postgres"))]
+#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub use postrider_amqp::{Credentials, Options, Tls};
 pub use postrider_core as core;
 pub use postrider_core::{Error, ErrorKind, Result, Transport};

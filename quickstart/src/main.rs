@@ -3,6 +3,7 @@
 //! - `cargo run` starts it in memory, and uses it once.
 //! - `BROKER=amqp://localhost cargo run --features amqp091` serves other programs over RabbitMQ.
 //! - `BROKER=postgres://user@localhost/database cargo run --features postgres` does so over PostgreSQL.
+//! - `BROKER=nats://localhost cargo run --features nats` does so over NATS.
 
 use std::{env, error::Error};
 

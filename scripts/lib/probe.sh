@@ -21,6 +21,7 @@ management_overview() (
 broker_answers() {
     case $1 in
         proton) proton_answers ;;
+        nats*) nats_answers "$1" ;;
         postgres | pgbouncer) [[ $(postgres_greeting) == R* ]] ;;
         *) [[ $(management_overview) == HTTP/*\ 200\ * ]] && amqp_answers ;;
     esac
@@ -33,6 +34,9 @@ running_release() {
         return
     elif [[ $1 == pgbouncer ]]; then
         "$(pgbouncer_program)" --version | sed -n '1s/.* //p'
+        return
+    elif [[ $1 == nats* ]]; then
+        "$(nats_program)" --version | sed 's/.* v//'
         return
     elif [[ $1 == proton ]]; then
         # shellcheck disable=SC2016
@@ -59,7 +63,7 @@ wait_until_it_answers() {
         fi
         sleep 0.3
     done
-    if [[ $version == proton || $version == postgres || $version == pgbouncer ]]; then
+    if [[ $version == proton || $version == postgres || $version == pgbouncer || $version == nats* ]]; then
         say "$name answers on port $amqp_port"
     else
         say "$name answers on port $amqp_port, management on port $management_port"

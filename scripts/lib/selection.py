@@ -15,9 +15,9 @@ from typing import NamedTuple
 FAULTS = {"disruptive", "campaign", "cluster", "foreign", "pgbouncer", "own_postgres", "browser"}
 
 # What distinguishes the names of one test on several transports or stores.
-PATTERN_SERVER = re.compile(r"^(amqp091::rabbitmq-4\.3|amqp10::rabbitmq-4\.3|postgres)::")
-BEHAVIOUR_SERVER = re.compile(r"^(rabbitmq-4\.3|postgres)::")
-PROGRAM_SERVER = re.compile(r"_(over_amqp091|over_amqp10|on_postgres|on_sqlite|with_postgres_alone)$")
+PATTERN_SERVER = re.compile(r"^(amqp091::rabbitmq-4\.3|amqp10::rabbitmq-4\.3|postgres|nats)::")
+BEHAVIOUR_SERVER = re.compile(r"^(rabbitmq-4\.3|postgres|nats)::")
+PROGRAM_SERVER = re.compile(r"_(over_amqp091|over_amqp10|on_nats|on_postgres|on_sqlite|with_postgres_alone)$")
 
 # These tests start whole programs.
 PROGRAMS = {"examples/live", "campaigns/crash_campaign", "queues/queues"}
@@ -25,6 +25,7 @@ PROGRAMS = {"examples/live", "campaigns/crash_campaign", "queues/queues"}
 BEHAVIOURS = {
     "transport-amqp091/behaviour",
     "transport-amqp10/behaviour",
+    "transport-nats/nats_behaviour",
     "transport-postgres/postgres_behaviour",
 }
 
@@ -64,7 +65,7 @@ class Test(NamedTuple):
         # Disruptive tests have their own broker; RabbitMQ 4.0 has none.
         if self.disrupts_rabbitmq:
             return "spare"
-        if self.target.split("/")[0].endswith("postgres") or "campaign" in self.tags:
+        if self.target.split("/")[0].endswith(("postgres", "nats")) or "campaign" in self.tags:
             return "third"
         return "shared"
 

@@ -17,6 +17,8 @@ name_of() {
         proton) echo "Qpid Proton" ;;
         postgres) echo "PostgreSQL" ;;
         pgbouncer) echo "PgBouncer" ;;
+        nats) echo "NATS" ;;
+        nats-cluster) echo "NATS cluster" ;;
         *) echo "RabbitMQ $1" ;;
     esac
 }
@@ -24,7 +26,7 @@ name_of() {
 # The installation folder, also the prefix of other files of the broker.
 root_of() {
     case $1 in
-        proton | postgres | pgbouncer) echo "$state_folder/$1" ;;
+        proton | postgres | pgbouncer | nats*) echo "$state_folder/$1" ;;
         *) echo "$state_folder/rabbitmq-$1" ;;
     esac
 }
@@ -69,7 +71,7 @@ ports_are_free() {
     for port; do port_is_free "$port" || return 1; done
 }
 
-declare -A digit_of=([4.3]=3 [4.0]=0 [3.10]=1 [proton]=2 [cluster]=4 [postgres]=5 [spare]=6 [pgbouncer]=7)
+declare -A digit_of=([4.3]=3 [4.0]=0 [3.10]=1 [proton]=2 [cluster]=4 [postgres]=5 [spare]=6 [pgbouncer]=7 [nats]=8 [nats-cluster]=9)
 
 # Avoids RabbitMQ's default ports. Each broker has its own last digit, and a taken port moves all by
 # ten, so brokers never compete for a port.

@@ -38,7 +38,7 @@ RESULT = re.compile(r"test (\S.*?) \.\.\. (ok|FAILED|ignored|not applicable)(?: 
 LISTED = re.compile(r"^(?:\[(.*)\] )?(.*): test$", re.MULTILINE)
 
 README_COMMAND = ["cargo", "test", "--workspace"]
-SERVER_VARIABLES = r"POSTRIDER_(AMQP|POSTGRES|PGBOUNCER|PROTON|OLD).*"
+SERVER_VARIABLES = r"POSTRIDER_(AMQP|NATS|POSTGRES|PGBOUNCER|PROTON|OLD).*"
 
 # The tests that `--rounds` repeats.
 REPEATED = "rabbitmq-4.3::faults::"

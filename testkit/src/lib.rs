@@ -34,7 +34,8 @@
 //!
 //! For RabbitMQ, `rabbitmq::main` runs the suite with a ready-made harness, and `differential::run`
 //! compares the transport with the in-memory one (feature `rabbitmq`). `postgres::harness` is the harness for
-//! PostgreSQL (feature `postgres`). `world::Suite` and `differential::run_on` take any harness. `corpus` reads malformed messages
+//! PostgreSQL (feature `postgres`), and `nats::harness` for NATS (feature `nats`).
+//! `world::Suite` and `differential::run_on` take any harness. `corpus` reads malformed messages
 //! for tests of decoders.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -51,6 +52,8 @@ pub mod durability;
 pub mod event_sourcing;
 pub mod harness;
 pub mod mock;
+#[cfg(feature = "nats")]
+pub mod nats;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod proxy;

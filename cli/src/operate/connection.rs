@@ -105,10 +105,11 @@ pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
 
 fn as_argument(option: &str, url: &str) -> Option<String> {
     let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
+    let has_token = |scheme: &str| scheme.to_ascii_lowercase().ends_with("nats");
     // Parameters can be percent-encoded.
     let parameters = url.split_once('?').map_or("", |(_, parameters)| parameters);
     let has_password = !url.starts_with("sqlite:")
-        && (login.is_some_and(|(_, login)| login.contains(':'))
+        && (login.is_some_and(|(scheme, login)| login.contains(':') || has_token(scheme))
             || parameters.contains('%')
             || url.to_ascii_lowercase().contains("password"));
     let is_inherited =
@@ -127,7 +128,8 @@ fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
 #[derive(Args, Clone)]
 pub(crate) struct BrokerOption {
     #[arg(
-        help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST (or amqps, amqp10, amqp10s), or \
+        help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST (or amqps, amqp10, amqp10s), \
+                nats://USER:PASSWORD@HOST[,HOST], or \
                 postgres://USER:PASSWORD@HOST/DATABASE"
     )]
     #[arg(

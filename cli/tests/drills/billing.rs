@@ -20,7 +20,7 @@ use postrider::{
     service::RunningService,
     with_state,
 };
-use postrider_testkit::{proxy::FaultProxy, rabbitmq::Management};
+use postrider_testkit::{nats::Server, proxy::FaultProxy, rabbitmq::Management};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -117,6 +117,7 @@ async fn administer(sql: &str) {
 #[derive(Clone, Copy)]
 pub(crate) enum Broker {
     RabbitMq,
+    Nats,
     /// The database of the store.
     Postgres,
 }
@@ -134,6 +135,7 @@ pub(crate) struct Billing {
     store: Arc<dyn Store>,
     sagas: SagasHandle,
     service: RunningService,
+    _nats: Option<Server>,
 }
 
 impl Billing {
@@ -143,7 +145,11 @@ impl Billing {
         let address = direct.split(['@', '/']).nth(3).expect("postgres://user@address/database");
         let database = FaultProxy::start(address.parse().unwrap()).await.unwrap();
         let proxied = direct.replace(address, &database.address().to_string());
+        let mut nats = None;
         let (broker_url, store_url) = match broker {
+            Broker::Nats => {
+                (nats.insert(Server::start("").await).url(), format!("{proxied}?schema={name}"))
+            }
             Broker::RabbitMq => {
                 let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL"));
                 management.make_virtual_host(&name).await.unwrap();
@@ -185,6 +191,7 @@ impl Billing {
             store,
             sagas: handle,
             service,
+            _nats: nats,
         }
     }
 
@@ -279,6 +286,7 @@ impl Billing {
                 management.remove_virtual_host(name).await.unwrap();
                 administer(&format!("drop schema {name} cascade")).await;
             }
+            Broker::Nats => administer(&format!("drop schema {name} cascade")).await,
             Broker::Postgres => administer(&format!("drop database {name} with (force)")).await,
         }
     }

@@ -164,3 +164,4 @@ macro_rules! on {
 
 on!(rabbitmq: RabbitMq; backlog, poison_task, stuck_saga, failing_projection);
 on!(postgres: Postgres; backlog, poison_task, stuck_saga, failing_projection);
+on!(nats: Nats; backlog, poison_task);

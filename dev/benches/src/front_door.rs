@@ -72,6 +72,26 @@ impl Program {
         (program, service)
     }
 
+    /// Submits all tasks before a worker starts, and waits until it has handled them.
+    pub async fn work_off(transport: &Arc<dyn Transport>, tasks: u64) {
+        let client = Postrider::new(transport);
+        for start in (0..tasks).step_by(WINDOW as usize) {
+            let jobs: Vec<_> = (start..tasks.min(start + WINDOW)).map(|_| job()).collect();
+            client
+                .work_queue()
+                .await
+                .expect("connected")
+                .submit_all(&jobs)
+                .await
+                .expect("submitted");
+        }
+        let countdown = Arc::new(Countdown { left: tasks.into(), done: Notify::new() });
+        let service = client.service("bench").state(Arc::clone(&countdown)).task(work);
+        let service = service.start().await.expect("started");
+        countdown.done.notified().await;
+        service.stop().await;
+    }
+
     /// Makes one call.
     pub async fn call(self) {
         assert_eq!(self.client.call(&job()).await.expect("answered").len(), BODY.len());

@@ -92,6 +92,24 @@ mod tag_campaign {
         }
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_campaign_on_nats() {
+        if run_child().await {
+            return;
+        }
+        let (host, folder) =
+            (VirtualHost::new(Protocol::Nats).await, tempfile::tempdir().expect("a folder"));
+        let (test, store) = (
+            "tag_campaign::crash_campaign_on_nats",
+            format!("sqlite:{}", folder.path().join("shop.db").display()),
+        );
+        run_campaign(
+            Campaign { test, program: Program(0), broker: host.program_url(), store },
+            &[],
+        )
+        .await;
+    }
+
     mod tag_slow {
         use super::*;
 

@@ -30,6 +30,14 @@ async fn runs_in_four_processes_with_postgres_alone() {
     host.remove().await;
 }
 
+#[tokio::test]
+async fn runs_in_four_processes_on_nats() {
+    let (host, folder) = (VirtualHost::new(Protocol::Nats).await, tempdir().unwrap());
+    let (url, store) =
+        (host.program_url(), format!("sqlite:{}", folder.path().join("photos.db").display()));
+    spawn_blocking(move || drop(start_and_use(&url, &store))).await.unwrap();
+}
+
 /// Returns the processes that keep running.
 fn start_and_use(broker: &str, store: &str) -> [Photos; 3] {
     let start = |role| Photos::start(&[role, "--broker", broker, "--store", store]);

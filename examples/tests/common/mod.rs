@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_testkit::rabbitmq::Management;
+use postrider_testkit::{nats::Server, rabbitmq::Management};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command as AsyncCommand},
@@ -21,16 +21,18 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Protocol {
     Amqp091,
     Amqp10,
+    Nats,
     Postgres,
 }
 
 /// A virtual host for one test. Its name is also the user and password of the program under test.
 ///
-/// On PostgreSQL, it is a database, and users are told apart by the names of their connections.
+/// On PostgreSQL, it is a database, and users are told apart by the names of their connections. On NATS, it is a server.
 pub(crate) struct VirtualHost {
     name: String,
     protocol: Protocol,
     broker: &'static str,
+    nats: Option<Server>,
 }
 
 impl VirtualHost {
@@ -41,7 +43,10 @@ impl VirtualHost {
     /// `broker` is the suffix of the broker's environment variables.
     pub(crate) async fn new_on(protocol: Protocol, broker: &'static str) -> Self {
         let name = format!("test-{}", postrider::core::Env::system().new_id());
-        let host = Self { name, protocol, broker };
+        let host = Self { name, protocol, broker, nats: None };
+        if matches!(protocol, Protocol::Nats) {
+            return Self { nats: Some(Server::start("").await), ..host };
+        }
         if matches!(protocol, Protocol::Postgres) {
             administer(&format!(r#"create database "{}""#, host.name)).await;
             return host;
@@ -72,6 +77,7 @@ impl VirtualHost {
         let (scheme, name) = match protocol {
             Protocol::Amqp091 => ("amqp", "POSTRIDER_AMQP_URL"),
             Protocol::Amqp10 => ("amqp10", "POSTRIDER_AMQP10_URL"),
+            Protocol::Nats => return self.nats.as_ref().expect("a server").url(),
             Protocol::Postgres => {
                 return format!("{}?application_name={user}", database_url(&self.name));
             }
@@ -116,6 +122,9 @@ impl VirtualHost {
     }
 
     pub(crate) async fn remove(self) {
+        if self.nats.is_some() {
+            return;
+        }
         if matches!(self.protocol, Protocol::Postgres) {
             administer(&format!(r#"drop database "{}" with (force)"#, self.name)).await;
             return;

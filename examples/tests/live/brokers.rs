@@ -1,4 +1,4 @@
-//! Compares the examples on RabbitMQ and PostgreSQL with the in-memory broker, including lost connections.
+//! Compares the examples on each server with the in-memory broker, including lost connections.
 
 use std::{
     env, fs,
@@ -162,6 +162,13 @@ async fn shop_result_is_the_same_after_a_service_was_killed_with_postgres_alone(
     kill_a_service_of_the_shop(host, &store).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shop_result_is_the_same_after_a_service_was_killed_on_nats() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let store = format!("sqlite:{}", folder.path().join("shop.db").display());
+    kill_a_service_of_the_shop(VirtualHost::new(Protocol::Nats).await, &store).await;
+}
+
 async fn kill_a_service_of_the_shop(host: VirtualHost, store: &str) {
     const ORDERS: usize = 300;
     let mut shop = Shop::start(&host, ORDERS, &["--processes", "--store", store]).await;
@@ -219,6 +226,11 @@ async fn examples_print_the_same_as_in_memory_over_amqp10() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn examples_print_the_same_as_in_memory_on_postgres() {
     run_every_program(Protocol::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn examples_print_the_same_as_in_memory_on_nats() {
+    run_every_program(Protocol::Nats).await;
 }
 
 async fn run_every_program(protocol: Protocol) {

@@ -1,4 +1,4 @@
-//! The examples with RabbitMQ and PostgreSQL.
+//! The examples with RabbitMQ, PostgreSQL and NATS.
 
 mod brokers;
 mod cloud_events;
@@ -6,6 +6,7 @@ mod command_bus;
 #[path = "../common/mod.rs"]
 mod common;
 mod cqrs;
+mod nats;
 mod outbox_crashes;
 mod postgres;
 mod postgres_guide;

@@ -28,8 +28,12 @@ pub(super) fn of_health(health: &ServiceHealth) -> Vec<Problem> {
 /// `lost` are those that have vanished.
 pub(super) fn of_delay_queues(lost: &[String]) -> Option<Problem> {
     let queue = lost.first()?;
+    let advice = match queue.starts_with("postrider.delay.") {
+        true => "; exempt postrider.delay.* from policies with `expires`",
+        false => "",
+    };
     let message = format!(
-        "delayed messages may be lost: {} vanished, such as '{queue}'; exempt postrider.delay.* from policies with `expires`",
+        "delayed messages may be lost: {} vanished, such as '{queue}'{advice}",
         counted(lost.len() as u64, "delay queue has", "delay queues have")
     );
     Some(Problem::new(Severity::Degraded, ProblemKind::Missing, message).about(queue))

@@ -122,9 +122,10 @@ async fn patterns_work_without_a_capability_or_name_it() {
 }
 
 mod servers {
-    use postrider_testkit::{harness::BrokerHarness, postgres, rabbitmq};
+    use postrider_testkit::{harness::BrokerHarness, nats, postgres, rabbitmq};
     use postrider_transport_amqp10::Amqp10;
     use postrider_transport_amqp091::Amqp091;
+    use postrider_transport_nats::Nats;
     use postrider_transport_postgres::Postgres;
 
     use super::*;
@@ -177,6 +178,14 @@ mod servers {
             Box::pin(async move { Ok(Arc::new(Postgres::connect(&url).await?) as _) })
         };
         check(&*postgres::harness(connect), "PostgreSQL").await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs NATS"]
+    async fn nats() {
+        let connect: nats::Connect =
+            |url| Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) });
+        check(&*nats::harness(connect), "NATS").await;
     }
 
     mod tag_foreign {

@@ -1,8 +1,9 @@
-use std::{env, process::ExitCode};
+use std::{env, process::ExitCode, sync::Arc};
 
-use postrider_testkit::world::{Suite, Test};
+use postrider_testkit::{nats, world::{Suite, Test}};
+use postrider_transport_nats::Nats;
 
-/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ and PostgreSQL.
+/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ, PostgreSQL and NATS.
 pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
     let is_live =
         cfg!(feature = "live-broker") || env::args().any(|word| word == "--include-ignored");
@@ -13,6 +14,12 @@ pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
             suite = suite.on(&postgres::harness(), include_str!("not_on_postgres.txt"));
         } else {
             eprintln!("skipping postgres: {} is not set", postgres::URL);
+        }
+        if env::var_os(nats::PROGRAM).is_some() {
+            let harness = nats::harness(|url| Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) }));
+            suite = suite.on(&harness, include_str!("not_on_nats.txt"));
+        } else {
+            eprintln!("skipping nats: {} is not set", nats::PROGRAM);
         }
     }
     suite.run()

@@ -1,0 +1,119 @@
+//! Applies the options of `connect_with`, which are those of AMQP, to the other brokers.
+
+use std::time::Duration;
+
+use postrider_amqp::Options;
+use postrider_core::{Error, ErrorKind, Result};
+#[cfg(feature = "nats")]
+use postrider_transport_nats::{self as nats, Nats};
+#[cfg(feature = "postgres")]
+use postrider_transport_postgres::{self as postgres, Postgres};
+use tokio::time::sleep;
+
+const PAUSE: Duration = Duration::from_millis(250);
+
+#[cfg(feature = "nats")]
+pub(crate) async fn nats(url: &str, options: Options) -> Result<Nats> {
+    check(&options, "NATS", |option| match option {
+        "tls" => "set `ca_certificate`, `client_certificate` and `client_key` in the URL",
+        "credentials" => "put them into the URL, or set `creds` there",
+        "name" => "set `connection_name` in the URL",
+        "max_message_size" => "change `max_payload` of the server",
+        _ => "remove it",
+    })?;
+    let own = nats::Options::default()
+        .with_env(options.env.clone())
+        .with_operation_timeout(options.operation_timeout)
+        .with_max_reconnect_pause(options.max_reconnect_pause);
+    wait_for_broker(&options, || Nats::connect_with(url, own.clone())).await
+}
+
+#[cfg(feature = "postgres")]
+pub(crate) async fn postgres(url: &str, options: Options) -> Result<Postgres> {
+    let own = convert(&options)?;
+    wait_for_broker(&options, || Postgres::connect_with(url, own.clone())).await
+}
+
+#[cfg(feature = "postgres")]
+fn convert(options: &Options) -> Result<postgres::Options> {
+    check(options, "PostgreSQL", |option| match option {
+        "tls" => "set `sslrootcert`, `sslcert` and `sslkey` in the URL",
+        "credentials" => "put the user and the password into the URL",
+        "name" => "set `application_name` in the URL",
+        "connect_timeout" => "set it in the URL, in seconds",
+        "max_message_size" => "change that setting in the database",
+        "provisioned" => "remove it; declaring a queue needs no permission to create tables",
+        _ => "remove it",
+    })?;
+    Ok(postgres::Options::default()
+        .with_env(options.env.clone())
+        .with_operation_timeout(options.operation_timeout)
+        .with_max_reconnect_pause(options.max_reconnect_pause))
+}
+
+async fn wait_for_broker<T, F: Future<Output = Result<T>>>(
+    options: &Options,
+    connect: impl Fn() -> F,
+) -> Result<T> {
+    let deadline = options.env.deadline(options.wait_for_broker);
+    loop {
+        match connect().await {
+            Err(error)
+                if error.kind() == ErrorKind::Unavailable && options.env.now() < deadline => {}
+            result => return result,
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Fails for an option without an equivalent. Ignoring `tls`, for example, would skip the verification of the server.
+fn check(options: &Options, broker: &str, advice: fn(&str) -> &'static str) -> Result<()> {
+    let default = Options::default();
+    let set = [
+        ("tls", !options.tls.is_empty()),
+        ("credentials", options.has_credentials()),
+        ("name", options.name.is_some()),
+        ("connect_timeout", options.connect_timeout != default.connect_timeout),
+        ("max_message_size", options.max_message_size.is_some()),
+        ("refusal_timeout", options.refusal_timeout != default.refusal_timeout),
+        ("provisioned", options.provisioned),
+    ];
+    let Some((name, _)) = set.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
+    let why = format!("{broker} does not support the option `{name}`; {}", advice(name));
+    Err(Error::new(ErrorKind::Unsupported, "connect", why))
+}
+
+#[cfg(all(test, feature = "postgres"))]
+mod tests {
+    use postrider_amqp::Tls;
+
+    use super::*;
+
+    const TIME: Duration = Duration::from_millis(1_234);
+
+    #[test]
+    fn applies_the_common_options() {
+        let options =
+            Options::default().with_operation_timeout(TIME).with_max_reconnect_pause(2 * TIME);
+        let options = convert(&options).unwrap();
+        assert_eq!((options.operation_timeout, options.max_reconnect_pause), (TIME, 2 * TIME));
+    }
+
+    #[test]
+    fn names_an_option_that_it_cannot_apply() {
+        let default = Options::default;
+        for (options, name) in [
+            (default().with_tls(Tls::default().with_authorities("pem")), "`tls`"),
+            (default().with_tls(Tls::default().with_identity_files("pem", "key")), "`tls`"),
+            (default().with_password_file("password"), "`credentials`"),
+            (default().with_name("shop"), "`name`"),
+            (default().with_connect_timeout(TIME), "`connect_timeout`"),
+            (default().with_refusal_timeout(TIME), "`refusal_timeout`"),
+            (default().with_provisioned_topology(), "`provisioned`"),
+        ] {
+            let error = convert(&options).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert!(error.message().contains(name), "{error}");
+        }
+    }
+}

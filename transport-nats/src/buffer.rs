@@ -1,0 +1,207 @@
+//! The prefetched messages of a consumer, and the way back for their settlements.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, Waker},
+};
+
+use async_nats::Subject;
+use chrono::{DateTime, Utc};
+use postrider_core::{
+    ConsumerHealth, Error, EventSender, Result, Settlement, SettlementSink, TransportEvent,
+};
+use tokio::{
+    sync::{mpsc::UnboundedSender, oneshot},
+    time::Instant,
+};
+
+use crate::{link::Loss, lock::lock, wire::Parcel};
+
+#[derive(Debug)]
+pub(crate) enum Command {
+    Settle(u64, Settlement),
+    Forget(u64),
+    /// The buffer was stopped.
+    Stop,
+    /// Releases all deliveries.
+    Abort,
+    /// The sender is dropped when the server has the earlier settlements.
+    Flush(oneshot::Sender<()>),
+}
+
+/// Waits until the earlier commands have taken effect.
+pub(crate) async fn flush(commands: &UnboundedSender<Command>) {
+    let (sender, done) = oneshot::channel();
+    drop(commands.send(Command::Flush(sender)));
+    let _dropped = done.await;
+}
+
+/// The task that fills a buffer during one connection.
+#[derive(Debug)]
+pub(crate) struct Feed {
+    pub(crate) queue: Arc<str>,
+    pub(crate) queue_id: String,
+    pub(crate) commands: UnboundedSender<Command>,
+    pub(crate) events: EventSender,
+    pub(crate) loss: Arc<Loss>,
+    /// The messages that the application has received and not settled.
+    pub(crate) unsettled: AtomicUsize,
+    /// The messages that the server has delivered and not got back.
+    pub(crate) held: AtomicUsize,
+}
+
+impl Feed {
+    pub(crate) fn send(&self, command: Command) {
+        let _ended = self.commands.send(command);
+    }
+}
+
+impl SettlementSink for Feed {
+    fn settle(&self, tag: u64, settlement: Settlement) {
+        if self.loss.is_set() {
+            self.events.send(TransportEvent::StaleSettlement { queue: self.queue.to_string() });
+        } else {
+            if settlement == Settlement::Abandon {
+                self.events.send(TransportEvent::Abandoned { queue: self.queue.to_string() });
+            }
+            self.send(Command::Settle(tag, settlement));
+        }
+        self.unsettled.fetch_sub(1, Relaxed);
+    }
+
+    fn forget_message(&self, tag: u64) {
+        self.send(Command::Forget(tag));
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Item {
+    pub(crate) tag: u64,
+    pub(crate) parcel: Parcel,
+    pub(crate) arrival: Instant,
+    /// For a relay: the subject, and an ID of the stored message.
+    pub(crate) origin: Option<(Subject, String)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    pub(crate) queue: Arc<str>,
+    pub(crate) prefetch: usize,
+    /// When the newest message that is known to be delivered was stored, in nanoseconds.
+    newest: AtomicI64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    items: VecDeque<Item>,
+    feed: Option<Arc<Feed>>,
+    reader: Option<Waker>,
+    is_stopped: bool,
+    error: Option<Error>,
+}
+
+impl Buffer {
+    pub(crate) fn new(queue: &str, prefetch: u16) -> Arc<Self> {
+        Arc::new(Self {
+            queue: queue.into(),
+            prefetch: prefetch.into(),
+            newest: AtomicI64::new(0),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Notes the time of a stored message, and returns whether it is later than all before.
+    pub(crate) fn is_newest(&self, time: DateTime<Utc>) -> bool {
+        let time = time.timestamp_nanos_opt().unwrap_or(0);
+        self.newest.fetch_max(time, Relaxed) < time
+    }
+
+    /// A server that has forgotten a delivery can repeat it to any consumer of the queue.
+    pub(crate) fn share_newest(mut buffers: Vec<Arc<Self>>) {
+        buffers.sort_unstable_by(|a, b| a.queue.cmp(&b.queue));
+        for peers in buffers.chunk_by(|a, b| a.queue == b.queue) {
+            let newest = peers.iter().map(|it| it.newest.load(Relaxed)).max().unwrap_or(0);
+            peers.iter().for_each(|it| it.newest.store(newest, Relaxed));
+        }
+    }
+
+    pub(crate) fn attach(&self, feed: Arc<Feed>) {
+        let mut state = lock(&self.state);
+        if state.is_stopped {
+            feed.send(Command::Stop);
+        }
+        state.items.clear();
+        state.feed = Some(feed);
+    }
+
+    /// Whether it has lost its connection, and is still wanted.
+    pub(crate) fn is_detached(&self) -> bool {
+        let state = lock(&self.state);
+        !state.is_stopped && state.feed.as_ref().is_some_and(|it| it.loss.is_set())
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        lock(&self.state).is_stopped
+    }
+
+    pub(crate) fn extend(&self, items: impl IntoIterator<Item = Item>) {
+        let mut state = lock(&self.state);
+        state.items.extend(items);
+        let reader = if state.items.is_empty() { None } else { state.reader.take() };
+        drop(state);
+        reader.into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn take_unread(&self) -> Vec<u64> {
+        lock(&self.state).items.drain(..).map(|it| it.tag).collect()
+    }
+
+    /// Ends the consumer, with an error if the broker has ended it.
+    pub(crate) fn stop(&self, error: Option<Error>) {
+        let mut state = lock(&self.state);
+        if std::mem::replace(&mut state.is_stopped, true) {
+            return;
+        }
+        if let Some(feed) = &state.feed {
+            feed.send(Command::Stop);
+            if let Some(error) = &error {
+                feed.events.send(TransportEvent::ConsumerCancelled {
+                    queue: self.queue.to_string(),
+                    cause: error.to_string(),
+                });
+            }
+        }
+        state.error = error;
+        state.reader.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<(Item, Arc<Feed>)>>> {
+        let state = &mut *lock(&self.state);
+        if state.is_stopped {
+            return Poll::Ready(state.error.take().map(Err));
+        }
+        if let Some(feed) = state.feed.as_ref().filter(|it| !it.loss.is_due())
+            && let Some(item) = state.items.pop_front()
+        {
+            feed.unsettled.fetch_add(1, Relaxed);
+            return Poll::Ready(Some(Ok((item, feed.clone()))));
+        }
+        state.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    pub(crate) fn health(&self) -> Option<ConsumerHealth> {
+        let state = lock(&self.state);
+        let unsettled = state.feed.as_ref().filter(|_| !state.is_stopped)?.unsettled.load(Relaxed);
+        Some(ConsumerHealth::new(
+            self.queue.to_string(),
+            state.items.len() as u64,
+            unsettled as u64,
+        ))
+    }
+}

@@ -1,0 +1,168 @@
+//! Compares the streams with what the transport expects, because an operator can change them at any time.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use postrider_core::Result;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    lease::MARGIN,
+    link::{count, unavailable},
+    lock::lock,
+    session::Session,
+    streams::{self, CLIENTS, DELAYED, SHARED, TOPOLOGY, drops_head, large_limit},
+    view::KnownQueue,
+};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A large limit is set when this part of it is used.
+const USED_PART: u64 = 16;
+
+pub(crate) async fn watch(session: Arc<Session>) -> Result<()> {
+    loop {
+        let was_incomplete = session.catalog.is_incomplete.load(Relaxed);
+        sleep(if was_incomplete { INTERVAL / 10 } else { INTERVAL }).await;
+        let is_complete = inspect(&session).await?;
+        // The bindings of a queue follow its record.
+        if was_incomplete && is_complete {
+            sleep(MARGIN).await;
+        }
+        session.catalog.is_incomplete.store(!is_complete, Relaxed);
+        if is_complete && session.is_oldest() {
+            let queues: Vec<_> = session.catalog.view().queues.values().cloned().collect();
+            for known in queues.iter().filter(|it| !it.queue.exclusive) {
+                inspect_queue(&session, known).await;
+            }
+        }
+    }
+}
+
+async fn inspect_queue(session: &Session, KnownQueue { queue, stream, .. }: &KnownQueue) {
+    // The publishers may have ended, or be plain clients.
+    if queue.message_ttl.is_some() {
+        session.router.expires_in(&queue.name, Duration::ZERO);
+    }
+    // Its consumers report a stream that does not answer.
+    let Ok(Ok(Some(info))) = timeout(MARGIN, streams::find(&session.link, stream)).await else {
+        return;
+    };
+    let has = |limit: &str| count(&info.0["config"][limit]) > 0;
+    let drops_old = info.0["config"]["discard"] == "old" && !drops_head(queue);
+    if has("max_age")
+        || has("max_msgs_per_subject")
+        || (drops_old && (has("max_msgs") || has("max_bytes")))
+    {
+        session.reports.add_obstacle(format!(
+            "the stream {stream} can drop unhandled messages; limit it only by max_msgs or max_bytes, with `discard: new`"
+        ));
+    }
+}
+
+/// Returns whether the catalog is complete. Fails if a shared stream was replaced: the next session creates and reads it again.
+pub(crate) async fn inspect(session: &Session) -> Result<bool> {
+    for purpose in SHARED {
+        let (stream, has_shrunk) =
+            (session.link.names.stream(purpose), session.catalog.checkpoint(purpose));
+        let found = streams::find(&session.link, &stream)
+            .await?
+            .filter(|it| it.id() == session.streams[purpose]);
+        // A stream without a leader is described by a replica, which may be behind.
+        let is_current = |info: &streams::StreamInfo| {
+            !session.link.is_cluster || info.0["cluster"]["leader"].is_string()
+        };
+        let Some(info) = found.filter(|it| {
+            !(matches!(purpose, TOPOLOGY | CLIENTS) && is_current(it) && has_shrunk(it))
+        }) else {
+            return Err(unavailable(format!(
+                "the stream {stream} was deleted, purged or restored"
+            )));
+        };
+        if purpose == DELAYED {
+            let is_limited = ["max_msgs", "max_bytes", "max_age"]
+                .iter()
+                .any(|it| count(&info.0["config"][it]) > 0);
+            session.router.are_delays_limited.store(is_limited, Relaxed);
+            if is_limited {
+                session.reports.add_obstacle(format!("the stream {stream} has a limit, at which it would drop delayed messages; remove it"));
+            }
+        }
+    }
+    if session.link.clock.spread() > MARGIN {
+        session
+            .reports
+            .add_obstacle("the clocks of the servers differ by more than a second".to_owned());
+    }
+    let Some(stream) = unlisted_stream(session).await? else { return Ok(true) };
+    session.reports.add_obstacle(format!(
+        "the stream {stream} has lost its bindings; restart its service, or delete the stream if that is retired"
+    ));
+    Ok(false)
+}
+
+/// Returns the stream of a queue that the catalog lacks, as after a purge or restore.
+async fn unlisted_stream(session: &Session) -> Result<Option<String>> {
+    let (link, mut offset) = (&session.link, 0);
+    loop {
+        let query = json!({ "subject": link.names.subject("queue.>"), "offset": offset });
+        let page = link.api("STREAM.NAMES".to_owned(), query).await?.value()?;
+        session.catalog.refresh().await?;
+        let listed: HashSet<_> =
+            session.catalog.view().queues.values().map(|it| it.stream.clone()).collect();
+        let names: Vec<_> =
+            page["streams"].as_array().into_iter().flatten().filter_map(|it| it.as_str()).collect();
+        for &name in &names {
+            if !listed.contains(name)
+                && let Ok(Some(info)) = streams::find(link, name).await
+                // A declaration creates the stream, its record, and then its consumer.
+                && count(&info.0["state"]["consumer_count"]) > 0
+            {
+                // The queue may just have been declared, or deleted.
+                session.catalog.refresh().await?;
+                let is_listed = session.catalog.view().queues.values().any(|it| it.stream == name);
+                if !is_listed
+                    && streams::find(link, name).await?.is_some_and(|it| it.id() == info.id())
+                {
+                    return Ok(Some(name.to_owned()));
+                }
+            }
+        }
+        offset += names.len() as u64;
+        if names.is_empty() || offset >= count(&page["total"]) {
+            return Ok(None);
+        }
+    }
+}
+
+pub(crate) async fn set_large_limits(session: &Session) {
+    let grown = std::mem::take(&mut *lock(&session.router.grown));
+    for queue in grown {
+        if let Err(error) = set_large_limit(session, &queue).await {
+            session.reports.add_obstacle(format!(
+                "the queue '{queue}' grows without its limit: {}",
+                error.message()
+            ));
+        }
+    }
+}
+
+async fn set_large_limit(session: &Session, queue: &str) -> Result<()> {
+    let Some(known) = session.catalog.view().queue(queue) else { return Ok(()) };
+    let Some((limit, mut info)) =
+        large_limit(&known.queue).zip(streams::find(&session.link, &known.stream).await?)
+    else {
+        return Ok(());
+    };
+    let (used, mut config) = (count(&info.0["state"]["bytes"]), info.0["config"].take());
+    if used >= limit / USED_PART && count(&config["max_bytes"]) == 0 {
+        // The server would delete what exceeds a new limit.
+        config["max_bytes"] = json!(limit.max(2 * used));
+        session.link.api(format!("STREAM.UPDATE.{}", known.stream), config).await?.value()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,347 @@
+//! Sends the copies of messages to their streams, and combines the answers into verdicts.
+//!
+//! A copy is sent again only if it was certainly not stored. In a queue with a single active consumer, each key has one copy
+//! on its way, because a new leader could otherwise store a message whose predecessor was lost.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet, VecDeque, hash_map::Entry},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use async_nats::{Message, Subject, Subscriber};
+use chrono::{DateTime, Utc};
+use futures_util::StreamExt;
+use postrider_core::{Confirm, ConfirmSender, Overflow, Verdict};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    link::{Answer, Link, code},
+    lock::lock,
+    streams::{self, DELAYED},
+    view::KnownQueue,
+    wire::Parcel,
+};
+
+/// The part of the server's `max_payload` that publishers leave for the headers of retries and dead letters.
+pub(crate) const RESERVE_BYTES: usize = 4 << 10;
+
+/// For the headers that control the server.
+const CONTROL_BYTES: usize = 1 << 10;
+
+const RESEND_PAUSE: Duration = Duration::from_millis(100);
+
+/// A message to publish. Its verdict is set when the last of its copies drops it.
+#[derive(Debug)]
+pub(crate) struct Letter {
+    pub(crate) parcel: Parcel,
+    pub(crate) delay: Duration,
+    /// The only queue for it, whatever its address.
+    pub(crate) queue: Option<String>,
+    /// Set if the transport moves a message. A stream drops a repetition within two minutes.
+    pub(crate) origin: Option<String>,
+    /// The queues in which a dead letter would circulate.
+    pub(crate) avoids: Vec<String>,
+    pub(crate) deadline: Instant,
+    pub(crate) permits: [Option<OwnedSemaphorePermit>; 2],
+    /// The worst verdict so far, and the number of missing ones.
+    outcome: Mutex<(Verdict, usize)>,
+    confirm: Option<ConfirmSender>,
+}
+
+impl Letter {
+    pub(crate) fn new(parcel: Parcel, deadline: Instant) -> (Self, Confirm) {
+        let (sender, confirm) = Confirm::pending();
+        let letter = Self {
+            delay: parcel.envelope.delay,
+            parcel,
+            queue: None,
+            origin: None,
+            avoids: Vec::new(),
+            deadline,
+            permits: [None, None],
+            outcome: Mutex::new((Verdict::Unroutable, 1)),
+            confirm: Some(sender),
+        };
+        (letter, confirm)
+    }
+
+    pub(crate) fn add_verdict(&self, verdict: Verdict) {
+        let rank = |verdict: &Verdict| match verdict {
+            Verdict::Unroutable => 0,
+            Verdict::Accepted => 1,
+            Verdict::Unknown(_) => 2,
+            Verdict::Rejected(_) => 3,
+            Verdict::TooLarge(_) => 4,
+        };
+        let mut outcome = lock(&self.outcome);
+        outcome.1 -= 1;
+        if rank(&verdict) > rank(&outcome.0) {
+            outcome.0 = verdict;
+        }
+    }
+}
+
+impl Drop for Letter {
+    fn drop(&mut self) {
+        let verdict = match &*lock(&self.outcome) {
+            (verdict, 0) => verdict.clone(),
+            _ => Verdict::Unknown("the connection to NATS has ended".into()),
+        };
+        if let Some(confirm) = self.confirm.take() {
+            confirm.resolve(verdict);
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Destination {
+    Queue(Arc<KnownQueue>),
+    /// The subject of a plain client.
+    Inbox(Subject),
+    Delayed {
+        subject: Subject,
+        target: String,
+        at: DateTime<Utc>,
+    },
+}
+
+#[derive(Debug)]
+struct Copy {
+    letter: Arc<Letter>,
+    to: Destination,
+    /// `None` while it is certainly not stored.
+    sent: Option<Instant>,
+}
+
+impl Copy {
+    fn subject(&self) -> &Subject {
+        match &self.to {
+            Destination::Queue(queue) => &queue.subject,
+            Destination::Inbox(subject) | Destination::Delayed { subject, .. } => subject,
+        }
+    }
+
+    fn stream(&self, link: &Link) -> Option<String> {
+        match &self.to {
+            Destination::Queue(known) if !known.queue.exclusive => Some(known.stream.clone()),
+            Destination::Delayed { .. } => Some(link.names.stream(DELAYED)),
+            _ => None,
+        }
+    }
+
+    /// What the copies have in common whose order must survive a fault.
+    fn order(&self) -> Option<(String, String)> {
+        let key = self.letter.parcel.envelope.message.key.as_deref().unwrap_or_default();
+        matches!(&self.to, Destination::Queue(it) if it.queue.single_active_consumer)
+            .then(|| (self.subject().to_string(), key.to_owned()))
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last: u64,
+    open: BTreeMap<u64, Copy>,
+    /// The copies that wait for an open one of their key.
+    behind: HashMap<(String, String), VecDeque<Copy>>,
+    /// The streams that had no leader, and are being looked up.
+    silent: HashSet<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Outbox {
+    link: Arc<Link>,
+    pub(crate) inbox: String,
+    state: Mutex<State>,
+}
+
+impl Outbox {
+    pub(crate) fn new(link: Arc<Link>) -> Self {
+        Self { inbox: link.new_inbox(), link, state: Mutex::default() }
+    }
+
+    pub(crate) fn push(
+        &self,
+        letter: Letter,
+        destinations: impl ExactSizeIterator<Item = Destination>,
+    ) {
+        lock(&letter.outcome).1 = destinations.len();
+        let (letter, mut state) = (Arc::new(letter), lock(&self.state));
+        for to in destinations.filter(|_| !self.link.loss.is_set()) {
+            let copy = Copy { letter: letter.clone(), to, sent: None };
+            match copy.order().map(|order| state.behind.entry(order)) {
+                Some(Entry::Occupied(waiting)) => waiting.into_mut().push_back(copy),
+                first => {
+                    first.map(Entry::or_default);
+                    self.send(&mut state, copy);
+                }
+            }
+        }
+    }
+
+    fn send(&self, state: &mut State, mut copy: Copy) {
+        let (mut headers, body, bytes) = copy.letter.parcel.encode();
+        let reserve = if copy.letter.origin.is_some() { CONTROL_BYTES } else { RESERVE_BYTES };
+        let max = self.link.max_payload().saturating_sub(reserve);
+        if bytes > max {
+            let why =
+                format!("it has over {max} bytes with its headers; raise max_payload of NATS");
+            return self.finish(state, &copy, &Verdict::TooLarge(why.into()));
+        }
+        if let Some(origin) = &copy.letter.origin {
+            headers.insert("Nats-Msg-Id", &**origin);
+        }
+        let is_answered = match &copy.to {
+            Destination::Queue(known) => {
+                !known.queue.exclusive || known.queue.overflow == Overflow::RejectPublish
+            }
+            Destination::Inbox(_) => false,
+            Destination::Delayed { target, at, .. } => {
+                headers.insert("Nats-Schedule", format!("@at {}", at.to_rfc3339()));
+                headers.insert("Nats-Schedule-Target", &**target);
+                true
+            }
+        };
+        state.last += 1;
+        let reply = Subject::from(format!("{}.{}", self.inbox, state.last));
+        self.link.send_request(copy.subject().clone(), reply.clone(), headers, body);
+        // A frozen subscriber must not hold up publishers. If there is none, the server reports that before this echo.
+        if !is_answered {
+            self.link.send(reply, "{}".into());
+        }
+        copy.sent = Some(self.link.env.now());
+        state.open.insert(state.last, copy);
+    }
+
+    fn finish(&self, state: &mut State, copy: &Copy, verdict: &Verdict) {
+        copy.letter.add_verdict(verdict.clone());
+        let Some(Entry::Occupied(mut waiting)) =
+            copy.order().map(|order| state.behind.entry(order))
+        else {
+            return;
+        };
+        if verdict.is_accepted()
+            && let Some(next) = waiting.get_mut().pop_front()
+        {
+            return self.send(state, next);
+        }
+        for next in waiting.remove() {
+            next.letter.add_verdict(match verdict {
+                Verdict::Unroutable => Verdict::Unroutable,
+                _ => Verdict::Rejected("an earlier message with its key was not confirmed".into()),
+            });
+        }
+    }
+
+    fn finish_all(&self, verdict: impl Fn(&Copy) -> Option<Verdict>) {
+        let mut state = lock(&self.state);
+        let ended: Vec<_> = state
+            .open
+            .iter()
+            .filter_map(|(number, copy)| Some((*number, verdict(copy)?)))
+            .collect();
+        for (number, verdict) in ended {
+            if let Some(copy) = state.open.remove(&number) {
+                self.finish(&mut state, &copy, &verdict);
+            }
+        }
+    }
+
+    /// Gives up the copies that are late. `is_lost` decides about one that was sent at some time, and may be for a queue.
+    pub(crate) fn expire(&self, is_lost: impl Fn(Instant, Option<&KnownQueue>) -> bool) {
+        let now = self.link.env.now();
+        self.finish_all(|copy| {
+            let queue =
+                if let Destination::Queue(queue) = &copy.to { Some(&**queue) } else { None };
+            let is_late = now >= copy.letter.deadline;
+            match copy.sent {
+                None => is_late.then(|| Verdict::Rejected("its stream has no leader".into())),
+                Some(sent) => (is_late || is_lost(sent, queue))
+                    .then(|| Verdict::Unknown("NATS has not confirmed it".into())),
+            }
+        });
+    }
+
+    pub(crate) fn deny(&self, subject: &str) {
+        let verdict = || Verdict::Rejected(format!("the user may not publish to {subject}").into());
+        self.finish_all(|copy| copy.subject().eq_ignore_ascii_case(subject).then(verdict));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.state).open.is_empty()
+    }
+
+    /// Call this after the loss of the connection.
+    pub(crate) fn clear(&self) {
+        *lock(&self.state) = State::default();
+    }
+
+    pub(crate) async fn receive(self: Arc<Self>, answers: Subscriber) {
+        let mut batches = answers.ready_chunks(256);
+        while let Some(batch) = batches.next().await {
+            let mut state = lock(&self.state);
+            batch.iter().for_each(|answer| self.answered(&mut state, answer));
+        }
+    }
+
+    fn answered(
+        self: &Arc<Self>,
+        state: &mut State,
+        Message { subject, payload, status, .. }: &Message,
+    ) {
+        let number = subject.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(0);
+        let Some(mut copy) = state.open.remove(&number) else { return };
+        if status.is_none() && (payload.starts_with(br#"{"stream""#) || payload == "{}") {
+            return self.finish(state, &copy, &Verdict::Accepted);
+        }
+        let answer = Answer::parse(payload);
+        let verdict = match (
+            answer.as_ref().and_then(|it| Some((it.code(), it.refusal()?))),
+            copy.stream(&self.link),
+        ) {
+            (Some((code, why)), _) if code::TOO_LARGE.contains(&code) => {
+                Verdict::TooLarge(why.to_owned().into())
+            }
+            (Some((code, why)), stream) if !code::PASSING.contains(&code) => Verdict::Rejected(
+                format!("{why} in {}", stream.as_deref().unwrap_or(copy.subject())).into(),
+            ),
+            // Another subscriber of the subject has answered.
+            (None, _) if status.is_none() => return drop(state.open.insert(number, copy)),
+            (_, None) => Verdict::Unroutable,
+            (_, Some(stream)) => {
+                if state.silent.insert(stream.clone()) {
+                    tokio::spawn(self.clone().resend(stream));
+                }
+                copy.sent = None;
+                return drop(state.open.insert(number, copy));
+            }
+        };
+        self.finish(state, &copy, &verdict);
+    }
+
+    /// Sends the copies for a stream again when it has a leader.
+    async fn resend(self: Arc<Self>, stream: String) {
+        let is_gone = matches!(streams::find(&self.link, &stream).await, Ok(None));
+        if !is_gone {
+            sleep(RESEND_PAUSE).await;
+        }
+        let mut state = lock(&self.state);
+        state.silent.remove(&stream);
+        let is_refused =
+            |copy: &Copy| copy.sent.is_none() && copy.stream(&self.link).as_ref() == Some(&stream);
+        for (_, copy) in state.open.extract_if(.., |_, copy| is_refused(copy)).collect::<Vec<_>>() {
+            match &copy.to {
+                _ if !is_gone => self.send(&mut state, copy),
+                Destination::Queue(_) => self.finish(&mut state, &copy, &Verdict::Unroutable),
+                _ => self.finish(
+                    &mut state,
+                    &copy,
+                    &Verdict::Rejected(format!("{stream} was deleted").into()),
+                ),
+            }
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Restores the temporary queues and the consumers of a lost connection.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use postrider_core::{Escaped, MissingResource, Queue, Result, Topology, TransportEvent};
+use tokio::time::timeout;
+
+use crate::{
+    buffer::Buffer,
+    client::{Client, LostQueue, VANISHED_TIME},
+    lease::ping_subject,
+    lock::lock,
+    relay,
+    removal::clear_owner,
+    repair::repair,
+    session::Session,
+    streams::{ACK_WAIT, DELAYED, EXCHANGE, Outlet},
+    subscription::{PULL_TIME, consume},
+    topology::declare,
+};
+
+/// Notes the queues that end with a lost session, or while it has no successor.
+pub(crate) fn remember(client: &Client, lost: &Session) {
+    let own: Vec<_> =
+        lock(&lost.temporary).values().filter(|it| !it.ended.is_cancelled()).cloned().collect();
+    let own = own
+        .iter()
+        .map(|it| (it.queue.clone(), it.queue.auto_delete && lock(&it.state).was_consumed));
+    let consumed =
+        client.buffers().into_iter().filter_map(|it| lost.catalog.view().queue(&it.queue));
+    let is_temporary = |it: &Queue| !it.exclusive && (it.auto_delete || it.expires.is_some());
+    for (queue, needs_consumer) in
+        own.chain(consumed.map(|it| (it.queue.clone(), true)).filter(|it| is_temporary(&it.0)))
+    {
+        let (view, name) = (lost.catalog.view(), queue.name.to_string());
+        let mut topology = Topology::new().queue(queue);
+        for source in view.queue(&name).iter().flat_map(|it| &it.record.sources) {
+            let Some(exchange) = view.exchange_of(source) else { continue };
+            topology.exchanges.push(exchange.exchange());
+            topology.bindings.push(source.to_queue(&name));
+        }
+        lock(&client.lost_queues).entry(name).or_insert(LostQueue { topology, needs_consumer });
+    }
+}
+
+/// Gives up what the last session held, so that no other client waits for its lease.
+pub(crate) async fn succeed(client: &Client, session: &Arc<Session>, lost: &Session) -> Result<()> {
+    let link = &session.link;
+    Buffer::share_newest(client.buffers());
+    return_unsettled(session, lost).await;
+    for purpose in
+        [DELAYED, EXCHANGE].into_iter().filter(|it| lost.streams[it] != session.streams[it])
+    {
+        let queue = link.names.stream(purpose);
+        tracing::error!(stream = queue, "a shared stream has vanished with its messages");
+        lock(&client.vanished).insert(queue.clone(), link.env.deadline(VANISHED_TIME));
+        client.reports.events.send(TransportEvent::QueueVanished { queue });
+    }
+    start_repair(session, relay::outlet(session, EXCHANGE), None);
+    clear_owner(session, &lost.link.id).await
+}
+
+/// Spares the messages of the lost session the rest of their `ack_wait`.
+async fn return_unsettled(session: &Session, lost: &Session) {
+    let (link, unsettled) = (&session.link, std::mem::take(&mut *lock(&lost.unsettled)));
+    // Later, the server may have delivered them to another consumer.
+    let is_recent = || link.env.now() < lost.lease.renewed() + ACK_WAIT * 3 / 4;
+    if unsettled.is_empty() || !is_recent() {
+        return;
+    }
+    // If the server still has the old connection, this waits for the end of its requests. The lookups then remove those.
+    let _unanswered =
+        link.request(ping_subject(link, &lost.link.id), Bytes::new(), PULL_TIME).await;
+    let returning = unsettled.into_iter().map(async |(outlet, replies)| {
+        if timeout(PULL_TIME / 4, outlet.ensure(link)).await.is_ok() && is_recent() {
+            replies.into_iter().for_each(|it| link.send(it, "-NAK".into()));
+        }
+    });
+    join_all(returning).await;
+}
+
+/// An unreadable message may have ended the last connection.
+fn start_repair(session: &Arc<Session>, outlet: Outlet, queue: Option<String>) {
+    session.spawn(|session| async move {
+        if let Err(error) = repair(&session, &outlet, queue).await {
+            session.reports.add_obstacle(format!(
+                "cannot replace unreadable messages in {}: {}",
+                outlet.stream,
+                error.message()
+            ));
+        }
+        Ok(())
+    });
+}
+
+/// Makes one attempt for each resource. Returns whether all are restored.
+pub(crate) async fn restore(client: &Client, session: &Arc<Session>) -> bool {
+    let (mut buffers, mut missing) = (client.buffers(), Vec::new());
+    let names: Vec<_> = lock(&client.lost_queues).keys().cloned().collect();
+    for name in names {
+        let is_consumed = buffers.iter().any(|it| *it.queue == *name);
+        let lost = lock(&client.lost_queues)
+            .get(&name)
+            .filter(|it| is_consumed || !it.needs_consumer)
+            .cloned();
+        if let Some(LostQueue { topology, .. }) = lost
+            && let Err(error) = declare(session, &topology).await
+        {
+            let mut resource = MissingResource::new(format!("queue '{name}'"), error.to_string());
+            resource.is_replaceable = topology.queues[0].replaceable;
+            missing.push(resource);
+            buffers.retain(|it| *it.queue != *name);
+        } else {
+            lock(&client.lost_queues).remove(&name);
+        }
+    }
+    buffers.retain(|it| it.is_detached());
+    for (buffer, outcome) in
+        buffers.iter().zip(join_all(buffers.iter().map(|it| consume(session, it))).await)
+    {
+        match outcome {
+            Ok(outlet) => outlet
+                .into_iter()
+                .for_each(|it| start_repair(session, it, Some(buffer.queue.to_string()))),
+            Err(error) if error.is_retryable() || session.link.loss.is_set() => {
+                missing.push(MissingResource::new(
+                    format!("consumer of queue '{}'", buffer.queue),
+                    error.to_string(),
+                ));
+            }
+            Err(error) => buffer.stop(Some(error)),
+        }
+    }
+    report(client, &missing);
+    missing.is_empty()
+}
+
+fn report(client: &Client, missing: &[MissingResource]) {
+    let before = std::mem::replace(&mut *lock(&client.missing), missing.to_vec());
+    let lacks = |list: &[MissingResource], resource: &MissingResource| {
+        list.iter().all(|it| it.entity != resource.entity)
+    };
+    for MissingResource { entity, cause, .. } in
+        missing.iter().filter(|it| lacks(&before, it)).cloned()
+    {
+        tracing::warn!(entity, cause = %Escaped(&cause), "cannot restore resource; retrying");
+        client.reports.events.send(TransportEvent::NotRestored { entity, cause });
+    }
+    for MissingResource { entity, .. } in before.into_iter().filter(|it| lacks(missing, it)) {
+        client.reports.events.send(TransportEvent::ResourceRestored { entity });
+    }
+}

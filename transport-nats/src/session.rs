@@ -1,0 +1,207 @@
+//! All that a transport has during one connection.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, Weak, atomic::AtomicUsize},
+    time::Duration,
+};
+
+use async_nats::Subject;
+use futures_util::future::{join_all, try_join_all};
+use postrider_core::{Confirm, Error, ErrorKind, Result};
+use tokio::{runtime::Handle, sync::mpsc::UnboundedSender, time::timeout};
+
+use crate::{
+    buffer::{Command, Feed, flush},
+    catalog::Catalog,
+    lease::Lease,
+    link::{Link, REQUEST_TIMEOUT},
+    lock::lock,
+    outbox::Letter,
+    reports::Reports,
+    router::Router,
+    streams::{self, EXCHANGE, Outlet, SHARED},
+    temporary::Temporary,
+    url::Url,
+    view::KnownQueue,
+    wire::Parcel,
+};
+
+/// Settlements can wait for long, for example for a dead-letter queue without a leader.
+const MAX_FLUSH: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) link: Arc<Link>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) lease: Lease,
+    pub(crate) reports: Arc<Reports>,
+    /// Its tasks end with the session.
+    pub(crate) runtime: Handle,
+    pub(crate) replicas: Option<u64>,
+    /// The IDs of the [`SHARED`] streams.
+    pub(crate) streams: HashMap<&'static str, String>,
+    pub(crate) temporary: Mutex<HashMap<String, Arc<Temporary>>>,
+    /// Held while a queue is deleted, or an exclusive one is declared.
+    pub(crate) changing: tokio::sync::Mutex<()>,
+    /// After its end, the subjects that settle the messages that it held.
+    pub(crate) unsettled: Mutex<Vec<(Outlet, Vec<Subject>)>>,
+
+    feeds: Mutex<Vec<Weak<Feed>>>,
+}
+
+pub(crate) fn no_queue(operation: &'static str, name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, operation, "the queue does not exist; declare it first")
+        .with_context("queue", name)
+}
+
+pub(crate) fn deleted(name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, "consume", "the queue was deleted").with_context("queue", name)
+}
+
+impl Session {
+    pub(crate) async fn open(
+        link: Arc<Link>,
+        url: &Url,
+        reports: Arc<Reports>,
+    ) -> Result<Arc<Self>> {
+        let ensure = async |purpose| {
+            let config = streams::shared_config(&link.names, purpose);
+            let info =
+                streams::ensure(&link, &link.names.stream(purpose), url.replicas, config).await?;
+            Result::Ok((purpose, info.id().to_owned()))
+        };
+        let streams: Result<_> = try_join_all(SHARED.map(ensure)).await;
+        let streams = streams?.into_iter().collect();
+        let catalog = Arc::new(Catalog::new(link.clone()));
+        let announcements = link.subscribe(link.names.subject("changed.>")).await?;
+        catalog.refresh().await?;
+        let router = Arc::new(Router::new(link.clone(), catalog.clone()));
+        let answers = link.subscribe(format!("{}.*", router.outbox.inbox)).await?;
+        let session = Arc::new(Self {
+            lease: Lease::take(&link, url.heartbeat).await?,
+            link,
+            catalog,
+            router: router.clone(),
+            reports,
+            runtime: Handle::current(),
+            replicas: url.replicas,
+            streams,
+            temporary: Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            unsettled: Mutex::default(),
+
+            feeds: Mutex::default(),
+        });
+        tokio::spawn(router.outbox.clone().receive(answers));
+        tokio::spawn(async move { router.run().await });
+        session.spawn(|it| async move { it.catalog.follow(announcements).await });
+        session.spawn(|it| async move { it.lease.keep(&it.link).await });
+        Ok(session)
+    }
+
+    /// Starts work without which the session cannot go on. Its error or panic ends the session.
+    pub(crate) fn spawn<F>(self: &Arc<Self>, work: impl FnOnce(Arc<Self>) -> F)
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let (task, loss) = (self.runtime.spawn(work(self.clone())), self.link.loss.clone());
+        self.runtime.spawn(async move {
+            match task.await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => loss.set(error.to_string()),
+                Err(panic) => loss.set(panic.to_string()),
+            }
+        });
+    }
+
+    /// Whether it is the oldest session of the namespace, which does the work that needs only one.
+    pub(crate) fn is_oldest(&self) -> bool {
+        self.catalog
+            .view()
+            .consumers(&self.streams[EXCHANGE])
+            .next()
+            .is_some_and(|it| it.1.owner == self.link.id)
+    }
+
+    pub(crate) fn new_feed(
+        &self,
+        queue: Arc<str>,
+        queue_id: String,
+        commands: UnboundedSender<Command>,
+    ) -> Arc<Feed> {
+        let (events, loss) = (self.reports.events.clone(), self.link.loss.clone());
+        let (unsettled, held) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let feed = Arc::new(Feed { queue, queue_id, commands, events, loss, unsettled, held });
+        let mut feeds = lock(&self.feeds);
+        feeds.retain(|it| it.strong_count() > 0);
+        feeds.push(Arc::downgrade(&feed));
+        feed
+    }
+
+    pub(crate) fn feeds(&self) -> Vec<Arc<Feed>> {
+        lock(&self.feeds)
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|it| !it.commands.is_closed())
+            .collect()
+    }
+
+    /// Waits until the server has the settlements of this session for a queue.
+    pub(crate) async fn flush(&self, queue: &str) {
+        let mut tasks: Vec<_> = self
+            .feeds()
+            .iter()
+            .filter(|it| *it.queue == *queue)
+            .map(|it| it.commands.clone())
+            .collect();
+        tasks.extend(self.temporary(queue).map(|it| it.commands.clone()));
+        let _late = timeout(MAX_FLUSH, join_all(tasks.iter().map(flush))).await;
+    }
+
+    pub(crate) fn temporary(&self, name: &str) -> Option<Arc<Temporary>> {
+        lock(&self.temporary).get(name).filter(|it| !it.ended.is_cancelled()).cloned()
+    }
+
+    /// Returns a queue from the view. Fails if it is exclusive to another connection.
+    pub(crate) fn known(
+        &self,
+        operation: &'static str,
+        name: &str,
+    ) -> Result<Option<Arc<KnownQueue>>> {
+        let Some(known) = self.catalog.view().queue(name) else { return Ok(None) };
+        match &known.record.owner {
+            None => Ok(Some(known)),
+            Some(owner) if *owner == self.link.id => Ok(self.temporary(name).map(|_| known)),
+            Some(_) => {
+                let why = "the queue is exclusive to another connection";
+                Err(Error::new(ErrorKind::Locked, operation, why).with_context("queue", name))
+            }
+        }
+    }
+
+    /// As [`known`](Self::known), after all earlier settlements and changes.
+    pub(crate) async fn look_up(
+        &self,
+        operation: &'static str,
+        name: &str,
+    ) -> Result<Option<Arc<KnownQueue>>> {
+        self.flush(name).await;
+        self.catalog.refresh().await?;
+        self.known(operation, name)
+    }
+
+    /// Sends a stored message on to one queue.
+    pub(crate) fn forward(
+        &self,
+        (parcel, origin): (Parcel, String),
+        queue: &str,
+        delay: Duration,
+    ) -> Confirm {
+        let (mut letter, confirm) = Letter::new(parcel, self.link.env.deadline(REQUEST_TIMEOUT));
+        (letter.queue, letter.origin, letter.delay) = (Some(queue.to_owned()), Some(origin), delay);
+        self.router.post(letter, None);
+        confirm
+    }
+}

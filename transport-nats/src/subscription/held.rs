@@ -1,0 +1,127 @@
+//! A message that the server has delivered, and the counts of its earlier deliveries.
+//!
+//! NATS counts all deliveries alike. So a client that returns a message first stores its counts, and each delivery beyond
+//! those was ended by a crash.
+
+use std::time::Duration;
+
+use async_nats::{HeaderMap, Message, Subject};
+use chrono::{DateTime, Utc};
+use futures_util::future::try_join_all;
+use postrider_core::{Address, Escaped, Result};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    link::{Answer, Link},
+    streams::RETURNS,
+    wire::{History, Parcel, decode_relayed},
+};
+
+/// Identifies a stored message. A stream from a backup uses sequence numbers again, but not with the same time.
+pub(crate) fn stored_id(stream_id: &str, sequence: u64, time: DateTime<Utc>) -> String {
+    format!("{stream_id}.{sequence}-{}", time.timestamp_micros())
+}
+
+pub(super) struct Held {
+    pub(super) parcel: Parcel,
+    pub(super) subject: Subject,
+    /// Ends with `{deliveries}.{sequence}.{number of the delivery}.{time}.{waiting messages}`.
+    pub(super) reply: Subject,
+    pub(super) sequence: u64,
+    pub(super) deliveries: u32,
+    pub(super) time: DateTime<Utc>,
+    /// The start of its `ack_wait`.
+    pub(super) renewed: Instant,
+    /// Whether the history includes the earlier deliveries from this stream.
+    pub(super) is_counted: bool,
+    /// Whether it is in the buffer or with the application.
+    pub(super) is_out: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Return {
+    pub(super) deliveries: u32,
+    pub(super) history: History,
+}
+
+impl Held {
+    /// Without a `queue`, the subject has the address.
+    pub(super) fn new(
+        Message { subject, reply, headers, payload, .. }: Message,
+        queue: Option<&str>,
+        now: Instant,
+    ) -> Option<Self> {
+        let reply = reply?;
+        let mut numbers = reply.rsplit('.').map(|it| it.parse::<u64>().ok());
+        let time = DateTime::from_timestamp_nanos(numbers.nth(1)??.cast_signed());
+        let (sequence, deliveries) =
+            (numbers.nth(1)??, numbers.next()??.try_into().unwrap_or(u32::MAX));
+        let parcel = match queue {
+            Some(queue) => {
+                Parcel::decode(Address::queue(queue.to_owned()), headers.as_ref(), payload)
+            }
+            None => decode_relayed(&subject, headers.as_ref(), payload),
+        };
+        let is_counted = deliveries <= 1 || queue.is_none();
+        Some(Self {
+            parcel,
+            subject,
+            reply,
+            sequence,
+            deliveries,
+            time,
+            renewed: now,
+            is_counted,
+            is_out: false,
+        })
+    }
+
+    pub(super) fn id(&self, stream_id: &str) -> String {
+        stored_id(stream_id, self.sequence, self.time)
+    }
+
+    /// The number of this delivery among all of the consumer.
+    pub(super) fn number(&self) -> u64 {
+        self.reply.rsplit('.').nth(2).and_then(|it| it.parse().ok()).unwrap_or(0)
+    }
+
+    pub(super) fn count(&mut self, last: Option<Return>, counts_crashes: bool) {
+        let Return { deliveries, mut history } =
+            last.unwrap_or(Return { deliveries: 0, history: self.parcel.history });
+        let others = self.deliveries.saturating_sub(1).saturating_sub(deliveries);
+        history.attempts = history.attempts.saturating_add(others);
+        history.failures = history.failures.saturating_add(if counts_crashes { others } else { 0 });
+        (self.parcel.history, self.is_counted) = (history, true);
+    }
+}
+
+fn subject(link: &Link, id: &str) -> String {
+    link.names.subject(format!("{RETURNS}.{id}"))
+}
+
+/// The message must return even if this fails, as on a full disk.
+pub(super) async fn store_return(link: &Link, id: &str, counts: Return) {
+    let body = serde_json::json!(counts).to_string().into();
+    let answer = link.ask(&subject(link, id), HeaderMap::new(), body, Duration::from_secs(1)).await;
+    if let Err(error) = answer.and_then(Answer::value) {
+        tracing::warn!(error = %Escaped(&error), "counts of a returned message not stored; it counts as after a crash");
+    }
+}
+
+pub(super) async fn read_returns(
+    link: &Link,
+    stream_id: &str,
+    ids: &[String],
+) -> Result<Vec<Option<Return>>> {
+    let stream = link.names.stream(RETURNS);
+    // Dead-letter queues have none, and are read again and again.
+    if ids.len() > 8
+        && link.last(&stream, &subject(link, &format!("{stream_id}.*"))).await?.is_none()
+    {
+        return Ok(vec![None; ids.len()]);
+    }
+    let subjects: Vec<_> = ids.iter().map(|id| subject(link, id)).collect();
+    let found = try_join_all(subjects.iter().map(|it| link.last(&stream, it))).await?;
+    Ok(found.into_iter().map(|it| serde_json::from_slice(&it?.body).ok()).collect())
+}

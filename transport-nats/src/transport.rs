@@ -1,0 +1,324 @@
+use std::{
+    fmt,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use futures_util::{Stream, stream::BoxStream};
+use postrider_core::{
+    Capabilities, Consumer, ConsumerOptions, Delay, Delivery, Env, Error, ErrorKind, Exchange,
+    Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology,
+    Transport, TransportEvent, check_name,
+};
+use tokio::{
+    sync::Semaphore,
+    task::coop,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    buffer::{Buffer, Command, Item},
+    client::{Client, Status},
+    counts,
+    lock::lock,
+    options::Options,
+    outbox::RESERVE_BYTES,
+    publisher::{MAX_UNCONFIRMED_PAGES, NatsPublisher},
+    record::ExchangeRecord,
+    removal, subscription,
+    supervisor::{self, Handle},
+    topology,
+    url::Url,
+};
+
+/// A transport whose broker is NATS with JetStream.
+///
+/// It has one connection and one thread, however many publishers and consumers use it.
+pub struct Nats {
+    handle: Arc<Handle>,
+    capabilities: Capabilities,
+    unconfirmed_pages: Arc<Semaphore>,
+}
+
+impl Nats {
+    /// Connects with the default [`Options`], and creates the shared streams if they are missing. Cancellation safe.
+    ///
+    /// The URL is `nats://user:password@a:4222,b:4222/namespace`, or `nats://token@…`. Only one server is required.
+    /// Programs in different namespaces share nothing.
+    ///
+    /// | parameter | meaning | default |
+    /// |---|---|---|
+    /// | `creds` | the path of a `.creds` file | none |
+    /// | `tls` | `required`, or `first` for a server with `handshake_first` | as the server demands |
+    /// | `ca_certificate` | the path of the trusted authorities, as PEM; requires TLS | those of the platform |
+    /// | `client_certificate`, `client_key` | the paths of the client's identity; require TLS | none |
+    /// | `replicas` | of new streams, 1 to 5 | 3 in a cluster, otherwise 1 |
+    /// | `heartbeat` | half the time after which a silent connection is given up, 1 to 60 seconds | 3 |
+    /// | `connection_name` | the name in the tools of NATS | `postrider` |
+    ///
+    /// # Errors
+    ///
+    /// - `Invalid`: the URL is invalid, or one of its files is unreadable
+    /// - `Unavailable`: no server answers
+    /// - `Unauthorized`: the credentials or a certificate are refused, or the user lacks a permission
+    /// - `Unsupported`: the server is older than 2.15, or has no JetStream for this account
+    /// - `Rejected`: a limit of the server or the account forbids a stream
+    pub async fn connect(url: &str) -> Result<Self> {
+        Self::connect_with(url, Options::default()).await
+    }
+
+    /// Like [`connect`](Self::connect), with options.
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](Self::connect).
+    pub async fn connect_with(url: &str, options: Options) -> Result<Self> {
+        let (handle, max_payload) = supervisor::start(Url::parse(url)?, options).await?;
+        let mut capabilities = Capabilities::minimal();
+        capabilities.topology = true;
+        (capabilities.delayed_publish, capabilities.delayed_retry) = (Delay::Native, Delay::Native);
+        (
+            capabilities.delivery_limit,
+            capabilities.uncounted_release,
+            capabilities.exact_attempts,
+        ) = (true, true, true);
+        (capabilities.nested_headers, capabilities.reject_reason) = (true, true);
+        // NATS counts the headers too. The second reserve is for those of the publisher.
+        capabilities.max_message_size = Some(max_payload.saturating_sub(2 * RESERVE_BYTES) as u64);
+        let unconfirmed_pages = Arc::new(Semaphore::new(MAX_UNCONFIRMED_PAGES));
+        Ok(Self { handle: Arc::new(handle), capabilities, unconfirmed_pages })
+    }
+
+    fn client(&self) -> &Client {
+        &self.handle.0
+    }
+
+    async fn exchange(&self, operation: &'static str, name: &str) -> Result<Option<Exchange>> {
+        check_name(operation, name)?;
+        let finding = self.client().run(operation, name.to_owned(), |session, name| async move {
+            session.catalog.refresh().await?;
+            Ok(session.catalog.view().exchanges.get(&name).map(ExchangeRecord::exchange))
+        });
+        finding.await
+    }
+
+    /// Returns the number of unsettled deliveries, and whether all messages have their verdict.
+    fn pending(&self) -> (usize, bool) {
+        let Some(session) = self.client().current_session() else { return (0, true) };
+        let unsettled = session
+            .feeds()
+            .iter()
+            .filter(|it| !it.queue.is_empty())
+            .map(|it| it.unsettled.load(Relaxed))
+            .sum();
+        (unsettled, session.router.is_idle())
+    }
+}
+
+impl fmt::Debug for Nats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Nats").field(&self.url()).finish()
+    }
+}
+
+/// Stops its consumer when it is dropped.
+struct Deliveries {
+    buffer: Arc<Buffer>,
+    _connection: Arc<Handle>,
+}
+
+impl Stream for Deliveries {
+    type Item = Result<Delivery>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        self.buffer.poll_next(cx).map_ok(|(Item { tag, parcel, arrival, .. }, feed)| {
+            budget.made_progress();
+            let info = parcel.info(feed.queue.clone());
+            Delivery::new(parcel.envelope, info, tag, feed).with_arrival(Some(arrival))
+        })
+    }
+}
+
+impl Drop for Deliveries {
+    fn drop(&mut self) {
+        self.buffer.stop(None);
+    }
+}
+
+#[async_trait]
+impl Transport for Nats {
+    fn url(&self) -> &str {
+        &self.client().url
+    }
+
+    fn env(&self) -> &Env {
+        &self.client().options.env
+    }
+
+    fn capabilities(&self) -> &Capabilities {
+        &self.capabilities
+    }
+
+    async fn plan(&self, wanted: &Topology) -> Result<Plan> {
+        wanted.check()?;
+        self.client()
+            .run("plan", wanted.clone(), |it, wanted| async move {
+                topology::plan(&it, "plan", &wanted).await
+            })
+            .await
+    }
+
+    async fn declare(&self, wanted: &Topology) -> Result<()> {
+        wanted.check()?;
+        self.client()
+            .run("declare", wanted.clone(), |it, wanted| async move {
+                topology::declare(&it, &wanted).await
+            })
+            .await
+    }
+
+    async fn adopt_queue(&self, wanted: &Queue) -> Result<Existing<Queue>> {
+        check_name("adopt", &wanted.name)?;
+        let finding = self.client().run("adopt", wanted.name.clone(), |session, name| async move {
+            session.catalog.refresh().await?;
+            topology::existing(&session, "adopt", &name).await
+        });
+        Ok(finding.await?.map_or(Existing::Missing, Existing::Found))
+    }
+
+    async fn adopt_exchange(&self, wanted: &Exchange) -> Result<Existing<Exchange>> {
+        Ok(self.exchange("adopt", &wanted.name).await?.map_or(Existing::Missing, Existing::Found))
+    }
+
+    async fn has_exchange(&self, name: &str) -> Result<bool> {
+        Ok(name.is_empty() || self.exchange("has_exchange", name).await?.is_some())
+    }
+
+    async fn remove(&self, unwanted: &Topology) -> Result<()> {
+        unwanted.exchanges.iter().try_for_each(Exchange::check)?;
+        unwanted.queues.iter().try_for_each(|it| check_name("remove", &it.name))?;
+        let removing = self.client().run("remove", unwanted.clone(), |session, unwanted| {
+            lock(&self.client().lost_queues)
+                .retain(|name, _| unwanted.queues.iter().all(|it| it.name != *name));
+            async move { removal::remove(&session, &unwanted).await }
+        });
+        removing.await
+    }
+
+    async fn queue_info(&self, queue: &str) -> Result<Option<QueueInfo>> {
+        check_name("queue_info", queue)?;
+        self.client()
+            .run("queue_info", queue.to_owned(), |it, name| async move {
+                counts::queue_info(&it, &name).await
+            })
+            .await
+    }
+
+    async fn purge(&self, queue: &str) -> Result<u64> {
+        check_name("purge", queue)?;
+        // It is not repeated after a lost connection, when the queue may have new messages.
+        let session = self
+            .client()
+            .session("purge", self.env().deadline(self.client().options.operation_timeout))
+            .await?;
+        let (runtime, name) = (session.runtime.clone(), queue.to_owned());
+        let purged = runtime.spawn(async move { counts::purge(&session, &name).await }).await;
+        purged.map_err(|_| {
+            Error::new(ErrorKind::Unavailable, "purge", "the connection to NATS was lost")
+        })?
+    }
+
+    async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
+        self.client().check_open("publisher")?;
+        let pages = self.unconfirmed_pages.clone();
+        Ok(Arc::new(NatsPublisher::new(
+            self.handle.clone(),
+            self.capabilities.clone(),
+            pages,
+            &options,
+        )?))
+    }
+
+    async fn consumer(&self, queue: &str, options: ConsumerOptions) -> Result<Consumer> {
+        check_name("consume", queue)?;
+        options.check()?;
+        for (is_set, kind, what) in [
+            (
+                options.start.is_some(),
+                ErrorKind::Invalid,
+                "stream queues, which a start position needs",
+            ),
+            (
+                options.exclusive,
+                ErrorKind::Unsupported,
+                "exclusive consumers; declare a single active consumer",
+            ),
+            (
+                options.timeout.is_some(),
+                ErrorKind::Unsupported,
+                "a consumer timeout; limit the time of the handler",
+            ),
+        ] {
+            if is_set {
+                let why = format!("the transport 'nats' does not support {what}");
+                return Err(Error::new(kind, "consume", why).with_context("queue", queue));
+            }
+        }
+        let opening = self.client().run("consume", self.handle.clone(), |session, handle| {
+            let deliveries = Deliveries {
+                buffer: Buffer::new(queue, options.prefetch),
+                _connection: handle.clone(),
+            };
+            async move {
+                handle.0.add_buffer(deliveries.buffer.clone())?;
+                subscription::consume(&session, &deliveries.buffer).await.map(|_| deliveries)
+            }
+        });
+        opening.await.map(Consumer::new)
+    }
+
+    fn events(&self) -> BoxStream<'static, TransportEvent> {
+        self.client().reports.events.subscribe()
+    }
+
+    fn health(&self) -> Health {
+        self.client().health()
+    }
+
+    async fn close(&self, deadline: Duration) -> Result<()> {
+        let client = self.client();
+        if client.is_closing.swap(true, Relaxed) {
+            return Ok(());
+        }
+        client.buffers().iter().for_each(|it| it.stop(None));
+        client
+            .current_session()
+            .iter()
+            .flat_map(|it| it.feeds())
+            .filter(|it| it.queue.is_empty())
+            .for_each(|relay| {
+                relay.send(Command::Stop);
+            });
+        let draining = async {
+            while self.pending() != (0, true) {
+                sleep(Duration::from_millis(2)).await;
+            }
+        };
+        let pending =
+            timeout(deadline, draining).await.map_or_else(|_| self.pending(), |()| (0, true));
+        client.shutdown.cancel();
+        drop(client.status.subscribe().wait_for(|it| matches!(it, Status::Closed)).await);
+        let why = match pending {
+            (0, true) => return Ok(()),
+            (0, false) => "closed at the deadline with unconfirmed messages".to_owned(),
+            (unsettled, _) => {
+                format!("closed at the deadline; {unsettled} unsettled deliveries were requeued")
+            }
+        };
+        Err(Error::new(ErrorKind::TimedOut, "close", why).with_context("url", self.url()))
+    }
+}

@@ -1,0 +1,179 @@
+//! A client's copy of the catalog, and the queues that it routes a message to.
+
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
+
+use async_nats::Subject;
+use postrider_core::{Binding, Envelope, Queue, Target, matching::matches};
+
+use crate::{
+    names::Names,
+    record::{ConsumerRecord, ExchangeRecord, QueueRecord, Record, Source},
+};
+
+#[derive(Debug)]
+pub(crate) struct KnownQueue {
+    pub(crate) record: QueueRecord,
+    pub(crate) queue: Queue,
+    pub(crate) subject: Subject,
+    pub(crate) stream: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct View {
+    /// By their subjects, with their first sequence numbers.
+    pub(crate) records: HashMap<String, (u64, Record)>,
+    /// Includes those that are being deleted.
+    pub(crate) queues: HashMap<String, Arc<KnownQueue>>,
+    pub(crate) exchanges: HashMap<String, ExchangeRecord>,
+    /// By the ID of their queue, and in the order of their start.
+    consumers: HashMap<String, BTreeMap<u64, ConsumerRecord>>,
+    /// By the ID of their exchange.
+    bindings: OnceCell<HashMap<String, Vec<Binding>>>,
+}
+
+impl View {
+    pub(crate) fn apply(
+        &mut self,
+        names: &Names,
+        subject: String,
+        mut sequence: u64,
+        record: Record,
+    ) {
+        if let Some((sequence, old)) = self.records.remove(&subject) {
+            self.forget(sequence, &old);
+        }
+        match &record {
+            Record::Deleted { .. } => return,
+            Record::Consumer(consumer) => {
+                sequence = consumer.stopped.unwrap_or(sequence);
+                self.consumers
+                    .entry(consumer.queue_id.clone())
+                    .or_default()
+                    .insert(sequence, consumer.clone());
+            }
+            Record::Exchange(exchange) => {
+                self.bindings.take();
+                self.exchanges.insert(exchange.name.clone(), exchange.clone());
+            }
+            Record::Queue(record) => {
+                let (name, queue) = (&record.arguments.name, record.arguments.queue());
+                let (subject, stream) =
+                    (names.queue_subject(name).into(), names.queue_stream(name));
+                self.bindings.take();
+                self.queues.insert(
+                    name.clone(),
+                    Arc::new(KnownQueue { record: (**record).clone(), queue, subject, stream }),
+                );
+            }
+        }
+        self.records.insert(subject, (sequence, record));
+    }
+
+    fn forget(&mut self, sequence: u64, record: &Record) {
+        match record {
+            Record::Consumer(ConsumerRecord { queue_id, .. }) => {
+                let mut others = self.consumers.remove(queue_id).unwrap_or_default();
+                others.remove(&sequence);
+                return self
+                    .consumers
+                    .extend((!others.is_empty()).then(|| (queue_id.clone(), others)));
+            }
+            // The name may have passed between an exclusive and a durable queue, whose changes have no common order.
+            Record::Queue(queue)
+                if self
+                    .queues
+                    .get(&queue.arguments.name)
+                    .is_some_and(|it| it.record.id == queue.id) =>
+            {
+                self.queues.remove(&queue.arguments.name);
+            }
+            Record::Exchange(exchange) => _ = self.exchanges.remove(&exchange.name),
+            _ => {}
+        }
+        self.bindings.take();
+    }
+
+    pub(crate) fn queue(&self, name: &str) -> Option<Arc<KnownQueue>> {
+        self.queues.get(name).filter(|it| it.record.remover.is_none()).cloned()
+    }
+
+    pub(crate) fn has_queue(&self, name: &str, id: &str) -> bool {
+        self.queue(name).is_some_and(|it| it.record.id == id)
+    }
+
+    pub(crate) fn consumers(
+        &self,
+        queue_id: &str,
+    ) -> impl Iterator<Item = (&u64, &ConsumerRecord)> {
+        self.consumers.get(queue_id).into_iter().flatten()
+    }
+
+    pub(crate) fn exchange_of(&self, source: &Source) -> Option<&ExchangeRecord> {
+        self.exchanges.get(&source.exchange).filter(|it| it.id == source.exchange_id)
+    }
+
+    /// `None` if the target does not exist.
+    pub(crate) fn sources(&self, target: &Target) -> Option<&[Source]> {
+        match target {
+            Target::Queue(name) => {
+                self.queue(name).and(self.queues.get(&**name)).map(|it| &*it.record.sources)
+            }
+            Target::Exchange(name) => self.exchanges.get(&**name).map(|it| &*it.sources),
+        }
+    }
+
+    pub(crate) fn has_binding(&self, binding: &Binding) -> bool {
+        let sources = self.sources(&binding.target).unwrap_or_default();
+        sources.iter().any(|it| it.is(binding) && self.exchange_of(it).is_some())
+    }
+
+    pub(crate) fn bindings(&self, exchange: &ExchangeRecord) -> &[Binding] {
+        let all = self.bindings.get_or_init(|| {
+            let queues = self.queues.keys().map(|it| Target::Queue(it.clone().into()));
+            let mut all = HashMap::<_, Vec<_>>::new();
+            for target in
+                queues.chain(self.exchanges.keys().map(|it| Target::Exchange(it.clone().into())))
+            {
+                for source in self.sources(&target).unwrap_or_default() {
+                    let mut binding = source.to_queue("");
+                    binding.target = target.clone();
+                    all.entry(source.exchange_id.clone()).or_default().push(binding);
+                }
+            }
+            all
+        });
+        all.get(&exchange.id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns each queue that the exchange of a message leads to, once.
+    pub(crate) fn route(
+        &self,
+        Envelope { address, message, .. }: &Envelope,
+    ) -> Vec<Arc<KnownQueue>> {
+        let (mut open, mut visited, mut queues) =
+            (vec![address.exchange_name()], HashSet::new(), Vec::new());
+        while let Some(name) = open.pop() {
+            let Some(exchange) = self.exchanges.get(name).filter(|_| visited.insert(name)) else {
+                continue;
+            };
+            let (kind, mut alternate) = (exchange.kind(), exchange.alternate.as_deref());
+            for binding in self.bindings(exchange) {
+                if matches(kind, binding, address.routing_key(), &message.headers) {
+                    alternate = None;
+                    match &binding.target {
+                        Target::Queue(queue) => queues.push(&**queue),
+                        Target::Exchange(next) => open.push(next),
+                    }
+                }
+            }
+            open.extend(alternate);
+        }
+        queues.sort_unstable();
+        queues.dedup();
+        queues.into_iter().filter_map(|name| self.queue(name)).collect()
+    }
+}

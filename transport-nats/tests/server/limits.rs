@@ -1,0 +1,109 @@
+use postrider_core::{DeadLetter, Overflow, Queue, Transport, Verdict};
+use postrider_testkit::wait::eventually_async;
+use postrider_transport_nats::Nats;
+
+use crate::support::{
+    SECOND, consume, event, limit_stream, next, publish, reports, start, stream_config, take, to,
+    topology, verdict,
+};
+
+fn with_dead_letters(name: &'static str) -> Queue {
+    Queue::durable(name).with_dead_letter(DeadLetter::to("").with_routing_key("dead"))
+}
+
+#[tokio::test]
+async fn the_largest_message_can_be_retried_and_dead_lettered() {
+    let (_server, transport) = start("", &[with_dead_letters("q"), Queue::durable("dead")]).await;
+    let mut largest = to("q", vec![7; transport.capabilities().max_message_size.unwrap() as usize]);
+    largest.message.headers.set("padding", "x".repeat(4_100));
+    assert!(
+        matches!(verdict(&transport, largest.clone()).await, Verdict::TooLarge(why) if why.contains("max_payload"))
+    );
+    largest.message.headers.set("padding", "x".repeat(4_080));
+    publish(&transport, largest.clone()).await;
+    let mut consumer = consume(&transport, "q").await;
+    next(&mut consumer).await.retry(SECOND / 10);
+    next(&mut consumer).await.reject("why".repeat(10_000));
+    assert_eq!(take(&mut consume(&transport, "dead").await).await, largest.message.body);
+}
+
+#[tokio::test]
+async fn a_full_stream_rejects_messages_and_keeps_the_accepted_ones() {
+    let (server, transport) = start("", &[Queue::durable("full"), Queue::durable("other")]).await;
+    limit_stream(&server, "postrider_queue_full", 1).await;
+    publish(&transport, event("full", "first")).await;
+    let refusal = Verdict::Rejected("maximum messages exceeded in postrider_queue_full".into());
+    assert_eq!(verdict(&transport, event("full", "refused")).await, refusal);
+    publish(&transport, event("all", "delayed").after(SECOND / 10)).await;
+    assert_eq!(take(&mut consume(&transport, "other").await).await, "delayed");
+    reports(&transport, "messages wait for the queue 'full'").await;
+
+    let mut full = consume(&transport, "full").await;
+    assert_eq!([take(&mut full).await, take(&mut full).await], ["first", "delayed"]);
+    assert_eq!(transport.queue_info("other").await.unwrap().unwrap().ready, 0);
+}
+
+#[tokio::test]
+async fn a_dead_letter_waits_for_room() {
+    let dead = Queue::durable("dead").with_max_length(1).with_overflow(Overflow::RejectPublish);
+    let (_server, transport) =
+        start("", &[with_dead_letters("q").with_delivery_limit(0), dead]).await;
+    publish(&transport, to("dead", "first")).await;
+    publish(&transport, to("q", "second")).await;
+    let mut consumer = consume(&transport, "q").await;
+    next(&mut consumer).await.retry(SECOND);
+    reports(&transport, "dead letters stay in 'q'").await;
+    let mut dead = consume(&transport, "dead").await;
+    assert_eq!([take(&mut dead).await, take(&mut dead).await], ["first", "second"]);
+}
+
+#[tokio::test]
+async fn a_new_worker_empties_a_full_store_and_gets_the_messages_that_fell_due() {
+    let of_account = "accounts { shop { jetstream { max_file: 1MB }, users: [{ user: ann }] } }\nno_auth_user: ann";
+    tokio::join!(
+        empty_full_store("jetstream { max_file_store: 1MB }"),
+        empty_full_store(of_account)
+    );
+}
+
+async fn empty_full_store(config: &str) {
+    let queues = [Queue::durable("q")];
+    let ((server, transport), mut accepted) = (start(config, &queues).await, 1);
+    publish(&transport, to("q", vec![1; 1_000]).after(2 * SECOND)).await;
+    for size in [100_000, 5_000, 100] {
+        while verdict(&transport, to("q", vec![0; size])).await.is_accepted() {
+            accepted += 1;
+        }
+    }
+    assert!(matches!(verdict(&transport, to("q", vec![0; 100])).await, Verdict::Rejected(_)));
+    tokio::time::sleep(3 * SECOND).await;
+    let worker = Nats::connect(&server.url()).await.unwrap();
+    worker.declare(&topology(&queues)).await.unwrap();
+    let (mut consumer, mut delayed) = (consume(&worker, "q").await, 0);
+    for _ in 0..accepted {
+        delayed += take(&mut consumer).await[0];
+    }
+    assert_eq!(delayed, 1);
+}
+
+#[tokio::test]
+async fn a_large_limit_reserves_storage_only_when_its_queue_grows() {
+    let queues = ["a", "b", "c"].map(|it| Queue::durable(it).with_max_length_bytes(256 << 20));
+    let (server, transport) = start("jetstream { max_file_store: 400MB }", &queues).await;
+    for _ in 0..20 {
+        publish(&transport, to("b", vec![0; 1_000_000])).await;
+    }
+    eventually_async(
+        async || stream_config(&server, "postrider_queue_b").await,
+        |it| it["max_bytes"] == 256 << 20,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn works_below_the_limits_of_the_server_for_consumers() {
+    let config = "jetstream { limits { max_ack_pending: 100, max_request_batch: 3 } }";
+    let (_server, transport) = start(config, &[Queue::durable("q")]).await;
+    publish(&transport, to("q", "x").after(SECOND / 10)).await;
+    assert_eq!(take(&mut consume(&transport, "q").await).await, "x");
+}

@@ -1,0 +1,8 @@
+//! What is particular to NATS. Each test starts a server from `POSTRIDER_NATS_SERVER`.
+
+mod access;
+mod limits;
+mod operators;
+mod plain_clients;
+mod processes;
+mod support;
