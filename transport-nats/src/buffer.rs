@@ -87,6 +87,9 @@ pub(crate) struct Item {
     pub(crate) origin: Option<(Subject, String)>,
 }
 
+/// A message, and where to settle it.
+type Received = (Item, Arc<Feed>);
+
 #[derive(Debug)]
 pub(crate) struct Buffer {
     pub(crate) queue: Arc<str>,
@@ -180,7 +183,7 @@ impl Buffer {
         state.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<(Item, Arc<Feed>)>>> {
+    pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<Received>>> {
         let state = &mut *lock(&self.state);
         if state.is_stopped {
             return Poll::Ready(state.error.take().map(Err));

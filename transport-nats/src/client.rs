@@ -166,12 +166,12 @@ impl Client {
         match &*self.status.borrow() {
             Status::Closed => return Health::new(ConnectionState::Closed, Vec::new()),
             Status::Down { error, is_refused } => {
-                (health.connect_error, health.is_refused) = (error.clone(), *is_refused)
+                (health.connect_error, health.is_refused) = (error.clone(), *is_refused);
             }
             Status::Up(session) if session.link.loss.is_set() => {}
             Status::Up(session) => {
                 (health.state, health.node) =
-                    (ConnectionState::Connected, Some(session.link.node.clone()))
+                    (ConnectionState::Connected, Some(session.link.node.clone()));
             }
         }
         let now = self.options.env.now();

@@ -36,7 +36,7 @@ pub(crate) async fn watch(session: Arc<Session>) -> Result<()> {
             match renew_if_overdue(&session, stored).await {
                 Ok(true) => {}
                 Ok(false) => {
-                    sleep(((link.env.now() - began) * PART_OF_TIME).min(RETRY_PAUSE)).await
+                    sleep(((link.env.now() - began) * PART_OF_TIME).min(RETRY_PAUSE)).await;
                 }
                 Err(error) => {
                     break session.reports.add_obstacle(format!(

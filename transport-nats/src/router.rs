@@ -122,7 +122,7 @@ impl Router {
                         .drain(..)
                         .for_each(|(letter, _sequence, _unrouted)| self.route(letter)),
                     Ok(Err(error)) => batch.drain(..).for_each(|it| {
-                        it.0.add_verdict(Verdict::Rejected(error.to_string().into()))
+                        it.0.add_verdict(Verdict::Rejected(error.to_string().into()));
                     }),
                     Err(_) => {
                         self.expire(&mut batch);

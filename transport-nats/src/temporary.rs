@@ -233,7 +233,7 @@ impl Temporary {
         match settlement {
             Settlement::Ack => {}
             Settlement::Reject { reason } => {
-                self.dead_letter((tag, entry), Reason::Rejected(&reason))
+                self.dead_letter((tag, entry), Reason::Rejected(&reason));
             }
             Settlement::Retry { after } => {
                 *history = history.failed(env.timestamp());

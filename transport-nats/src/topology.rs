@@ -144,7 +144,7 @@ pub(crate) async fn declare(session: &Arc<Session>, topology: &Topology) -> Resu
     for Step { entity, action } in &plan.steps {
         match entity {
             Entity::Exchange(exchange) if *action == Action::Create => {
-                declare_exchange(session, exchange).await?
+                declare_exchange(session, exchange).await?;
             }
             Entity::Queue(queue)
                 if *action == Action::Create || queue.auto_delete || queue.expires.is_some() =>

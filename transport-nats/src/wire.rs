@@ -148,7 +148,7 @@ impl Parcel {
         let exchange = Some(address.exchange_name()).filter(|it| !it.is_empty());
         let time = |time: DateTime<Utc>| time.to_rfc3339_opts(SecondsFormat::AutoSi, true);
         let mut add = |name, value: Option<String>| {
-            fields.extend(value.map(|it| (HeaderName::from_static(name), it)))
+            fields.extend(value.map(|it| (HeaderName::from_static(name), it)));
         };
         for (name, text) in [
             (CONTENT_TYPE, message.content_type.as_deref()),

@@ -1,6 +1,9 @@
 use std::{env, process::ExitCode, sync::Arc};
 
-use postrider_testkit::{nats, world::{Suite, Test}};
+use postrider_testkit::{
+    nats,
+    world::{Suite, Test},
+};
 use postrider_transport_nats::Nats;
 
 /// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ, PostgreSQL and NATS.
@@ -16,7 +19,9 @@ pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
             eprintln!("skipping postgres: {} is not set", postgres::URL);
         }
         if env::var_os(nats::PROGRAM).is_some() {
-            let harness = nats::harness(|url| Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) }));
+            let harness = nats::harness(|url| {
+                Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) })
+            });
             suite = suite.on(&harness, include_str!("not_on_nats.txt"));
         } else {
             eprintln!("skipping nats: {} is not set", nats::PROGRAM);

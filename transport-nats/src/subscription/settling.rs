@@ -137,9 +137,9 @@ impl Subscription {
         let mut next = Some(first);
         while let Some((tag, command)) = next {
             if command == ACK {
-                self.acknowledge(tag)
+                self.acknowledge(tag);
             } else {
-                self.returning.push((tag, command))
+                self.returning.push((tag, command));
             }
             next = self.settling.next().now_or_never().flatten();
         }
