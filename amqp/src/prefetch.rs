@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use postrider_core::{Queue, QueueKind};
+use postrider_core::{
+    Queue, QueueKind,
+    window::{self, HORIZON, MAX_BYTES, MAX_WAIT},
+};
 use tokio::time::Instant;
 
 use crate::{Client, ConsumerState, Subscription};
-
-/// The work that a consumer holds in advance. Urgent messages and idle consumers wait about so long for it.
-const HORIZON: Duration = Duration::from_millis(100);
-
-/// Several horizons, because each change costs requests, and a returned message counts as delivered.
-const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// A consumer also goes idle at the start of a partition, when a request would block its channel.
 const MAX_IDLE: Duration = Duration::from_secs(60);
@@ -20,9 +17,6 @@ const PAUSE_AFTER_UNDO: Duration = Duration::from_secs(5);
 
 /// RabbitMQ is no faster with more.
 const MAX_SIZE: u16 = 1_000;
-
-/// Of the bodies in a prefetch that has grown.
-const MAX_BYTES: usize = 4 << 20;
 
 /// The prefetch of one [`Subscription`]. It stays as it is without
 /// [`max_prefetch`](postrider_core::ConsumerOptions::max_prefetch).
@@ -39,13 +33,9 @@ pub struct Prefetch {
     returns_until: Option<Instant>,
 }
 
-/// Returned messages must keep their order, and not push others out. A crash counts a failure for each held message.
 /// The record of a queue with unknown arguments has no delivery limit.
 fn allows_growth(queue: &Queue) -> bool {
-    queue.kind == QueueKind::Quorum
-        && queue.delivery_limit.is_some_and(|limit| limit >= 3)
-        && !queue.single_active_consumer
-        && queue.max_length.or(queue.max_length_bytes).is_none()
+    queue.kind == QueueKind::Quorum && window::allows_growth(queue)
 }
 
 impl Prefetch {

@@ -56,6 +56,8 @@ mod revocation;
 mod setting;
 mod topology;
 mod transport;
+#[doc(hidden)]
+pub mod window;
 
 pub use address::{Address, Envelope, MAX_DELAY};
 pub use capabilities::{Capabilities, Capability, Delay, ReplyMode};

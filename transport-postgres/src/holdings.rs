@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::Settlement;
-use tokio::time::Instant;
-
-use crate::{
-    claimed::Claimed,
+use postrider_core::{
+    Settlement,
     window::{HORIZON, Window},
 };
+use tokio::time::Instant;
+
+use crate::claimed::Claimed;
 
 /// Messages beyond the window go back when the handlers are so late. A shorter stall of the process is not worth it.
 const MAX_DELAY: Duration = HORIZON.saturating_mul(3);

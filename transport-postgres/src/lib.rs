@@ -44,7 +44,6 @@ mod topology;
 mod transport;
 mod upkeep;
 mod vacuum;
-mod window;
 
 pub use self::{
     migrations::{MIGRATIONS, migration_scripts},

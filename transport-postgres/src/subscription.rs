@@ -8,7 +8,7 @@ use std::{
 
 use postrider_core::{
     ConsumerOptions, Delivery, Escaped, EventSender, Result, Revocation, Settlement,
-    SettlementSink, TransportEvent,
+    SettlementSink, TransportEvent, window::Window,
 };
 use postrider_postgres::{Failure, Value};
 use tokio::{
@@ -25,7 +25,6 @@ use crate::{
     lock::lock,
     session::{Lane, Session, explain},
     signals::Signal,
-    window::Window,
 };
 
 /// How long the acknowledgements of fast handlers are gathered. Each exchange has a fixed cost on the server.

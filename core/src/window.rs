@@ -1,19 +1,35 @@
 //! How many messages a subscription may hold: its prefetch, or as many as its handlers finish in a moment.
+//!
+//! For the transports of this workspace. It is not a stable API.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::Queue;
+
 /// The work that a subscription claims in advance. Urgent messages and idle consumers wait about so long for it.
-pub(crate) const HORIZON: Duration = Duration::from_millis(100);
+pub const HORIZON: Duration = Duration::from_millis(100);
+
+/// A surplus goes back when a message has waited so long. Several horizons, because each return costs the broker work.
+pub const MAX_WAIT: Duration = HORIZON.saturating_mul(5);
 
 /// Of the bodies in a window that has grown.
-const MAX_BYTES: usize = 4 << 20;
+pub const MAX_BYTES: usize = 4 << 20;
+
+/// Returned messages must keep their order, and not push others out. A crash counts a failure for each held message.
+#[must_use]
+pub fn allows_growth(queue: &Queue) -> bool {
+    queue.delivery_limit.is_some_and(|limit| limit >= 3)
+        && !queue.single_active_consumer
+        && queue.max_length.or(queue.max_length_bytes).is_none()
+}
 
 #[derive(Debug)]
-pub(crate) struct Window {
-    pub(crate) min: usize,
-    max: usize,
+#[non_exhaustive]
+pub struct Window {
+    pub min: usize,
+    pub max: usize,
     /// The number of messages like the last ones that fit into [`MAX_BYTES`].
     fitting: usize,
     /// The acknowledgements in a [`HORIZON`], at the speed of the last period.
@@ -23,19 +39,20 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(crate) const fn new(min: usize, max: usize, now: Instant) -> Self {
+    #[must_use]
+    pub const fn new(min: usize, max: usize, now: Instant) -> Self {
         Self { min, max, fitting: max, earlier: 0, acknowledged: 0, since: now }
     }
 
-    pub(crate) const fn note_acknowledged(&mut self) {
+    pub const fn note_acknowledged(&mut self) {
         self.acknowledged += 1;
     }
 
-    pub(crate) fn note_claimed(&mut self, messages: usize, bytes: usize) {
+    pub fn note_claimed(&mut self, messages: usize, bytes: usize) {
         self.fitting = MAX_BYTES / (bytes / messages.max(1)).max(1);
     }
 
-    pub(crate) fn size(&mut self, now: Instant) -> usize {
+    pub fn size(&mut self, now: Instant) -> usize {
         let elapsed = now - self.since;
         if elapsed >= HORIZON {
             self.earlier =
@@ -48,9 +65,8 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
-    use postrider_core::Env;
-
     use super::*;
+    use crate::Env;
 
     #[test]
     fn follows_the_speed_of_the_handlers_within_its_limits() {
