@@ -13,6 +13,7 @@ use async_nats::Subject;
 use chrono::{DateTime, Utc};
 use postrider_core::{
     ConsumerHealth, Error, EventSender, Result, Settlement, SettlementSink, TransportEvent,
+    window::MAX_WAIT,
 };
 use tokio::{
     sync::{mpsc::UnboundedSender, oneshot},
@@ -94,6 +95,7 @@ type Received = (Item, Arc<Feed>);
 pub(crate) struct Buffer {
     pub(crate) queue: Arc<str>,
     pub(crate) prefetch: usize,
+    pub(crate) max_prefetch: usize,
     /// When the newest message that is known to be delivered was stored, in nanoseconds.
     newest: AtomicI64,
     state: Mutex<State>,
@@ -109,10 +111,11 @@ struct State {
 }
 
 impl Buffer {
-    pub(crate) fn new(queue: &str, prefetch: u16) -> Arc<Self> {
+    pub(crate) fn new(queue: &str, prefetch: u16, max_prefetch: Option<u16>) -> Arc<Self> {
         Arc::new(Self {
             queue: queue.into(),
             prefetch: prefetch.into(),
+            max_prefetch: max_prefetch.unwrap_or(0).max(prefetch).into(),
             newest: AtomicI64::new(0),
             state: Mutex::default(),
         })
@@ -162,6 +165,15 @@ impl Buffer {
 
     pub(crate) fn take_unread(&self) -> Vec<u64> {
         lock(&self.state).items.drain(..).map(|it| it.tag).collect()
+    }
+
+    /// Takes the unread messages after the first `kept`, if the application is late.
+    pub(crate) fn take_surplus(&self, kept: usize, now: Instant) -> Vec<u64> {
+        let items = &mut lock(&self.state).items;
+        if items.len() <= kept || now < items[0].arrival + MAX_WAIT {
+            return Vec::new();
+        }
+        items.drain(kept..).map(|it| it.tag).collect()
     }
 
     /// Ends the consumer, with an error if the broker has ended it.

@@ -47,6 +47,8 @@ pub(crate) struct Client {
     pub(crate) shutdown: CancellationToken,
     pub(crate) is_closing: AtomicBool,
     pub(crate) lost_queues: Mutex<BTreeMap<String, LostQueue>>,
+    /// Those that a restored catalog lacks, by their queue or exchange.
+    pub(crate) lost_bindings: Mutex<BTreeMap<String, Topology>>,
     pub(crate) missing: Mutex<Vec<MissingResource>>,
     /// With the end of their report.
     pub(crate) vanished: Mutex<BTreeMap<String, Instant>>,
@@ -70,6 +72,7 @@ impl Client {
             shutdown,
             is_closing,
             lost_queues,
+            lost_bindings: Mutex::default(),
             missing,
             vanished,
             buffers,

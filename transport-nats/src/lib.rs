@@ -38,7 +38,6 @@ mod record;
 mod recovery;
 mod relay;
 mod removal;
-mod repair;
 mod reports;
 mod router;
 mod session;

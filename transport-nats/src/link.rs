@@ -149,6 +149,14 @@ pub(crate) fn unavailable(why: impl Into<String>) -> Error {
     Error::new(ErrorKind::Unavailable, "JetStream", why.into())
 }
 
+fn denied(subject: &str) -> Error {
+    Error::new(
+        ErrorKind::Unauthorized,
+        "JetStream",
+        format!("the user may not publish to {subject}"),
+    )
+}
+
 pub(crate) fn count(value: &Value) -> u64 {
     value.as_u64().unwrap_or(0)
 }
@@ -243,6 +251,19 @@ impl Link {
         self.nats.subscribe(subject).await.map_err(|error| unavailable(error.to_string()))
     }
 
+    /// Fails if the user may not publish to inboxes. Replies would get no verdict, and consumers could not stop.
+    pub(crate) async fn check_inboxes(&self) -> Result<()> {
+        let inbox = format!("{}.0", self.new_inbox());
+        let (mut echo, mut denials) =
+            (self.subscribe(inbox.clone()).await?, self.denials.subscribe());
+        self.send(inbox.into(), Bytes::new());
+        tokio::select! {
+            _ = echo.next() => Ok(()),
+            Ok(_) = denials.recv() => Err(denied("_INBOX.>")),
+            () = sleep(REQUEST_TIMEOUT) => Err(unavailable("the server does not answer")),
+        }
+    }
+
     /// Sends a message without waiting. It is lost with the connection.
     pub(crate) fn send(&self, subject: Subject, body: Bytes) {
         let _lost = unconstrained(self.nats.publish(subject, body)).now_or_never();
@@ -298,9 +319,8 @@ impl Link {
                     Some(answer) if !code::PASSING.contains(&answer.code()) => return Ok(answer),
                     _ => next = next.min(self.env.deadline(Duration::from_millis(200))),
                 },
-                Ok(denied) = denials.recv() => if denied.eq_ignore_ascii_case(subject) {
-                    let why = format!("the user may not publish to {subject}");
-                    return Err(Error::new(ErrorKind::Unauthorized, "JetStream", why));
+                Ok(denial) = denials.recv() => if denial.eq_ignore_ascii_case(subject) {
+                    return Err(denied(subject));
                 },
                 () = sleep_until(next) => {
                     attempts.push(attempt());

@@ -36,6 +36,16 @@ fn name_of(token: &str) -> String {
     }
 }
 
+/// Returns the last tokens of a subject, if they are numbers. Splitting bytes is faster than splitting text.
+pub(crate) fn last_numbers<const N: usize>(subject: &str) -> Option<[u64; N]> {
+    let (mut numbers, mut rest) = ([0; N], subject);
+    for number in numbers.iter_mut().rev() {
+        let dot = rest.bytes().rposition(|it| it == b'.')?;
+        (*number, rest) = (rest[dot + 1..].parse().ok()?, &rest[..dot]);
+    }
+    Some(numbers)
+}
+
 /// Whether a reply address is the subject of a plain client.
 pub(crate) fn is_inbox(queue: &str) -> bool {
     queue.starts_with("_INBOX.") && queue.split('.').all(|word| token(word) == word)

@@ -5,22 +5,25 @@
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque, hash_map::Entry},
+    fmt::Write,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use async_nats::{Message, Subject, Subscriber};
+use bytes::BytesMut;
 use chrono::{DateTime, Utc};
 use futures_util::StreamExt;
-use postrider_core::{Confirm, ConfirmSender, Overflow, Verdict};
+use postrider_core::{Confirm, ConfirmSender, Overflow, Result, Verdict};
 use tokio::{
-    sync::OwnedSemaphorePermit,
+    sync::{Notify, OwnedSemaphorePermit},
     time::{Instant, sleep},
 };
 
 use crate::{
     link::{Answer, Link, code},
     lock::lock,
+    names::last_numbers,
     streams::{self, DELAYED},
     view::KnownQueue,
     wire::Parcel,
@@ -144,6 +147,8 @@ impl Copy {
 #[derive(Debug, Default)]
 struct State {
     last: u64,
+    /// Room for the next subjects of answers, so that many share an allocation.
+    subjects: BytesMut,
     open: BTreeMap<u64, Copy>,
     /// The copies that wait for an open one of their key.
     behind: HashMap<(String, String), VecDeque<Copy>>,
@@ -151,16 +156,31 @@ struct State {
     silent: HashSet<String>,
 }
 
+impl State {
+    fn next_reply(&mut self, inbox: &str) -> Subject {
+        self.last += 1;
+        if self.subjects.capacity() < 2 * inbox.len() {
+            self.subjects.reserve(4 << 10);
+        }
+        _ = write!(self.subjects, "{inbox}.{}", self.last);
+        Subject::from_utf8(self.subjects.split()).expect("it was written as text")
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Outbox {
     link: Arc<Link>,
     pub(crate) inbox: String,
     state: Mutex<State>,
+    /// The copies that the thread of the session has not seen yet. Locked after `state`.
+    new: Mutex<Vec<Copy>>,
+    arrived: Notify,
 }
 
 impl Outbox {
     pub(crate) fn new(link: Arc<Link>) -> Self {
-        Self { inbox: link.new_inbox(), link, state: Mutex::default() }
+        let (state, new, arrived) = Default::default();
+        Self { inbox: link.new_inbox(), link, state, new, arrived }
     }
 
     pub(crate) fn push(
@@ -169,14 +189,31 @@ impl Outbox {
         destinations: impl ExactSizeIterator<Item = Destination>,
     ) {
         lock(&letter.outcome).1 = destinations.len();
-        let (letter, mut state) = (Arc::new(letter), lock(&self.state));
-        for to in destinations.filter(|_| !self.link.loss.is_set()) {
-            let copy = Copy { letter: letter.clone(), to, sent: None };
-            match copy.order().map(|order| state.behind.entry(order)) {
-                Some(Entry::Occupied(waiting)) => waiting.into_mut().push_back(copy),
-                first => {
-                    first.map(Entry::or_default);
-                    self.send(&mut state, copy);
+        let (letter, mut new) = (Arc::new(letter), lock(&self.new));
+        let is_first = new.is_empty();
+        if !self.link.loss.is_set() {
+            new.extend(destinations.map(|to| Copy { letter: letter.clone(), to, sent: None }));
+        }
+        drop(new);
+        if is_first {
+            self.arrived.notify_one();
+        }
+    }
+
+    /// Encodes messages on the thread that writes them, because freeing the memory of another thread is slow.
+    pub(crate) async fn send_new(&self) -> Result<()> {
+        let mut batch = Vec::new();
+        loop {
+            self.arrived.notified().await;
+            let mut state = lock(&self.state);
+            std::mem::swap(&mut batch, &mut *lock(&self.new));
+            for copy in batch.drain(..) {
+                match copy.order().map(|order| state.behind.entry(order)) {
+                    Some(Entry::Occupied(waiting)) => waiting.into_mut().push_back(copy),
+                    first => {
+                        first.map(Entry::or_default);
+                        self.send(&mut state, copy);
+                    }
                 }
             }
         }
@@ -205,8 +242,7 @@ impl Outbox {
                 true
             }
         };
-        state.last += 1;
-        let reply = Subject::from(format!("{}.{}", self.inbox, state.last));
+        let reply = state.next_reply(&self.inbox);
         self.link.send_request(copy.subject().clone(), reply.clone(), headers, body);
         // A frozen subscriber must not hold up publishers. If there is none, the server reports that before this echo.
         if !is_answered {
@@ -271,12 +307,14 @@ impl Outbox {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.state).open.is_empty()
+        let state = lock(&self.state);
+        state.open.is_empty() && lock(&self.new).is_empty()
     }
 
     /// Call this after the loss of the connection.
     pub(crate) fn clear(&self) {
         *lock(&self.state) = State::default();
+        lock(&self.new).clear();
     }
 
     pub(crate) async fn receive(self: Arc<Self>, answers: Subscriber) {
@@ -292,7 +330,7 @@ impl Outbox {
         state: &mut State,
         Message { subject, payload, status, .. }: &Message,
     ) {
-        let number = subject.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(0);
+        let Some([number]) = last_numbers(subject) else { return };
         let Some(mut copy) = state.open.remove(&number) else { return };
         if status.is_none() && (payload.starts_with(br#"{"stream""#) || payload == "{}") {
             return self.finish(state, &copy, &Verdict::Accepted);

@@ -1,10 +1,12 @@
-//! Restores the temporary queues and the consumers of a lost connection.
+//! Restores the temporary queues and the consumers of a lost connection, and the bindings that a backup lacks.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use postrider_core::{Escaped, MissingResource, Queue, Result, Topology, TransportEvent};
+use postrider_core::{
+    ErrorKind, Escaped, MissingResource, Queue, Result, Topology, TransportEvent,
+};
 use tokio::time::timeout;
 
 use crate::{
@@ -12,11 +14,9 @@ use crate::{
     client::{Client, LostQueue, VANISHED_TIME},
     lease::ping_subject,
     lock::lock,
-    relay,
     removal::clear_owner,
-    repair::repair,
     session::Session,
-    streams::{ACK_WAIT, DELAYED, EXCHANGE, Outlet},
+    streams::{ACK_WAIT, DELAYED, EXCHANGE},
     subscription::{PULL_TIME, consume},
     topology::declare,
 };
@@ -58,7 +58,8 @@ pub(crate) async fn succeed(client: &Client, session: &Arc<Session>, lost: &Sess
         lock(&client.vanished).insert(queue.clone(), link.env.deadline(VANISHED_TIME));
         client.reports.events.send(TransportEvent::QueueVanished { queue });
     }
-    start_repair(session, relay::outlet(session, EXCHANGE), None);
+    let newer = lost.catalog.view().bindings_newer_than(&session.catalog.view());
+    lock(&client.lost_bindings).extend(newer);
     clear_owner(session, &lost.link.id).await
 }
 
@@ -81,23 +82,24 @@ async fn return_unsettled(session: &Session, lost: &Session) {
     join_all(returning).await;
 }
 
-/// An unreadable message may have ended the last connection.
-fn start_repair(session: &Arc<Session>, outlet: Outlet, queue: Option<String>) {
-    session.spawn(|session| async move {
-        if let Err(error) = repair(&session, &outlet, queue).await {
-            session.reports.add_obstacle(format!(
-                "cannot replace unreadable messages in {}: {}",
-                outlet.stream,
-                error.message()
-            ));
+async fn restore_bindings(client: &Client, session: &Arc<Session>) -> Vec<MissingResource> {
+    let (lost, mut missing) = (lock(&client.lost_bindings).clone(), Vec::new());
+    for (target, topology) in lost {
+        match declare(session, &topology).await {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                missing
+                    .push(MissingResource::new(format!("bindings of {target}"), error.to_string()));
+            }
+            _ => _ = lock(&client.lost_bindings).remove(&target),
         }
-        Ok(())
-    });
+    }
+    missing
 }
 
 /// Makes one attempt for each resource. Returns whether all are restored.
 pub(crate) async fn restore(client: &Client, session: &Arc<Session>) -> bool {
-    let (mut buffers, mut missing) = (client.buffers(), Vec::new());
+    let mut missing = restore_bindings(client, session).await;
+    let mut buffers = client.buffers();
     let names: Vec<_> = lock(&client.lost_queues).keys().cloned().collect();
     for name in names {
         let is_consumed = buffers.iter().any(|it| *it.queue == *name);
@@ -121,9 +123,7 @@ pub(crate) async fn restore(client: &Client, session: &Arc<Session>) -> bool {
         buffers.iter().zip(join_all(buffers.iter().map(|it| consume(session, it))).await)
     {
         match outcome {
-            Ok(outlet) => outlet
-                .into_iter()
-                .for_each(|it| start_repair(session, it, Some(buffer.queue.to_string()))),
+            Ok(()) => {}
             Err(error) if error.is_retryable() || session.link.loss.is_set() => {
                 missing.push(MissingResource::new(
                     format!("consumer of queue '{}'", buffer.queue),

@@ -26,7 +26,7 @@ use crate::{
 
 const PREFETCH: u16 = 128;
 
-pub(crate) fn outlet(session: &Session, purpose: &str) -> Outlet {
+fn outlet(session: &Session, purpose: &str) -> Outlet {
     let names = &session.link.names;
     let filter = if purpose == DELAYED { names.subject("delayed.*.*.due") } else { String::new() };
     Outlet { filter, ..Outlet::new(&names.stream(purpose), &session.streams[purpose]) }
@@ -36,7 +36,7 @@ pub(crate) fn outlet(session: &Session, purpose: &str) -> Outlet {
 pub(crate) async fn start(session: &Arc<Session>, purpose: &str) -> Result<()> {
     // No queue has the empty name.
     let (buffer, mut queue, keeps_order) =
-        (Buffer::new("", PREFETCH), Queue::classic(""), purpose != DELAYED);
+        (Buffer::new("", PREFETCH, None), Queue::classic(""), purpose != DELAYED);
     queue.single_active_consumer = keeps_order;
     let source = Source { outlet: outlet(session, purpose), queue, is_relay: true };
     let deleted = format!("the stream {} was deleted", source.outlet.stream);

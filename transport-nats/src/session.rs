@@ -47,7 +47,6 @@ pub(crate) struct Session {
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// After its end, the subjects that settle the messages that it held.
     pub(crate) unsettled: Mutex<Vec<(Outlet, Vec<Subject>)>>,
-
     feeds: Mutex<Vec<Weak<Feed>>>,
 }
 
@@ -74,6 +73,7 @@ impl Session {
         };
         let streams: Result<_> = try_join_all(SHARED.map(ensure)).await;
         let streams = streams?.into_iter().collect();
+        link.check_inboxes().await?;
         let catalog = Arc::new(Catalog::new(link.clone()));
         let announcements = link.subscribe(link.names.subject("changed.>")).await?;
         catalog.refresh().await?;
@@ -91,11 +91,11 @@ impl Session {
             temporary: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             unsettled: Mutex::default(),
-
             feeds: Mutex::default(),
         });
         tokio::spawn(router.outbox.clone().receive(answers));
         tokio::spawn(async move { router.run().await });
+        session.spawn(|it| async move { it.router.outbox.send_new().await });
         session.spawn(|it| async move { it.catalog.follow(announcements).await });
         session.spawn(|it| async move { it.lease.keep(&it.link).await });
         Ok(session)

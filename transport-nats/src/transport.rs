@@ -270,12 +270,12 @@ impl Transport for Nats {
         }
         let opening = self.client().run("consume", self.handle.clone(), |session, handle| {
             let deliveries = Deliveries {
-                buffer: Buffer::new(queue, options.prefetch),
+                buffer: Buffer::new(queue, options.prefetch, options.max_prefetch),
                 _connection: handle.clone(),
             };
             async move {
                 handle.0.add_buffer(deliveries.buffer.clone())?;
-                subscription::consume(&session, &deliveries.buffer).await.map(|_| deliveries)
+                subscription::consume(&session, &deliveries.buffer).await.map(|()| deliveries)
             }
         });
         opening.await.map(Consumer::new)

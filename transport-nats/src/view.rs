@@ -7,7 +7,7 @@ use std::{
 };
 
 use async_nats::Subject;
-use postrider_core::{Binding, Envelope, Queue, Target, matching::matches};
+use postrider_core::{Binding, Envelope, Queue, Target, Topology, matching::matches};
 
 use crate::{
     names::Names,
@@ -33,6 +33,12 @@ pub(crate) struct View {
     consumers: HashMap<String, BTreeMap<u64, ConsumerRecord>>,
     /// By the ID of their exchange.
     bindings: OnceCell<HashMap<String, Vec<Binding>>>,
+}
+
+fn binding(source: &Source, target: &Target) -> Binding {
+    let mut binding = source.to_queue("");
+    binding.target = target.clone();
+    binding
 }
 
 impl View {
@@ -139,14 +145,51 @@ impl View {
                 queues.chain(self.exchanges.keys().map(|it| Target::Exchange(it.clone().into())))
             {
                 for source in self.sources(&target).unwrap_or_default() {
-                    let mut binding = source.to_queue("");
-                    binding.target = target.clone();
-                    all.entry(source.exchange_id.clone()).or_default().push(binding);
+                    all.entry(source.exchange_id.clone())
+                        .or_default()
+                        .push(binding(source, &target));
                 }
             }
             all
         });
         all.get(&exchange.id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the bindings of each queue and exchange whose record is older in `other`, as after a restore from a backup.
+    pub(crate) fn bindings_newer_than(&self, other: &Self) -> Vec<(String, Topology)> {
+        let newer = self.records.iter().filter_map(|(subject, (sequence, record))| {
+            let (_, older) = other.records.get(subject).filter(|it| it.0 < *sequence)?;
+            let (name, target) = match (record, older) {
+                (Record::Queue(new), Record::Queue(old))
+                    if new.id == old.id && new.owner.is_none() =>
+                {
+                    let name = &new.arguments.name;
+                    (format!("queue '{name}'"), Target::Queue(name.clone().into()))
+                }
+                (Record::Exchange(new), Record::Exchange(old)) if new.id == old.id => {
+                    (format!("exchange '{}'", new.name), Target::Exchange(new.name.clone().into()))
+                }
+                _ => return None,
+            };
+            Some((name, self.leading_to(target)))
+        });
+        newer.collect()
+    }
+
+    /// Returns the exchanges and bindings through which messages reach `target`.
+    fn leading_to(&self, target: Target) -> Topology {
+        let (mut topology, mut open) = (Topology::new(), vec![target]);
+        while let Some(target) = open.pop() {
+            for source in self.sources(&target).unwrap_or_default() {
+                let Some(exchange) = self.exchange_of(source) else { continue };
+                if topology.exchanges.iter().all(|it| it.name != exchange.name) {
+                    topology.exchanges.push(exchange.exchange());
+                    open.push(Target::Exchange(exchange.name.clone().into()));
+                }
+                topology.bindings.push(binding(source, &target));
+            }
+        }
+        topology
     }
 
     /// Returns each queue that the exchange of a message leads to, once.

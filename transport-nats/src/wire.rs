@@ -90,9 +90,11 @@ pub(crate) struct Parcel {
 
 /// NATS trims values, and finds its own headers by searching for their names in the text of all.
 fn is_plain(text: &str) -> bool {
+    // Without an early exit, the compiler compares many bytes at once.
+    let has = |test: fn(&u8) -> bool| text.bytes().fold(false, |found, it| found | test(&it));
     text.trim().len() == text.len()
-        && !text.bytes().any(|it| it.is_ascii_control())
-        && !text.contains("Nats-")
+        && !has(u8::is_ascii_control)
+        && !(has(|it| *it == b'N') && text.contains("Nats-"))
 }
 
 fn is_plain_name(name: &str) -> bool {
@@ -118,7 +120,9 @@ fn unquoted(text: &str) -> Cow<'static, str> {
 
 /// Over AMQP, a deadline is in milliseconds since 1970.
 fn parse_time(text: &str) -> Option<DateTime<Utc>> {
-    text.parse().ok().or_else(|| DateTime::from_timestamp_millis(text.parse().ok()?))
+    // The strict parser is faster.
+    let time = DateTime::parse_from_rfc3339(text).map(|it| it.to_utc()).or_else(|_| text.parse());
+    time.ok().or_else(|| DateTime::from_timestamp_millis(text.parse().ok()?))
 }
 
 impl Parcel {

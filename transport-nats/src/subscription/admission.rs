@@ -80,9 +80,9 @@ async fn search(
 
 impl Subscription {
     /// The number of messages that may be on their way.
-    pub(super) fn room(&mut self) -> usize {
+    pub(super) fn room(&mut self, now: Instant) -> usize {
         let missing = self.order.as_mut().map_or(0, |it| std::mem::take(&mut it.missing));
-        self.buffer.prefetch.saturating_sub(self.held.len()).max(missing)
+        self.window.size(now).saturating_sub(self.held.len()).max(missing)
     }
 
     pub(super) fn receive(&mut self, mut new: Held) {
@@ -127,7 +127,7 @@ impl Subscription {
     pub(super) fn admit(&mut self, now: Instant) {
         let mut items = Vec::new();
         while let Some(&sequence) = self.waiting.front() {
-            let has_room = self.held.len() < self.buffer.prefetch + self.waiting.len();
+            let has_room = self.held.len() < self.window.max + self.waiting.len();
             if !(self.is_stopped || (has_room && self.is_next(sequence))) {
                 break;
             }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     link::{Answer, Link},
+    names::last_numbers,
     streams::RETURNS,
     wire::{History, Parcel, decode_relayed},
 };
@@ -53,10 +54,9 @@ impl Held {
         now: Instant,
     ) -> Option<Self> {
         let reply = reply?;
-        let mut numbers = reply.rsplit('.').map(|it| it.parse::<u64>().ok());
-        let time = DateTime::from_timestamp_nanos(numbers.nth(1)??.cast_signed());
-        let (sequence, deliveries) =
-            (numbers.nth(1)??, numbers.next()??.try_into().unwrap_or(u32::MAX));
+        let [deliveries, sequence, _, time, _] = last_numbers(&reply)?;
+        let time = DateTime::from_timestamp_nanos(time.cast_signed());
+        let deliveries = deliveries.try_into().unwrap_or(u32::MAX);
         let parcel = match queue {
             Some(queue) => {
                 Parcel::decode(Address::queue(queue.to_owned()), headers.as_ref(), payload)
@@ -83,7 +83,7 @@ impl Held {
 
     /// The number of this delivery among all of the consumer.
     pub(super) fn number(&self) -> u64 {
-        self.reply.rsplit('.').nth(2).and_then(|it| it.parse().ok()).unwrap_or(0)
+        last_numbers(&self.reply).map_or(0, |[number, _, _]| number)
     }
 
     pub(super) fn count(&mut self, last: Option<Return>, counts_crashes: bool) {

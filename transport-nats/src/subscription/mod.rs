@@ -7,6 +7,7 @@
 mod admission;
 mod held;
 mod pulls;
+mod repair;
 mod settling;
 mod task;
 
@@ -21,7 +22,7 @@ use crate::{
     buffer::Buffer,
     record::{ConsumerRecord, Record},
     session::{Session, no_queue},
-    streams::{CLIENTS, Outlet},
+    streams::{CLIENTS, EXCHANGE, Outlet},
 };
 
 #[derive(Debug)]
@@ -32,25 +33,17 @@ pub(crate) struct Source {
     pub(crate) is_relay: bool,
 }
 
-/// Starts to fill a buffer from its queue. Returns the consumer of the stream, unless the queue is exclusive.
-pub(crate) async fn consume(
-    session: &Arc<Session>,
-    buffer: &Arc<Buffer>,
-) -> Result<Option<Outlet>> {
+/// Starts to fill a buffer from its queue.
+pub(crate) async fn consume(session: &Arc<Session>, buffer: &Arc<Buffer>) -> Result<()> {
     let missing = || no_queue("consume", &buffer.queue);
     let known = session.look_up("consume", &buffer.queue).await?.ok_or_else(missing)?;
     if let Some(own) = session.temporary(&buffer.queue) {
         buffer.attach(session.new_feed(buffer.queue.clone(), own.id.clone(), own.commands.clone()));
         own.attach(buffer.clone());
-        return Ok(None);
+        return Ok(());
     }
     let outlet = Outlet::new(&known.stream, &known.record.id);
-    open(
-        session,
-        Source { outlet: outlet.clone(), queue: known.queue.clone(), is_relay: false },
-        buffer,
-    )
-    .await?;
+    open(session, Source { outlet, queue: known.queue.clone(), is_relay: false }, buffer).await?;
     if known.queue.auto_delete || known.queue.expires.is_some() {
         let marks = (known.queue.auto_delete, session.link.env.random() as u32);
         // This stops a concurrent expiry. On a full disk it fails, and so does the expiry.
@@ -59,7 +52,7 @@ pub(crate) async fn consume(
             .update_queue(&known.record, |it| (it.was_consumed, it.declaration) = marks)
             .await;
     }
-    Ok(Some(outlet))
+    Ok(())
 }
 
 pub(crate) async fn open(
@@ -68,7 +61,10 @@ pub(crate) async fn open(
     buffer: &Arc<Buffer>,
 ) -> Result<()> {
     let (link, catalog) = (&session.link, &session.catalog);
-    source.outlet.ensure(link).await?.ok_or_else(|| no_queue("consume", &buffer.queue))?;
+    let state =
+        source.outlet.ensure(link).await?.ok_or_else(|| no_queue("consume", &buffer.queue))?;
+    // An unreadable message may have ended the last connection. Only plain clients write one.
+    let is_suspect = buffer.is_detached() || source.outlet.id == session.streams[EXCHANGE];
     let pulls = Pulls::open(link.clone(), &source.outlet).await?;
     let key = catalog.key(CLIENTS, "consumer", &link.env.new_id().simple().to_string());
     let record = ConsumerRecord {
@@ -86,7 +82,12 @@ pub(crate) async fn open(
     let feed = session.new_feed(buffer.queue.clone(), record.queue_id, commands);
     buffer.attach(feed.clone());
     session.spawn(|session| {
-        Subscription::new(session, source, (buffer.clone(), feed), pulls, key).run(receiver)
+        let mut subscription =
+            Subscription::new(session, source, (buffer.clone(), feed), pulls, key);
+        if is_suspect {
+            subscription.start_repair(state);
+        }
+        subscription.run(receiver)
     });
     Ok(())
 }

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use postrider_core::Result;
 use tokio::time::Instant;
 
-use crate::{link::Link, streams::Outlet};
+use crate::{link::Link, names::last_numbers, streams::Outlet};
 
 /// A leader that fails forgets its requests, so this time also limits the pause after an election.
 pub(crate) const EXPIRES: Duration = Duration::from_secs(2);
@@ -115,7 +115,7 @@ impl Pulls {
         }
         let rest =
             message.headers.and_then(|it| it.get("Nats-Pending-Messages")?.as_str().parse().ok());
-        let batch = message.subject.rsplit('.').next().and_then(|it| it.parse().ok()).unwrap_or(0);
+        let batch = last_numbers(&message.subject).map_or(0, |[batch]| batch as usize);
         self.requested = self.requested.saturating_sub(rest.unwrap_or(batch));
         let why = message.description.unwrap_or_else(|| "its consumer has no leader".to_owned());
         if let Some(max) =

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     dead_letter::{self, Reason},
     reports::RETRY_PAUSE,
+    wire::History,
 };
 
 const ACK: &str = "+ACK";
@@ -50,18 +51,27 @@ impl Subscription {
 
     fn acknowledge(&mut self, tag: u64) {
         let Some(Held { reply, .. }) = self.held.remove(&tag) else { return };
-        self.session.link.send(reply.clone(), ACK.into());
-        self.last_ack = Some(reply);
+        self.window.note_acknowledged();
+        self.acks.push((tag, reply));
+    }
+
+    /// In the order of the stream, because the server removes its first message faster than any other.
+    pub(super) fn send_acks(&mut self) {
+        self.acks.sort_unstable_by_key(|it| it.0);
+        if let Some((_, last)) = self.acks.last() {
+            self.last_ack = Some(last.clone());
+        }
+        self.acks.drain(..).for_each(|(_, reply)| self.session.link.send(reply, ACK.into()));
     }
 
     /// Stores the counts of a message if they matter, and yields the command that returns it after `delay`.
     fn prepare_return(
         &self,
         held: &Held,
+        history: History,
         delay: Duration,
     ) -> impl Future<Output = (u64, Bytes)> + use<> {
-        let (link, tag, history) =
-            (self.session.link.clone(), held.sequence, held.parcel.history.delivered());
+        let (link, tag) = (self.session.link.clone(), held.sequence);
         let is_counted = !self.source.is_relay
             && (self.source.queue.delivery_limit.is_some() || history.failures > 0);
         let counts = is_counted.then(|| {
@@ -83,7 +93,17 @@ impl Subscription {
     }
 
     pub(super) fn release(&mut self, tag: u64, delay: Duration) {
-        self.settling.push_back(Box::pin(self.prepare_return(&self.held[&tag], delay)));
+        let held = &self.held[&tag];
+        let returning = self.prepare_return(held, held.parcel.history.delivered(), delay);
+        self.settling.push_back(Box::pin(returning));
+    }
+
+    /// Returns a message from the buffer without counting an attempt.
+    pub(super) fn return_unread(&mut self, tag: u64) {
+        self.held.entry(tag).and_modify(|it| it.is_out = false);
+        let Some(held) = self.held.get(&tag) else { return };
+        let returning = self.prepare_return(held, held.parcel.history, Duration::ZERO);
+        self.settling.push_back(Box::pin(returning));
     }
 
     fn retry(&mut self, tag: u64, mut delay: Duration) {
@@ -97,8 +117,9 @@ impl Subscription {
             delay = of_queue.after(failures);
         }
         // A copy, because the server examines all unacknowledged messages of a consumer whenever one is due.
-        let (mut copy, in_place) = (held.parcel.clone(), self.prepare_return(held, delay));
+        let mut copy = held.parcel.clone();
         copy.history = copy.history.delivered();
+        let in_place = self.prepare_return(held, copy.history, delay);
         let confirm =
             self.session.forward((copy, held.id(&self.source.outlet.id)), &queue.name, delay);
         self.settling.push_back(Box::pin(async move {
@@ -116,7 +137,7 @@ impl Subscription {
             message,
             reason,
         );
-        let in_place = self.prepare_return(held, RETRY_PAUSE);
+        let in_place = self.prepare_return(held, held.parcel.history.delivered(), RETRY_PAUSE);
         self.settling.push_back(Box::pin(async move {
             let Err(error) = storing.await else { return (tag, ACK.into()) };
             // An operator can delete one that is too large by its number.

@@ -13,7 +13,10 @@ use futures_util::{
     future::BoxFuture,
     stream::{FuturesOrdered, FuturesUnordered},
 };
-use postrider_core::{Result, Settlement};
+use postrider_core::{
+    Result, Settlement,
+    window::{Window, allows_growth},
+};
 use serde_json::Value;
 use tokio::{
     sync::{mpsc::UnboundedReceiver, oneshot},
@@ -50,6 +53,7 @@ pub(super) enum Done {
     Checked(Option<Value>),
     /// The same, for a single active consumer that takes over.
     Activated(Option<Value>),
+    Repaired,
     Nothing,
 }
 
@@ -59,6 +63,7 @@ pub(super) struct Subscription {
     pub(super) buffer: Arc<Buffer>,
     feed: Arc<Feed>,
     pub(super) pulls: Pulls,
+    pub(super) window: Window,
     /// Its record, and the first sequence number of that.
     record: (Key, u64),
     /// By their sequence numbers, which are also the tags of the deliveries.
@@ -73,12 +78,15 @@ pub(super) struct Subscription {
     pub(super) requests: FuturesUnordered<BoxFuture<'static, Result<Done>>>,
     /// The number of requests that wait until the server has some settlements.
     pub(super) unconfirmed: usize,
+    /// The acknowledgements to send, with their sequence numbers.
+    pub(super) acks: Vec<(u64, Subject)>,
     pub(super) last_ack: Option<Subject>,
     flushes: Vec<oneshot::Sender<()>>,
     failing_since: Option<Instant>,
     /// The time of the last message or check, and the number of the consumer's deliveries if messages were waiting then.
     idle: (Instant, Option<u64>),
     pub(super) is_counting: bool,
+    pub(super) is_repairing: bool,
     pub(super) is_stopped: bool,
     is_checking: bool,
     is_active: bool,
@@ -94,8 +102,10 @@ impl Subscription {
         key: Key,
     ) -> Self {
         let rank = session.catalog.view().records.get(&key.1).map_or(0, |it| it.0);
+        let max = if allows_growth(&source.queue) { buffer.max_prefetch } else { buffer.prefetch };
         Self {
             order: source.queue.single_active_consumer.then(Order::default),
+            window: Window::new(buffer.prefetch, max, session.link.env.now()),
             idle: (session.link.env.now(), None),
             session,
             source,
@@ -109,10 +119,12 @@ impl Subscription {
             returning: Vec::new(),
             requests: FuturesUnordered::new(),
             unconfirmed: 0,
+            acks: Vec::new(),
             last_ack: None,
             flushes: Vec::new(),
             failing_since: None,
             is_counting: false,
+            is_repairing: false,
             is_stopped: false,
             is_checking: false,
             is_active: false,
@@ -150,11 +162,16 @@ impl Subscription {
         }
         let now = self.session.link.env.now();
         self.admit(now);
+        self.send_acks();
         self.send_returns();
         self.feed.held.store(self.held.len(), Relaxed);
         // A request could overtake a return, and fetch a later message first.
-        if self.is_active && self.unconfirmed == 0 && !self.buffer.is_stopped() {
-            let room = self.room();
+        if self.is_active
+            && !self.is_repairing
+            && self.unconfirmed == 0
+            && !self.buffer.is_stopped()
+        {
+            let room = self.room(now);
             self.pulls.request(room, now);
         }
         let is_closing = self.is_stopped && !(self.pulls.is_closed() && self.waiting.is_empty());
@@ -205,6 +222,10 @@ impl Subscription {
             link.send(held.reply.clone(), "+WPI".into());
             held.renewed = now;
         }
+        if self.window.min < self.window.max {
+            let kept = self.window.size(now).saturating_sub(self.feed.unsettled.load(Relaxed));
+            self.buffer.take_surplus(kept, now).into_iter().for_each(|tag| self.return_unread(tag));
+        }
         if self.pulls.expire(now) {
             self.failed("its consumer does not answer");
         } else if self.pulls.requested > 0 && now > self.idle.0 + PATIENCE {
@@ -215,6 +236,7 @@ impl Subscription {
 
     fn pulled(&mut self, first: Pulled) {
         let (mut next, now) = (Some(first), self.session.link.env.now());
+        let (mut messages, mut bytes) = (0, 0);
         while let Some(pulled) = next {
             match pulled {
                 Pulled::Refused(why) => self.failed(&why),
@@ -226,11 +248,15 @@ impl Subscription {
                 Pulled::Nothing => self.failing_since = None,
                 Pulled::Message(message) => {
                     (self.failing_since, self.idle) = (None, (now, None));
+                    (messages, bytes) = (messages + 1, bytes + message.length);
                     let queue = (!self.source.is_relay).then_some(&*self.buffer.queue);
                     Held::new(message, queue, now).into_iter().for_each(|held| self.receive(held));
                 }
             }
             next = self.pulls.next().now_or_never();
+        }
+        if messages > 0 {
+            self.window.note_claimed(messages, bytes);
         }
     }
 
@@ -275,6 +301,7 @@ impl Subscription {
                 self.unconfirmed -= 1;
                 self.recall(&state);
             }
+            Done::Repaired => self.is_repairing = false,
             Done::Nothing => {}
         }
     }
@@ -299,6 +326,7 @@ impl Subscription {
             return;
         }
         self.buffer.stop(None);
+        self.send_acks();
         let (session, outlet, (key, rank)) =
             (self.session.clone(), self.source.outlet.clone(), self.record.clone());
         // Lets the messages arrive that are between two servers.

@@ -118,6 +118,7 @@ async fn the_permissions_of_the_guide_suffice_and_a_missing_one_is_named() {
                 publish: { allow: ['postrider.>', '$JS.>', '_INBOX.>'], deny: 'postrider.queue.secret' }
                 subscribe: ['postrider.>', '_INBOX.>'] } }
             { user: bob, password: b, permissions: { publish: 'postrider.>' } }
+            { user: cy, password: c, permissions: { publish: ['postrider.>', '$JS.>'] } }
         ] }",
     )
     .await;
@@ -125,8 +126,10 @@ async fn the_permissions_of_the_guide_suffice_and_a_missing_one_is_named() {
     ann.declare(&topology(&[Queue::durable("secret")])).await.unwrap();
     let refusal = Verdict::Rejected("the user may not publish to postrider.queue.secret".into());
     assert_eq!(verdict(&ann, to("secret", "")).await, refusal);
-    is_refused(&format!("nats://bob:b@{}", server.address()), ErrorKind::Unauthorized, "$JS.API")
-        .await;
+    for (user, subject) in [("bob:b", "$JS.API"), ("cy:c", "_INBOX.>")] {
+        let url = format!("nats://{user}@{}", server.address());
+        is_refused(&url, ErrorKind::Unauthorized, subject).await;
+    }
 }
 
 #[tokio::test]

@@ -4,5 +4,6 @@ mod access;
 mod limits;
 mod operators;
 mod plain_clients;
+mod prefetch;
 mod processes;
 mod support;

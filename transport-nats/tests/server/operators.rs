@@ -1,4 +1,6 @@
-use postrider_core::{Binding, ErrorKind, Queue, Topology, Transport, Verdict};
+use std::process::Command;
+
+use postrider_core::{Binding, ErrorKind, Exchange, Health, Queue, Topology, Transport, Verdict};
 use postrider_testkit::{
     nats::Server,
     wait::{TIMEOUT, eventually},
@@ -95,6 +97,32 @@ async fn a_purged_catalog_shows_and_loses_no_message() {
         [take(&mut consumer).await, take(&mut consumer).await, take(&mut consumer).await];
     bodies.sort();
     assert_eq!(bodies, ["delayed", "plain", "stored"]);
+}
+
+#[tokio::test]
+async fn a_running_client_restores_the_bindings_that_a_backup_lacks() {
+    let folder = tempfile::tempdir().unwrap();
+    let [live, backup] = ["live", "backup"].map(|it| folder.path().join(it));
+    let [on_live, on_backup] = [&live, &backup].map(|it| format!("store_dir: '{}'", it.display()));
+    let (server, first) = start(&on_live, &[Queue::durable("q")]).await;
+    first.close(5 * SECOND).await.unwrap();
+    server.stop().await;
+    assert!(Command::new("cp").arg("-R").args([live, backup]).status().unwrap().success());
+    server.restart().await;
+    let transport = Nats::connect(&server.url()).await.unwrap();
+    let newer = Topology::new()
+        .exchange(Exchange::topic("inner"))
+        .bind(Binding::exchange("events", "inner", "new"))
+        .bind(Binding::queue("inner", "q", "#"));
+    transport.declare(&newer).await.unwrap();
+
+    server.stop().await;
+    eventually(|| transport.health(), |it| !it.is_ready()).await;
+    server.configure(&on_backup);
+    server.restart().await;
+    eventually(|| transport.health(), Health::is_ready).await;
+    publish(&transport, event("new", "x")).await;
+    assert_eq!(take(&mut consume(&transport, "q").await).await, "x");
 }
 
 #[tokio::test]

@@ -6,33 +6,64 @@
 use std::time::Duration;
 
 use postrider_core::{Address, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::{
+    held::stored_id,
+    task::{Done, Subscription},
+};
 use crate::{
     link::{REQUEST_TIMEOUT, count},
     outbox::Letter,
     session::Session,
     streams::Outlet,
-    subscription::stored_id,
     wire::{Parcel, decode_relayed, parse_headers},
 };
 
 /// A message that no client can read is soon among the oldest of its queue.
 const MAX_EXAMINED: u64 = 1_000;
 
-/// Examines the messages that were delivered and not acknowledged.
-pub(crate) async fn repair(
+impl Subscription {
+    /// Requests wait meanwhile, because the next such message would end the repair with its connection.
+    pub(super) fn start_repair(&mut self, state: Value) {
+        let (session, outlet) = (self.session.clone(), self.source.outlet.clone());
+        let queue = (!self.source.is_relay).then(|| self.buffer.queue.to_string());
+        self.is_repairing = true;
+        self.requests.push(Box::pin(async move {
+            if let Err(error) = repair(&session, &outlet, queue, &state).await {
+                session.reports.add_obstacle(format!(
+                    "cannot replace unreadable messages in {}: {}",
+                    outlet.stream,
+                    error.message()
+                ));
+            }
+            Ok(Done::Repaired)
+        }));
+    }
+}
+
+/// Examines the messages that were delivered and not acknowledged, and those that follow an unreadable one.
+async fn repair(
     session: &Session,
     outlet: &Outlet,
     queue: Option<String>,
+    state: &Value,
 ) -> Result<()> {
     let link = &session.link;
-    let Some(state) = outlet.ensure(link).await? else { return Ok(()) };
     let mut from = count(&state["ack_floor"]["stream_seq"]) + 1;
-    for _ in 0..count(&state["num_ack_pending"]).min(MAX_EXAMINED) {
-        let Some(stored) = link.next(&outlet.stream, from).await? else { break };
-        from = stored.sequence + 1;
+    let mut left = count(&state["num_ack_pending"]).min(MAX_EXAMINED);
+    // A steady supply of them must not keep the consumer waiting.
+    let mut backlog = count(&state["num_ack_pending"]) + count(&state["num_pending"]);
+    while left.min(backlog) > 0
+        && let Some(stored) = link.next(&outlet.stream, from).await?
+    {
+        (from, left, backlog) = (stored.sequence + 1, left - 1, backlog - 1);
         let (readable, false) = parse_headers(&stored.headers) else { continue };
+        left = MAX_EXAMINED;
+        session.reports.add_obstacle(format!(
+            "{} has messages with unreadable headers, which end the connection; correct their publisher",
+            outlet.stream
+        ));
         tracing::error!(
             stream = outlet.stream,
             stored.sequence,
