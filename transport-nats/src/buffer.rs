@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker},
 };
@@ -96,6 +96,8 @@ pub(crate) struct Buffer {
     pub(crate) queue: Arc<str>,
     pub(crate) prefetch: usize,
     pub(crate) max_prefetch: usize,
+    /// Whether a search for unreadable messages has begun and not finished.
+    pub(crate) needs_repair: AtomicBool,
     /// When the newest message that is known to be delivered was stored, in nanoseconds.
     newest: AtomicI64,
     state: Mutex<State>,
@@ -116,6 +118,7 @@ impl Buffer {
             queue: queue.into(),
             prefetch: prefetch.into(),
             max_prefetch: max_prefetch.unwrap_or(0).max(prefetch).into(),
+            needs_repair: AtomicBool::new(false),
             newest: AtomicI64::new(0),
             state: Mutex::default(),
         })

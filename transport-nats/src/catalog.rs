@@ -41,6 +41,8 @@ pub(crate) struct Catalog {
     pub(crate) changes: watch::Sender<()>,
     /// Whether it lacks the queue of a stream, and so perhaps bindings.
     pub(crate) is_incomplete: AtomicBool,
+    /// Whether it lacks bindings that an earlier session knew.
+    pub(crate) lacks_bindings: AtomicBool,
     /// Whether an exchange was created although the view had it, as after a purge. The old bindings then match nothing.
     is_suspect: AtomicBool,
 }
@@ -60,6 +62,7 @@ impl Catalog {
             applied: Default::default(),
             changes: watch::Sender::new(()),
             is_incomplete: AtomicBool::new(true),
+            lacks_bindings: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
         }
     }

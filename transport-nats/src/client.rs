@@ -1,7 +1,7 @@
 //! The state of a transport that outlives its sessions.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -10,7 +10,7 @@ use std::{
 };
 
 use postrider_core::{
-    ConnectionState, Error, ErrorKind, Health, MissingResource, Result, Topology,
+    ConnectionState, Error, ErrorKind, Health, MissingResource, Result, Target, Topology,
 };
 use tokio::{
     sync::watch,
@@ -48,7 +48,7 @@ pub(crate) struct Client {
     pub(crate) is_closing: AtomicBool,
     pub(crate) lost_queues: Mutex<BTreeMap<String, LostQueue>>,
     /// Those that a restored catalog lacks, by their queue or exchange.
-    pub(crate) lost_bindings: Mutex<BTreeMap<String, Topology>>,
+    pub(crate) lost_bindings: Mutex<HashMap<Target, Topology>>,
     pub(crate) missing: Mutex<Vec<MissingResource>>,
     /// With the end of their report.
     pub(crate) vanished: Mutex<BTreeMap<String, Instant>>,
@@ -91,6 +91,20 @@ impl Client {
 
     pub(crate) fn buffers(&self) -> Vec<Arc<Buffer>> {
         lock(&self.buffers).iter().filter(|it| !it.is_stopped()).cloned().collect()
+    }
+
+    /// Keeps what the program removes from being restored.
+    pub(crate) fn forget(&self, unwanted: &Topology) {
+        lock(&self.lost_queues).retain(|name, _| unwanted.queues.iter().all(|it| it.name != *name));
+        let stays = |name: &str| unwanted.exchanges.iter().all(|it| it.name != name);
+        for lost in lock(&self.lost_bindings).values_mut() {
+            lost.exchanges.retain(|it| stays(&it.name));
+            lost.bindings.retain(|it| {
+                stays(&it.exchange)
+                    && !matches!(&it.target, Target::Exchange(name) if !stays(name))
+                    && !unwanted.bindings.contains(it)
+            });
+        }
     }
 
     pub(crate) fn check_open(&self, operation: &'static str) -> Result<()> {

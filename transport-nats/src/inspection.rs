@@ -98,7 +98,9 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
             .reports
             .add_obstacle("the clocks of the servers differ by more than a second".to_owned());
     }
-    let Some(stream) = unlisted_stream(session).await? else { return Ok(true) };
+    let Some(stream) = unlisted_stream(session).await? else {
+        return Ok(!session.catalog.lacks_bindings.load(Relaxed));
+    };
     session.reports.add_obstacle(format!(
         "the stream {stream} has lost its bindings; restart its service, or delete the stream if that is retired"
     ));

@@ -1,12 +1,10 @@
 //! Restores the temporary queues and the consumers of a lost connection, and the bindings that a backup lacks.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use postrider_core::{
-    ErrorKind, Escaped, MissingResource, Queue, Result, Topology, TransportEvent,
-};
+use postrider_core::{Escaped, MissingResource, Queue, Result, Target, Topology, TransportEvent};
 use tokio::time::timeout;
 
 use crate::{
@@ -60,6 +58,8 @@ pub(crate) async fn succeed(client: &Client, session: &Arc<Session>, lost: &Sess
     }
     let newer = lost.catalog.view().bindings_newer_than(&session.catalog.view());
     lock(&client.lost_bindings).extend(newer);
+    // Before the relays route a message.
+    restore_bindings(client, session).await;
     clear_owner(session, &lost.link.id).await
 }
 
@@ -85,14 +85,15 @@ async fn return_unsettled(session: &Session, lost: &Session) {
 async fn restore_bindings(client: &Client, session: &Arc<Session>) -> Vec<MissingResource> {
     let (lost, mut missing) = (lock(&client.lost_bindings).clone(), Vec::new());
     for (target, topology) in lost {
-        match declare(session, &topology).await {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                missing
-                    .push(MissingResource::new(format!("bindings of {target}"), error.to_string()));
-            }
-            _ => _ = lock(&client.lost_bindings).remove(&target),
+        let exists = session.catalog.view().sources(&target).is_some();
+        if exists && let Err(error) = declare(session, &topology).await {
+            let (Target::Queue(name) | Target::Exchange(name)) = target;
+            missing.push(MissingResource::new(format!("bindings to '{name}'"), error.to_string()));
+        } else {
+            lock(&client.lost_bindings).remove(&target);
         }
     }
+    session.catalog.lacks_bindings.store(!missing.is_empty(), Relaxed);
     missing
 }
 

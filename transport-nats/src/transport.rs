@@ -23,7 +23,6 @@ use crate::{
     buffer::{Buffer, Command, Item},
     client::{Client, Status},
     counts,
-    lock::lock,
     options::Options,
     outbox::RESERVE_BYTES,
     publisher::{MAX_UNCONFIRMED_PAGES, NatsPublisher},
@@ -202,8 +201,7 @@ impl Transport for Nats {
         unwanted.exchanges.iter().try_for_each(Exchange::check)?;
         unwanted.queues.iter().try_for_each(|it| check_name("remove", &it.name))?;
         let removing = self.client().run("remove", unwanted.clone(), |session, unwanted| {
-            lock(&self.client().lost_queues)
-                .retain(|name, _| unwanted.queues.iter().all(|it| it.name != *name));
+            self.client().forget(&unwanted);
             async move { removal::remove(&session, &unwanted).await }
         });
         removing.await

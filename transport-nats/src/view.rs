@@ -156,22 +156,21 @@ impl View {
     }
 
     /// Returns the bindings of each queue and exchange whose record is older in `other`, as after a restore from a backup.
-    pub(crate) fn bindings_newer_than(&self, other: &Self) -> Vec<(String, Topology)> {
+    pub(crate) fn bindings_newer_than(&self, other: &Self) -> Vec<(Target, Topology)> {
         let newer = self.records.iter().filter_map(|(subject, (sequence, record))| {
             let (_, older) = other.records.get(subject).filter(|it| it.0 < *sequence)?;
-            let (name, target) = match (record, older) {
+            let target = match (record, older) {
                 (Record::Queue(new), Record::Queue(old))
                     if new.id == old.id && new.owner.is_none() =>
                 {
-                    let name = &new.arguments.name;
-                    (format!("queue '{name}'"), Target::Queue(name.clone().into()))
+                    Target::Queue(new.arguments.name.clone().into())
                 }
                 (Record::Exchange(new), Record::Exchange(old)) if new.id == old.id => {
-                    (format!("exchange '{}'", new.name), Target::Exchange(new.name.clone().into()))
+                    Target::Exchange(new.name.clone().into())
                 }
                 _ => return None,
             };
-            Some((name, self.leading_to(target)))
+            Some((target.clone(), self.leading_to(target)))
         });
         newer.collect()
     }
@@ -180,13 +179,18 @@ impl View {
     fn leading_to(&self, target: Target) -> Topology {
         let (mut topology, mut open) = (Topology::new(), vec![target]);
         while let Some(target) = open.pop() {
+            let falls_back = |it: &&ExchangeRecord| matches!(&target, Target::Exchange(name) if it.alternate.as_deref() == Some(name));
+            let mut earlier: Vec<_> = self.exchanges.values().filter(falls_back).collect();
             for source in self.sources(&target).unwrap_or_default() {
                 let Some(exchange) = self.exchange_of(source) else { continue };
+                earlier.push(exchange);
+                topology.bindings.push(binding(source, &target));
+            }
+            for exchange in earlier {
                 if topology.exchanges.iter().all(|it| it.name != exchange.name) {
                     topology.exchanges.push(exchange.exchange());
                     open.push(Target::Exchange(exchange.name.clone().into()));
                 }
-                topology.bindings.push(binding(source, &target));
             }
         }
         topology

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_nats::{HeaderMap, Message, Subject};
 use chrono::{DateTime, Utc};
 use futures_util::future::try_join_all;
-use postrider_core::{Address, Escaped, Result};
+use postrider_core::{Address, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -100,13 +100,10 @@ fn subject(link: &Link, id: &str) -> String {
     link.names.subject(format!("{RETURNS}.{id}"))
 }
 
-/// The message must return even if this fails, as on a full disk.
-pub(super) async fn store_return(link: &Link, id: &str, counts: Return) {
+pub(super) async fn store_return(link: &Link, id: &str, counts: Return) -> Result<()> {
     let body = serde_json::json!(counts).to_string().into();
     let answer = link.ask(&subject(link, id), HeaderMap::new(), body, Duration::from_secs(1)).await;
-    if let Err(error) = answer.and_then(Answer::value) {
-        tracing::warn!(error = %Escaped(&error), "counts of a returned message not stored; it counts as after a crash");
-    }
+    answer.and_then(Answer::value).map(drop)
 }
 
 pub(super) async fn read_returns(

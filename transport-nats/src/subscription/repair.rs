@@ -3,8 +3,9 @@
 //! It closes the connection at each delivery of such a message. The replacement is marked as malformed, so patterns
 //! dead-letter it.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use futures_util::FutureExt;
 use postrider_core::{Address, Result};
 use serde_json::{Value, json};
 
@@ -24,12 +25,15 @@ use crate::{
 const MAX_EXAMINED: u64 = 1_000;
 
 impl Subscription {
-    /// Requests wait meanwhile, because the next such message would end the repair with its connection.
+    /// The next such message would end the repair with its connection. So if the last repair has not finished, requests
+    /// wait for this one. A relay does not know that, but has few messages to examine.
     pub(super) fn start_repair(&mut self, state: Value) {
         let (session, outlet) = (self.session.clone(), self.source.outlet.clone());
         let queue = (!self.source.is_relay).then(|| self.buffer.queue.to_string());
-        self.is_repairing = true;
-        self.requests.push(Box::pin(async move {
+        let buffer = self.buffer.clone();
+        self.is_repairing = buffer.needs_repair.swap(true, Relaxed) || self.source.is_relay;
+        // In a task, so that a consumer that stops does not leave both a message and its replacement.
+        let repairing = tokio::spawn(async move {
             if let Err(error) = repair(&session, &outlet, queue, &state).await {
                 session.reports.add_obstacle(format!(
                     "cannot replace unreadable messages in {}: {}",
@@ -37,8 +41,9 @@ impl Subscription {
                     error.message()
                 ));
             }
-            Ok(Done::Repaired)
-        }));
+            buffer.needs_repair.store(session.link.loss.is_set(), Relaxed);
+        });
+        self.requests.push(Box::pin(repairing.map(|_| Ok(Done::Repaired))));
     }
 }
 

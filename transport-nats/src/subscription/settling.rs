@@ -8,7 +8,7 @@ use std::{
 use async_nats::Subject;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use postrider_core::{Address, Envelope, ErrorKind, Message, Settlement};
+use postrider_core::{Address, Envelope, ErrorKind, Escaped, Message, Settlement};
 use tokio::sync::oneshot;
 
 use super::{
@@ -18,10 +18,12 @@ use super::{
 use crate::{
     dead_letter::{self, Reason},
     reports::RETRY_PAUSE,
-    wire::History,
 };
 
 const ACK: &str = "+ACK";
+
+/// Not sent: the message stays with this consumer.
+const KEEP: &str = "";
 
 /// A settlement that is lost only delays or repeats its message.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,18 +70,21 @@ impl Subscription {
     fn prepare_return(
         &self,
         held: &Held,
-        history: History,
         delay: Duration,
     ) -> impl Future<Output = (u64, Bytes)> + use<> {
-        let (link, tag) = (self.session.link.clone(), held.sequence);
+        let (link, tag, history) =
+            (self.session.link.clone(), held.sequence, held.parcel.history.delivered());
         let is_counted = !self.source.is_relay
             && (self.source.queue.delivery_limit.is_some() || history.failures > 0);
         let counts = is_counted.then(|| {
             (held.id(&self.source.outlet.id), Return { deliveries: held.deliveries, history })
         });
         async move {
-            if let Some((id, counts)) = counts {
-                Box::pin(store_return(&link, &id, counts)).await;
+            // The message must return even if this fails, as on a full disk.
+            if let Some((id, counts)) = counts
+                && let Err(error) = Box::pin(store_return(&link, &id, counts)).await
+            {
+                tracing::warn!(error = %Escaped(&error), "counts of a returned message not stored; it counts as after a crash");
             }
             (
                 tag,
@@ -93,17 +98,18 @@ impl Subscription {
     }
 
     pub(super) fn release(&mut self, tag: u64, delay: Duration) {
-        let held = &self.held[&tag];
-        let returning = self.prepare_return(held, held.parcel.history.delivered(), delay);
-        self.settling.push_back(Box::pin(returning));
+        self.settling.push_back(Box::pin(self.prepare_return(&self.held[&tag], delay)));
     }
 
-    /// Returns a message from the buffer without counting an attempt.
+    /// Returns a message from the buffer, unless that would count as an attempt.
     pub(super) fn return_unread(&mut self, tag: u64) {
-        self.held.entry(tag).and_modify(|it| it.is_out = false);
-        let Some(held) = self.held.get(&tag) else { return };
-        let returning = self.prepare_return(held, held.parcel.history, Duration::ZERO);
-        self.settling.push_back(Box::pin(returning));
+        let Some(held) = self.held.get_mut(&tag) else { return };
+        held.is_out = false;
+        let (link, id) = (self.session.link.clone(), held.id(&self.source.outlet.id));
+        let counts = Return { deliveries: held.deliveries, history: held.parcel.history };
+        self.settling.push_back(Box::pin(async move {
+            (tag, store_return(&link, &id, counts).await.map_or(KEEP, |()| "-NAK").into())
+        }));
     }
 
     fn retry(&mut self, tag: u64, mut delay: Duration) {
@@ -117,9 +123,8 @@ impl Subscription {
             delay = of_queue.after(failures);
         }
         // A copy, because the server examines all unacknowledged messages of a consumer whenever one is due.
-        let mut copy = held.parcel.clone();
+        let (mut copy, in_place) = (held.parcel.clone(), self.prepare_return(held, delay));
         copy.history = copy.history.delivered();
-        let in_place = self.prepare_return(held, copy.history, delay);
         let confirm =
             self.session.forward((copy, held.id(&self.source.outlet.id)), &queue.name, delay);
         self.settling.push_back(Box::pin(async move {
@@ -137,7 +142,7 @@ impl Subscription {
             message,
             reason,
         );
-        let in_place = self.prepare_return(held, held.parcel.history.delivered(), RETRY_PAUSE);
+        let in_place = self.prepare_return(held, RETRY_PAUSE);
         self.settling.push_back(Box::pin(async move {
             let Err(error) = storing.await else { return (tag, ACK.into()) };
             // An operator can delete one that is too large by its number.
@@ -159,6 +164,9 @@ impl Subscription {
         while let Some((tag, command)) = next {
             if command == ACK {
                 self.acknowledge(tag);
+            } else if command == KEEP {
+                self.window.max = self.window.min;
+                self.waiting.push_back(tag);
             } else {
                 self.returning.push((tag, command));
             }

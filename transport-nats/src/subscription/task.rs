@@ -228,6 +228,8 @@ impl Subscription {
         }
         if self.pulls.expire(now) {
             self.failed("its consumer does not answer");
+        } else if self.is_repairing && now > self.idle.0 + PATIENCE {
+            self.report("it is being searched for unreadable headers");
         } else if self.pulls.requested > 0 && now > self.idle.0 + PATIENCE {
             self.idle.0 = now;
             self.check();

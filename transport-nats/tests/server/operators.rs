@@ -1,6 +1,6 @@
 use std::process::Command;
 
-use postrider_core::{Binding, ErrorKind, Exchange, Health, Queue, Topology, Transport, Verdict};
+use postrider_core::{Binding, ErrorKind, Exchange, Queue, Topology, Transport, Verdict};
 use postrider_testkit::{
     nats::Server,
     wait::{TIMEOUT, eventually},
@@ -106,23 +106,23 @@ async fn a_running_client_restores_the_bindings_that_a_backup_lacks() {
     let [on_live, on_backup] = [&live, &backup].map(|it| format!("store_dir: '{}'", it.display()));
     let (server, first) = start(&on_live, &[Queue::durable("q")]).await;
     first.close(5 * SECOND).await.unwrap();
+    request(&server, "postrider.exchange.events.new", "plain").await;
     server.stop().await;
     assert!(Command::new("cp").arg("-R").args([live, backup]).status().unwrap().success());
     server.restart().await;
     let transport = Nats::connect(&server.url()).await.unwrap();
     let newer = Topology::new()
-        .exchange(Exchange::topic("inner"))
+        .exchange(Exchange::topic("rest"))
+        .exchange(Exchange::topic("inner").with_alternate("rest"))
         .bind(Binding::exchange("events", "inner", "new"))
-        .bind(Binding::queue("inner", "q", "#"));
+        .bind(Binding::queue("rest", "q", "#"));
     transport.declare(&newer).await.unwrap();
 
     server.stop().await;
     eventually(|| transport.health(), |it| !it.is_ready()).await;
     server.configure(&on_backup);
     server.restart().await;
-    eventually(|| transport.health(), Health::is_ready).await;
-    publish(&transport, event("new", "x")).await;
-    assert_eq!(take(&mut consume(&transport, "q").await).await, "x");
+    assert_eq!(take(&mut consume(&transport, "q").await).await, "plain");
 }
 
 #[tokio::test]
