@@ -43,6 +43,8 @@ packages_check_release() {
 
 distribution_on_loopback='-kernel inet_dist_use_interface {127,0,0,1}'
 schedulers=${POSTRIDER_BROKER_THREADS:++S $POSTRIDER_BROKER_THREADS +SDcpu $POSTRIDER_BROKER_THREADS}
+# On a busy machine, a spinning scheduler gives up its turn again and again, and rabbitmqctl takes minutes.
+without_spinning='+S 1 +sbwt none +sbwtdcpu none +sbwtdio none'
 
 # Replaces this shell by a command in the chroot, as user rabbitmq.
 enter_chroot() {
@@ -62,7 +64,7 @@ enter_chroot() {
         RABBITMQ_NODE_PORT="$amqp_port" \
         RABBITMQ_DIST_PORT="$distribution_port" \
         RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="$distribution_on_loopback $schedulers" \
-        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback" \
+        RABBITMQ_CTL_ERL_ARGS="$distribution_on_loopback $without_spinning" \
         ERL_CRASH_DUMP_SECONDS=0 \
         ERL_EPMD_PORT="$epmd_port" \
         ERL_EPMD_ADDRESS=127.0.0.1 \
