@@ -212,6 +212,10 @@ async fn message_that_crashes_its_worker_reaches_the_delivery_limit(world: &Worl
     });
     let running = worker.start(&lossy.transport).await.unwrap();
     world.submit(&transport, [1, 2]).await;
+    // If the first cut took its acknowledgement, the other job could return late. The worker would then wait twice for the
+    // handlers that hang.
+    eventually(|| running.stats(), |stats| stats.acked == 1).await;
+    lossy.transport.queue_info(&world.job_queue()).await.unwrap();
     for attempt in 1..=LIMIT + 1 {
         let started = eventually(|| attempts.items(), |all| all.len() as u32 >= attempt).await;
         // A crashing message may be requeued once more, to be handled alone.
