@@ -141,6 +141,8 @@ async fn close_does_not_wait_for_silent_broker(ctx: TestContext) {
         let mut reader = ctx.consume_on(&victim.transport, &queue, 10).await;
         ctx.publish(&queue, ["7"]).await;
         let delivery = reader.next().await;
+        // On PostgreSQL, the acknowledgement would wait for the answer to a claim that is still running.
+        time::sleep(TestContext::QUIET_PERIOD).await;
         proxy.stall(Direction::ToClient);
         if has_ack {
             delivery.ack();
