@@ -22,6 +22,11 @@ pub(crate) enum Reason<'a> {
     DeliveryLimit,
 }
 
+/// Returns the part of the reason for a rejection that is stored.
+pub(crate) fn shortened(why: &str) -> String {
+    why[..why.floor_char_boundary(MAX_REASON_BYTES)].to_owned()
+}
+
 fn field<'a>(death: &'a HeaderValue, name: &str) -> Option<&'a HeaderValue> {
     death.as_map()?.get(name)
 }
@@ -40,10 +45,7 @@ fn add_death(
     let headers = &mut message.headers;
     let reason = match reason {
         Reason::Rejected(why) => {
-            headers.set(
-                "postrider-reason",
-                why[..why.floor_char_boundary(MAX_REASON_BYTES)].to_owned(),
-            );
+            headers.set("postrider-reason", shortened(why));
             "rejected"
         }
         Reason::Expired => "expired",

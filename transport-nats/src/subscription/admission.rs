@@ -147,7 +147,11 @@ impl Subscription {
             }
             let (queue, is_relay) = (&self.source.queue, self.source.is_relay);
             let ttl = time_to_live(queue, &held.parcel).filter(|_| !is_relay);
-            if ttl.is_some_and(|ttl| self.session.link.clock.age(held.time) > ttl.max(MIN_TTL)) {
+            let is_expired =
+                |ttl: Duration| self.session.link.clock.age(held.time) > ttl.max(MIN_TTL);
+            if let Some(why) = held.rejection.clone() {
+                self.dead_letter(sequence, Reason::Rejected(&why));
+            } else if ttl.is_some_and(is_expired) {
                 self.dead_letter(sequence, Reason::Expired);
             } else if queue.delivery_limit.is_some_and(|limit| held.parcel.history.failures > limit)
             {

@@ -38,12 +38,16 @@ pub(super) struct Held {
     pub(super) is_counted: bool,
     /// Whether it is in the buffer or with the application.
     pub(super) is_out: bool,
+    /// Why a consumer has rejected it. Until its dead letter is stored, no application gets it again.
+    pub(super) rejection: Option<String>,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Return {
-    pub(super) deliveries: u32,
-    pub(super) history: History,
+    deliveries: u32,
+    history: History,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rejection: Option<String>,
 }
 
 impl Held {
@@ -74,6 +78,7 @@ impl Held {
             renewed: now,
             is_counted,
             is_out: false,
+            rejection: None,
         })
     }
 
@@ -87,12 +92,17 @@ impl Held {
     }
 
     pub(super) fn count(&mut self, last: Option<Return>, counts_crashes: bool) {
-        let Return { deliveries, mut history } =
-            last.unwrap_or(Return { deliveries: 0, history: self.parcel.history });
+        let Return { deliveries, mut history, rejection } =
+            last.unwrap_or_else(|| Return { history: self.parcel.history, ..Return::default() });
         let others = self.deliveries.saturating_sub(1).saturating_sub(deliveries);
         history.attempts = history.attempts.saturating_add(others);
         history.failures = history.failures.saturating_add(if counts_crashes { others } else { 0 });
-        (self.parcel.history, self.is_counted) = (history, true);
+        (self.parcel.history, self.rejection, self.is_counted) = (history, rejection, true);
+    }
+
+    /// What the next consumer must know about it.
+    pub(super) fn returned(&self, history: History) -> Return {
+        Return { deliveries: self.deliveries, history, rejection: self.rejection.clone() }
     }
 }
 

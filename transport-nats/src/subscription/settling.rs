@@ -12,7 +12,7 @@ use postrider_core::{Address, Envelope, ErrorKind, Escaped, Message, Settlement}
 use tokio::sync::oneshot;
 
 use super::{
-    held::{Held, Return, store_return},
+    held::{Held, store_return},
     task::{Done, Subscription},
 };
 use crate::{
@@ -34,7 +34,10 @@ impl Subscription {
         held.is_out = false;
         match settlement {
             Settlement::Ack => self.acknowledge(tag),
-            Settlement::Reject { reason } => self.dead_letter(tag, Reason::Rejected(&reason)),
+            Settlement::Reject { reason } => {
+                held.rejection = Some(dead_letter::shortened(&reason));
+                self.dead_letter(tag, Reason::Rejected(&reason));
+            }
             Settlement::Retry { after } if self.source.is_relay => self.release(tag, after),
             Settlement::Retry { after } => {
                 held.parcel.history = held.parcel.history.failed(self.session.link.env.timestamp());
@@ -75,10 +78,10 @@ impl Subscription {
         let (link, tag, history) =
             (self.session.link.clone(), held.sequence, held.parcel.history.delivered());
         let is_counted = !self.source.is_relay
-            && (self.source.queue.delivery_limit.is_some() || history.failures > 0);
-        let counts = is_counted.then(|| {
-            (held.id(&self.source.outlet.id), Return { deliveries: held.deliveries, history })
-        });
+            && (self.source.queue.delivery_limit.is_some()
+                || history.failures > 0
+                || held.rejection.is_some());
+        let counts = is_counted.then(|| (held.id(&self.source.outlet.id), held.returned(history)));
         async move {
             // The message must return even if this fails, as on a full disk.
             if let Some((id, counts)) = counts
@@ -106,7 +109,7 @@ impl Subscription {
         let Some(held) = self.held.get_mut(&tag) else { return };
         held.is_out = false;
         let (link, id) = (self.session.link.clone(), held.id(&self.source.outlet.id));
-        let counts = Return { deliveries: held.deliveries, history: held.parcel.history };
+        let counts = held.returned(held.parcel.history);
         self.settling.push_back(Box::pin(async move {
             (tag, store_return(&link, &id, counts).await.map_or(KEEP, |()| "-NAK").into())
         }));

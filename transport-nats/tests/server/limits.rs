@@ -58,6 +58,27 @@ async fn a_dead_letter_waits_for_room() {
 }
 
 #[tokio::test]
+async fn a_rejected_message_is_not_delivered_again_while_its_dead_letter_waits() {
+    let dead = Queue::durable("dead").with_max_length(1).with_overflow(Overflow::RejectPublish);
+    let (_server, transport) = start("", &[with_dead_letters("q"), dead]).await;
+    publish(&transport, to("dead", "first")).await;
+    publish(&transport, to("q", "second")).await;
+    let mut consumer = consume(&transport, "q").await;
+    next(&mut consumer).await.reject("invalid");
+    reports(&transport, "dead letters stay in 'q'").await;
+    drop(consumer);
+
+    let (mut other, mut dead) = (consume(&transport, "q").await, consume(&transport, "dead").await);
+    assert_eq!(take(&mut dead).await, "first");
+    let letter = tokio::select! {
+        letter = next(&mut dead) => letter,
+        again = next(&mut other) => panic!("delivered again: {again:?}"),
+    };
+    let reason = letter.message().headers.get("postrider-reason").and_then(|it| it.as_text());
+    assert_eq!((&*letter.message().body, reason), (&b"second"[..], Some("invalid")));
+}
+
+#[tokio::test]
 async fn a_new_worker_empties_a_full_store_and_gets_the_messages_that_fell_due() {
     let of_account = "accounts { shop { jetstream { max_file: 1MB }, users: [{ user: ann }] } }\nno_auth_user: ann";
     tokio::join!(
