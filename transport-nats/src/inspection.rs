@@ -1,7 +1,7 @@
 //! Compares the streams with what the transport expects, because an operator can change them at any time.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -20,6 +20,9 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
+
+const UNLISTED: &str =
+    "has lost its bindings; restart its service, or delete the stream if that is retired";
 
 /// A large limit is set when this part of it is used.
 const USED_PART: u64 = 16;
@@ -98,13 +101,40 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
             .reports
             .add_obstacle("the clocks of the servers differ by more than a second".to_owned());
     }
-    let Some(stream) = unlisted_stream(session).await? else {
-        return Ok(!session.catalog.lacks_bindings.load(Relaxed));
-    };
-    session.reports.add_obstacle(format!(
-        "the stream {stream} has lost its bindings; restart its service, or delete the stream if that is retired"
-    ));
+    let unlisted = unlisted_stream(session).await?.map(|it| format!("the stream {it} {UNLISTED}"));
+    // The advice must not outlast its cause, because the stream is then in use again.
+    session
+        .reports
+        .withdraw_obstacles(|it| it.ends_with(UNLISTED) && Some(it) != unlisted.as_deref());
+    let Some(cause) = unlisted else { return Ok(!session.catalog.lacks_bindings.load(Relaxed)) };
+    session.reports.add_obstacle(cause);
     Ok(false)
+}
+
+/// Reports each queue that has missed an event because only its stream was deleted, until it is restored or removed.
+///
+/// The publisher gets no error if another queue has stored the event, or if the event needs no subscriber.
+pub(crate) async fn watch_missed_events(session: Arc<Session>) -> Result<()> {
+    let mut missed = HashMap::new();
+    loop {
+        sleep(INTERVAL / 10).await;
+        missed.extend(session.router.outbox.take_missed());
+        for (stream, known) in std::mem::take(&mut missed) {
+            let found = timeout(MARGIN, streams::find(&session.link, &stream)).await;
+            // A transport changes the catalog before it deletes a stream.
+            session.catalog.refresh().await?;
+            let is_bound = session.catalog.view().has_queue(&known.queue.name, &known.record.id);
+            let cause = format!(
+                "the stream {stream} was deleted, so its queue misses events; restart its service, or call `Transport::remove` if that is retired"
+            );
+            if is_bound && !matches!(found, Ok(Ok(Some(_)))) {
+                session.reports.add_obstacle(cause);
+                missed.insert(stream, known);
+            } else {
+                session.reports.withdraw_obstacles(|it| it == cause);
+            }
+        }
+    }
 }
 
 /// Returns the stream of a queue that the catalog lacks, as after a purge or restore.

@@ -72,6 +72,11 @@ impl Letter {
         (letter, confirm)
     }
 
+    /// Whether a publisher has sent it to an exchange. The transport keeps what it moves itself until a queue has it.
+    fn is_event(&self) -> bool {
+        self.origin.is_none() && !self.parcel.envelope.address.exchange_name().is_empty()
+    }
+
     pub(crate) fn add_verdict(&self, verdict: Verdict) {
         let rank = |verdict: &Verdict| match verdict {
             Verdict::Unroutable => 0,
@@ -154,6 +159,8 @@ struct State {
     behind: HashMap<(String, String), VecDeque<Copy>>,
     /// The streams that had no leader, and are being looked up.
     silent: HashSet<String>,
+    /// The queues whose stream was gone when an exchange led to them, by that stream.
+    missed: HashMap<String, Arc<KnownQueue>>,
 }
 
 impl State {
@@ -306,6 +313,10 @@ impl Outbox {
         self.finish_all(|copy| copy.subject().eq_ignore_ascii_case(subject).then(verdict));
     }
 
+    pub(crate) fn take_missed(&self) -> HashMap<String, Arc<KnownQueue>> {
+        std::mem::take(&mut lock(&self.state).missed)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         let state = lock(&self.state);
         state.open.is_empty() && lock(&self.new).is_empty()
@@ -373,7 +384,12 @@ impl Outbox {
         for (_, copy) in state.open.extract_if(.., |_, copy| is_refused(copy)).collect::<Vec<_>>() {
             match &copy.to {
                 _ if !is_gone => self.send(&mut state, copy),
-                Destination::Queue(_) => self.finish(&mut state, &copy, &Verdict::Unroutable),
+                Destination::Queue(known) => {
+                    if copy.letter.is_event() {
+                        state.missed.insert(stream.clone(), known.clone());
+                    }
+                    self.finish(&mut state, &copy, &Verdict::Unroutable);
+                }
                 _ => self.finish(
                     &mut state,
                     &copy,

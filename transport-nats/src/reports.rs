@@ -41,6 +41,11 @@ impl Reports {
         obstacles.insert(cause, now + REPORT_TIME);
     }
 
+    /// Ends the reports that are known to be outdated.
+    pub(crate) fn withdraw_obstacles(&self, is_outdated: impl Fn(&str) -> bool) {
+        lock(&self.obstacles).retain(|cause, _| !is_outdated(cause));
+    }
+
     pub(crate) fn obstacle(&self) -> Option<String> {
         let (now, obstacles) = (self.env.now(), lock(&self.obstacles));
         let causes: Vec<_> =

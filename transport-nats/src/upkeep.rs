@@ -43,6 +43,7 @@ pub(crate) async fn start(session: &Arc<Session>) -> Result<()> {
     tokio::try_join!(relay::start(session, DELAYED), relay::start(session, EXCHANGE))?;
     session.spawn(watch_outbox);
     session.spawn(inspection::watch);
+    session.spawn(inspection::watch_missed_events);
     session.spawn(overdue::watch);
     session.spawn(delete_unused_queues);
     session.spawn(|it| async move {

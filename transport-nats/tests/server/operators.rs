@@ -3,7 +3,7 @@ use std::process::Command;
 use postrider_core::{Binding, ErrorKind, Exchange, Queue, Topology, Transport, Verdict};
 use postrider_testkit::{
     nats::Server,
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually, eventually_async},
 };
 use postrider_transport_nats::Nats;
 use tokio::time::timeout;
@@ -41,6 +41,7 @@ async fn a_deleted_stream_ends_its_consumers_and_no_late_ack_reaches_the_next() 
         ErrorKind::NotFound
     );
     assert_eq!(verdict(&transport, event("q", "")).await, Verdict::Unroutable);
+    reports(&transport, "postrider_queue_q was deleted").await;
     // Patterns notice a missing dead-letter queue in this way.
     let binding = Topology::new().bind(Binding::queue("events", "q", "q"));
     assert_eq!(transport.declare(&binding).await.unwrap_err().kind(), ErrorKind::NotFound);
@@ -52,6 +53,7 @@ async fn a_deleted_stream_ends_its_consumers_and_no_late_ack_reaches_the_next() 
     old.ack();
     new.release();
     assert_eq!(take(&mut consumer).await, "new");
+    eventually(|| transport.health().obstacle, Option::is_none).await;
 }
 
 #[tokio::test]
@@ -97,6 +99,11 @@ async fn a_purged_catalog_shows_and_loses_no_message() {
         [take(&mut consumer).await, take(&mut consumer).await, take(&mut consumer).await];
     bodies.sort();
     assert_eq!(bodies, ["delayed", "plain", "stored"]);
+    let is_routed = async || verdict(&transport, event("q", "")).await.is_accepted();
+    eventually_async(is_routed, |it| *it).await;
+    // An operator who still got the advice could delete a stream that is in use.
+    let obstacle = transport.health().obstacle.unwrap_or_default();
+    assert!(!obstacle.contains("has lost its bindings"), "{obstacle}");
 }
 
 #[tokio::test]
