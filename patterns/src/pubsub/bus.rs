@@ -241,7 +241,7 @@ impl EventBus {
     ///
     /// # Errors
     ///
-    /// The first failure. No more events are sent after it, but up to 255 later ones may already have been
+    /// The first failure. No more events are sent after it, but up to 999 later ones may already have been
     /// published.
     pub async fn publish_all<'a, E: Event>(
         &self,

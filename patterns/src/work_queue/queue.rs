@@ -183,7 +183,7 @@ impl WorkQueue {
     ///
     /// # Errors
     ///
-    /// The first failure. Up to 255 later tasks may already have been submitted.
+    /// The first failure. Up to 999 later tasks may already have been submitted.
     pub async fn submit_all<'a, T: Task>(
         &self,
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
