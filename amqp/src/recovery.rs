@@ -411,6 +411,13 @@ async fn resubscribe(
         return;
     }
     tracing::warn!(%queue, error = %Escaped(&error), "consumer lost; resubscribing");
+    // Its messages are gone, which the application must learn even if the queue is back at once.
+    let is_gone =
+        |it: &Queue| it.exclusive && (it.auto_delete || error.kind() == ErrorKind::NotFound);
+    let has_lost_messages = client.record().queue(queue).is_some_and(is_gone);
+    if has_lost_messages {
+        client.set_missing(&missing_queue(queue), error);
+    }
     if quick_ends >= MAX_QUICK_ENDS && consumer.is_detached() {
         client.set_missing(&missing_consumer(queue), error);
     }

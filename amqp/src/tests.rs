@@ -1,5 +1,6 @@
 //! Tests of consumers and recovery with a fake broker.
 
+mod deletion;
 mod minority;
 mod outage;
 

@@ -1,7 +1,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
+use futures_util::{future::join_all, stream::BoxStream};
 use postrider_core::{
     Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, QueueKind, Replies,
@@ -35,6 +35,9 @@ const LOSS_TIME: Duration = Duration::from_millis(100);
 
 /// How long a new consumer waits for dropped ones of its queue.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a deletion waits for them. It is short, because the node of the queue may be down.
+const REMOVAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 const RESET_PAUSE: Duration = Duration::from_millis(50);
 
@@ -294,6 +297,9 @@ impl Transport for AmqpTransport {
         // First, so that deleted resources are not restored.
         let recorded = self.client().record().topology().clone();
         self.client().record().remove(topology);
+        // If a queue ends while its consumer is stopping, RabbitMQ ends the session, which other consumers may share.
+        let stopping = topology.queues.iter().map(|it| self.client().finish_stopping(&it.name));
+        let _late = timeout(REMOVAL_TIMEOUT, join_all(stopping)).await;
         let removed = Admin::new(&*connection, call).remove(topology).await;
         if removed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Locked) {
             let mut record = self.client().record();
