@@ -195,8 +195,9 @@ impl Retained {
         if published.as_ref().is_err_and(|error| error.kind() == ErrorKind::Rejected)
             && contents.classic.is_known()
             && contents.replicated.is_known()
-            // The queue of a reader may have rejected it instead.
-            && self.classic().await.is_ok_and(|classic| classic.version() != version)
+            // The queue of a reader may have rejected it instead, or the node may have failed since the read.
+            && let Ok(Ok(classic)) = timeout(ANSWER_TIMEOUT, self.classic()).await
+            && classic.version() != version
             && let Ok(Ok(())) = timeout(STORE_TIMEOUT, self.replace(publisher, &value)).await
         {
             published = Ok(());

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use postrider_core::{Address, Binding, Exchange, Overflow, Queue, Topology, Transport};
+use postrider_core::{
+    Address, Binding, ConsumerOptions, Exchange, Overflow, Queue, Topology, Transport,
+};
 use postrider_patterns::config::ConfigError;
 use tokio::time::{sleep, timeout};
 
@@ -18,6 +20,7 @@ tests! {
     in_memory:
         instances_start_and_values_are_published_without_the_classic_queue,
         publishing_fails_while_only_the_dead_node_knows_the_version,
+        a_value_is_published_if_the_node_dies_after_the_read,
         publishers_take_turns_beside_a_stranded_lock,
         a_dead_reader_does_not_fail_publishing;
 }
@@ -109,6 +112,26 @@ async fn publishing_fails_while_only_the_dead_node_knows_the_version(world: &Wor
     restart_node(world, &test).await;
     wait_for_value(&config, 7, 70).await;
     assert_eq!(publisher.publish(&pricing(10)).await.unwrap(), 8);
+}
+
+async fn a_value_is_published_if_the_node_dies_after_the_read(world: &World) {
+    let test = TestTransport::new(world.transport().await);
+    let transport: Arc<dyn Transport> = test.clone();
+    let (publisher, value) = (start_publisher(&transport).await, pricing(20));
+    publisher.publish(&pricing(10)).await.unwrap();
+    // The publisher reads the classic queue, and then waits for the value of the other.
+    let options = ConsumerOptions::default();
+    let mut reader = transport.consumer(&replicated_queue(world), options).await.unwrap();
+    let held = reader.recv().await.unwrap().unwrap();
+    let dying = async {
+        sleep(SECOND / 2).await;
+        kill_node(world, &test).await;
+        drop(reader);
+        held.release();
+    };
+    let (published, ()) = tokio::join!(timeout(10 * SECOND, publisher.publish(&value)), dying);
+    assert_eq!(published.unwrap().unwrap(), 2);
+    assert_eq!(current(&start(&transport, "a").await), Some((2, 20)));
 }
 
 async fn publishers_take_turns_beside_a_stranded_lock(world: &World) {
