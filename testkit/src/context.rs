@@ -39,6 +39,7 @@ struct Inner {
     timing_tolerance: Duration,
     is_under_load: bool,
     divisor: usize,
+    concurrent_connections: usize,
     prefix: String,
     main: Connection,
     publisher: OnceCell<Arc<dyn Publisher>>,
@@ -66,6 +67,7 @@ impl TestContext {
             timing_tolerance: harness.timing_tolerance(),
             is_under_load: harness.is_under_load(),
             divisor: harness.divisor().max(1),
+            concurrent_connections: harness.concurrent_connections().max(1),
             // The end of a UUIDv7 is random.
             prefix: format!("test-{}", &id[20..]),
             main,
@@ -180,6 +182,10 @@ impl TestContext {
     /// Divides a number of messages or connections by [`BrokerHarness::divisor`].
     pub(crate) fn scaled(&self, count: usize) -> usize {
         (count / self.0.divisor).max(1)
+    }
+
+    pub(crate) fn concurrent_connections(&self) -> usize {
+        self.0.concurrent_connections
     }
 
     pub(crate) fn timing_tolerance(&self) -> Duration {

@@ -129,6 +129,11 @@ pub trait BrokerHarness: fmt::Debug + Send + Sync + 'static {
     fn divisor(&self) -> usize {
         1
     }
+
+    /// How many connections a load test opens at the same moment. Their total stays the same. Default: 50.
+    fn concurrent_connections(&self) -> usize {
+        50
+    }
 }
 
 /// Broker of one test.

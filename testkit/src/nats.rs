@@ -64,6 +64,11 @@ impl BrokerHarness for Nats {
     fn is_under_load(&self) -> bool {
         true
     }
+
+    /// Each transport follows the changes of all others, so their work in one process grows with the square of this.
+    fn concurrent_connections(&self) -> usize {
+        10
+    }
 }
 
 struct Broker {

@@ -124,11 +124,10 @@ async fn deletes_unused_auto_delete_queues(ctx: TestContext) {
 }
 
 async fn releases_closed_connections(ctx: TestContext) {
-    const CONCURRENT: usize = 50;
     let queue = ctx.queue("connections").await;
-    let total = ctx.scaled(200);
-    for round in 0..total.div_ceil(CONCURRENT) {
-        let connections = (0..CONCURRENT.min(total)).map(|n| {
+    let (total, concurrent) = (ctx.scaled(200), ctx.concurrent_connections());
+    for round in 0..total.div_ceil(concurrent) {
+        let connections = (0..concurrent.min(total)).map(|n| {
             let (ctx, queue) = (ctx.clone(), queue.clone());
             tokio::spawn(async move {
                 let transport = ctx.connect_untracked().await;

@@ -38,12 +38,17 @@ async fn delivers_delayed_message_on_time(ctx: TestContext) {
 
 async fn delivers_in_order_of_delay(ctx: TestContext) {
     let queue = ctx.queue("order").await;
-    let delayed = [("third", 4), ("second", 3), ("first", 1)];
+    let delayed = [("third", 5), ("second", 3), ("first", 1)];
     let delayed =
         delayed.map(|(body, seconds)| message_to(&queue, body).after(Duration::from_secs(seconds)));
-    ctx.publish_envelopes(delayed).await;
-    let bodies = ctx.consume(&queue, 10).await.bodies(3).await;
-    assert_eq!(bodies, ["first", "second", "third"]);
+    let (mut reader, began) = (ctx.consume(&queue, 10).await, ctx.env().now());
+    ctx.publish_envelopes(delayed.clone()).await;
+    // A delay begins only after its queues are declared, which can take a busy broker longer than the gaps.
+    if ctx.env().now() - began > Duration::from_millis(500) {
+        reader.bodies(3).await;
+        ctx.publish_envelopes(delayed).await;
+    }
+    assert_eq!(reader.bodies(3).await, ["first", "second", "third"]);
 }
 
 async fn routes_delayed_message_by_exchange(ctx: TestContext) {
