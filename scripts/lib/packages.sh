@@ -42,7 +42,8 @@ packages_check_release() {
 # --- Running
 
 distribution_on_loopback='-kernel inet_dist_use_interface {127,0,0,1}'
-schedulers=${POSTRIDER_BROKER_THREADS:++S $POSTRIDER_BROKER_THREADS +SDcpu $POSTRIDER_BROKER_THREADS}
+# Unbound, because RabbitMQ binds its schedulers to the first cores, where those of all nodes would meet.
+schedulers=${POSTRIDER_BROKER_THREADS:++S $POSTRIDER_BROKER_THREADS +SDcpu $POSTRIDER_BROKER_THREADS +stbt u}
 # On a busy machine, a spinning scheduler gives up its turn again and again, and rabbitmqctl takes minutes.
 without_spinning='+S 1 +sbwt none +sbwtdcpu none +sbwtdio none'
 
