@@ -14,6 +14,7 @@ use crate::{
     lease::MARGIN,
     link::{count, unavailable},
     lock::lock,
+    revival::restore_replicas,
     session::Session,
     streams::{self, CLIENTS, DELAYED, SHARED, TOPOLOGY, drops_head, large_limit},
     view::KnownQueue,
@@ -37,6 +38,9 @@ pub(crate) async fn watch(session: Arc<Session>) -> Result<()> {
             sleep(MARGIN).await;
         }
         session.catalog.is_incomplete.store(!is_complete, Relaxed);
+        if session.link.is_cluster && session.is_oldest() {
+            let _next_time = timeout(INTERVAL, restore_replicas(&session.link)).await;
+        }
         if is_complete && session.is_oldest() {
             let queues: Vec<_> = session.catalog.view().queues.values().cloned().collect();
             for known in queues.iter().filter(|it| !it.queue.exclusive) {
@@ -75,10 +79,7 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
         let found = streams::find(&session.link, &stream)
             .await?
             .filter(|it| it.id() == session.streams[purpose]);
-        // A stream without a leader is described by a replica, which may be behind.
-        let is_current = |info: &streams::StreamInfo| {
-            !session.link.is_cluster || info.0["cluster"]["leader"].is_string()
-        };
+        let is_current = |info: &streams::StreamInfo| !session.link.is_cluster || info.has_leader();
         let Some(info) = found.filter(|it| {
             !(matches!(purpose, TOPOLOGY | CLIENTS) && is_current(it) && has_shrunk(it))
         }) else {

@@ -39,6 +39,7 @@ mod recovery;
 mod relay;
 mod removal;
 mod reports;
+mod revival;
 mod router;
 mod session;
 mod streams;

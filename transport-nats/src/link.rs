@@ -41,6 +41,7 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The values of `err_code`.
 pub(crate) mod code {
+    pub(crate) const NO_PEERS: u64 = 10_005;
     pub(crate) const NO_CONSUMER: u64 = 10_014;
     pub(crate) const NO_MESSAGE: u64 = 10_037;
     pub(crate) const NO_STREAM: u64 = 10_059;

@@ -159,7 +159,7 @@ struct State {
     behind: HashMap<(String, String), VecDeque<Copy>>,
     /// The streams that had no leader, and are being looked up.
     silent: HashSet<String>,
-    /// The queues whose stream was gone when an exchange led to them, by that stream.
+    /// The queues that have missed an event, by the name of their deleted stream.
     missed: HashMap<String, Arc<KnownQueue>>,
 }
 

@@ -20,7 +20,7 @@ use crate::{
     outbox::Letter,
     reports::Reports,
     router::Router,
-    streams::{self, EXCHANGE, Outlet, SHARED},
+    streams::{self, EXCHANGE, Outlet, SHARED, VOLATILE},
     temporary::Temporary,
     url::Url,
     view::KnownQueue,
@@ -67,12 +67,15 @@ impl Session {
     ) -> Result<Arc<Self>> {
         let ensure = async |purpose| {
             let config = streams::shared_config(&link.names, purpose);
-            let info =
-                streams::ensure(&link, &link.names.stream(purpose), url.replicas, config).await?;
+            // The supervisor repeats the whole attempt.
+            let (stream, patience) = (link.names.stream(purpose), Duration::ZERO);
+            let info = streams::ensure(&link, &stream, url.replicas, patience, config).await?;
             Result::Ok((purpose, info.id().to_owned()))
         };
-        let streams: Result<_> = try_join_all(SHARED.map(ensure)).await;
-        let streams = streams?.into_iter().collect();
+        // These come first, because the others would accept fewer replicas in a cluster that is still starting.
+        let on_files = SHARED.into_iter().filter(|it| !VOLATILE.contains(it));
+        let mut streams = HashMap::from_iter(try_join_all(on_files.map(ensure)).await?);
+        streams.extend(try_join_all(VOLATILE.map(ensure)).await?);
         link.check_inboxes().await?;
         let catalog = Arc::new(Catalog::new(link.clone()));
         let announcements = link.subscribe(link.names.subject("changed.>")).await?;

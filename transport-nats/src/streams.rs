@@ -7,7 +7,7 @@ use postrider_core::{Error, ErrorKind, Overflow, Queue, Result};
 use serde_json::{Value, json};
 
 use crate::{
-    link::{Link, code, unavailable},
+    link::{Answer, Link, code, count, unavailable},
     names::Names,
     record::Arguments,
 };
@@ -24,6 +24,9 @@ pub(crate) const DELAYED: &str = "delayed";
 pub(crate) const EXCHANGE: &str = "exchange";
 
 pub(crate) const SHARED: [&str; 6] = [TOPOLOGY, CLIENTS, LEASES, RETURNS, DELAYED, EXCHANGE];
+
+/// The shared streams that are in memory, so that workers can start, and empty a full disk.
+pub(crate) const VOLATILE: [&str; 2] = [CLIENTS, LEASES];
 
 /// A message returns to its queue if its consumer is silent for this time.
 pub(crate) const ACK_WAIT: Duration = Duration::from_secs(8);
@@ -47,8 +50,7 @@ pub(crate) fn shared_config(names: &Names, purpose: &str) -> Value {
         DELAYED => json!({ "retention": "workqueue", "allow_msg_schedules": true }),
         _ => json!({ "retention": "workqueue", "discard": "new" }),
     };
-    // So that workers can start, and empty a full disk.
-    if matches!(purpose, CLIENTS | LEASES) {
+    if VOLATILE.contains(&purpose) {
         config["storage"] = json!("memory");
     }
     config["subjects"] = json!([names.subject(format!("{purpose}.>"))]);
@@ -91,6 +93,19 @@ impl StreamInfo {
         self.metadata("postrider.id")
     }
 
+    /// A stream without one is described by a replica, which may be behind.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.0["cluster"]["leader"].is_string()
+    }
+
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.0["config"]["storage"] == "memory"
+    }
+
+    pub(crate) fn replicas(&self) -> u64 {
+        count(&self.0["config"]["num_replicas"])
+    }
+
     pub(crate) fn arguments(&self) -> Arguments {
         serde_json::from_str(self.metadata("postrider.queue")).unwrap_or_default()
     }
@@ -113,11 +128,32 @@ pub(crate) async fn find(link: &Link, stream: &str) -> Result<Option<StreamInfo>
     Ok(Some(info))
 }
 
-/// Returns the existing stream, or creates it.
+/// The leader places a replica only on a server that it has heard from since its own start, which can take 10 seconds.
+fn lacks_servers(answer: &Answer) -> bool {
+    answer.code() == code::NO_PEERS && !lacks_storage(answer)
+}
+
+fn lacks_storage(answer: &Answer) -> bool {
+    answer.refusal().is_some_and(|it| it.contains("insufficient"))
+}
+
+async fn create(link: &Link, stream: &str, config: &Value, patience: Duration) -> Result<Answer> {
+    let deadline = link.env.deadline(patience);
+    loop {
+        let answer = link.api(format!("STREAM.CREATE.{stream}"), config.clone()).await?;
+        if !lacks_servers(&answer) || link.env.now() >= deadline {
+            return Ok(answer);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Returns the existing stream, or creates it. `patience` is the time that it waits for missing servers.
 pub(crate) async fn ensure(
     link: &Link,
     stream: &str,
     replicas: Option<u64>,
+    patience: Duration,
     mut config: Value,
 ) -> Result<StreamInfo> {
     config["name"] = json!(stream);
@@ -128,14 +164,21 @@ pub(crate) async fn ensure(
         if let Some(found) = find(link, stream).await? {
             return Ok(found);
         }
-        let answer = link.api(format!("STREAM.CREATE.{stream}"), config.clone()).await?;
+        let answer = create(link, stream, &config, patience).await?;
+        let (is_in_memory, wanted) =
+            (config["storage"] == "memory", count(&config["num_replicas"]));
         match answer.code() {
             code::STREAM_EXISTS => tokio::time::sleep(Duration::from_millis(50) * attempt).await,
             code::NOT_CLUSTERED if replicas.is_none() => config["num_replicas"] = json!(1),
-            _ if config["storage"] == "memory"
-                && answer.refusal().is_some_and(|it| it.contains("insufficient")) =>
-            {
-                config["storage"] = json!("file");
+            _ if is_in_memory && lacks_storage(&answer) => config["storage"] = json!("file"),
+            // It gets the others later.
+            code::NO_PEERS if is_in_memory && wanted > 2 => {
+                config["num_replicas"] = json!(wanted - 1);
+            }
+            _ if lacks_servers(&answer) => {
+                let why = answer.refusal().unwrap_or_default();
+                let advice = format!("Start {wanted} servers, or set fewer `replicas` in the URL");
+                return Err(unavailable(format!("{why}. {advice}")).with_context("stream", stream));
             }
             _ => {
                 answer.value().map_err(|error| match config["max_bytes"].as_u64() {

@@ -20,6 +20,7 @@ use crate::{
     options::Options,
     recovery::{remember, restore, succeed},
     removal::clear_owner,
+    revival::Revival,
     session::Session,
     upkeep,
     url::Url,
@@ -64,7 +65,9 @@ pub(crate) async fn start(url: Url, options: Options) -> Result<(Handle, usize)>
         epoch: 0,
         failures: 0,
         has_reached_server: false,
+        error_of_server: None,
         refused_since: None,
+        revival: Revival::default(),
     };
     let failed =
         || Error::new(ErrorKind::Internal, "connect", "the thread of the connection has failed");
@@ -93,8 +96,12 @@ struct Supervisor {
     next_server: usize,
     epoch: u64,
     failures: usize,
+    /// In this attempt.
     has_reached_server: bool,
+    /// Before the first session, the last error of a server that accepts connections. It says more than that of a dead one.
+    error_of_server: Option<Error>,
     refused_since: Option<Instant>,
+    revival: Revival,
 }
 
 impl Drop for Supervisor {
@@ -163,7 +170,12 @@ impl Supervisor {
             Arc::new(Link::connect(&self.url, &self.url.servers[self.next_server], env).await?);
         self.has_reached_server = true;
         let opening = async {
-            let session = Session::open(link.clone(), &self.url, client.reports.clone()).await?;
+            let session = loop {
+                tokio::select! {
+                    session = Session::open(link.clone(), &self.url, client.reports.clone()) => break session?,
+                    () = self.revival.delete_lost_streams(&link, self.url.heartbeat) => {}
+                }
+            };
             if let Some(lost) = &self.last {
                 succeed(client, &session, lost).await?;
             }
@@ -183,15 +195,22 @@ impl Supervisor {
 
     fn failed(&mut self, error: Error) {
         let (client, now) = (&self.client, self.client.options.env.now());
-        let is_outage = error.kind() == ErrorKind::Unavailable;
+        // A shared stream that has just been deleted is created by the next attempt.
+        let is_outage = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NotFound);
         self.failures += 1;
         if let Some((_, deadline)) = &self.first {
+            let has_reached_server = std::mem::take(&mut self.has_reached_server);
+            let earlier = self.error_of_server.take().filter(|_| is_outage && !has_reached_server);
+            let is_of_server = has_reached_server || earlier.is_some();
             // A cluster that accepts connections may be electing its leaders.
-            let has_hope = self.failures < self.url.servers.len()
-                || (self.has_reached_server && now < *deadline);
+            let has_hope =
+                self.failures < self.url.servers.len() || (is_of_server && now < *deadline);
+            let error = earlier.unwrap_or(error);
             if let Some((caller, _)) = self.first.take_if(|_| !(is_outage && has_hope)) {
                 client.shutdown.cancel();
                 let _cancelled = caller.send(Err(error));
+            } else if is_of_server {
+                self.error_of_server = Some(error);
             }
             return;
         }

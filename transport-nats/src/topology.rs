@@ -213,6 +213,7 @@ async fn declare_stream(session: &Session, wanted: &Queue) -> Result<bool> {
         link,
         &stream,
         session.replicas,
+        REQUEST_TIMEOUT,
         streams::queue_config(&link.names, wanted),
     )
     .await?;

@@ -1,6 +1,7 @@
 //! What is particular to NATS. Each test starts a server from `POSTRIDER_NATS_SERVER`.
 
 mod access;
+mod cluster;
 mod limits;
 mod operators;
 mod plain_clients;
