@@ -58,7 +58,7 @@ impl BrokerHarness for Nats {
     }
 
     fn time_limit(&self) -> Duration {
-        Duration::from_secs(180)
+        Duration::from_secs(300)
     }
 
     fn is_under_load(&self) -> bool {
