@@ -1,5 +1,7 @@
 //! Delayed messages for destinations of each kind.
 
+use std::collections::HashMap;
+
 use postrider::core::{
     Address, Binding, ErrorKind, Exchange, HeaderValue, Overflow, Queue, Topology,
 };
@@ -62,22 +64,28 @@ async fn a_consumer_reports_a_deleted_exit_queue_and_recovers_its_later_messages
         for exit in exits.clone() {
             transport.remove(&Topology::new().queue(Queue::durable(exit))).await.unwrap();
         }
-        let later = [to("retired", 150), to("orders", 100), to("healthy", 1)].concat();
+        let mut later = [to("retired", 150), to("orders", 100), to("healthy", 1)].concat();
+        for (number, envelope) in later.iter_mut().enumerate() {
+            envelope.message.body = number.to_string().into();
+        }
         publish(&publishing, later).await.unwrap();
         failed.retry(SECOND / 8);
         publishing.close(30 * SECOND).await.unwrap();
         next(&mut healthy).await.ack();
 
-        let (mut orders, mut failures) = (consume(&transport, Queue::durable("orders")).await, 0);
-        for _ in 0..101 {
+        let mut orders = consume(&transport, Queue::durable("orders")).await;
+        // By body, because each step of a delay may duplicate a message.
+        let mut failures = HashMap::new();
+        while failures.len() < 101 {
             let delivery =
                 tokio::time::timeout(90 * SECOND, orders.recv()).await.unwrap().unwrap().unwrap();
             assert!(delivery.message().headers.is_empty(), "{delivery:?}");
             assert_eq!(delivery.envelope().address, Address::queue("orders"));
-            failures += delivery.info().failures;
+            failures.insert(delivery.message().body.clone(), delivery.info().failures);
             delivery.ack();
         }
-        assert_eq!((failures, transport.health().vanished), (1, exits.to_vec()));
+        assert_eq!(failures.values().sum::<u32>(), 1, "{failures:?}");
+        assert_eq!(transport.health().vanished, exits);
     })
     .await;
 }
