@@ -18,10 +18,10 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// NATS begins one after up to 9 seconds.
+/// Longer than the election timeout of NATS, which is up to 9 seconds.
 const ELECTION: Duration = Duration::from_secs(12);
 
-/// A leader hears from its replicas each second.
+/// Replicas answer the heartbeat of their leader each second.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 /// What a client has seen during its attempts to connect.
@@ -62,7 +62,7 @@ async fn delete(link: &Link, stream: &str) -> bool {
 impl Revival {
     /// Returns after it has deleted a stream, which the next session creates again.
     pub(crate) async fn delete_lost_streams(&mut self, link: &Link, heartbeat: Duration) {
-        // Until all leases have ended.
+        // All leases must have expired before their stream is replaced.
         let patience = ELECTION.max(2 * heartbeat + MARGIN);
         loop {
             sleep(INTERVAL).await;
@@ -121,7 +121,7 @@ pub(crate) async fn restore_replicas(link: &Link) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// Of a stream with three replicas. Each follower has its name, and the seconds since the leader has heard from it.
+    /// Describes a stream with three replicas. Each follower has its name, and the seconds since its last heartbeat.
     fn info(leader: Option<&str>, followers: [(&str, u64); 2]) -> StreamInfo {
         let replicas = followers.map(|(name, silence)| {
             json!({ "name": name, "current": true, "active": silence * 1_000_000_000 })

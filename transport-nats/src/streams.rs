@@ -128,7 +128,7 @@ pub(crate) async fn find(link: &Link, stream: &str) -> Result<Option<StreamInfo>
     Ok(Some(info))
 }
 
-/// The leader places a replica only on a server that it has heard from since its own start, which can take 10 seconds.
+/// NATS places replicas only on servers that have sent their status. After a start, that can take 10 seconds.
 fn lacks_servers(answer: &Answer) -> bool {
     answer.code() == code::NO_PEERS && !lacks_storage(answer)
 }
@@ -171,7 +171,7 @@ pub(crate) async fn ensure(
             code::STREAM_EXISTS => tokio::time::sleep(Duration::from_millis(50) * attempt).await,
             code::NOT_CLUSTERED if replicas.is_none() => config["num_replicas"] = json!(1),
             _ if is_in_memory && lacks_storage(&answer) => config["storage"] = json!("file"),
-            // It gets the others later.
+            // `restore_replicas` adds the missing replicas later.
             code::NO_PEERS if is_in_memory && wanted > 2 => {
                 config["num_replicas"] = json!(wanted - 1);
             }
