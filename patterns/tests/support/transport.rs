@@ -28,6 +28,7 @@ pub(crate) struct TestTransport {
     has_fixed_timeout: bool,
     frozen: Mutex<Option<String>>,
     is_busy: Mutex<bool>,
+    latency: Mutex<std::time::Duration>,
     fails_after: Mutex<Option<std::time::Duration>>,
 }
 
@@ -62,8 +63,25 @@ impl TestTransport {
             has_fixed_timeout,
             frozen: Mutex::default(),
             is_busy: Mutex::default(),
+            latency: Mutex::default(),
             fails_after: Mutex::default(),
         })
+    }
+
+    /// Delays lookups of queues and new consumers by this time in each direction.
+    pub(crate) fn set_latency(&self, latency: std::time::Duration) {
+        *self.latency.lock().unwrap() = latency;
+    }
+
+    async fn delayed<T>(&self, request: impl Future<Output = T>) -> T {
+        let latency = *self.latency.lock().unwrap();
+        if latency.is_zero() {
+            return request.await;
+        }
+        tokio::time::sleep(latency).await;
+        let answer = request.await;
+        tokio::time::sleep(latency).await;
+        answer
     }
 
     pub(crate) fn declared(&self) -> Topology {
@@ -196,7 +214,7 @@ impl Transport for TestTransport {
             tokio::time::sleep(std::time::Duration::from_millis(250)).await;
             return Ok(Some(QueueInfo::new(0, 0)));
         }
-        self.inner.queue_info(queue).await
+        self.delayed(self.inner.queue_info(queue)).await
     }
 
     async fn purge(&self, queue: &str) -> Result<u64> {
@@ -215,7 +233,7 @@ impl Transport for TestTransport {
                 None => self.inner.consumer(queue, options).await,
             };
         }
-        Ok(Consumer::new(self.inner.consumer(queue, options).await?.map_ok(alter)))
+        Ok(Consumer::new(self.delayed(self.inner.consumer(queue, options)).await?.map_ok(alter)))
     }
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {

@@ -19,7 +19,12 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Entries that another reader has just returned are briefly missing from the count.
 const RETURN_TIME: Duration = Duration::from_millis(10);
 
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
+/// The longest pause between tries, if the broker answers quickly.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// The longest pause on a slow broker, as a multiple of the duration of `queue_info`. Starting a consumer takes several
+/// round trips, so with shorter pauses, readers that have collided would collide again.
+const BACKOFF_IN_LOOKUPS: u32 = 5;
 
 /// How long a writer waits for other readers. It then leaves older entries to the next writer.
 const WRITER_PATIENCE: Duration = Duration::from_secs(2);
@@ -97,18 +102,21 @@ pub(super) async fn append(link: &Link, publisher: &dyn Publisher, entry: &Entry
 async fn take(link: &Link, entries: &mut Entries, deadline: Instant) -> Result<Taken> {
     let (env, queue) = (link.transport.env(), link.catalogue_queue());
     loop {
+        let asked_at = env.now();
         let Some(info) = link.transport.queue_info(&queue).await? else {
             let error = Error::new(ErrorKind::NotFound, "survey", "the catalogue does not exist");
             return Err(error.with_context("queue", queue));
         };
-        let is_last_try = env.now() + MAX_BACKOFF >= deadline;
+        let backoff = BACKOFF.max((env.now() - asked_at) * BACKOFF_IN_LOOKUPS);
+        let is_last_try = env.now() + BACKOFF >= deadline;
         if info.consumers == 0 || is_last_try {
             let taken = take_once(link, &queue, info.ready, entries).await?;
             if taken.is_complete || is_last_try {
                 return Ok(taken);
             }
         }
-        sleep(MAX_BACKOFF.mul_f64(env.random_unit())).await;
+        let left = deadline.saturating_duration_since(env.now());
+        sleep(backoff.min(left).mul_f64(env.random_unit())).await;
     }
 }
 

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use postrider_core::{
@@ -35,6 +35,7 @@ tests! {
         ignores_malformed_and_huge_answers,
         restarts_leave_one_entry_and_push_out_no_other,
         a_stopped_service_expires_and_a_running_one_does_not,
+        distant_tools_take_turns_with_the_catalogue,
         reports_a_catalogue_that_another_program_holds,
         reports_a_broker_that_blocks_publishers,
         recovers_from_deleted_queues,
@@ -126,13 +127,11 @@ async fn several_tools_read_the_catalogue_at_once(world: &World) {
     crate::wait_for_queue(&transport, &world.name(CATALOGUE), is_complete).await;
     drop(running);
     instances(&fleet(world).await, 0).await;
-    let tools = (0..4).map(|_| async {
-        let is_listed = |overview: &Overview| names(overview) == services;
-        survey_until(&fleet(world).await, is_listed).await
-    });
-    for overview in join_all(tools).await {
-        assert_eq!(kinds(&overview), [ProblemKind::NoInstance; 4]);
-    }
+    // A survey can list all services and still report that it may be incomplete.
+    let is_complete =
+        |it: &Overview| names(it) == services && kinds(it) == [ProblemKind::NoInstance; 4];
+    let tools = (0..4).map(|_| async { survey_until(&fleet(world).await, is_complete).await });
+    join_all(tools).await;
 }
 
 async fn a_survey_ends_when_the_instances_have_answered(world: &World) {
@@ -217,6 +216,19 @@ async fn a_stopped_service_expires_and_a_running_one_does_not(world: &World) {
     running.stop().await;
     assert_eq!(names(&console.survey().await.unwrap()), ["new"]);
     assert_eq!(ready(&*transport, CATALOGUE).await, 1);
+}
+
+async fn distant_tools_take_turns_with_the_catalogue(world: &World) {
+    stop_described(world, &world.transport().await, start(world).await).await;
+    let tools = (0..2).map(|_| async {
+        let distant = TestTransport::new(world.transport().await);
+        distant.set_latency(SECOND);
+        let distant: Arc<dyn Transport> = distant;
+        Fleet::new(&distant).timeout(HOUR / 6).survey().await.unwrap()
+    });
+    for overview in join_all(tools).await {
+        assert_eq!(kinds(&overview), [ProblemKind::NoInstance], "{:?}", overview.problems);
+    }
 }
 
 async fn reports_a_catalogue_that_another_program_holds(world: &World) {
