@@ -14,7 +14,7 @@ use crate::{
     lease::MARGIN,
     link::{count, unavailable},
     lock::lock,
-    revival::restore_replicas,
+    revival::{ELECTION, restore_replicas},
     session::Session,
     streams::{self, CLIENTS, DELAYED, SHARED, TOPOLOGY, drops_head, large_limit},
     view::KnownQueue,
@@ -87,6 +87,12 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
                 "the stream {stream} was deleted, purged or restored"
             )));
         };
+        let leaderless = format!("the stream {stream} has no leader; start all its servers");
+        if is_current(&info) {
+            session.reports.withdraw_obstacles(|it| it == leaderless);
+        } else {
+            session.reports.suspect_obstacle(leaderless, ELECTION);
+        }
         if purpose == DELAYED {
             let is_limited = ["max_msgs", "max_bytes", "max_age"]
                 .iter()

@@ -13,6 +13,9 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Another process may make the next attempts.
 const REPORT_TIME: Duration = Duration::from_secs(20);
 
+/// After a longer outage, a cause counts as new.
+const MAX_SUSPICION_GAP: Duration = Duration::from_secs(60);
+
 const MAX_OBSTACLES: usize = 8;
 
 #[derive(Debug)]
@@ -21,11 +24,14 @@ pub(crate) struct Reports {
     env: Env,
     /// With the end of their report.
     obstacles: Mutex<BTreeMap<String, Instant>>,
+    /// The causes that may end by themselves, with the times at which they were first and last seen.
+    suspicions: Mutex<BTreeMap<String, (Instant, Instant)>>,
 }
 
 impl Reports {
     pub(crate) fn new(env: Env) -> Self {
-        Self { events: EventSender::default(), env, obstacles: Mutex::default() }
+        let (events, obstacles, suspicions) = Default::default();
+        Self { events, env, obstacles, suspicions }
     }
 
     /// Reports why work waits. Repeat it while that lasts.
@@ -41,8 +47,20 @@ impl Reports {
         obstacles.insert(cause, now + REPORT_TIME);
     }
 
+    /// As [`add_obstacle`](Self::add_obstacle), once the cause has been repeated for `patience`.
+    pub(crate) fn suspect_obstacle(&self, cause: String, patience: Duration) {
+        let (now, mut suspicions) = (self.env.now(), lock(&self.suspicions));
+        suspicions.retain(|_, (_, last)| now < *last + MAX_SUSPICION_GAP);
+        let (first, last) = suspicions.entry(cause.clone()).or_insert((now, now));
+        *last = now;
+        if now >= *first + patience {
+            self.add_obstacle(cause);
+        }
+    }
+
     /// Ends the reports that are known to be outdated.
     pub(crate) fn withdraw_obstacles(&self, is_outdated: impl Fn(&str) -> bool) {
+        lock(&self.suspicions).retain(|cause, _| !is_outdated(cause));
         lock(&self.obstacles).retain(|cause, _| !is_outdated(cause));
     }
 
@@ -51,5 +69,28 @@ impl Reports {
         let causes: Vec<_> =
             obstacles.iter().filter(|(_, end)| now < **end).map(|(cause, _)| &**cause).collect();
         (!causes.is_empty()).then(|| causes.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_a_suspicion_only_if_it_lasts() {
+        let (reports, patience) = (Reports::new(Env::system()), Duration::from_secs(10));
+        let is_reported_after = async |pause| {
+            sleep(pause).await;
+            reports.suspect_obstacle("no leader".to_owned(), patience);
+            reports.obstacle().is_some()
+        };
+        assert!(!is_reported_after(patience).await);
+        assert!(!is_reported_after(patience / 2).await);
+        assert!(is_reported_after(patience / 2).await);
+        reports.withdraw_obstacles(|_| true);
+        assert!(!is_reported_after(patience).await);
+        assert!(!is_reported_after(MAX_SUSPICION_GAP).await);
     }
 }

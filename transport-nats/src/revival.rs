@@ -19,7 +19,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longer than the election timeout of NATS, which is up to 9 seconds.
-const ELECTION: Duration = Duration::from_secs(12);
+pub(crate) const ELECTION: Duration = Duration::from_secs(12);
 
 /// Replicas answer the heartbeat of their leader each second.
 const MAX_SILENCE: Duration = Duration::from_secs(3);

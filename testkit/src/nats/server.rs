@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     proxy::{Direction, FaultProxy},
-    wait::TIMEOUT,
+    wait::{TIMEOUT, eventually_async},
 };
 
 /// The variable with the path of `nats-server`.
@@ -176,6 +176,20 @@ impl Cluster {
     #[must_use]
     pub fn url(&self) -> String {
         self.nodes.each_ref().map(Server::url).join(",")
+    }
+
+    /// Waits until each server has a current replica of every stream and consumer.
+    ///
+    /// NATS confirms a new one when two servers have it. If the third is killed before it catches up, its vote later counts only
+    /// if all servers vote.
+    pub async fn wait_for_replicas(&self) {
+        let counts = async |node: &Server| {
+            let usage = node.monitor("jsz").await;
+            let is_current = node.monitor("healthz").await["status"] == "ok";
+            usage["streams"].as_u64().zip(usage["consumers"].as_u64()).filter(|_| is_current)
+        };
+        let of_all = async || join_all(self.nodes.iter().map(counts)).await;
+        eventually_async(of_all, |all| all.iter().all(|it| it.is_some() && *it == all[0])).await;
     }
 
     /// Stops all data between one node and the others. Clients still reach it.

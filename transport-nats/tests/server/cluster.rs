@@ -5,12 +5,14 @@ mod tag_disruptive {
     use postrider_core::{Queue, Transport};
     use postrider_testkit::{
         nats::{Cluster, Server},
-        wait::eventually_async,
+        wait::{eventually, eventually_async},
     };
     use postrider_transport_nats::Nats;
     use tokio::time::sleep;
 
-    use crate::support::{SECOND, consume, publish, stream_config, take, to, topology};
+    use crate::support::{
+        SECOND, consume, publish, reports, request, stream_config, take, to, topology,
+    };
 
     #[tokio::test]
     async fn work_goes_on_if_only_a_majority_starts_again() {
@@ -18,6 +20,7 @@ mod tag_disruptive {
         let transport = Nats::connect(&cluster.url()).await.unwrap();
         transport.declare(&topology(&[Queue::durable("old")])).await.unwrap();
         let mut consumer = consume(&transport, "old").await;
+        cluster.wait_for_replicas().await;
         join_all(cluster.nodes.iter().map(Server::kill)).await;
 
         // The streams of a new namespace need all servers.
@@ -42,5 +45,29 @@ mod tag_disruptive {
         }
         publish(&transport, to("old", "later")).await;
         assert_eq!(take(&mut consumer).await, "later");
+    }
+
+    #[tokio::test]
+    async fn reports_a_shared_stream_without_a_leader() {
+        let cluster = Cluster::start().await;
+        let transport = Nats::connect(&cluster.url()).await.unwrap();
+        cluster.wait_for_replicas().await;
+        // With two replicas, it is the only stream that needs the killed server.
+        let (node, stream) = (&cluster.nodes[0], "postrider_returns");
+        let mut config = stream_config(node, stream).await;
+        config["num_replicas"] = 2.into();
+        request(node, &format!("$JS.API.STREAM.UPDATE.{stream}"), config.to_string()).await;
+        let info = format!("$JS.API.STREAM.INFO.{stream}");
+        let group = eventually_async(
+            async || request(node, &info, "").await["cluster"].take(),
+            |it| it["leader"].is_string() && it["replicas"][1].is_null(),
+        )
+        .await;
+        let leader = (0..3).find(|it| group["leader"] == format!("n{it}")).unwrap();
+
+        cluster.nodes[leader].kill().await;
+        reports(&transport, "postrider_returns has no leader").await;
+        cluster.nodes[leader].restart().await;
+        eventually(|| transport.health().obstacle, Option::is_none).await;
     }
 }
