@@ -78,7 +78,11 @@ pub(crate) enum Method<'a> {
         text: &'a [u8],
     },
     ChannelCloseOk,
+    ConsumeOk,
     Cancel,
+    CancelOk {
+        consumer: &'a [u8],
+    },
     Deliver {
         tag: u64,
         redelivered: bool,
@@ -113,7 +117,9 @@ impl<'a> Method<'a> {
             (20, 11) => Self::ChannelOpenOk,
             (20, 40) => Self::ChannelClose { code: reader.u16()?, text: reader.short()? },
             (20, 41) => Self::ChannelCloseOk,
+            (BASIC, 21) => Self::ConsumeOk,
             (BASIC, 30) => Self::Cancel,
+            (BASIC, 31) => Self::CancelOk { consumer: reader.short()? },
             (BASIC, 50) => Self::Return,
             (BASIC, 60) => {
                 reader.short()?;

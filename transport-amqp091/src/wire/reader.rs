@@ -65,6 +65,8 @@ pub(super) struct Reader {
     lapin: Arc<Incoming>,
     partial: HashMap<u16, Partial>,
     closed_by_broker: HashSet<u16>,
+    /// The tag of the consumer that each channel has cancelled last, until it has a new one.
+    cancelled: HashMap<u16, Vec<u8>>,
     refusals: Arc<Refusals>,
     /// Channels that were opened again after a refusal, until the broker confirms that.
     reopening: HashSet<u16>,
@@ -88,6 +90,7 @@ impl Reader {
             lapin,
             partial: HashMap::new(),
             closed_by_broker: HashSet::new(),
+            cancelled: HashMap::new(),
             refusals: wire.refusals.clone(),
             reopening: HashSet::new(),
             current: None,
@@ -277,6 +280,12 @@ impl Reader {
                     handler.flush();
                     handler.cancelled();
                 }
+            }
+            Method::ConsumeOk => drop(self.cancelled.remove(&channel)),
+            // RabbitMQ answers twice if a quorum queue stops during the cancellation, and lapin would end the connection.
+            Method::CancelOk { consumer } => {
+                let last = self.cancelled.insert(channel, consumer.to_vec());
+                return Ok(last.is_some_and(|it| it == consumer));
             }
             Method::Deliver { tag, redelivered, exchange, routing_key } => {
                 let (exchange, routing_key) = (text(exchange), text(routing_key));

@@ -9,6 +9,7 @@ use postrider_core::{
     Exchange, HeaderValue, Headers, Message, PublisherExt, PublisherOptions, Queue, QueueKind,
     Topology, Transport,
 };
+use postrider_testkit::wait::eventually_async;
 use postrider_transport_amqp10::Amqp10;
 use postrider_transport_amqp091::Amqp091;
 use tokio::time::timeout;
@@ -76,6 +77,9 @@ impl Bridge {
             let topology = Topology::new().queue(queue);
             self.declare(&topology).await;
             test(&name, kind).await;
+            // RabbitMQ can close the connection of a consumer that is cancelled while its quorum queue is deleted.
+            let info = async || self.publishing.queue_info(&name).await.unwrap().unwrap();
+            eventually_async(info, |it| it.consumers == 0).await;
             self.publishing.remove(&topology).await.unwrap();
         }
     }

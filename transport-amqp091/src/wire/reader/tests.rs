@@ -73,6 +73,7 @@ fn reader(received: &Arc<Received>) -> Reader {
         lapin: Arc::default(),
         partial: HashMap::new(),
         closed_by_broker: HashSet::new(),
+        cancelled: HashMap::new(),
         refusals: Arc::default(),
         reopening: HashSet::new(),
         current: None,
@@ -143,8 +144,7 @@ async fn hides_the_answer_to_a_close_that_crossed_that_of_the_broker() {
     const OPEN_OK: &[u8] = b"\0\x14\0\x0b\0\0\0\0";
     const CLOSE: &[u8] = b"\0\x14\0\x28\x01\x96\0\0\0\0\0";
     const CLOSE_OK: &[u8] = b"\0\x14\0\x29";
-    let (mut sent, mut expected) = (Vec::new(), Vec::new());
-    for (channel, method, is_forwarded) in [
+    assert_forwards(&[
         (1, CLOSE, true),
         (2, CLOSE_OK, true),
         (1, CLOSE_OK, false),
@@ -152,7 +152,30 @@ async fn hides_the_answer_to_a_close_that_crossed_that_of_the_broker() {
         (3, CLOSE, true),
         (3, OPEN_OK, true),
         (3, CLOSE_OK, true),
-    ] {
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn hides_a_repeated_answer_to_a_cancellation() {
+    const CONSUME_OK: &[u8] = b"\0\x3c\0\x15\x01b";
+    const CANCEL_OK: [&[u8]; 2] = [b"\0\x3c\0\x1f\x01a", b"\0\x3c\0\x1f\x01b"];
+    assert_forwards(&[
+        (1, CANCEL_OK[0], true),
+        (2, CANCEL_OK[0], true),
+        (1, CANCEL_OK[0], false),
+        (1, CANCEL_OK[1], true),
+        // The tag belongs to a new consumer.
+        (1, CONSUME_OK, true),
+        (1, CANCEL_OK[1], true),
+    ])
+    .await;
+}
+
+/// Each method has its channel, and whether lapin receives it.
+async fn assert_forwards(methods: &[(u16, &[u8], bool)]) {
+    let (mut sent, mut expected) = (Vec::new(), Vec::new());
+    for &(channel, method, is_forwarded) in methods {
         frame(&mut sent, METHOD, channel, method);
         if is_forwarded {
             frame(&mut expected, METHOD, channel, method);
