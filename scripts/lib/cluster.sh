@@ -72,7 +72,8 @@ launch_node() {
     echo '[].' >"$etc/member_plugins"
     {
         # Without the settings for the management, TLS and tokens.
-        grep --invert-match --extended-regexp '^(management|ssl_|auth_backends|auth_oauth2)' "$project/scripts/lib/rabbitmq.conf"
+        grep --invert-match --extended-regexp '^(management|ssl_|auth_backends|auth_oauth2|log.console.level)' \
+            "$project/scripts/lib/rabbitmq.conf"
         echo "listeners.tcp.1 = 127.0.0.1:$(node_amqp_port "$node")"
         echo "cluster_formation.peer_discovery_backend = classic_config"
         echo "cluster_formation.classic_config.nodes.1 = $(node_name 1)"

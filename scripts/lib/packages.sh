@@ -98,7 +98,10 @@ packages_start() {
     } >"$root/etc/rabbitmq/rabbitmq.conf"
 
     local settings=()
-    [[ $version != cluster ]] || settings+=("$(node_erlang_arguments 1)")
+    if [[ $version == cluster ]]; then
+        settings+=("$(node_erlang_arguments 1)")
+        sed -i '/^log.console.level/d' "$root/etc/rabbitmq/rabbitmq.conf"
+    fi
     if [[ -n ${POSTRIDER_MINUTES_AHEAD:-} ]]; then
         dpkg --status libfaketime &>/dev/null || apt_install libfaketime
         cp /usr/lib/*/faketime/libfaketime.so.1 "$root/usr/lib"
@@ -155,12 +158,12 @@ packages_ctl() {
 
 packages_log() { cat "$(log_of "$1")"; }
 
-# Kills remaining processes and deletes the broker's data.
+# Kills remaining processes and deletes the broker's data. Keeps its log as `.log.old`, to explain a failed test.
 packages_clear() {
     local root process
     root=$(root_of "$1")
     for process in $(processes_inside "$root"); do kill -KILL "$process" 2>/dev/null || true; done
     rm -rf --one-file-system "${root:?}"/var/lib/rabbitmq/* "${root:?}"/var/log/rabbitmq/* \
         "${root:?}"/etc/rabbitmq/tls
-    rm -f "$(log_of "$1")"
+    [[ ! -e $(log_of "$1") ]] || mv "$(log_of "$1")" "$(log_of "$1").old"
 }

@@ -15,7 +15,7 @@ use postrider_core::{
     Topology, Transport,
 };
 use tokio::{
-    sync::OnceCell,
+    sync::{OnceCell, Semaphore},
     time::{self, Instant},
 };
 
@@ -31,6 +31,9 @@ use crate::{
     wait::assert_at_most,
 };
 
+/// RabbitMQ accepts one connection after the other. Under load, the last of fifty would exceed the connect timeout.
+const MAX_HANDSHAKES: usize = 10;
+
 #[derive(Clone)]
 pub(crate) struct TestContext(Arc<Inner>);
 
@@ -40,6 +43,7 @@ struct Inner {
     is_under_load: bool,
     divisor: usize,
     concurrent_connections: usize,
+    handshakes: Semaphore,
     prefix: String,
     main: Connection,
     publisher: OnceCell<Arc<dyn Publisher>>,
@@ -68,6 +72,7 @@ impl TestContext {
             is_under_load: harness.is_under_load(),
             divisor: harness.divisor().max(1),
             concurrent_connections: harness.concurrent_connections().max(1),
+            handshakes: Semaphore::new(MAX_HANDSHAKES),
             // The end of a UUIDv7 is random.
             prefix: format!("test-{}", &id[20..]),
             main,
@@ -117,6 +122,7 @@ impl TestContext {
 
     /// For tests with thousands of connections, which they close themselves.
     pub(crate) async fn connect_untracked(&self) -> Arc<dyn Transport> {
+        let _permit = self.0.handshakes.acquire().await;
         self.0.broker.connect().await.expect("another connection").transport
     }
 

@@ -130,7 +130,7 @@ pub trait BrokerHarness: fmt::Debug + Send + Sync + 'static {
         1
     }
 
-    /// How many connections a load test opens at the same moment. Their total stays the same. Default: 50.
+    /// How many connections a load test holds at the same time. Their total stays the same. Default: 50.
     fn concurrent_connections(&self) -> usize {
         50
     }
