@@ -55,7 +55,8 @@ async fn grows_with_a_fast_consumer_and_returns_what_a_slow_one_would_hoard() {
             delivery.ack();
         }
         until(async || host.list("queues")[0]["messages"] == 0).await;
-        assert_eq!(transport.queue_info("q").await.unwrap().unwrap().consumers, 1);
+        // The prefetch may be changing, which needs a second consumer for a moment.
+        until(async || transport.queue_info("q").await.unwrap().unwrap().consumers == 1).await;
     })
     .await;
 }

@@ -1,8 +1,12 @@
 //! Workers of earlier releases and of this version on the same queues.
 
-use std::{collections::HashSet, env, process::Stdio};
+use std::{
+    collections::{HashMap, HashSet},
+    env,
+    process::Stdio,
+};
 
-use postrider::{HandlerError, StoredStatus, SubmitOptions, WorkQueue};
+use postrider::{HandlerError, StoredStatus, SubmitOptions, WorkQueue, core::Env};
 use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
@@ -40,15 +44,19 @@ async fn share_queues(first: &str, second: &str, host: &VirtualHost) {
     let (_first, mut first_done) = start_worker(first, host).await;
     let (_second, mut second_done) = start_worker(second, host).await;
     let completed = async {
-        let mut open: HashSet<usize> = (0..count).filter(|number| number % 100 != 99).collect();
+        let mut done = HashMap::new();
         let mut shares = [0, 0];
-        while !open.is_empty() {
+        while done.len() < count - count / 100 {
             let (worker, line) = tokio::select! {
                 line = soon(first_done.next_line()) => (0, line),
                 line = second_done.next_line() => (1, line),
             };
-            let number = line.unwrap().expect("a running worker").parse().unwrap();
-            assert!(open.remove(&number), "job {number} was completed twice");
+            let number: usize = line.unwrap().expect("a running worker").parse().unwrap();
+            assert!(number < count && number % 100 != 99, "job {number} cannot complete");
+            let now = ([first, second][worker], Env::system().timestamp());
+            if let Some(before) = done.insert(number, now) {
+                panic!("job {number} of {} was completed twice: {before:?}, {now:?}", host.url());
+            }
             shares[worker] += 1;
         }
         assert!(!shares.contains(&0), "{shares:?}");
