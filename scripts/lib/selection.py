@@ -56,17 +56,23 @@ class Test(NamedTuple):
 
     @property
     def lane(self) -> str:
-        """The tests of a lane run one executable after the other, beside the other lanes."""
-        # This lane follows the others. Beside them, the nodes of the cluster answer too late for an
-        # instance to start. The crash test kills the PostgreSQL that they use.
+        """Lanes run side by side. Within each but `any`, one executable runs after the other."""
+        # This lane follows the others. Under their load, an instance can fail to start on the cluster,
+        # or as one of 80 on a broker. The crash test kills the PostgreSQL that they use.
         is_campaign = "cluster" in self.tags and not self.disrupts_rabbitmq
-        if is_campaign or self.target == "store-postgres/crash":
+        is_fleet = self.target == "queues/queues" and "slow" in self.tags
+        if is_campaign or is_fleet or self.target == "store-postgres/crash":
             return "last"
         # Disruptive tests have their own broker; RabbitMQ 4.0 has none.
         if self.disrupts_rabbitmq:
             return "spare"
-        if self.target.split("/")[0].endswith(("postgres", "nats")) or "campaign" in self.tags:
-            return "third"
+        # These tests need no RabbitMQ, or only a virtual host of their own.
+        if (
+            self.target.split("/")[0].endswith(("postgres", "nats"))
+            or self.tags & {"postgres", "nats", "campaign"}
+            or (self.target == "examples/live" and "slow" in self.tags)
+        ):
+            return "any"
         return "shared"
 
     @property

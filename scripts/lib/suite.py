@@ -123,6 +123,13 @@ def run_cargo(command: list[str], hidden: str = "") -> None:
     run([*hiding(hidden), path, runner, *command], " ".join(command))
 
 
+def server_targets() -> set[str]:
+    """Returns the names of the test targets with `test = false`."""
+    metadata = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"])
+    targets = (target for package in json.loads(metadata)["packages"] for target in package["targets"])
+    return {target["name"] for target in targets if target["kind"] == ["test"] and not target["test"]}
+
+
 def executables(messages: Path) -> list[Executable]:
     """Reads the output of `cargo test --no-run --message-format=json`."""
     built = {
@@ -139,7 +146,7 @@ class Job(NamedTuple):
     others: set[str]
     rounds: int = 1
 
-    def run(self, hidden: str = "", *options: str) -> None:
+    def run(self, hidden: str, *options: str) -> None:
         command = hiding(hidden) + ([f"POSTRIDER_REPEAT={self.rounds}"] if self.rounds > 1 else [])
         command += [str(TIMED), str(self.executable.path), "--include-ignored", "--exact", *options]
         # libtest-mimic accepts only one name to run, but any number to skip.
@@ -148,54 +155,72 @@ class Job(NamedTuple):
             record(Result(0, "FAILED", self.executable.name, f"{test} has no result"))
 
 
+class Lanes:
+    """The jobs of a step, by the brokers that they need; see `Test.lane`."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, list[Job]] = {"shared": [], "spare": [], "any": [], "last": []}
+
+    def add(self, executable: Executable, listed: list[Test], chosen: set[Test], rounds: int = 1) -> None:
+        selected: dict[tuple[str, int], set[str]] = {}
+        for test in sorted(chosen):
+            times = rounds if test.name.startswith(REPEATED) else 1
+            # Repeated faults run while the disruptive ones wait.
+            selected.setdefault(("spare" if times > 1 else test.lane, times), set()).add(test.name)
+        for (lane, times), names in selected.items():
+            others = {test.name for test in listed} - names
+            self.jobs[lane].append(Job(executable, names, others, times))
+
+    def run(self, *options: str, with_readme: bool = False) -> None:
+        # Two threads take from the lane `any`, so that neither is idle while the other has work.
+        waiting = {lane: iter(jobs) for lane, jobs in self.jobs.items()}
+
+        def work(*lanes: str) -> None:
+            for lane in lanes:
+                for job in waiting[lane]:
+                    # Each round of the behaviour suite connects to all brokers that it knows, also to those
+                    # without a selected test, and the shared lane stops RabbitMQ 4.0.
+                    job.run("" if lane == "shared" else r"POSTRIDER_\w+_40", *options)
+
+        with ThreadPoolExecutor() as threads:
+            beside = [threads.submit(work, "shared", "any"), threads.submit(work, "spare")]
+            if with_readme:
+                run_cargo(README_COMMAND, SERVER_VARIABLES)
+            work("any")
+            for thread in beside:
+                thread.result()
+        work("last")
+
+
 def run_tests(built: list[Executable], plain: list[Executable], choice: Choice, rounds: int) -> None:
     """Runs the chosen tests. The README's command runs those of `plain` that are not ignored."""
     listed = {executable: executable.tests("--include-ignored") for executable in {*built, *plain}}
     in_readme = {each: set(each.tests()) - set(each.tests("--ignored")) for each in plain}
     rest = {each: set(tests) - in_readme.get(each, set()) for each, tests in listed.items()}
     reasons = choice.reasons_to_skip(list({test for tests in rest.values() for test in tests}))
-    lanes: dict[str, list[Job]] = {"shared": [], "spare": [], "third": [], "last": []}
+    lanes = Lanes()
     for executable, tests in sorted(rest.items()):
-        selected: dict[tuple[str, int], set[str]] = {}
-        for test in sorted(tests):
-            if test in reasons:
-                record(Result(0, reasons[test], executable.name, test.name))
-                continue
-            times = rounds if test.name.startswith(REPEATED) else 1
-            # Repeated faults run while the disruptive ones wait.
-            selected.setdefault(("spare" if times > 1 else test.lane, times), set()).add(test.name)
-        for (lane, times), names in selected.items():
-            others = {test.name for test in listed[executable]} - names
-            lanes[lane].append(Job(executable, names, others, times))
-
-    def run_lane(lane: str) -> None:
-        if lane == "third" and plain and "suites" in choice.parts:
-            run_cargo(README_COMMAND, SERVER_VARIABLES)
-        for job in lanes[lane]:
-            # Each round of the behaviour suite connects to all brokers that it knows, also to those
-            # without a selected test, and the shared lane stops RabbitMQ 4.0.
-            job.run("" if lane == "shared" else r"POSTRIDER_\w+_40")
-
-    with ThreadPoolExecutor() as threads:
-        list(threads.map(run_lane, ["shared", "spare", "third"]))
-    run_lane("last")
+        for test in sorted(tests & reasons.keys()):
+            record(Result(0, reasons[test], executable.name, test.name))
+        lanes.add(executable, listed[executable], tests - reasons.keys(), rounds)
+    lanes.run(with_readme=bool(plain) and "suites" in choice.parts)
 
 
-def run_alone(built: list[Executable], patterns: Path, choice: Choice) -> None:
-    """Runs the tests that a line of `patterns` matches, one at a time."""
+def run_listed(built: list[Executable], patterns: Path, choice: Choice, options: list[str]) -> None:
+    """Runs the tests whose target and name, with a space between them, a line of `patterns` matches."""
     lines = [line for line in patterns.read_text().splitlines() if line and line[0] != "#"]
     unused = set(lines)
+    lanes = Lanes()
     for executable in built:
         tests = executable.tests("--include-ignored")
-        skipped, selected = choice.reasons_to_skip(tests), set()
+        skipped, chosen = choice.reasons_to_skip(tests), set()
         for test in tests:
-            matching = {line for line in lines if re.search(line, test.name)}
+            matching = {line for line in lines if re.search(line, f"{test.target} {test.name}")}
             unused -= matching
             if matching and test not in skipped:
-                selected.add(test.name)
-        if selected:
-            others = {test.name for test in tests} - selected
-            Job(executable, selected, others).run("", "--test-threads=1")
+                chosen.add(test)
+        lanes.add(executable, tests, chosen)
+    lanes.run(*options)
     for line in sorted(unused):
         record(Result(0, "FAILED", patterns.name, f"no test matches {line}"))
 
@@ -250,16 +275,18 @@ def main() -> int:
     cargo.add_argument("command", nargs=argparse.REMAINDER)
     steps.add_parser("step", help="record the beginning of a step").add_argument("name")
     steps.add_parser("steps", help="print the duration of each step")
+    steps.add_parser("targets", help="print the options of Cargo that select the targets with servers")
     tests = steps.add_parser("tests", help="run the tests of a tier")
-    alone = steps.add_parser("alone", help="run some of them, one at a time")
-    for each in (tests, alone):
+    listed = steps.add_parser("listed", help="run those of them that a file lists")
+    for each in (tests, listed):
         each.add_argument("messages", type=Path, help="the JSON messages of Cargo's build")
         each.add_argument("--without", action="append", default=[], metavar="TAG[+TAG]")
         each.add_argument("--part", action="append", required=True)
         each.add_argument("--turn", type=int, help="gives tests one of their transports")
     tests.add_argument("--plain", type=Path, help="those of the build for the README's command")
     tests.add_argument("--rounds", type=int, default=1, help="of the faults on RabbitMQ 4.3")
-    alone.add_argument("patterns", type=Path, help="a regular expression for names on each line")
+    listed.add_argument("patterns", type=Path, help="a regular expression on each line")
+    listed.add_argument("--serial", action="store_true", help="one test of each executable at a time")
     steps.add_parser("summary", help="print the totals, and fail if a test has failed")
     arguments = parser.parse_args()
     if arguments.step == "begin":
@@ -270,13 +297,15 @@ def main() -> int:
         begin_step(arguments.name)
     elif arguments.step == "steps":
         print_steps()
+    elif arguments.step == "targets":
+        print(*(f"--test={name}" for name in sorted(server_targets())))
     elif arguments.step == "run":
         run_cargo(arguments.command)
-    elif arguments.step in ("tests", "alone"):
+    elif arguments.step in ("tests", "listed"):
         built = executables(arguments.messages)
         choice = Choice(arguments.without, arguments.part, arguments.turn)
-        if arguments.step == "alone":
-            run_alone(built, arguments.patterns, choice)
+        if arguments.step == "listed":
+            run_listed(built, arguments.patterns, choice, ["--test-threads=1"] if arguments.serial else [])
         else:
             plain = executables(arguments.plain) if arguments.plain else []
             run_tests(built, plain, choice, arguments.rounds)

@@ -61,7 +61,12 @@ class Selection(unittest.TestCase):
     def test_what_disturbs_other_lanes_runs_after_them(self):
         self.assertEqual(Test.listed("campaigns/cluster", "", "tag_cluster::a").lane, "last")
         self.assertEqual(Test.listed("store-postgres/crash", "", "a").lane, "last")
+        self.assertEqual(Test.listed("queues/queues", "", "tag_slow::a").lane, "last")
         self.assertNotIn("last", {test.lane for test in PATTERNS + OUTAGES})
+
+    def test_patterns_on_other_brokers_do_not_wait_for_rabbitmq(self):
+        for tag, lane in {"nats": "any", "postgres": "any", "rabbitmq-4.0": "shared"}.items():
+            self.assertEqual(Test.listed("patterns/messaging", f"{tag} pattern", "a").lane, lane)
 
     def test_the_parts_divide_a_turn(self):
         tests = PATTERNS + OUTAGES

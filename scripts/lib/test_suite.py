@@ -31,7 +31,7 @@ def run(report, code=0, without=(), rounds=1, old="old"):
     return process.returncode, process.stdout.splitlines()[-1]
 
 
-def summary(report, code=0, without=(), rounds=1, old="old"):
+def summary(report, code=0, without=(), rounds=1, old="old", listed=None):
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "deps", "tests")
         path.parent.mkdir()
@@ -40,7 +40,11 @@ def summary(report, code=0, without=(), rounds=1, old="old"):
         built = {"executable": str(path), "manifest_path": str(path), "profile": {"test": True}}
         messages = Path(folder, "built")
         messages.write_text(json.dumps(built))
-        rest = ["tests", messages, f"--rounds={rounds}", "--part=suites", "--part=faults"]
+        rest = ["tests", messages, f"--rounds={rounds}"]
+        if listed:
+            Path(folder, "list").write_text(listed)
+            rest = ["listed", messages, Path(folder, "list"), "--serial"]
+        rest += ["--part=suites", "--part=faults"]
         rest += [f"--without={rule}" for rule in without]
         for step in (["begin"], rest, ["summary"]):
             command = ["env", f"CARGO_TARGET_DIR={folder}", sys.executable, "-B", SUITE, *step]
@@ -77,6 +81,12 @@ class Summary(unittest.TestCase):
         printed = summary(f"{{ [[ $test != old ]] || sleep 600; {PASSES}; }}").stdout
         self.assertIn("killed, because no test ended for 3 s", printed)
         self.assertIn("old has no result", printed)
+
+    def test_runs_only_the_listed_tests_and_reports_a_line_without_any(self):
+        report = f'[[ $* != *--test-threads=1* ]] || {PASSES}'
+        printed = summary(report, listed="# a comment\n^deps/tests plain$\n^other/tests old$\n").stdout
+        self.assertIn("no test matches ^other/tests old$", printed)
+        self.assertEqual(printed.splitlines()[-1], "1 passed, 1 failed, 0 skipped")
 
     def test_repeats_only_the_faults(self):
         report = f"[[ $test == *faults* && $POSTRIDER_REPEAT != 10 ]] || {PASSES}"

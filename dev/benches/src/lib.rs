@@ -9,7 +9,7 @@ pub mod front_door;
 pub mod in_memory;
 pub mod postgres;
 pub mod process;
-#[cfg(feature = "live-broker")]
+#[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 pub mod rounds;
 pub mod stores;
