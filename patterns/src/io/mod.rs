@@ -3,6 +3,7 @@
 mod adopt;
 mod background_publisher;
 mod broadcast_listener;
+mod declarations;
 mod declare;
 mod exchange_watch;
 mod instance_queue;
@@ -20,6 +21,7 @@ pub(crate) use self::{
     adopt::is_limited,
     background_publisher::{BackgroundPublisher, ignore_unroutable},
     broadcast_listener::{BroadcastEvent, BroadcastListener},
+    declarations::Declarations,
     declare::{Declared, declare, declare_or, declare_quietly, if_permitted},
     exchange_watch::ExchangeWatch,
     instance_queue::InstanceQueue,

@@ -64,6 +64,7 @@ mod stored;
 mod stored_submit;
 mod task;
 mod template;
+mod topology;
 mod tracked_submit;
 mod tracker;
 mod unique;

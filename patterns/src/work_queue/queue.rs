@@ -1,31 +1,23 @@
-use std::{
-    borrow::Cow,
-    collections::HashSet,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{borrow::Cow, sync::Arc};
 
 use postrider_core::{
-    Address, Capability, Env, Envelope, Error, ErrorKind, PublisherOptions, Queue, Result,
-    Topology, Transport, Verdict,
+    Address, Env, Envelope, Error, ErrorKind, PublisherOptions, Result, Transport, Verdict,
 };
 use serde::Serialize;
 
-use super::{DEFAULT_PRIORITY, SubmitOptions, Task, Tasks, stored, tracker::Tracker, wire};
+use super::{
+    DEFAULT_PRIORITY, SubmitOptions, Task, Tasks, stored, topology::KnownQueues, tracker::Tracker,
+    wire,
+};
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
-    io::{Need, SentRoutes, declare_quietly, naming_transport, to_outbox},
-    message::{
-        MessageId, Naming, RouteKind, dead_letter_topology, dead_lettering_queue, headers,
-        random_id, status_queue,
-    },
+    io::{Need, SentRoutes, naming_transport, to_outbox},
+    message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant, with_clock_of},
     telemetry, version,
 };
-
-const MAX_QUEUES: usize = 1_024;
 
 const MAX_HANDLES: usize = 10_000;
 
@@ -49,9 +41,7 @@ pub(super) struct Inner {
     pub(super) tenant: Tenant,
     pub(super) stored: Option<Tasks>,
     sent: Arc<SentRoutes>,
-    declared: Mutex<HashSet<String>>,
-    /// Queues with a logged warning.
-    without_worker: Mutex<HashSet<String>>,
+    pub(super) queues: Arc<KnownQueues>,
 }
 
 impl WorkQueue {
@@ -76,7 +66,7 @@ impl WorkQueue {
 
     /// Declares a queue as its first task would.
     pub(crate) async fn declare(&self, queue: &str) -> Result<()> {
-        self.inner.declare(queue).await
+        self.inner.queues.declare(queue).await
     }
 
     /// Submits a task and waits until the broker has stored it. Declares the queue if it does not exist.
@@ -205,8 +195,8 @@ impl WorkQueue {
         let options = options.of::<T>();
         options.refuse_single()?;
         // The queue may have been deleted.
-        self.inner.forget(T::QUEUE);
-        self.inner.declare(T::QUEUE).await?;
+        self.inner.queues.forget(T::QUEUE);
+        self.inner.queues.declare(T::QUEUE).await?;
         let mut ids = Vec::new();
         let envelopes = tasks.into_iter().map(|task| {
             let (id, envelope) = self.inner.envelope(task, &options)?;
@@ -223,60 +213,6 @@ impl WorkQueue {
 }
 
 impl Inner {
-    /// An existing queue may have other limits, which its worker has set.
-    pub(super) async fn declare(&self, name: &str) -> Result<()> {
-        let declared = || self.declared.lock().unwrap_or_else(PoisonError::into_inner);
-        if declared().contains(name) {
-            return Ok(());
-        }
-        let queue = self.naming.task_queue(name);
-        let capabilities = self.transport.capabilities();
-        let lacks_worker = if capabilities.has(Capability::QueueCounts) {
-            match self.transport.queue_info(&queue).await {
-                // The permission to publish does not cover the queue. A missing one makes tasks unroutable.
-                Err(error)
-                    if error.kind() == ErrorKind::Unauthorized && capabilities.provisioned =>
-                {
-                    false
-                }
-                Err(error) => return Err(error),
-                Ok(Some(info)) => info.consumers == 0,
-                Ok(None) => {
-                    let topology = task_topology(&self.naming, &queue, QueueLimits::default());
-                    declare_quietly(&*self.transport, &self.naming, &topology).await?;
-                    true
-                }
-            }
-        } else if capabilities.topology {
-            // An existing queue with other limits is adopted.
-            let topology = task_topology(&self.naming, &queue, QueueLimits::default());
-            declare_quietly(&*self.transport, &self.naming, &topology).await?;
-            false
-        } else {
-            // This only checks that the queue exists. Its consumers are unknown.
-            let topology = Topology::new().queue(Queue::durable(queue.clone()));
-            declare_quietly(&*self.transport, &self.naming, &topology).await?;
-            false
-        };
-        let warned = || self.without_worker.lock().unwrap_or_else(PoisonError::into_inner);
-        if lacks_worker && warned().insert(name.to_owned()) {
-            tracing::warn!(
-                queue,
-                "no worker is running for this queue; tasks wait for one with the same naming"
-            );
-        }
-        let mut declared = declared();
-        if declared.len() < MAX_QUEUES {
-            declared.insert(name.to_owned());
-        }
-        Ok(())
-    }
-
-    /// Makes the next submission check whether the queue exists.
-    fn forget(&self, name: &str) {
-        self.declared.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
-    }
-
     /// Returns the ID of the earlier task that stands for this one, if any.
     pub(super) async fn submit(
         &self,
@@ -314,13 +250,13 @@ impl Inner {
         envelope: Envelope,
         again: impl FnOnce() -> Option<Envelope>,
     ) -> Result<()> {
-        self.declare(queue).await?;
+        self.queues.declare(queue).await?;
         let mut submitted = self.publisher.publish(envelope).await;
         if submitted.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable)
             && let Some(envelope) = again()
         {
-            self.forget(queue);
-            self.declare(queue).await?;
+            self.queues.forget(queue);
+            self.queues.declare(queue).await?;
             submitted = self.publisher.publish(envelope).await;
         }
         submitted.map_err(|error| {
@@ -401,25 +337,6 @@ impl Inner {
     }
 }
 
-/// An existing queue keeps its own limits.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct QueueLimits {
-    pub(super) delivery_limit: u32,
-    pub(super) ttl: Option<Duration>,
-}
-
-impl Default for QueueLimits {
-    fn default() -> Self {
-        Self { delivery_limit: Queue::DEFAULT_DELIVERY_LIMIT, ttl: None }
-    }
-}
-
-pub(super) fn task_topology(naming: &Naming, queue: &str, limits: QueueLimits) -> Topology {
-    let mut tasks = dead_lettering_queue(naming, queue).with_delivery_limit(limits.delivery_limit);
-    tasks.message_ttl = limits.ttl;
-    dead_letter_topology(naming, queue).queue(tasks)
-}
-
 /// Builds a [`WorkQueue`].
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
@@ -469,6 +386,7 @@ impl WorkQueueBuilder {
                 tenant: Tenant::of(&self.transport),
                 stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
                 sent: SentRoutes::of(&self.transport),
+                queues: KnownQueues::new(&self.transport, &naming),
                 transport: self.transport,
                 publisher,
                 naming,
@@ -476,8 +394,6 @@ impl WorkQueueBuilder {
                 limits,
                 max_handles: self.max_handles,
                 tracker: tokio::sync::Mutex::default(),
-                declared: Mutex::default(),
-                without_worker: Mutex::default(),
             }),
         })
     }

@@ -90,7 +90,7 @@ impl Inner {
         envelopes: impl Iterator<Item = Result<Envelope, E>>,
     ) -> Result<(), E> {
         let (tasks, queue) = (self.stored_tasks()?, self.naming.task_queue(name));
-        self.declare(name).await?;
+        self.queues.declare(name).await?;
         tasks.maintain(&queue).await?;
         let (mut group, mut bytes) = (Vec::new(), 0);
         for envelope in envelopes {
@@ -117,7 +117,7 @@ impl Inner {
     ) -> Result<Option<MessageId>> {
         let (tasks, lane) = (self.stored_tasks()?, self.lane(name));
         task.check("submit", self.transport.capabilities())?;
-        self.declare(name).await?;
+        self.queues.declare(name).await?;
         tasks.maintain(&lane.name).await?;
         if matches!(merge, Merge::Debounce { .. }) {
             telemetry::write_current(&mut task.message);

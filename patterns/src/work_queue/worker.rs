@@ -17,9 +17,9 @@ use super::{
     handler::{self, Registered},
     limit::{self, Limit, Limited, Limiter, Rules},
     processor::TaskProcessor,
-    queue::{QueueLimits, task_topology},
     reporter::Reports,
     stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    topology::{QueueLimits, task_topology},
 };
 use crate::{
     consumer::{

@@ -68,7 +68,7 @@ impl TestTransport {
         })
     }
 
-    /// Delays lookups of queues and new consumers by this time in each direction.
+    /// Delays declarations, lookups of queues and new consumers by this time in each direction.
     pub(crate) fn set_latency(&self, latency: std::time::Duration) {
         *self.latency.lock().unwrap() = latency;
     }
@@ -202,7 +202,7 @@ impl Transport for TestTransport {
         for queue in &topology.queues {
             self.wait_if_frozen(&queue.name).await;
         }
-        self.inner.declare(topology).await
+        self.delayed(self.inner.declare(topology)).await
     }
 
     async fn remove(&self, topology: &Topology) -> Result<()> {

@@ -4,6 +4,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Escaped, Message, Result, Transport};
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -23,6 +24,7 @@ use super::{
 };
 use crate::{
     consumer::Obstacles,
+    io::Declarations,
     message::MessageId,
     store::{Changes, ItemQuery, Store, Tenant, Tenants, kinds::TASK},
     work_queue::TaskError,
@@ -90,6 +92,8 @@ struct Broker {
     tenant: Tenant,
     /// By the name of the task queue.
     keepers: Mutex<HashMap<String, Keeper>>,
+    /// Those of status queues, by the same name.
+    declarations: Declarations,
     /// The task queues whose status queue is being declared in the background.
     declaring: Mutex<HashSet<String>>,
 }
@@ -119,8 +123,9 @@ impl Tasks {
         let (transport, tenant) = (Arc::clone(transport), Tenant::of(transport));
         self.records = Records::new(&self.records.store, transport.env());
         self.tenant = Some(tenant.clone());
-        let (keepers, declaring) = (Mutex::default(), Mutex::default());
-        self.broker = Some(Arc::new(Broker { transport, tenant, keepers, declaring }));
+        let (keepers, declarations, declaring) = Default::default();
+        self.broker =
+            Some(Arc::new(Broker { transport, tenant, keepers, declarations, declaring }));
         self
     }
 
@@ -311,15 +316,7 @@ impl Tasks {
         let Some(broker) = self.broker.as_ref().filter(|_| !self.maintains(queue)) else {
             return Ok(());
         };
-        let role = Role::declare(&broker.transport, queue).await?;
-        let mut keepers = broker.keepers();
-        if keepers.get(queue).is_none_or(|keeper| keeper.role == Role::Reader) {
-            keepers.insert(
-                queue.to_owned(),
-                Keeper::start(&broker.transport, &self.records, queue, role, Obstacles::default()),
-            );
-        }
-        Ok(())
+        broker.declarations.run(broker.transport.env(), queue, || self.own(broker, queue)).await
     }
 
     /// Runs [`maintain`](Self::maintain) in the background, unless that happens already.
@@ -335,6 +332,20 @@ impl Tasks {
             }
             broker.declaring().remove(&queue);
         });
+    }
+
+    fn own(&self, broker: &Arc<Broker>, queue: &str) -> BoxFuture<'static, Result<()>> {
+        let (broker, records, queue) = (Arc::clone(broker), self.records.clone(), queue.to_owned());
+        Box::pin(async move {
+            let role = Role::declare(&broker.transport, &queue).await?;
+            let mut keepers = broker.keepers();
+            if keepers.get(&queue).is_none_or(|keeper| keeper.role == Role::Reader) {
+                let keeper =
+                    Keeper::start(&broker.transport, &records, &queue, role, Obstacles::default());
+                keepers.insert(queue, keeper);
+            }
+            Ok(())
+        })
     }
 
     async fn read(&self, id: &MessageId) -> Result<Option<Record>> {

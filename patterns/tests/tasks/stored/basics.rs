@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 use super::{DAY, Setup, stored};
 use crate::support::{
-    Gate, HOUR, Job, Patterns, SECOND, World, eventually_async, in_time, jobs, tests, with_codec,
+    Gate, HOUR, Job, Patterns, SECOND, TestTransport, World, eventually_async, in_time, jobs,
+    ready, tests, with_codec,
 };
 
 tests! {
@@ -30,6 +31,7 @@ tests! {
         mistakes_have_clear_errors,
         only_stored_tasks_use_the_store,
         thousands_of_waiters_share_their_reads,
+        concurrent_first_submissions_share_their_declarations,
         lists_tasks_in_pages,
         tenants_see_only_their_tasks;
 }
@@ -237,6 +239,21 @@ async fn thousands_of_waiters_share_their_reads(world: &World) {
     operations();
     sleep(HOUR).await;
     assert_eq!(operations(), (0, 0));
+}
+
+async fn concurrent_first_submissions_share_their_declarations(world: &World) {
+    let setup = Setup::new(world).await;
+    let distant = TestTransport::new(Arc::clone(&setup.transport));
+    distant.set_latency(SECOND);
+    let transport: Arc<dyn Transport> = distant.clone();
+    let queue = WorkQueue::builder(&transport).store(&setup.store).connect().await.unwrap();
+    let submit = async |number| queue.submit_with(&Job { number }, stored()).await.unwrap();
+    join_all((0..100).map(submit)).await;
+    for name in ["job", "job.postrider.status"] {
+        let queues = distant.declared().queues;
+        assert_eq!(queues.iter().filter(|it| it.name == name).count(), 1, "{name}");
+    }
+    assert_eq!(ready(&*setup.transport, "job").await, 100);
 }
 
 async fn lists_tasks_in_pages(world: &World) {
