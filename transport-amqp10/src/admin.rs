@@ -59,9 +59,19 @@ fn binding_parts(binding: &Binding) -> [String; 3] {
         .map(|(name, value)| format!("{name}={}", encoded(value)))
 }
 
+/// Whether a node has failed to start or record a valid queue. RabbitMQ gives that the status of an invalid request, and
+/// over AMQP 0.9.1 that of an internal error.
+fn is_failure_of_node(why: &str) -> bool {
+    const STARTS: [&str; 3] = ["Cannot declare ", "Could not declare ", "Cannot delete queue '"];
+    STARTS.iter().any(|start| why.starts_with(start))
+        && why.contains("' on node '")
+        && !why.ends_with("feature flag is disabled")
+}
+
 fn kind_of(status: u16, why: &str) -> ErrorKind {
     match status {
         _ if is_about_unavailable_queue(why) || is_about_limit(why) => ErrorKind::Unavailable,
+        400 if is_failure_of_node(why) => ErrorKind::Unavailable,
         404 => ErrorKind::NotFound,
         403 => ErrorKind::Unauthorized,
         _ if why.contains("locked queue") || why.contains("exclusive access") => ErrorKind::Locked,
@@ -322,6 +332,30 @@ mod tests {
 
     use super::*;
     use crate::Amqp10;
+
+    #[test]
+    fn a_valid_request_that_the_node_fails_can_be_retried() {
+        let (queue, node) = ("queue 'q' in vhost '/'", "on node 'a@b'");
+        for why in [
+            format!("Cannot declare quorum {queue} {node} with leader {node}: cluster_not_formed"),
+            format!("Cannot declare a queue '{queue}' {node}: not_found"),
+            format!(
+                "Could not declare {queue} {node} because the metadata store operation timed out"
+            ),
+            format!("Cannot delete {queue} {node}: coordinator_unavailable"),
+        ] {
+            assert_eq!(kind_of(400, &why), ErrorKind::Unavailable, "{why}");
+        }
+        for why in [
+            format!(
+                "Cannot declare a queue '{queue}' of type 't' {node}: the corresponding feature flag is disabled"
+            ),
+            format!("Cannot delete protected {queue}."),
+            format!("invalid property 'auto-delete' for {queue}"),
+        ] {
+            assert_eq!(kind_of(400, &why), ErrorKind::Invalid, "{why}");
+        }
+    }
 
     #[tokio::test]
     #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
