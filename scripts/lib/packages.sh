@@ -124,6 +124,13 @@ packages_start() {
     done
 }
 
+# Linux divides the cores between sessions, and each connection of PostgreSQL is one. Beside dozens of them, RabbitMQ
+# would miss its own timeouts and refuse new queues. The limit of its schedulers leaves time for the other processes.
+packages_raise_priority() {
+    [[ -n $schedulers && $1 != cluster ]] || return 0
+    { echo -10 >"/proc/$process/autogroup"; } 2>/dev/null || true
+}
+
 packages_certificates() { echo "$(root_of "$1")/etc/rabbitmq/tls"; }
 
 packages_stop() {
