@@ -6,6 +6,7 @@
 use std::{
     collections::HashMap,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
 use futures_util::{
@@ -14,6 +15,9 @@ use futures_util::{
 };
 use postrider_core::{Env, Result};
 use tokio::time::{Instant, timeout};
+
+/// With less time, another attempt would only add to the load of the broker.
+const MIN_ATTEMPT: Duration = Duration::from_secs(1);
 
 type Declaring = BoxFuture<'static, Result<()>>;
 
@@ -33,7 +37,7 @@ impl Declarations {
         let (declaring, started_at) = self.join(env, name, &declare);
         match declaring.await {
             // During an outage, a late caller waits as long as it would have alone.
-            Err(error) if error.is_retryable() && started_at < called_at => {
+            Err(error) if error.is_retryable() && started_at + MIN_ATTEMPT < called_at => {
                 let (again, _) = self.join(env, name, &declare);
                 timeout(called_at - started_at, again).await.unwrap_or(Err(error))
             }
@@ -67,8 +71,6 @@ fn unfinished(declaring: &WeakShared<Declaring>) -> Option<Shared<Declaring>> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::future::{join_all, ok, pending};
     use postrider_core::{Error, ErrorKind};
     use tokio::time::{sleep, sleep_until};
@@ -90,7 +92,7 @@ mod tests {
             sleep(seconds * SECOND).await;
             (declarations.run(&env, "a", declare).await.is_ok(), start.elapsed().as_secs())
         };
-        let ends = join_all([0, 0, 10, 20, 40].map(call_after)).await;
+        let ends = join_all([0, 1, 10, 20, 40].map(call_after)).await;
         assert_eq!(ends, [(false, 30), (false, 30), (false, 40), (true, 45), (true, 45)]);
     }
 
