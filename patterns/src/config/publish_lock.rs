@@ -55,12 +55,13 @@ impl PublishLock {
         loop {
             let name = setting.lock_queue(number);
             let binding = setting.lock_binding(&name);
+            let direct = Address::queue(name.clone());
             // Before declaring, which over AMQP 1.0 waits for the node of an existing queue.
             if env.now() >= probe_at {
                 let bound = Address::exchange(binding.exchange.clone(), binding.key.clone());
                 // Earlier releases do not bind their locks.
                 if is_stranded(env, publisher, bound).await
-                    || (is_held && is_stranded(env, publisher, Address::queue(name.clone())).await)
+                    || (is_held && is_stranded(env, publisher, direct.clone()).await)
                 {
                     number += 1;
                     continue;
@@ -70,7 +71,16 @@ impl PublishLock {
             let lock = Queue::exclusive(name).with_expires(LOCK_EXPIRY).with_max_length(length);
             let queue = Topology::new().queue(lock);
             let soon = env.deadline(QUICK_FAILURE);
-            match transport.declare(&queue).await {
+            let declared = tokio::select! {
+                biased;
+                declared = transport.declare(&queue) => declared,
+                // The node may have failed since the probe, or before the lock was bound.
+                () = until_stranded(env, publisher, direct) => {
+                    (number, probe_at) = (number + 1, env.now());
+                    continue;
+                }
+            };
+            match declared {
                 Ok(()) => {
                     if let Err(error) = transport.declare(&Topology::new().bind(binding)).await {
                         tracing::debug!(error = %Escaped(&error), "lock not bound");
@@ -109,6 +119,16 @@ impl PublishLock {
                     tracing::debug!(error = %Escaped(&error), "lock not released; retrying");
                 }
             }
+        }
+    }
+}
+
+/// Begins with a pause, because a probe is an error for a user who may not publish to the default exchange.
+async fn until_stranded(env: &Env, publisher: &dyn Publisher, lock: Address) {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if is_stranded(env, publisher, lock.clone()).await {
+            return;
         }
     }
 }

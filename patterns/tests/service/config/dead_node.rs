@@ -22,6 +22,7 @@ tests! {
         publishing_fails_while_only_the_dead_node_knows_the_version,
         a_value_is_published_if_the_node_dies_after_the_read,
         publishers_take_turns_beside_a_stranded_lock,
+        passes_an_unbound_lock_whose_declaration_gets_no_answer,
         a_dead_reader_does_not_fail_publishing;
 }
 
@@ -144,6 +145,17 @@ async fn publishers_take_turns_beside_a_stranded_lock(world: &World) {
     let both = async { tokio::join!(first.publish(&left), second.publish(&right)) };
     let versions = timeout(10 * SECOND, both).await.unwrap();
     assert!(matches!(versions, (Ok(1), Ok(2)) | (Ok(2), Ok(1))), "{versions:?}");
+}
+
+/// As over AMQP 1.0, if the node has failed between declaring the lock and binding it.
+async fn passes_an_unbound_lock_whose_declaration_gets_no_answer(world: &World) {
+    let (test, node) = (TestTransport::new(world.transport().await), world.transport().await);
+    let transport: Arc<dyn Transport> = test.clone();
+    let publisher = start_publisher(&transport).await;
+    let lock = world.naming().config_instance_queue("lock", "orders.pricing");
+    test.freeze(Some(&lock));
+    declare_queue(&*node, dead(lock)).await;
+    assert_eq!(timeout(5 * SECOND, publisher.publish(&pricing(1))).await.unwrap().unwrap(), 1);
 }
 
 async fn a_dead_reader_does_not_fail_publishing(world: &World) {
