@@ -61,6 +61,8 @@ def prune(target: Path, max_bytes: int = MAX_BYTES) -> None:
     if is_ahead or sum(file.st_size for file in files) > max_bytes:
         print(f"deleting {target}, which is {'ahead of the clock' if is_ahead else 'too large'}", flush=True)
         shutil.rmtree(target)
+    # Cargo creates it only when it compiles a test.
+    (target / "tmp").mkdir(parents=True, exist_ok=True)
 
 
 def main() -> int:

@@ -71,3 +71,4 @@ class Mirror(unittest.TestCase):
             with contextlib.redirect_stdout(io.StringIO()):
                 prune(self.copy, max_bytes)
             self.assertEqual(read(self.copy), kept)
+            self.assertTrue((self.copy / "tmp").is_dir())
