@@ -123,7 +123,7 @@ impl PublishLock {
     }
 }
 
-/// Begins with a pause, because a probe is an error for a user who may not publish to the default exchange.
+/// Sleeps first, so that a quick declaration sends no probe. Probes use the default exchange, which may be forbidden.
 async fn until_stranded(env: &Env, publisher: &dyn Publisher, lock: Address) {
     loop {
         sleep(PROBE_INTERVAL).await;

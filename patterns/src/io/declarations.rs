@@ -21,7 +21,7 @@ const MIN_ATTEMPT: Duration = Duration::from_secs(1);
 
 type Declaring = BoxFuture<'static, Result<()>>;
 
-/// The declarations in progress, by name, with their start. Each continues while any of its callers waits.
+/// The declarations in progress, by name, with their start time. Each continues while any of its callers waits.
 #[derive(Debug, Default)]
 pub(crate) struct Declarations(Mutex<HashMap<String, (WeakShared<Declaring>, Instant)>>);
 
@@ -45,7 +45,7 @@ impl Declarations {
         }
     }
 
-    /// Returns the declaration of `name` and its start.
+    /// Returns the declaration of `name` and its start time.
     fn join(
         &self,
         env: &Env,
@@ -106,7 +106,7 @@ mod tests {
 
         let joining = declarations.run(&env, "a", || pending().boxed());
         timeout(2 * SECOND, joining).await.unwrap().unwrap();
-        // The result that the suspended caller holds is not that of a later one.
+        // A later caller declares again, although the suspended one has not read its result.
         assert!(declarations.run(&env, "a", || pending().boxed()).now_or_never().is_none());
     }
 }

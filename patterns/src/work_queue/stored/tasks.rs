@@ -92,7 +92,7 @@ struct Broker {
     tenant: Tenant,
     /// By the name of the task queue.
     keepers: Mutex<HashMap<String, Keeper>>,
-    /// Those of status queues, by the same name.
+    /// The declarations of status queues, by the name of the task queue.
     declarations: Declarations,
     /// The task queues whose status queue is being declared in the background.
     declaring: Mutex<HashSet<String>>,
