@@ -30,6 +30,7 @@ use postrider::{
     store::{ItemQuery, OutboxQuery, Tenant},
 };
 use postrider_examples::units::{Cents, Day};
+use postrider_testkit::wait::until_ok;
 use tokio::{
     process::Command,
     sync::watch,
@@ -228,6 +229,7 @@ async fn run_campaign(campaign: Campaign, servers: &[&str]) {
         wait_until_finished(&store, program, &Tenant::of(&transport)).await;
         let stuck = check_records(&store, program, orders).await;
         wait_for_emails(&store, program, orders - stuck).await;
+        wait_for_empty_queues(&*transport).await;
         (orders, kills, stuck)
     };
     let (orders, kills, stuck) = tokio::select! {
@@ -236,7 +238,7 @@ async fn run_campaign(campaign: Campaign, servers: &[&str]) {
     };
     stop.send_replace(true);
     let crashes: usize = services.join_all().await.into_iter().sum();
-    check_queues(&*transport).await;
+    assert_eq!(check_queues(&*transport).await, Ok(()));
     println!(
         "{orders} orders, {crashes} crashes of services, {kills} of servers, {stuck} sagas stuck on purpose"
     );
@@ -412,14 +414,29 @@ async fn check_records(store: &Arc<dyn Store>, program: Program, orders: usize) 
     stuck
 }
 
-async fn check_queues(transport: &dyn Transport) {
+/// Duplicates can follow the last effect. NATS returns the messages of a killed process only after seconds.
+async fn wait_for_empty_queues(transport: &dyn Transport) {
+    let stay_empty = async || {
+        check_queues(transport).await?;
+        // RabbitMQ does not count the messages that a service has just received.
+        sleep(Duration::from_secs(2)).await;
+        check_queues(transport).await
+    };
+    until_ok(MAX_WAIT, stay_empty).await;
+}
+
+async fn check_queues(transport: &dyn Transport) -> Result<(), String> {
     let naming = Naming::default();
     let services = ["checkout", "orders", "inventory", "payment", "shipping"];
     let mut queues: Vec<_> = services.iter().map(|service| naming.rpc_queue(service)).collect();
     queues.push(naming.durable_subscription_queue("notification", "orders"));
     queues.extend(queues.clone().iter().map(|queue| naming.dead_letter_queue(queue)));
     for queue in queues {
-        let info = transport.queue_info(&queue).await.expect("an answer");
-        assert_eq!(info.map_or(0, |info| info.ready), 0, "messages in {queue}");
+        let info = retry(async || transport.queue_info(&queue).await).await;
+        let messages = info.map_or(0, |info| info.ready + info.unsettled.unwrap_or(0));
+        if messages > 0 {
+            return Err(format!("{messages} messages in {queue}"));
+        }
     }
+    Ok(())
 }
