@@ -37,6 +37,13 @@ pub fn is_about_unavailable_queue(text: &str) -> bool {
         || (text.starts_with("queue '") && ENDS.iter().any(|end| text.ends_with(end)))
 }
 
+/// Whether RabbitMQ has refused a consumer because its quorum queue has no process.
+pub(crate) fn is_about_missing_process(text: &str) -> bool {
+    // RabbitMQ 4.0 sends a stack trace.
+    text.starts_with("{badmatch,{error,noproc}}")
+        || (text.starts_with("failed consuming from quorum queue '") && text.ends_with(": noproc"))
+}
+
 /// Whether an error text of RabbitMQ reports a limit of a user, a virtual host, a node or the cluster. The request can
 /// succeed after others have freed their resources, or the operator has raised the limit.
 #[must_use]

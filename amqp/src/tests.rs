@@ -3,6 +3,7 @@
 mod deletion;
 mod minority;
 mod outage;
+mod starting_queue;
 
 use std::{
     sync::{
@@ -49,6 +50,8 @@ struct Broker {
     was_declared: AtomicBool,
     /// The queue whose node is down.
     down: watch::Sender<Option<&'static str>>,
+    /// The error text for new consumers.
+    refusal: Mutex<Option<&'static str>>,
     connections: Mutex<Vec<Arc<FakeConnection>>>,
 }
 
@@ -194,6 +197,9 @@ impl Connection for FakeConnection {
             self.status.set_broker_failure();
             self.status.end();
             return Err(closed(call.operation));
+        }
+        if let Some(text) = *lock(&self.broker.refusal) {
+            return Err(Error::new(ErrorKind::Unavailable, call.operation, text));
         }
         self.wait_for_node(call, consumer.queue()).await?;
         let Some(client) = consumer.client() else { return Ok(()) };

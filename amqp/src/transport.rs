@@ -17,6 +17,7 @@ use crate::{
     blocked_runtime::warn_if_blocked,
     consumer::{ChangingReplies, Deliveries},
     delay::strays,
+    error::is_about_missing_process,
     existing, lost_exchange,
     permission::with_advice,
     protocol::Call,
@@ -38,6 +39,12 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a deletion waits for them. It is short, because the node of the queue may be down.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a new consumer waits for the process of a quorum queue. RabbitMQ lists a new queue before it starts that.
+const QUEUE_START_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Not shorter, because the broker logs each refusal.
+const QUEUE_START_PAUSE: Duration = Duration::from_millis(250);
 
 const RESET_PAUSE: Duration = Duration::from_millis(50);
 
@@ -364,7 +371,16 @@ impl Transport for AmqpTransport {
         }
         // Otherwise later messages would overtake those that a dropped consumer has prefetched.
         let _late = timeout(HANDOVER_TIMEOUT, self.client().finish_stopping(queue)).await;
-        self.consume(queue, options, None).await
+        let deadline = self.env().deadline(QUEUE_START_TIMEOUT);
+        let may_start = |error: &Error| {
+            is_about_missing_process(error.message()) && self.env().now() < deadline
+        };
+        loop {
+            match self.consume(queue, options.clone(), None).await {
+                Err(error) if may_start(&error) => sleep(QUEUE_START_PAUSE).await,
+                consumed => return consumed,
+            }
+        }
     }
 
     async fn replies(&self, options: ReplyOptions) -> Result<Replies> {
