@@ -5,13 +5,14 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use postrider_core::{
     Capabilities, Env, Envelope, Error, ErrorKind, EventSender, Result, TransportEvent,
+    flush::Unconfirmed,
 };
 use tokio::{
     sync::{Notify, broadcast, watch},
@@ -81,9 +82,8 @@ pub struct Client {
     consumers: WeakList<ConsumerState>,
     /// Includes those of dropped consumers with unsettled deliveries.
     subscriptions: WeakList<Subscription>,
-    /// The number of messages without a verdict.
-    unconfirmed: AtomicUsize,
-    /// Notified when a delivery is settled or a message has its verdict.
+    unconfirmed: Unconfirmed,
+    /// Notified when a delivery is settled.
     settled: Notify,
     delay_queues: DelayQueues,
     links: LentLinks,
@@ -132,7 +132,7 @@ impl Client {
             record: Mutex::default(),
             consumers: WeakList::default(),
             subscriptions: WeakList::default(),
-            unconfirmed: AtomicUsize::new(0),
+            unconfirmed: Unconfirmed::default(),
             settled: Notify::new(),
             delay_queues: DelayQueues::default(),
             links: LentLinks::default(),
@@ -330,7 +330,7 @@ impl Client {
         self.reports_missing.store(false, Ordering::Release);
         self.isolates_consumers.store(status.is_broker_failure(), Ordering::Relaxed);
         for subscription in self.subscriptions.alive() {
-            subscription.lose();
+            subscription.interrupt();
         }
         for consumer in self.consumers.alive() {
             consumer.detach();
@@ -387,14 +387,14 @@ impl Client {
 
     // Closing
 
-    pub(crate) fn add_unconfirmed(&self) {
-        self.unconfirmed.fetch_add(1, Ordering::AcqRel);
+    pub(crate) const fn unconfirmed(&self) -> &Unconfirmed {
+        &self.unconfirmed
     }
 
-    pub(crate) fn remove_unconfirmed(&self) {
-        if self.unconfirmed.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.settled.notify_waiters();
-        }
+    pub(crate) async fn flush_pending(&self, deadline: Duration) -> Result<()> {
+        let subscriptions = self.subscriptions.alive();
+        let ends = subscriptions.iter().map(|it| (it.queue().clone(), it.finish_stopping()));
+        self.unconfirmed.flush(ends.collect(), deadline).await
     }
 
     pub(crate) fn notify_settled(&self) {
@@ -425,14 +425,14 @@ impl Client {
         let drained = async {
             loop {
                 let settled = self.settled.notified();
-                if self.unsettled() == 0 && self.unconfirmed.load(Ordering::Acquire) == 0 {
-                    return;
+                if self.unsettled() == 0 {
+                    return self.unconfirmed.all_resolved().await;
                 }
                 settled.await;
             }
         };
         let in_time = timeout_at(end, drained).await.is_ok();
-        let (unsettled, unconfirmed) = (self.unsettled(), self.unconfirmed.load(Ordering::Acquire));
+        let (unsettled, unconfirmed) = (self.unsettled(), self.unconfirmed.count());
         let connection = self.current_connection();
         if let Some(connection) = &connection {
             let flushed = async {

@@ -67,7 +67,7 @@ impl PendingPublish {
         }
         drop(in_use);
         confirm.resolve(verdict);
-        self.publisher.release();
+        self.publisher.window.add_permits(1);
     }
 
     /// Whether the message has a verdict, for example because the deadline has passed.
@@ -131,11 +131,6 @@ struct PublisherState {
 }
 
 impl PublisherState {
-    fn release(&self) {
-        self.window.add_permits(1);
-        self.client.remove_unconfirmed();
-    }
-
     fn open_link(&self) -> Option<Arc<dyn PublisherLink>> {
         if !self.client.accepts_publishes() {
             return None;
@@ -342,8 +337,8 @@ impl MessageSender {
             return Ok(no_exchange(exchange));
         }
         self.acquire(deadline).await?;
-        publisher.client.add_unconfirmed();
         let (sender, confirm) = Confirm::pending();
+        let sender = sender.counted_in(publisher.client.unconfirmed());
         let message = Arc::new(PendingPublish {
             envelope,
             deadline,

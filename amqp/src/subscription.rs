@@ -46,6 +46,8 @@ struct State {
     is_stopping: bool,
     /// Unlike `is_stopping`, this stays set.
     is_stopped: bool,
+    /// Whether the application has settled a delivery in a way that the end of the subscription would undo.
+    has_settled: bool,
     /// Tags of deliveries to return to the queue.
     unread: Vec<u64>,
     /// Whether the consumer task is sending changes.
@@ -261,6 +263,17 @@ impl Subscription {
         self.notify_flushed();
     }
 
+    /// As [`lose`](Self::lose), if the broker has not confirmed the end. It may then lack the last settlements.
+    #[doc(hidden)]
+    pub fn interrupt(&self) {
+        let State { is_stopped, has_settled, .. } = *self.state();
+        if is_stopped && has_settled {
+            let queue = self.queue.to_string();
+            self.client().events().send(TransportEvent::UnconfirmedSettlements { queue });
+        }
+        self.lose();
+    }
+
     /// The tags of the unsettled deliveries, the oldest first.
     #[must_use]
     pub fn open_tags(&self) -> Vec<u64> {
@@ -373,6 +386,8 @@ impl SettlementSink for Subscription {
                 None
             } else {
                 state.held = state.held.saturating_sub(1);
+                state.has_settled |= !self.is_presettled
+                    && !matches!(settlement, Settlement::Release | Settlement::Abandon);
                 Some(if self.is_presettled {
                     state.unacked.finish(tag);
                     state.unsettled = state.unsettled.saturating_sub(1);

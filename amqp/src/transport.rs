@@ -1,7 +1,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::{future::join_all, stream::BoxStream};
+use futures_util::{
+    future::{BoxFuture, join_all},
+    stream::BoxStream,
+};
 use postrider_core::{
     Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, QueueKind, Replies,
@@ -407,6 +410,10 @@ impl Transport for AmqpTransport {
     fn health(&self) -> Health {
         let health = self.client().health();
         self.client().history().add_to(health)
+    }
+
+    fn flush_pending(&self, deadline: Duration) -> Option<BoxFuture<'_, Result<()>>> {
+        Some(Box::pin(self.client().flush_pending(deadline)))
     }
 
     async fn close(&self, deadline: Duration) -> Result<()> {

@@ -1,12 +1,16 @@
 use std::{
     borrow::Cow,
     future::{Future, pending},
+    panic::AssertUnwindSafe,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
 };
 
-use crate::{Error, ErrorKind, Result};
+use crate::{
+    Error, ErrorKind, Result,
+    flush::{Generation, Unconfirmed},
+};
 
 /// The broker's response to a published message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +100,7 @@ impl Confirm {
     /// Creates a confirm and its sender. Dropping the sender resolves it to `Unknown`.
     pub fn pending() -> (ConfirmSender, Self) {
         let slot = Arc::new(Mutex::new(Slot::default()));
-        (ConfirmSender(slot.clone()), Self(State::Pending(slot)))
+        (ConfirmSender { slot: slot.clone(), generation: None }, Self(State::Pending(slot)))
     }
 
     /// Waits for a verdict other than `Accepted`, possibly forever. Use it together with another
@@ -137,16 +141,31 @@ impl Future for Confirm {
 
 /// Resolves a [`Confirm`]. For transports.
 #[derive(Debug)]
-pub struct ConfirmSender(Arc<Mutex<Slot>>);
+pub struct ConfirmSender {
+    slot: Arc<Mutex<Slot>>,
+    // Keeps the sender unwind safe.
+    generation: Option<AssertUnwindSafe<Arc<Generation>>>,
+}
 
 impl ConfirmSender {
     /// Sets the verdict.
-    pub fn resolve(self, verdict: Verdict) {
+    pub fn resolve(mut self, verdict: Verdict) {
         self.set(verdict);
     }
 
-    fn set(&self, verdict: Verdict) {
-        let mut slot = lock(&self.0);
+    /// Counts the message until it has a verdict. Call it only once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn counted_in(mut self, unconfirmed: &Unconfirmed) -> Self {
+        self.generation = Some(AssertUnwindSafe(unconfirmed.add()));
+        self
+    }
+
+    fn set(&mut self, verdict: Verdict) {
+        if let Some(generation) = self.generation.take() {
+            generation.resolve(&verdict);
+        }
+        let mut slot = lock(&self.slot);
         if slot.is_resolved {
             return;
         }

@@ -51,6 +51,12 @@ pub enum TransportEvent {
         /// The queue.
         queue: String,
     },
+    /// A dropped consumer has ended before the broker confirmed its last settlements. The broker may deliver their
+    /// messages again.
+    UnconfirmedSettlements {
+        /// The queue.
+        queue: String,
+    },
     /// The subscriber was too slow, and the oldest events were dropped.
     Missed {
         /// The number of dropped events.

@@ -43,6 +43,8 @@ mod env;
 mod error;
 mod escaped;
 mod event;
+#[doc(hidden)]
+pub mod flush;
 mod headers;
 #[doc(hidden)]
 pub mod matching;

@@ -1,7 +1,7 @@
 use std::{any::Any, borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
+use futures_util::{future::BoxFuture, stream::BoxStream};
 use percent_encoding::percent_decode_str;
 
 use crate::{
@@ -180,6 +180,25 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
 
     /// Returns the current health.
     fn health(&self) -> Health;
+
+    /// Returns a future that waits up to `deadline` until the process can end without repeating or losing a message. The
+    /// transport stays open. The future does nothing until it is polled, and is cancellation safe.
+    ///
+    /// It waits for the verdicts of the messages that were sent before. It also waits for each dropped consumer whose
+    /// deliveries are all settled, until the broker has those settlements and the prefetched messages. If such a consumer
+    /// loses its connection, the transport sends [`TransportEvent::UnconfirmedSettlements`] before the future completes.
+    ///
+    /// Default: the future of the [inner](Self::inner) transport, or else `None`, for transports that cannot tell.
+    ///
+    /// # Errors
+    ///
+    /// The message of the error names what is missing.
+    ///
+    /// - [`TimedOut`](ErrorKind::TimedOut): something was pending at the deadline
+    /// - [`Unknown`](ErrorKind::Unknown): a message got that verdict
+    fn flush_pending(&self, deadline: Duration) -> Option<BoxFuture<'_, Result<()>>> {
+        self.inner()?.flush_pending(deadline)
+    }
 
     /// Stops consumers, waits up to `deadline` for unsettled deliveries and unconfirmed messages,
     /// and closes the connection. Handlers can publish while it waits. If the broker does not

@@ -241,13 +241,22 @@ impl ConsumerTask {
         let wire = self.connection.consuming_wire().clone();
         match outcome {
             Outcome::Settled => {
-                self.connection.close_channel(&self.channel).await;
+                // The broker answers after it has processed the settlements of the channel.
+                let closing = self.connection.requests().close(&self.channel);
+                let is_confirmed = timeout(CANCEL_TIMEOUT, closing).await.unwrap_or(false);
                 wire.remove_handler(self.channel.id());
-                self.subscription.lose();
+                match is_confirmed {
+                    true => self.subscription.lose(),
+                    false => self.subscription.interrupt(),
+                }
             }
             Outcome::ConnectionLost => self.stop_before_close().await,
             Outcome::Ended(error) => {
-                self.subscription.lose();
+                match error.kind() {
+                    // A deleted queue delivers nothing again.
+                    ErrorKind::NotFound => self.subscription.lose(),
+                    _ => self.subscription.interrupt(),
+                }
                 if self.is_channel_open().await {
                     self.connection.close_channel(&self.channel).await;
                 } else {

@@ -89,15 +89,18 @@ impl Requests {
         }
     }
 
-    /// Closes a channel, without a deadline.
-    pub(crate) async fn close(&self, channel: &Channel) {
+    /// Closes a channel, without a deadline. Returns whether the broker has answered.
+    pub(crate) async fn close(&self, channel: &Channel) -> bool {
         if !channel.status().connected() {
-            return;
+            return false;
         }
         tokio::select! {
             biased;
-            () = self.status.lost() => self.retire(channel),
-            _closed = channel.close(200, "OK".into()) => {}
+            () = self.status.lost() => {
+                self.retire(channel);
+                false
+            }
+            closed = channel.close(200, "OK".into()) => closed.is_ok(),
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 
 use postrider_core::{
     Capabilities, ConnectionState, ConsumerHealth, ConsumerOptions, Delay, Env, Error, ErrorKind,
-    Escaped, EventSender, Health, ReplyMode, Result, TransportEvent,
+    Escaped, EventSender, Health, ReplyMode, Result, TransportEvent, flush::Unconfirmed,
 };
 use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::timeout};
 
@@ -45,6 +45,7 @@ pub(crate) struct Connection {
     /// Includes those of dropped consumers with unsettled deliveries.
     subscriptions: WeakList<Subscription>,
     settled: Notify,
+    pub(crate) unconfirmed: Unconfirmed,
     timer_task: AbortHandle,
 }
 
@@ -94,6 +95,7 @@ impl Connection {
             consumers: WeakList::default(),
             subscriptions: WeakList::default(),
             settled: Notify::new(),
+            unconfirmed: Unconfirmed::default(),
             timer_task: runtime.spawn(shared.clone().run_timer()).abort_handle(),
         });
         shared.connections().add(&connection);

@@ -132,6 +132,7 @@ impl InMemoryPublisher {
     fn confirm_later(&self, verdict: Verdict, permit: OwnedSemaphorePermit) -> Confirm {
         let held = self.connection.broker().shared().flow().hold(self.connection.id(), verdict);
         let (sender, confirm) = Confirm::pending();
+        let sender = sender.counted_in(&self.connection.unconfirmed);
         let limit = self.options.timeout;
         tokio::spawn(async move {
             let verdict = match timeout(limit, held).await {

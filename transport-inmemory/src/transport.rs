@@ -1,7 +1,10 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, future::Ready, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::stream::{self, BoxStream};
+use futures_util::{
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Exchange, Existing, Health,
     Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport,
@@ -199,6 +202,12 @@ impl Transport for InMemory {
 
     fn health(&self) -> Health {
         self.0.health()
+    }
+
+    /// Settlements take effect at once.
+    fn flush_pending(&self, deadline: Duration) -> Option<BoxFuture<'_, Result<()>>> {
+        let consumers = Vec::<(_, Ready<()>)>::new();
+        Some(Box::pin(self.0.unconfirmed.flush(consumers, deadline)))
     }
 
     async fn close(&self, deadline: Duration) -> Result<()> {

@@ -53,11 +53,27 @@ pub(crate) struct Feed {
     pub(crate) unsettled: AtomicUsize,
     /// The messages that the server has delivered and not got back.
     pub(crate) held: AtomicUsize,
+    pub(crate) is_stopped: AtomicBool,
+    /// Whether the application has settled a message in a way that a lost connection would undo.
+    pub(crate) has_settled: AtomicBool,
 }
 
 impl Feed {
     pub(crate) fn send(&self, command: Command) {
         let _ended = self.commands.send(command);
+    }
+
+    /// Reports that the server may lack the last settlements of a stopped consumer.
+    pub(crate) fn doubt_settlements(&self) {
+        if self.is_stopped.load(Relaxed) && self.has_settled.swap(false, Relaxed) {
+            let queue = self.queue.to_string();
+            self.events.send(TransportEvent::UnconfirmedSettlements { queue });
+        }
+    }
+
+    fn stop(&self) {
+        self.is_stopped.store(true, Relaxed);
+        self.send(Command::Stop);
     }
 }
 
@@ -66,8 +82,12 @@ impl SettlementSink for Feed {
         if self.loss.is_set() {
             self.events.send(TransportEvent::StaleSettlement { queue: self.queue.to_string() });
         } else {
-            if settlement == Settlement::Abandon {
-                self.events.send(TransportEvent::Abandoned { queue: self.queue.to_string() });
+            match settlement {
+                Settlement::Abandon => {
+                    self.events.send(TransportEvent::Abandoned { queue: self.queue.to_string() });
+                }
+                Settlement::Release => {}
+                _ => self.has_settled.store(true, Relaxed),
             }
             self.send(Command::Settle(tag, settlement));
         }
@@ -142,7 +162,7 @@ impl Buffer {
     pub(crate) fn attach(&self, feed: Arc<Feed>) {
         let mut state = lock(&self.state);
         if state.is_stopped {
-            feed.send(Command::Stop);
+            feed.stop();
         }
         state.items.clear();
         state.feed = Some(feed);
@@ -186,7 +206,7 @@ impl Buffer {
             return;
         }
         if let Some(feed) = &state.feed {
-            feed.send(Command::Stop);
+            feed.stop();
             if let Some(error) = &error {
                 feed.events.send(TransportEvent::ConsumerCancelled {
                     queue: self.queue.to_string(),

@@ -11,6 +11,7 @@ use std::{
 
 use postrider_core::{
     ConnectionState, Error, ErrorKind, Health, MissingResource, Result, Target, Topology,
+    flush::Unconfirmed,
 };
 use tokio::{
     sync::watch,
@@ -18,7 +19,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{buffer::Buffer, lock::lock, options::Options, reports::Reports, session::Session};
+use crate::{
+    buffer::{Buffer, flush},
+    lock::lock,
+    options::Options,
+    reports::Reports,
+    session::Session,
+};
 
 /// How long the health lists a stream that has vanished.
 pub(crate) const VANISHED_TIME: Duration = Duration::from_secs(3_600);
@@ -52,6 +59,7 @@ pub(crate) struct Client {
     pub(crate) missing: Mutex<Vec<MissingResource>>,
     /// With the end of their report.
     pub(crate) vanished: Mutex<BTreeMap<String, Instant>>,
+    pub(crate) unconfirmed: Unconfirmed,
     buffers: Mutex<Vec<Arc<Buffer>>>,
 }
 
@@ -75,6 +83,7 @@ impl Client {
             lost_bindings: Mutex::default(),
             missing,
             vanished,
+            unconfirmed: Unconfirmed::default(),
             buffers,
         }
     }
@@ -175,6 +184,17 @@ impl Client {
                 }
             }
         }
+    }
+
+    pub(crate) async fn flush_pending(&self, deadline: Duration) -> Result<()> {
+        // Also those of a session that is just being lost, whose settlements are not reported yet.
+        let feeds = match &*self.status.borrow() {
+            Status::Up(session) => session.feeds(),
+            _ => Vec::new(),
+        };
+        let stopped = feeds.iter().filter(|it| it.is_stopped.load(Relaxed));
+        let ends = stopped.map(|it| (it.queue.clone(), flush(&it.commands)));
+        self.unconfirmed.flush(ends.collect(), deadline).await
     }
 
     pub(crate) fn health(&self) -> Health {

@@ -14,7 +14,7 @@ use async_nats::{Message, Subject, Subscriber};
 use bytes::BytesMut;
 use chrono::{DateTime, Utc};
 use futures_util::StreamExt;
-use postrider_core::{Confirm, ConfirmSender, Overflow, Result, Verdict};
+use postrider_core::{Confirm, ConfirmSender, Overflow, Result, Verdict, flush::Unconfirmed};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit},
     time::{Instant, sleep},
@@ -70,6 +70,10 @@ impl Letter {
             confirm: Some(sender),
         };
         (letter, confirm)
+    }
+
+    pub(crate) fn count_in(&mut self, unconfirmed: &Unconfirmed) {
+        self.confirm = self.confirm.take().map(|it| it.counted_in(unconfirmed));
     }
 
     /// Whether a publisher has sent it to an exchange. The transport keeps what it moves itself until a queue has it.

@@ -86,6 +86,7 @@ impl NatsPublisher {
         };
         let (mut letter, confirm) = Letter::new(Parcel::new(envelope), deadline);
         letter.permits = permits;
+        letter.count_in(&client.unconfirmed);
         session.router.post(letter, Some(&self.sequence));
         Ok(confirm)
     }

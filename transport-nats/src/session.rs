@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, Weak, atomic::AtomicUsize},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -135,8 +135,18 @@ impl Session {
         commands: UnboundedSender<Command>,
     ) -> Arc<Feed> {
         let (events, loss) = (self.reports.events.clone(), self.link.loss.clone());
-        let (unsettled, held) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let feed = Arc::new(Feed { queue, queue_id, commands, events, loss, unsettled, held });
+        let (unsettled, held, is_stopped, has_settled) = Default::default();
+        let feed = Arc::new(Feed {
+            queue,
+            queue_id,
+            commands,
+            events,
+            loss,
+            unsettled,
+            held,
+            is_stopped,
+            has_settled,
+        });
         let mut feeds = lock(&self.feeds);
         feeds.retain(|it| it.strong_count() > 0);
         feeds.push(Arc::downgrade(&feed));

@@ -141,6 +141,7 @@ impl Supervisor {
             biased;
             cause = link.loss.wait() => {
                 tracing::warn!(cause = %Escaped(&cause), url = client.url, "connection lost; reconnecting");
+                session.feeds().iter().for_each(|it| it.doubt_settlements());
                 client.status.send_replace(Status::Down { error: None, is_refused: false });
                 client.reports.events.send(TransportEvent::Lost { cause });
                 remember(&client, &session);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::{Stream, stream::BoxStream};
+use futures_util::{Stream, future::BoxFuture, stream::BoxStream};
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Delay, Delivery, Env, Error, ErrorKind, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology,
@@ -285,6 +285,10 @@ impl Transport for Nats {
 
     fn health(&self) -> Health {
         self.client().health()
+    }
+
+    fn flush_pending(&self, deadline: Duration) -> Option<BoxFuture<'_, Result<()>>> {
+        Some(Box::pin(self.client().flush_pending(deadline)))
     }
 
     async fn close(&self, deadline: Duration) -> Result<()> {

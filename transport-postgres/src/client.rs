@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::join_all;
 use postrider_core::{
     Capabilities, ConnectionState, Error, ErrorKind, EventSender, Health, MissingResource, Result,
-    TransportEvent,
+    TransportEvent, flush::Unconfirmed,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -57,6 +57,7 @@ pub(crate) struct Client {
     pub(crate) missing: Mutex<Vec<MissingResource>>,
     /// A consumer needs a new subscription.
     pub(crate) interrupted: Notify,
+    pub(crate) unconfirmed: Unconfirmed,
     is_closing: AtomicBool,
     consumers: Mutex<Vec<Arc<Consumer>>>,
     /// Includes those of dropped consumers with unsettled deliveries.
@@ -79,6 +80,7 @@ impl Client {
             record: Mutex::default(),
             missing: Mutex::default(),
             interrupted: Notify::new(),
+            unconfirmed: Unconfirmed::default(),
             is_closing: AtomicBool::new(false),
             consumers: Mutex::default(),
             subscriptions: Mutex::default(),
@@ -148,6 +150,13 @@ impl Client {
 
     pub(crate) async fn flush(&self) {
         join_all(self.subscriptions().iter().map(|subscription| subscription.flush())).await;
+    }
+
+    pub(crate) async fn flush_pending(&self, deadline: Duration) -> Result<()> {
+        let subscriptions = self.subscriptions();
+        let cancelled = subscriptions.iter().filter(|it| it.is_cancelled());
+        let ends = cancelled.map(|it| (it.queue.clone(), it.flush()));
+        self.unconfirmed.flush(ends.collect(), deadline).await
     }
 
     /// Those that have not ended.

@@ -45,6 +45,8 @@ pub(crate) struct Holdings {
     has_put_back: bool,
     /// Counts settlements and the cancellation.
     pub(crate) changes: u64,
+    /// The number of the last change that a lost session would undo.
+    pub(crate) last_settlement: u64,
     pub(crate) is_cancelled: bool,
     pub(crate) end: Option<End>,
 }
@@ -74,6 +76,7 @@ impl Holdings {
             surplus: Vec::new(),
             has_put_back: false,
             changes: 0,
+            last_settlement: 0,
             is_cancelled: false,
             end: None,
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, pin::pin, sync::Mutex, time::Duration};
 
-use postrider_core::{Confirm, ConfirmSender, Envelope, Verdict};
+use postrider_core::{Confirm, ConfirmSender, Envelope, Verdict, flush::Unconfirmed};
 use postrider_postgres::{Failure, Value};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, watch},
@@ -68,8 +68,10 @@ impl Outbox {
         envelope: Envelope,
         deadline: Instant,
         window: OwnedSemaphorePermit,
+        unconfirmed: &Unconfirmed,
     ) -> Confirm {
         let (sender, confirm) = Confirm::pending();
+        let sender = sender.counted_in(unconfirmed);
         let headers = &envelope.message.headers;
         let outgoing = Outgoing {
             properties: format::properties(&envelope.message),

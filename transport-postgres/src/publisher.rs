@@ -60,7 +60,7 @@ impl Publisher for PostgresPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
         envelope.check("publish", &self.handle.client.capabilities)?;
         let (link, permit, deadline) = self.room().await?;
-        Ok(link.outbox.push(envelope, deadline, permit))
+        Ok(link.outbox.push(envelope, deadline, permit, &self.handle.client.unconfirmed))
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
@@ -72,7 +72,12 @@ impl Publisher for PostgresPublisher {
         for envelope in envelopes {
             match self.room().await {
                 Ok((link, permit, deadline)) => {
-                    confirms.push(link.outbox.push(envelope, deadline, permit));
+                    confirms.push(link.outbox.push(
+                        envelope,
+                        deadline,
+                        permit,
+                        &self.handle.client.unconfirmed,
+                    ));
                 }
                 Err(error) if confirms.is_empty() => return Err(error),
                 // The rest is not sent either: each would wait as long, and then be out of order.

@@ -151,6 +151,10 @@ impl Subscription {
         }
     }
 
+    pub(crate) fn is_cancelled(&self) -> bool {
+        lock(&self.state).is_cancelled
+    }
+
     /// The numbers of buffered and of unsettled deliveries.
     pub(crate) fn counts(&self) -> (usize, usize) {
         let state = lock(&self.state);
@@ -198,6 +202,10 @@ impl Subscription {
 
     fn end(&self, end: End) {
         let mut state = lock(&self.state);
+        if end == End::Lost && state.is_cancelled && state.last_settlement > *self.stored.borrow() {
+            let queue = self.queue.to_string();
+            self.events.send(TransportEvent::UnconfirmedSettlements { queue });
+        }
         state.end = Some(end);
         state.buffer.clear();
         self.changed.notify_waiters();
@@ -445,6 +453,9 @@ impl SettlementSink for Subscription {
         }
         state.unsettled -= 1;
         state.changes += 1;
+        if !matches!(settlement, Settlement::Release | Settlement::Abandon) {
+            state.last_settlement = state.changes;
+        }
         state.claimed_at.remove(&id);
         match settlement {
             Settlement::Ack => {

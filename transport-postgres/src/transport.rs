@@ -1,7 +1,7 @@
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
+use futures_util::{future::BoxFuture, stream::BoxStream};
 use postrider_core::{
     Capabilities, ConsumerOptions, Delay, Env, Error, ErrorKind, Exchange, Existing, Health, Plan,
     Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport, TransportEvent,
@@ -278,6 +278,10 @@ impl Transport for Postgres {
 
     fn health(&self) -> Health {
         self.client().health()
+    }
+
+    fn flush_pending(&self, deadline: Duration) -> Option<BoxFuture<'_, Result<()>>> {
+        Some(Box::pin(self.client().flush_pending(deadline)))
     }
 
     async fn close(&self, deadline: Duration) -> Result<()> {

@@ -72,7 +72,7 @@ impl ChannelHandler for Receiver {
     }
 
     fn lost(&self) {
-        self.subscription.lose();
+        self.subscription.interrupt();
     }
 }
 

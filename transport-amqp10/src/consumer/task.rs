@@ -44,6 +44,9 @@ const DRAIN_TIME: Duration = Duration::from_millis(50);
 
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// For a dropped consumer, whose last settlements only the answer confirms.
+const LAST_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+
 const RELEASED: DeliveryState = DeliveryState::Released(Released {});
 
 enum Outcome {
@@ -116,15 +119,22 @@ impl ConsumerTask {
                     self.connection.sessions().leave(self.consumer.queue().clone(), lifetime);
                 }
                 let subscription = self.subscription.clone();
-                self.detach().await;
-                subscription.lose();
+                // The broker answers after it has processed the settlements of the link.
+                match self.detach(LAST_DETACH_TIMEOUT).await {
+                    true => subscription.lose(),
+                    false => subscription.interrupt(),
+                }
             }
             Outcome::ConnectionLost => {}
             Outcome::LinkEnded(error) => {
-                self.subscription.lose();
+                match error.kind() {
+                    // A deleted queue delivers nothing again.
+                    ErrorKind::NotFound => self.subscription.lose(),
+                    _ => self.subscription.interrupt(),
+                }
                 let (connection, consumer) = (self.connection.clone(), self.consumer.clone());
                 let is_consuming = self.is_consuming;
-                self.detach().await;
+                self.detach(DETACH_TIMEOUT).await;
                 if is_consuming && !connection.is_lost() {
                     resume(connection, consumer, error);
                 }
@@ -132,16 +142,19 @@ impl ConsumerTask {
         }
     }
 
-    /// Detaches the link. The broker requeues unsettled messages.
-    async fn detach(self) {
+    /// Detaches the link. The broker requeues unsettled messages. Returns whether it has answered in time.
+    async fn detach(self, limit: Duration) -> bool {
         let Self { receiver, slot, connection, .. } = self;
         tokio::select! {
             biased;
-            () = connection.status().lost() => {}
-            () = slot.ended().cancelled() => {}
-            detached = timeout(DETACH_TIMEOUT, receiver.close()) => if detached.is_err() {
-                slot.set_unusable();
-            },
+            () = connection.status().lost() => false,
+            () = slot.ended().cancelled() => false,
+            detached = timeout(limit, receiver.close()) => {
+                if detached.is_err() {
+                    slot.set_unusable();
+                }
+                matches!(detached, Ok(Ok(())))
+            }
         }
     }
 

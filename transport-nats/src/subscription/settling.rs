@@ -213,10 +213,12 @@ impl Subscription {
         command: Bytes,
         flushes: Vec<oneshot::Sender<()>>,
     ) {
-        let link = self.session.link.clone();
+        let (link, feed) = (self.session.link.clone(), self.feed.clone());
         self.unconfirmed += 1;
         self.requests.push(Box::pin(async move {
-            let _lost = link.request(subject, command, CONFIRM_TIMEOUT).await;
+            if link.request(subject, command, CONFIRM_TIMEOUT).await.is_err() {
+                feed.doubt_settlements();
+            }
             drop(flushes);
             Ok(Done::Confirmed)
         }));

@@ -61,7 +61,7 @@ pub(super) struct Subscription {
     pub(super) session: Arc<Session>,
     pub(super) source: Source,
     pub(super) buffer: Arc<Buffer>,
-    feed: Arc<Feed>,
+    pub(super) feed: Arc<Feed>,
     pub(super) pulls: Pulls,
     pub(super) window: Window,
     /// Its record, and the first sequence number of that.
@@ -142,7 +142,9 @@ impl Subscription {
                 biased;
                 _ = ticks.tick() => self.tick(),
                 _ = changes.changed() => self.read_view(),
-                Some(done) = self.requests.next() => self.complete(done?),
+                Some(done) = self.requests.next() => {
+                    self.complete(done.inspect_err(|_| self.feed.doubt_settlements())?);
+                }
                 Some(first) = self.settling.next() => self.settled(first),
                 _ = commands.recv_many(&mut batch, 1_024) => for command in batch.drain(..) {
                     self.obey(command).await;
@@ -151,6 +153,7 @@ impl Subscription {
             }
         }
         self.held.clear();
+        self.feed.has_settled.store(false, Relaxed);
         self.session.catalog.update(&self.record.0, |it| *it = None).await.map(drop)
     }
 
