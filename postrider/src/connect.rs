@@ -3,6 +3,7 @@ use std::sync::Arc;
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 use postrider_amqp::Options;
 use postrider_core::{Error, ErrorKind, Result, Transport};
+use postrider_patterns::service::connect_until_signal;
 
 /// The options of a build without a broker on the network.
 #[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres")))]
@@ -48,7 +49,8 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Unsupported`] for a scheme that this build
-/// does not support, and the errors of the transport.
+/// does not support, and the errors of the transport. [`ErrorKind::Closed`] if the program is process 1, as in a container,
+/// and receives SIGTERM or SIGINT meanwhile. Linux does not end that process at these signals.
 ///
 /// # Example
 ///
@@ -60,7 +62,7 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// # }
 /// ```
 pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
-    open(url, Options::default()).await
+    connect_until_signal(open(url, Options::default())).await
 }
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
@@ -74,7 +76,7 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 /// As [`connect`]. [`ErrorKind::Unsupported`] if an option that they cannot apply differs from its default.
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub async fn connect_with(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
-    open(url, options).await
+    connect_until_signal(open(url, options)).await
 }
 
 // Connecting over a network waits.

@@ -1,7 +1,10 @@
 use std::sync::Arc;
 
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_patterns::store::{InMemoryStore, Store};
+use postrider_patterns::{
+    service::connect_until_signal,
+    store::{InMemoryStore, Store},
+};
 
 /// Opens the [`Store`] at `url`. Cancellation safe.
 ///
@@ -16,6 +19,7 @@ use postrider_patterns::store::{InMemoryStore, Store};
 /// # Errors
 ///
 /// [`ErrorKind::Unsupported`] for a URL that this build does not support, and the errors of the store.
+/// [`ErrorKind::Closed`] after a signal, as for [`connect`](crate::connect()).
 ///
 /// # Example
 ///
@@ -27,8 +31,12 @@ use postrider_patterns::store::{InMemoryStore, Store};
 /// store.commit(Changes::new().append("orders/7", 1, "created")).await.unwrap();
 /// # }
 /// ```
-#[allow(clippy::unused_async)] // Opening a database waits.
 pub async fn store(url: &str) -> Result<Arc<dyn Store>> {
+    connect_until_signal(open(url)).await
+}
+
+#[allow(clippy::unused_async)] // Opening a database waits.
+async fn open(url: &str) -> Result<Arc<dyn Store>> {
     let scheme = url.split(':').next().unwrap_or_default();
     match &*scheme.to_ascii_lowercase() {
         "memory" => Ok(Arc::new(InMemoryStore::default())),

@@ -90,6 +90,5 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let report = service.run_until_signal().await?;
     let jobs = &report.parts[0].report;
     println!("stopped: {} finished, {} requeued", jobs.finished, jobs.released);
-    post.transport().close(Duration::from_secs(1)).await?;
     Ok(())
 }

@@ -1,6 +1,9 @@
 //! Receives the messages of a queue, and starts a handler for each.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use futures_util::{TryStreamExt, future::BoxFuture, stream};
 use postrider_core::{
@@ -11,11 +14,13 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
 use super::{
     Inlet, PauseSwitch, Process, Runner, Running, Scope, Scopes, Settings, State,
     active_delivery::ActiveDelivery,
+    awaited,
     handler_pool::{HandlerPool, Job},
 };
 
@@ -82,6 +87,8 @@ impl<P: Process> Runner<P> {
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
         counters.consumes([self.dead_letters.consumed(queue)]);
         let store_source = self.store_source.take();
+        let transport = Arc::clone(self.dead_letters.broker().0);
+        let requests_ended = Arc::<OnceLock<_>>::default();
         let consume_loop = ConsumeLoop {
             shares_slots: store_source.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
@@ -91,14 +98,14 @@ impl<P: Process> Runner<P> {
             is_sequential: false,
             prefetch: self.settings.prefetch(),
             scopes: Scopes::default(),
+            queue: queue.into(),
+            requests_ended: Arc::clone(&requests_ended),
             runner: Arc::new(self),
         };
-        let from_store = store_source.map(|source| {
-            let (runner, slots) =
-                (Arc::clone(&consume_loop.runner), Arc::clone(&consume_loop.slots));
-            source(Inlet { runner, slots, queue: queue.into() })
-        });
+        let from_store = store_source.map(|source| source(consume_loop.inlet()));
         Running::spawn(queue, counters, capacity, &control, consume_loop.run(from_store))
+            .on(transport)
+            .serving_awaited(requests_ended)
     }
 }
 
@@ -146,12 +153,23 @@ struct ConsumeLoop<P: Process> {
     slots: Arc<Semaphore>,
     /// Whether an [`Inlet`] shares the slots.
     shares_slots: bool,
+    queue: Arc<str>,
+    /// Set by an [early stop](Running::stop_early).
+    requests_ended: Arc<OnceLock<CancellationToken>>,
 }
 
 impl<P: Process> ConsumeLoop<P> {
+    fn inlet(&self) -> Inlet<P> {
+        let (runner, slots) = (Arc::clone(&self.runner), Arc::clone(&self.slots));
+        Inlet { runner, slots, queue: Arc::clone(&self.queue) }
+    }
+
     async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>) {
-        let from_store: JoinSet<()> = from_store.into_iter().collect();
+        let mut inlets: JoinSet<()> = from_store.into_iter().collect();
         let error = self.receive().await;
+        if let Some(requests_ended) = self.requests_ended.get().filter(|_| self.runner.runs_tasks) {
+            inlets.spawn(awaited::run(self.inlet(), requests_ended.clone()));
+        }
         let Self { runner, consumer, mut handlers, .. } = self;
         runner.stop_process();
         // Returns prefetched messages to the queue.
@@ -159,8 +177,8 @@ impl<P: Process> ConsumeLoop<P> {
         runner.control.state.send_replace(State::Ended(error));
         let _finished = runner.control.abort.run_until_cancelled(handlers.finish()).await;
         handlers.abort().await;
-        // An abort ends its handlers, too. It then still returns their messages.
-        from_store.join_all().await;
+        // An abort ends their handlers, too. They then still return their messages.
+        inlets.join_all().await;
     }
 
     /// Returns the error that ended the consumer.

@@ -93,7 +93,7 @@ impl DeadLetterWriter {
     }
 
     /// Copies share the publisher.
-    pub(super) const fn broker(&self) -> (&Arc<dyn Transport>, &Arc<dyn Publisher>) {
+    pub(crate) const fn broker(&self) -> (&Arc<dyn Transport>, &Arc<dyn Publisher>) {
         (&self.transport, &self.publisher)
     }
 

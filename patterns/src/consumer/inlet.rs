@@ -1,4 +1,4 @@
-//! Lets messages that wait outside the broker share the handlers of a consume loop.
+//! Lets messages from elsewhere, such as a store, share the handlers of a consume loop.
 
 use std::{sync::Arc, time::Duration};
 
@@ -80,12 +80,26 @@ impl<P: Process> Inlet<P> {
         stored: &FromStore,
         slot: OwnedSemaphorePermit,
     ) {
+        self.runner.counters.add(Count::Received);
+        self.run(delivery, Some(stored), slot).await;
+    }
+
+    /// Handles a delivery of the loop's own queue.
+    pub(super) async fn handle_received(&self, delivery: Delivery, slot: OwnedSemaphorePermit) {
+        self.runner.record_received(&delivery);
+        self.run(delivery, None, slot).await;
+    }
+
+    async fn run(
+        &self,
+        delivery: Delivery,
+        stored: Option<&FromStore>,
+        slot: OwnedSemaphorePermit,
+    ) {
         let (runner, abort) = (&self.runner, &self.runner.control.abort);
-        runner.counters.add(Count::Received);
         let (span, (scope, _revoked)) =
             (runner.span(&delivery), Scopes::default().enter(&delivery, abort));
-        let handling =
-            ActiveDelivery::new(runner, delivery).handle(&scope, Some(stored), Some(slot));
+        let handling = ActiveDelivery::new(runner, delivery).handle(&scope, stored, Some(slot));
         abort.run_until_cancelled(handling.instrument(span)).await;
     }
 }

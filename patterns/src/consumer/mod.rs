@@ -69,6 +69,7 @@
 mod active_delivery;
 mod attempt_timer;
 mod attempts;
+mod awaited;
 mod batch;
 mod carried;
 mod consume_loop;
@@ -79,6 +80,7 @@ mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod disposition;
+mod flush;
 mod handler_pool;
 mod handler_runner;
 mod in_progress;
@@ -106,12 +108,14 @@ mod vanished;
 pub(crate) use self::{
     attempt_timer::AttemptTimer,
     attempts::{Attempts, Ending},
+    awaited::Awaited,
     batch::{Batching, Collector, EarlyFlush, EarlyFlushGuard},
     consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
     disposition::{Disposition, MAX_HOLD, MAX_PASS_DELAY, MAX_TOTAL_DELAY},
+    flush::Flush,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
     inlet::Inlet,
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},

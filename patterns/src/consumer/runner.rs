@@ -42,6 +42,8 @@ pub(crate) struct Runner<P> {
     pub(crate) stores: Vec<Arc<dyn Store>>,
     /// The name of the lane of a worker's parked tasks.
     pub(crate) parking_lane: Option<String>,
+    /// Whether its messages are tasks, which a request may await.
+    pub(crate) runs_tasks: bool,
     overruns: Overruns,
     pub(super) copies: Copies,
     pub(super) rules: QueueRules,
@@ -86,6 +88,7 @@ impl<P: Process> Runner<P> {
             store_source: None,
             stores: Vec::new(),
             parking_lane: None,
+            runs_tasks: false,
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),

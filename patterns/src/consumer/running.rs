@@ -1,10 +1,13 @@
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use postrider_core::Error;
+use postrider_core::{Error, Transport};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Counters, RunStats};
+use super::{Counters, Flush, RunStats};
 use crate::store::Membership;
 
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -21,6 +24,11 @@ pub struct Running {
     abort: CancellationToken,
     task: Option<JoinHandle<()>>,
     memberships: Vec<Membership>,
+    /// Set if it consumes from a broker.
+    transport: Option<Arc<dyn Transport>>,
+    /// The results at an early stop.
+    before_stop: Option<RunStats>,
+    requests_ended: Arc<OnceLock<CancellationToken>>,
 }
 
 /// The live status of a consume loop.
@@ -63,16 +71,19 @@ pub struct StopReport {
     /// Messages whose handlers block their threads and could not be aborted. Each is settled when
     /// its handler ends or reaches an await.
     pub still_running: u64,
+    /// What the broker has not confirmed, as sentences, for example after a lost connection. Finished messages may then be
+    /// delivered again. The parts of a service have this in [one list](crate::service::ServiceReport::unconfirmed) instead.
+    pub unconfirmed: Vec<String>,
     /// Whether messages were left at the deadline.
     is_interrupted: bool,
 }
 
 impl StopReport {
-    /// Returns whether all handlers ended before the deadline. Messages that were only waiting do not count, although they
-    /// are [`released`](Self::released).
+    /// Returns whether all handlers ended before the deadline, and nothing is [unconfirmed](Self::unconfirmed). Messages that
+    /// were only waiting do not count, although they are [`released`](Self::released).
     #[must_use]
     pub const fn is_clean(&self) -> bool {
-        !self.is_interrupted
+        !self.is_interrupted && self.unconfirmed.is_empty()
     }
 
     /// `before` are the results when the stop began. `at_deadline` are those when it aborted the rest, if it had to.
@@ -90,6 +101,7 @@ impl StopReport {
             released: after.released - before.released,
             unfinished: counters.take_unfinished(),
             still_running,
+            unconfirmed: Vec::new(),
             is_interrupted: at_deadline
                 .is_some_and(|then| after.released > then.released || still_running > 0),
         }
@@ -120,7 +132,29 @@ impl Running {
             abort: control.abort.clone(),
             task: Some(tokio::spawn(consume_loop)),
             memberships: Vec::new(),
+            transport: None,
+            before_stop: None,
+            requests_ended: Arc::default(),
         }
+    }
+
+    /// Sets the transport that must have the settlements of the loop before a stop returns.
+    pub(crate) fn on(mut self, transport: Arc<dyn Transport>) -> Self {
+        self.transport = Some(transport);
+        self
+    }
+
+    /// Passes the token of an [early stop](Self::stop_early) to the loop.
+    pub(super) fn serving_awaited(
+        mut self,
+        requests_ended: Arc<OnceLock<CancellationToken>>,
+    ) -> Self {
+        self.requests_ended = requests_ended;
+        self
+    }
+
+    pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.transport.clone()
     }
 
     /// Keeps these until the loop is stopped.
@@ -172,19 +206,31 @@ impl Running {
     /// Stops consuming and waits until the running handlers have finished. After `deadline`, or if
     /// the future is dropped, they are aborted and their messages return to the queue.
     ///
+    /// It then waits until the broker has the acknowledgements, until the deadline and for at least two seconds. What is still
+    /// missing is [`unconfirmed`](StopReport::unconfirmed). The transport stays open.
+    ///
     /// A handler that blocks its thread cannot be aborted. It is reported as
     /// [`still_running`](StopReport::still_running) half a second after the deadline.
     pub async fn stop(self, deadline: Duration) -> StopReport {
-        self.stop_or(deadline, &CancellationToken::new()).await
+        let flush = Flush::begin(self.transport());
+        flush.after(deadline, self.stop_or(deadline, &CancellationToken::new())).await
     }
 
-    /// `hurry` ends the deadline early.
+    /// Stops consuming, and lets the handlers go on. A worker still runs the tasks that this process awaits, until
+    /// `requests_ended` is cancelled. A later stop waits for that.
+    pub(crate) fn stop_early(&mut self, requests_ended: &CancellationToken) {
+        self.before_stop = self.before_stop.or(Some(self.stats()));
+        self.requests_ended.get_or_init(|| requests_ended.clone());
+        self.stop.cancel();
+    }
+
+    /// `hurry` ends the deadline early. The caller needs a [`Flush`].
     pub(crate) async fn stop_or(
         mut self,
         deadline: Duration,
         hurry: &CancellationToken,
     ) -> StopReport {
-        let (before, mut at_deadline) = (self.stats(), None);
+        let (before, mut at_deadline) = (self.before_stop.unwrap_or_else(|| self.stats()), None);
         self.stop.cancel();
         if let Some(mut task) = self.task.take()
             && !matches!(

@@ -51,7 +51,8 @@ fn innermost(transport: &dyn Transport) -> &dyn Transport {
     successors(Some(transport), |layer| layer.inner()).last().unwrap_or(transport)
 }
 
-pub(super) fn key(transport: &dyn Transport) -> usize {
+/// Identifies the connection, whatever wraps it.
+pub(crate) fn key(transport: &dyn Transport) -> usize {
     ptr::from_ref(innermost(transport)).addr()
 }
 

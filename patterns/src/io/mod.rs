@@ -23,7 +23,7 @@ pub(crate) use self::{
     broadcast_listener::{BroadcastEvent, BroadcastListener},
     declarations::Declarations,
     declare::{Declared, declare, declare_or, declare_quietly, if_permitted},
-    exchange_watch::ExchangeWatch,
+    exchange_watch::{ExchangeWatch, key as connection_key},
     instance_queue::InstanceQueue,
     need::{Need, naming_transport},
     outbox::{from_outbox, shorten_ttl, to_outbox},

@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{table::RoutingTable, tap::Tap};
 use crate::{
     background,
-    consumer::{Gauge, RunStats, Running, State, StopReport},
+    consumer::{Flush, Gauge, RunStats, Running, State, StopReport},
 };
 
 #[derive(Debug, Default)]
@@ -175,9 +175,10 @@ impl Flow {
     }
 
     /// Stops consuming and finishes the received messages and the copies of the wire tap. After `deadline`, or if the
-    /// future is dropped, the remaining messages are requeued.
+    /// future is dropped, the remaining messages are requeued. It waits for the broker as [`Running::stop`] does.
     pub async fn stop(self, deadline: Duration) -> StopReport {
-        self.stop_or(deadline, &CancellationToken::new()).await
+        let flush = Flush::begin(self.loops().filter_map(Running::transport));
+        flush.after(deadline, self.stop_or(deadline, &CancellationToken::new())).await
     }
 
     /// Like [`stop`](Self::stop), but ends at once when `abort` is cancelled.

@@ -2,24 +2,15 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result, Topology, Transport, is_reserved_name};
-use tokio_util::sync::CancellationToken;
 
-#[cfg(feature = "admin")]
-use super::admin;
 use super::{
     asyncapi::{AsyncApi, Contract},
     background::Background,
-    health::{self, ServiceMonitor},
-    inventory::Inventory,
-    part::{Part, RunningPart},
+    part::Part,
     plan::{PartPlan, ServicePlan},
-    remote::{Agent, Pauses},
-    running::{RunningService, stop_all},
-    sampling::Sampler,
     validation,
 };
 use crate::{
-    consumer::Defaults,
     discovery::Announcement,
     error::HandlerError,
     event_sourcing::Projection,
@@ -40,19 +31,20 @@ const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Servers, subscriptions and workers that run in one process. A service that only publishes has no parts.
 #[must_use = "call start"]
 pub struct Service {
-    name: String,
-    transport: Arc<dyn Transport>,
+    pub(super) name: String,
+    pub(super) transport: Arc<dyn Transport>,
     /// In the order of their phases.
-    parts: Vec<Box<dyn Part>>,
-    announcements: Vec<Announcement>,
-    stores: Vec<Arc<dyn Store>>,
+    pub(super) parts: Vec<Box<dyn Part>>,
+    pub(super) announcements: Vec<Announcement>,
+    pub(super) stores: Vec<Arc<dyn Store>>,
     contract: Contract,
-    stop_deadline: Duration,
-    stalled_after: Duration,
+    pub(super) stop_delay: Duration,
+    pub(super) stop_deadline: Duration,
+    pub(super) stalled_after: Duration,
     consumer_timeout: Duration,
-    has_operations: bool,
+    pub(super) has_operations: bool,
     #[cfg(feature = "admin")]
-    admin: Option<std::net::SocketAddr>,
+    pub(super) admin: Option<std::net::SocketAddr>,
 }
 
 impl Service {
@@ -65,6 +57,7 @@ impl Service {
             announcements: Vec::new(),
             stores: Vec::new(),
             contract: Contract::new(),
+            stop_delay: Duration::ZERO,
             stop_deadline: Duration::from_secs(30),
             stalled_after: Duration::from_secs(60),
             consumer_timeout: CONSUMER_TIMEOUT,
@@ -142,8 +135,9 @@ impl Service {
 
     /// Adds other code that runs as long as the service, for example an HTTP server.
     ///
-    /// `run` receives a future that completes when the service stops. The future that it returns may then run until
-    /// half of the [stop deadline](Self::stop_deadline), and the other parts continue until it ends. If it ends earlier than the service, the service is no longer live.
+    /// `run` receives a future that completes when the service stops, after its [delay](Self::stop_delay). The future that it
+    /// returns may then run until half of the [stop deadline](Self::stop_deadline). The service answers its calls, and runs the
+    /// tasks that it awaits, until it ends. If it ends earlier than the service, the service is no longer live.
     pub fn background<F>(
         self,
         name: impl Into<String>,
@@ -196,6 +190,15 @@ impl Service {
     /// Default: 30 seconds.
     pub const fn stop_deadline(mut self, deadline: Duration) -> Self {
         self.stop_deadline = deadline;
+        self
+    }
+
+    /// Sets how long a service that stops still accepts HTTP requests and calls, although it is unready and takes no new tasks
+    /// or events. A load balancer needs some seconds to notice the stop, as in Kubernetes.
+    ///
+    /// The [deadline](Self::stop_deadline) counts from the end of this delay. A second signal ends both. Default: zero.
+    pub const fn stop_delay(mut self, delay: Duration) -> Self {
+        self.stop_delay = delay;
         self
     }
 
@@ -278,100 +281,8 @@ impl Service {
         Ok(self.describe(&plan).planned(plan))
     }
 
-    fn describe(&self, plan: &ServicePlan) -> AsyncApi {
+    pub(super) fn describe(&self, plan: &ServicePlan) -> AsyncApi {
         AsyncApi::new(self.contract.clone(), plan.topology(), &self.transport)
-    }
-
-    /// Declares the durable subscriptions, so that they miss no event of another part. Then starts all parts in order, and
-    /// sagas, outbox relays and background parts last. If one fails, the others are stopped.
-    ///
-    /// Not cancellation safe: if the future is dropped, started parts stop, and declared queues remain.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::Invalid`], before anything is declared, for: two parts with the same name, the same queue or
-    ///   conflicting declarations; a prefetch below the concurrency; a part that may hold messages longer than the
-    ///   consumer timeout.
-    /// - [`ErrorKind::Unavailable`] if the admin address cannot be bound.
-    /// - Errors of the parts, with the name of the part.
-    pub async fn start(mut self) -> Result<RunningService> {
-        self.transport = Defaults::sharing_a_queue(&self.transport);
-        let plan = self.plan()?;
-        for part in &plan.parts {
-            if part.handler_timeout.is_some_and(|timeout| timeout > self.stop_deadline) {
-                tracing::warn!(
-                    part = part.part,
-                    "the stop deadline is shorter than the handler timeout; unfinished messages will be \
-                     requeued"
-                );
-            }
-        }
-        let asyncapi = self.describe(&plan);
-        // Bound before anything is declared, because the port may be in use.
-        #[cfg(feature = "admin")]
-        let listener = match self.admin {
-            Some(address) => Some(admin::Listener::bind(address, &plan, &self.transport).await?),
-            None => None,
-        };
-        let refusals = self.parts.iter().map(|part| (part.name(), part.pause_refusal()));
-        let pauses = Pauses::new(&self.name, refusals);
-        let agent =
-            if self.has_operations { Agent::start(&self.transport, &pauses).await } else { None };
-        let Self {
-            name,
-            transport,
-            parts,
-            announcements,
-            stores,
-            stop_deadline,
-            stalled_after,
-            ..
-        } = self;
-        let declarations: Vec<_> = parts.iter().map(|part| part.declare()).collect();
-        for (declaration, plan) in declarations.into_iter().zip(&plan.parts) {
-            declaration.await.map_err(|error| failed(&name, &plan.part, error))?;
-        }
-        let mut running_parts = Vec::with_capacity(plan.parts.len());
-        for (part, plan) in parts.into_iter().zip(plan.parts) {
-            let (phase, stores) =
-                (part.phase(), part.plan(&transport).map(|plan| plan.stores).unwrap_or_default());
-            match pauses.switch(&plan.part).during(part.start(Arc::clone(&transport))).await {
-                Ok(started) => running_parts.push(RunningPart { phase, plan, stores, started }),
-                Err(error) => {
-                    stop_all(running_parts, stop_deadline, &CancellationToken::new()).await;
-                    return Err(failed(&name, &plan.part, error));
-                }
-            }
-        }
-        let mut sampler = Sampler::new(&transport);
-        let inventory = Inventory::new(&name, &transport, &running_parts, &stores, &mut sampler);
-        let monitor = ServiceMonitor::new(&name, &transport, inventory).with_pauses(pauses);
-        let watching = health::watch(monitor.clone(), stalled_after);
-        let watcher = tokio::spawn(async move {
-            tokio::join!(watching, sampler.run());
-        });
-        let mut running =
-            RunningService::new(running_parts, stop_deadline, monitor, watcher, asyncapi);
-        for announcement in announcements {
-            let part = announcement_name(&announcement);
-            match announcement.start(&transport).await {
-                Ok(announcer) => running.announced(announcer),
-                Err(error) => {
-                    running.stop().await;
-                    return Err(failed(&name, &part, error));
-                }
-            }
-        }
-        if let Some(agent) = agent {
-            running.reachable(agent).await;
-        }
-        tracing::info!(service = name, broker = transport.url(), "service started");
-        #[cfg(feature = "admin")]
-        let running = match listener {
-            Some(listener) => running.with_admin(listener),
-            None => running,
-        };
-        Ok(running)
     }
 }
 
@@ -382,11 +293,11 @@ fn check(topology: &Topology) -> Result<()> {
     declared.check()
 }
 
-fn announcement_name(announcement: &Announcement) -> String {
+pub(super) fn announcement_name(announcement: &Announcement) -> String {
     format!("announcement {}", announcement.service_name())
 }
 
-fn failed(service: &str, part: &str, error: Error) -> Error {
+pub(super) fn failed(service: &str, part: &str, error: Error) -> Error {
     error.with_context("service", service.to_owned()).with_context("part", part.to_owned())
 }
 

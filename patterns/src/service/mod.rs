@@ -4,7 +4,7 @@
 //! - Either all parts start, or none.
 //! - [`ServiceMonitor`] reports the health of each part, and detects stalled parts, which receive nothing although
 //!   messages are waiting.
-//! - On shutdown, all parts stop consuming and then finish their messages within one deadline.
+//! - On shutdown, no new task or event starts. The parts finish their messages within one deadline, and the broker confirms that.
 //! - With the feature `admin` it serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP.
 //!
 //! # Example: plan, start and stop a service
@@ -35,7 +35,7 @@
 //! println!("{plan}");
 //! let running = service.start().await?;
 //! assert!(running.monitor().health().is_ready());
-//! // In a real program: `running.run_until_signal().await?`.
+//! // A real program calls `service.run_until_signal()` in place of `start`.
 //! let report = running.run_until(async {}).await;
 //! assert!(report.is_clean());
 //! # Ok(())
@@ -61,8 +61,10 @@ mod problems;
 pub(crate) mod remote;
 mod running;
 mod sampling;
+mod shutdown;
 mod signals;
 mod snapshot;
+mod start;
 mod stranded;
 mod unattended;
 mod validation;
@@ -74,7 +76,10 @@ pub use footprint::Footprint;
 pub use health::{PartHealth, PartState, ServiceHealth, ServiceMonitor, ServicePhase};
 pub use host::Service;
 pub use plan::{PartPlan, ServicePlan};
-pub use running::{PartReport, RunningService, ServiceReport};
+pub use running::RunningService;
+pub use shutdown::{PartReport, ServiceReport};
+#[doc(hidden)]
+pub use signals::connect_until_signal;
 pub use snapshot::{
     LastError, OutboxSnapshot, PartSnapshot, Problem, ProblemKind, QueueSnapshot, RunningMessage,
     ServiceSnapshot, Severity,

@@ -21,7 +21,7 @@ pub(super) enum Phase {
     Sagas,
     /// Stops last, because handlers and sagas add messages to the outbox.
     Relays,
-    /// Stops first, because requests in progress may need all other parts.
+    /// Ends first, because requests in progress may need all other parts.
     Background,
 }
 
@@ -44,6 +44,11 @@ pub(super) trait Part: Send {
 
     /// Offers a store of the service to a part that has none.
     fn set_default_store(&mut self, _store: &Arc<dyn Store>) {}
+
+    /// Whether it takes no new messages while the service finishes its requests.
+    fn stops_early(&self) -> bool {
+        false
+    }
 
     /// Returns why an operator cannot pause the part.
     fn pause_refusal(&self) -> Option<&'static str> {
@@ -68,6 +73,14 @@ pub(super) trait Started: Send + Sync {
         None
     }
 
+    /// Returns the transport of its consumers, if that may differ from the service's.
+    fn transport(&self) -> Option<Arc<dyn Transport>> {
+        None
+    }
+
+    /// As [`Running::stop_early`], for a part that [stops early](Part::stops_early).
+    fn stop_early(&mut self, _requests_ended: &CancellationToken) {}
+
     /// Stops at once when `abort` is cancelled.
     fn stop(
         self: Box<Self>,
@@ -78,6 +91,7 @@ pub(super) trait Started: Send + Sync {
 
 pub(super) struct RunningPart {
     pub(super) phase: Phase,
+    pub(super) stops_early: bool,
     pub(super) plan: PartPlan,
     /// The stores that the part needs.
     pub(super) stores: Vec<Arc<dyn Store>>,
@@ -104,6 +118,14 @@ pub(super) fn starting<S: Started + 'static>(
 impl Started for Running {
     fn gauges(&self) -> Vec<Gauge> {
         vec![self.gauge()]
+    }
+
+    fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.transport()
+    }
+
+    fn stop_early(&mut self, requests_ended: &CancellationToken) {
+        self.stop_early(requests_ended);
     }
 
     fn stop(

@@ -54,7 +54,8 @@ const CALLERS_WAIT: &str = "its callers would time out, and its queue expires wi
 
 consumers! {
     Worker: |it: &Worker| format!("worker {}", it.queue()), None,
-        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
+        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) },
+        fn stops_early(&self) -> bool { true };
     RpcServer: RpcServer::name, Some(CALLERS_WAIT);
     StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service()), Some(CALLERS_WAIT);
     Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None;
@@ -77,6 +78,11 @@ impl Started for Flow {
     }
 }
 
+fn is_ephemeral((bus, subscription): &(EventBus, Subscription)) -> bool {
+    bus.plan(subscription)
+        .is_ok_and(|plan| plan.topology.queues.iter().any(|queue| queue.exclusive))
+}
+
 impl Part for (EventBus, Subscription) {
     fn name(&self) -> String {
         format!("subscription {}", self.1.name())
@@ -86,10 +92,13 @@ impl Part for (EventBus, Subscription) {
         self.0.plan(&self.1)
     }
 
+    /// No other instance receives the events of an ephemeral subscription, and requests may depend on them.
+    fn stops_early(&self) -> bool {
+        !is_ephemeral(self)
+    }
+
     fn pause_refusal(&self) -> Option<&'static str> {
-        let plan = self.0.plan(&self.1).ok()?;
-        let is_ephemeral = plan.topology.queues.iter().any(|queue| queue.exclusive);
-        is_ephemeral
+        is_ephemeral(self)
             .then_some("the queue of an ephemeral subscription is deleted with its consumer")
     }
 
@@ -277,6 +286,10 @@ impl Started for StartedSagas {
 
     fn work(&self) -> Option<Work> {
         Some(Work::Sagas(SagaWatch::new(SagaClient::clone(&self.sagas))))
+    }
+
+    fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.sagas.transport()
     }
 
     fn stop(

@@ -1,7 +1,6 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Error, Result};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -11,18 +10,19 @@ use super::{
     asyncapi::AsyncApi,
     health::{PhaseGuard, ServiceMonitor},
     health_announcer::{HealthAnnouncer, leave_all},
-    part::{Phase, RunningPart},
+    part::RunningPart,
     remote::Agent,
+    shutdown::{ServiceReport, Shutdown},
     signals::Signals,
 };
-use crate::{consumer::StopReport, discovery::Announcer};
+use crate::discovery::Announcer;
 
 /// A running service. Dropping it stops it at once and requeues unfinished messages.
 #[must_use = "dropping it stops the service at once"]
 pub struct RunningService {
     parts: Vec<RunningPart>,
     announced: Vec<HealthAnnouncer>,
-    stop_deadline: Duration,
+    shutdown: Shutdown,
     monitor: ServiceMonitor,
     phase_guard: PhaseGuard,
     watcher: Watcher,
@@ -41,43 +41,10 @@ impl Drop for Watcher {
     }
 }
 
-/// The result of stopping a service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ServiceReport {
-    /// Reports of the parts in order.
-    pub parts: Vec<PartReport>,
-}
-
-/// The result of stopping a part.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PartReport {
-    /// Name of the part.
-    pub part: String,
-    /// The consumed queues.
-    pub queues: Vec<String>,
-    /// The outcome of its last messages.
-    pub report: StopReport,
-}
-
-impl ServiceReport {
-    /// Returns whether the handlers of all parts [ended before the deadline](StopReport::is_clean).
-    #[must_use]
-    pub fn is_clean(&self) -> bool {
-        self.unfinished().next().is_none()
-    }
-
-    /// Returns the parts that had unfinished messages at the deadline.
-    pub fn unfinished(&self) -> impl Iterator<Item = &PartReport> {
-        self.parts.iter().filter(|part| !part.report.is_clean())
-    }
-}
-
 impl RunningService {
     pub(super) fn new(
         parts: Vec<RunningPart>,
-        stop_deadline: Duration,
+        shutdown: Shutdown,
         monitor: ServiceMonitor,
         watcher: JoinHandle<()>,
         asyncapi: AsyncApi,
@@ -85,7 +52,7 @@ impl RunningService {
         Self {
             parts,
             announced: Vec::new(),
-            stop_deadline,
+            shutdown,
             phase_guard: monitor.phase_guard(),
             monitor,
             watcher: Watcher(watcher),
@@ -94,6 +61,11 @@ impl RunningService {
             #[cfg(feature = "admin")]
             admin: None,
         }
+    }
+
+    pub(super) const fn delayed_by(mut self, delay: Duration) -> Self {
+        self.shutdown.delay = delay;
+        self
     }
 
     pub(super) fn announced(&mut self, announcer: Announcer) {
@@ -145,75 +117,61 @@ impl RunningService {
     /// Runs until SIGTERM or SIGINT (Ctrl-C on Windows), or until all parts have ended, and then
     /// [stops](Self::stop). A second signal ends the shutdown at once.
     ///
+    /// Prefer [`Service::run_until_signal`](super::Service::run_until_signal), which also handles a signal during the start.
+    ///
     /// If the future is dropped, the service stops at once. After the first poll, these signals no longer end the
     /// process.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unavailable`] if signals cannot be received. If all parts have ended, the error of the first failed
+    /// [`Unavailable`](postrider_core::ErrorKind::Unavailable) if signals cannot be received. If all parts have ended, the error of the first failed
     /// part. The service is stopped in both cases.
     pub async fn run_until_signal(self) -> Result<ServiceReport> {
-        let mut signals = match Signals::listen() {
-            Ok(signals) => signals,
+        match Signals::listen() {
+            Ok(signals) => self.obey(&signals).await,
             Err(error) => {
                 self.stop().await;
-                let why = "cannot listen for signals";
-                return Err(Error::new(ErrorKind::Unavailable, "run", why).with_source(error));
-            }
-        };
-        let monitor = self.monitor();
-        let ended = tokio::select! {
-            () = signals.next() => None,
-            ended = monitor.wait_for_all_ends() => ended,
-        };
-        let abort = CancellationToken::new();
-        let mut stop = std::pin::pin!(self.stop_or_abort(&abort));
-        let report = tokio::select! {
-            report = &mut stop => report,
-            () = signals.next() => {
-                tracing::warn!("second signal received; requeueing unfinished messages");
-                abort.cancel();
-                stop.await
-            }
-        };
-        match ended {
-            None => Ok(report),
-            Some((part, error)) => {
-                let why = format!("all parts have ended: {}", error.message());
-                Err(Error::new(error.kind(), "run", why)
-                    .with_context("service", monitor.service().to_owned())
-                    .with_context("part", part)
-                    .with_source(error))
+                Err(error)
             }
         }
     }
 
-    /// Removes the service from discovery, stops consuming, and finishes the received messages. After the
-    /// [deadline](super::Service::stop_deadline), the remaining ones are requeued.
+    pub(super) async fn obey(self, signals: &Signals) -> Result<ServiceReport> {
+        let monitor = self.monitor();
+        let Some(ended) = signals.first.run_until_cancelled(monitor.wait_for_all_ends()).await
+        else {
+            return Ok(self.stop_or_hurry(&signals.second).await);
+        };
+        let report = self.delayed_by(Duration::ZERO).stop_or_hurry(&signals.first).await;
+        let Some((part, error)) = ended else { return Ok(report) };
+        let why = format!("all parts have ended: {}", error.message());
+        Err(Error::new(error.kind(), "run", why)
+            .with_context("service", monitor.service().to_owned())
+            .with_context("part", part)
+            .with_source(error))
+    }
+
+    /// Stops the service gracefully. Its transport stays open.
+    ///
+    /// 1. The service becomes unready and leaves discovery. No new task or event of a durable subscription starts, except the
+    ///    tasks whose results this process awaits on the same connection.
+    /// 2. After the [delay](super::Service::stop_delay), background parts such as an HTTP server finish their requests.
+    /// 3. The other parts finish their messages. At the [deadline](super::Service::stop_deadline), the rest is requeued.
+    /// 4. The broker confirms all acknowledgements and published messages. It has until the deadline, and at least two seconds.
+    ///    What is still missing is [`unconfirmed`](ServiceReport::unconfirmed).
     ///
     /// If the future is dropped, the remaining messages are requeued at once.
     pub async fn stop(self) -> ServiceReport {
-        self.stop_or_abort(&CancellationToken::new()).await
+        self.stop_or_hurry(&CancellationToken::new()).await
     }
 
-    async fn stop_or_abort(self, abort: &CancellationToken) -> ServiceReport {
-        let Self { parts, announced, stop_deadline, phase_guard, watcher, .. } = self;
+    pub(super) async fn stop_or_hurry(self, hurry: &CancellationToken) -> ServiceReport {
+        let Self { parts, announced, shutdown, phase_guard, watcher, .. } = self;
         drop(watcher);
         phase_guard.start_draining();
-        let (parts, ()) = tokio::join!(
-            stop_all(parts, stop_deadline, abort),
-            leave_all(announced, stop_deadline, abort),
-        );
-        let report = ServiceReport { parts };
-        for part in report.unfinished() {
-            let StopReport { released, still_running, .. } = part.report;
-            tracing::warn!(
-                part = part.part,
-                released,
-                still_running,
-                "part stopped with unfinished messages"
-            );
-        }
+        let leaving = leave_all(announced, shutdown.deadline, hurry);
+        // Boxed, because this future is part of that of `main`.
+        let (report, ()) = tokio::join!(Box::pin(shutdown.run(parts, hurry)), leaving);
         drop((phase_guard, self.agent));
         #[cfg(feature = "admin")]
         if let Some(admin) = self.admin {
@@ -221,28 +179,6 @@ impl RunningService {
         }
         report
     }
-}
-
-/// Stops the parts in the order of their phases. Background parts leave half of the time to the others.
-pub(super) async fn stop_all(
-    mut parts: Vec<RunningPart>,
-    deadline: Duration,
-    abort: &CancellationToken,
-) -> Vec<PartReport> {
-    let env = Env::system();
-    let (end, half) = (env.deadline(deadline), env.deadline(deadline / 2));
-    let mut reports = Vec::with_capacity(parts.len());
-    for phases in Phase::STOP_ORDER {
-        let stopping: Vec<_> = parts.extract_if(.., |part| phases.contains(&part.phase)).collect();
-        let end = if phases == [Phase::Background] && !parts.is_empty() { half } else { end };
-        let deadline = end.saturating_duration_since(env.now());
-        let stops = stopping.into_iter().map(|RunningPart { plan, started, .. }| async move {
-            let queues = started.gauges().iter().map(|gauge| gauge.queue.to_string()).collect();
-            PartReport { part: plan.part, queues, report: started.stop(deadline, abort).await }
-        });
-        reports.extend(join_all(stops).await);
-    }
-    reports
 }
 
 impl fmt::Debug for RunningService {

@@ -8,7 +8,7 @@ use super::{
     TaskError, TaskProgress, TaskState, TaskStatus, WorkQueue, report,
     tracker::{Entry, TrackedTask, Tracker},
 };
-use crate::{codec::Limits, message::MessageId};
+use crate::{codec::Limits, consumer::Awaited, message::MessageId};
 
 /// Time after which a cancelled task without a final report is [`TaskStatus::Unknown`].
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,6 +26,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
 #[must_use = "dropping the handle drops the result of the task"]
 pub struct TaskHandle<R = ()> {
     id: MessageId,
+    /// Without the prefix. Empty for a duplicate.
+    queue: &'static str,
     entry: Arc<Entry>,
     /// `None` for a duplicate, which was not submitted.
     tracked: Option<(TrackedTask, Arc<Tracker>)>,
@@ -36,7 +38,7 @@ pub struct TaskHandle<R = ()> {
 
 impl<R> TaskHandle<R> {
     pub(super) fn new(
-        id: MessageId,
+        (id, queue): (MessageId, &'static str),
         tracked: TrackedTask,
         tracker: Arc<Tracker>,
         tasks: WorkQueue,
@@ -44,12 +46,12 @@ impl<R> TaskHandle<R> {
     ) -> Self {
         let entry = Arc::clone(&tracked.entry);
         let tracked = Some((tracked, tracker));
-        Self { id, entry, tracked, tasks, limits, result: PhantomData }
+        Self { id, queue, entry, tracked, tasks, limits, result: PhantomData }
     }
 
     pub(super) fn duplicate(id: MessageId, tasks: WorkQueue, limits: Limits) -> Self {
         let entry = Arc::new(Entry::new(String::new(), TaskStatus::Duplicate));
-        Self { id, entry, tracked: None, tasks, limits, result: PhantomData }
+        Self { id, queue: "", entry, tracked: None, tasks, limits, result: PhantomData }
     }
 
     /// Returns the ID of the task.
@@ -100,6 +102,24 @@ impl<R> TaskHandle<R> {
         }
         self.tasks.send_cancellation(self.entry.exchange(), &self.id).await.map(drop)
     }
+
+    async fn final_status(&self) -> Option<TaskStatus> {
+        let (mut watched, inner) = (self.watch(), &*self.tasks.inner);
+        loop {
+            let status = watched.borrow_and_update().status.clone();
+            if status.is_final() {
+                return Some(status);
+            }
+            let _awaited = (!matches!(status, TaskStatus::Running { .. })).then(|| {
+                Awaited::new(
+                    &*inner.transport,
+                    inner.naming.task_queue(self.queue),
+                    self.id.as_str(),
+                )
+            });
+            watched.changed().await.ok()?;
+        }
+    }
 }
 
 impl<R: DeserializeOwned> TaskHandle<R> {
@@ -109,14 +129,11 @@ impl<R: DeserializeOwned> TaskHandle<R> {
     ///
     /// [`TaskError`] if the task was not completed, or its result cannot be decoded.
     pub async fn result(&self) -> Result<R, TaskError> {
-        let mut watched = self.watch();
-        let ended = watched.wait_for(|state| state.status.is_final()).await;
-        let status = ended.map(|state| state.status.clone());
-        match status {
-            Ok(TaskStatus::Failed(error)) => Err(TaskError::Failed(error)),
-            Ok(TaskStatus::Cancelled) => Err(TaskError::Cancelled),
-            Ok(TaskStatus::Duplicate) => Err(TaskError::Duplicate),
-            Ok(TaskStatus::Unknown(cause)) => Err(TaskError::Unknown { cause }),
+        match self.final_status().await {
+            Some(TaskStatus::Failed(error)) => Err(TaskError::Failed(error)),
+            Some(TaskStatus::Cancelled) => Err(TaskError::Cancelled),
+            Some(TaskStatus::Duplicate) => Err(TaskError::Duplicate),
+            Some(TaskStatus::Unknown(cause)) => Err(TaskError::Unknown { cause }),
             _ => match self.entry.result() {
                 Some(report) => Ok(report::decode_result(&report.message, self.limits)?),
                 None => Err(TaskError::Unknown { cause: "its result is missing".to_owned() }),

@@ -72,7 +72,7 @@ impl WorkQueue {
                 "no worker started it within its time to live; it may have expired",
             );
         }
-        Ok(TaskHandle::new(id, tracked, tracker, self.clone(), inner.limits))
+        Ok(TaskHandle::new((id, T::QUEUE), tracked, tracker, self.clone(), inner.limits))
     }
 
     /// Cancels a task of type `T` by its ID, from any process. Returns whether the queue has a worker.

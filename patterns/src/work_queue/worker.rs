@@ -466,6 +466,7 @@ impl Worker {
         let process = Limited { inner: process, limiter };
         let mut runner = Runner::new(process, dead_letters, self.settings);
         (runner.stores, runner.parking_lane) = (stores.collect(), Some(self.queue));
+        runner.runs_tasks = true;
         if let Some(limiting) = limiting {
             runner.store_source =
                 Some(Box::new(|inlet| Box::pin(limit::resume_parked(limiting, inlet))));

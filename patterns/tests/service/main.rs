@@ -8,7 +8,9 @@ mod admin;
 mod announcement;
 mod clean_stops;
 mod config;
+mod confirmed_stops;
 mod discovery;
+mod draining;
 mod durable;
 #[cfg(feature = "admin")]
 mod metrics;
@@ -87,6 +89,8 @@ fn main() -> ExitCode {
         start_order::TESTS,
         stop::TESTS,
         clean_stops::TESTS,
+        confirmed_stops::TESTS,
+        draining::TESTS,
         stalls::TESTS,
         durable::TESTS,
         snapshot::TESTS,

@@ -10,6 +10,7 @@ use crate::{
     CommandBus, Context, Defaults, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store,
     Tasks, Transport, WorkQueue,
     saga::{RunningSagas, SagasHandle},
+    service::connect_until_signal,
 };
 
 /// The client of a program: it sends all kinds of messages, and builds its [service](Self::service).
@@ -76,8 +77,12 @@ impl Postrider {
     ///
     /// As [`connect`](crate::connect()) and [`store`](crate::store()), which describe the URLs.
     pub async fn connect_with_store(broker: &str, store: &str) -> Result<Self> {
-        let store = crate::store(store).await?;
-        Ok(Self::connect(broker).await?.with_store(&store))
+        // Around both, so that a signal between them is not missed.
+        let connecting = async {
+            let store = crate::store(store).await?;
+            Ok(Self::connect(broker).await?.with_store(&store))
+        };
+        connect_until_signal(Box::pin(connecting)).await
     }
 
     /// Creates a client on a connection, with its [`Defaults`].

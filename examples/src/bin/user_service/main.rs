@@ -98,6 +98,5 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("ready");
     // Runs until Ctrl-C or SIGTERM.
     service.run_until_signal().await?;
-    post.transport().close(SHUTDOWN_TIMEOUT).await?;
     Ok(())
 }

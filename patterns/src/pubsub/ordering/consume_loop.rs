@@ -43,6 +43,7 @@ pub(crate) fn run_in_order<P: Process>(
     queue: &str,
 ) -> Running {
     let (counters, control) = (Arc::clone(&runner.counters), runner.control.clone());
+    let transport = Arc::clone(runner.dead_letters.broker().0);
     let consume_loop = OrderedLoop {
         slots: Arc::new(Semaphore::new(runner.settings.concurrency)),
         runner: Arc::new(runner),
@@ -55,7 +56,7 @@ pub(crate) fn run_in_order<P: Process>(
         scopes: Scopes::default(),
         handlers: JoinSet::new(),
     };
-    Running::spawn(queue, counters, None, &control, consume_loop.run())
+    Running::spawn(queue, counters, None, &control, consume_loop.run()).on(transport)
 }
 
 struct OrderedLoop<P> {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Escaped, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     background::Backoff,
-    consumer::{Gauge, Running, State, StopReport},
+    consumer::{Flush, Gauge, Running, State, StopReport},
     error::SagaError,
     outbox::{Hold, HoldExtension},
     store::{Changes, Store},
@@ -209,7 +209,13 @@ impl RunningSagas {
     ///
     /// Sagas that are started later run in other instances. The relay of their events stops too.
     pub async fn stop(&self, deadline: Duration) {
-        self.stop_or(deadline, &CancellationToken::new()).await;
+        let flush = Flush::begin(self.transport());
+        flush.after(deadline, self.stop_or(deadline, &CancellationToken::new())).await;
+    }
+
+    /// Returns the transport from which it consumes requests.
+    pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.tasks().iter().find_map(Running::transport)
     }
 
     /// `hurry` ends the deadline early.
@@ -227,7 +233,8 @@ impl RunningSagas {
         let at_deadline = (finished != Some(Ok(()))).then(|| counters.stats());
         abort.cancel();
         let _is_aborted = timeout(ABORT_TIMEOUT, tasks.wait()).await;
-        if let Err(error) = store.renew(UNFINISHED, *owner, Duration::ZERO).await {
+        let handing_over = store.renew(UNFINISHED, *owner, Duration::ZERO);
+        if let Some(Err(error)) = hurry.run_until_cancelled(handing_over).await {
             tracing::warn!(
                 error = %Escaped(&error),
                 "sagas not handed over; other instances continue them after the lease"

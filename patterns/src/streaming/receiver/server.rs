@@ -227,7 +227,7 @@ impl StreamReceiver {
             kill: control.abort.clone(),
         });
         let consume_loop = offers::run(shared, consumer, control.state.clone());
-        Ok(Running::spawn(&queue, counters, None, &control, consume_loop))
+        Ok(Running::spawn(&queue, counters, None, &control, consume_loop).on(Arc::clone(transport)))
     }
 }
 

@@ -23,7 +23,7 @@ use super::{
     waiters::{Seen, Waiters},
 };
 use crate::{
-    consumer::Obstacles,
+    consumer::{Awaited, Obstacles},
     io::Declarations,
     message::MessageId,
     store::{Changes, ItemQuery, Store, Tenant, Tenants, kinds::TASK},
@@ -163,7 +163,7 @@ impl Tasks {
             return Err(not_found("wait", id));
         }
         let (mut changes, mut is_first) = (self.waiters.watch(id.as_str()), true);
-        let mut needs_care = false;
+        let (mut needs_care, mut awaited) = (false, None);
         loop {
             if !needs_care {
                 // The sender stays while it has a receiver.
@@ -181,6 +181,12 @@ impl Tasks {
                 Seen::Error => self.read(id).await?,
             };
             let record = record.ok_or_else(|| not_found("wait", id))?;
+            let is_waiting = matches!(record.status, StoredStatus::Queued | StoredStatus::Retrying);
+            awaited = self.broker.as_ref().filter(|_| is_waiting).map(|broker| {
+                awaited.unwrap_or_else(|| {
+                    Awaited::new(&*broker.transport, record.queue.clone(), id.as_str())
+                })
+            });
             needs_care = record.has_cancellation || record.is_unwatched();
             let may_be_redriven =
                 std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;

@@ -218,13 +218,14 @@ impl<S> ServiceBuilder<S> {
         self.build().await?.start().await
     }
 
-    /// Starts the service, and stops it gracefully at Ctrl-C or SIGTERM. Not cancellation safe.
+    /// Starts the service, and [stops](RunningService::stop) it gracefully at Ctrl-C or SIGTERM, also during the start. Not
+    /// cancellation safe.
     ///
     /// # Errors
     ///
-    /// As [`start`](Self::start) and [`RunningService::run_until_signal`].
+    /// As [`build`](Self::build) and [`Service::run_until_signal`].
     pub async fn run_until_signal(self) -> Result<ServiceReport> {
-        self.start().await?.run_until_signal().await
+        Service::build_and_run_until_signal(self.build()).await
     }
 }
 
