@@ -10,6 +10,11 @@
 
 mod markdown;
 mod pages;
+#[cfg(target_os = "linux")]
+#[path = "../../examples/tests/common/mod.rs"]
+mod servers;
+#[cfg(target_os = "linux")]
+mod stops;
 mod tutorial;
 
 // Examples define functions for the reader to call, and are written for brevity.

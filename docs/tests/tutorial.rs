@@ -12,6 +12,8 @@ use postrider::core::Env;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+const IS_CHILD: &str = "POSTRIDER_TUTORIAL_PROCESS";
+
 struct Server(Child);
 
 impl Drop for Server {
@@ -20,20 +22,23 @@ impl Drop for Server {
     }
 }
 
+/// Returns a command that runs only the `main` of the step in `module`. `launcher` is put in front of it.
+pub(crate) fn program(module: &str, launcher: &[&str]) -> Command {
+    let (executable, test) = (env::current_exe().unwrap(), format!("{module}::answers_as_shown"));
+    let words =
+        [launcher, &[executable.to_str().unwrap(), "--nocapture", "--exact", &test]].concat();
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).envs([(IS_CHILD, "yes"), ("ADDRESS", "127.0.0.1:0")]);
+    command.env_remove("BROKER").env_remove("STORE").stdout(Stdio::piped());
+    command
+}
+
 pub(crate) fn run_step(module: &str, main: fn() -> anyhow::Result<()>, page: &str) {
-    const IS_CHILD: &str = "POSTRIDER_TUTORIAL_PROCESS";
     if env::var_os(IS_CHILD).is_some() {
         return main().unwrap();
     }
     let (_crate, module) = module.split_once("::").unwrap();
-    let child = Command::new(env::current_exe().unwrap())
-        .args(["--nocapture", "--exact", &format!("{module}::answers_as_shown")])
-        .envs([(IS_CHILD, "yes"), ("ADDRESS", "127.0.0.1:0")])
-        .env_remove("BROKER")
-        .env_remove("STORE")
-        .stdout(Stdio::piped())
-        .spawn();
-    let mut server = Server(child.unwrap());
+    let mut server = Server(program(module, &[]).spawn().unwrap());
     let mut printed = BufReader::new(server.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let address = printed.find_map(|line| Some(line.split_once("listening on ")?.1.to_owned()));
     assert!(printed.any(|line| line.contains("service started") && line.contains("shop")));
