@@ -1,5 +1,6 @@
 //! Each consumer has a channel and a task that sends its settlements to the broker.
 
+mod backlog;
 mod receiver;
 
 use std::{
@@ -29,7 +30,10 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use self::receiver::{Receiver, STREAM_OFFSET};
+use self::{
+    backlog::Backlog,
+    receiver::{Receiver, STREAM_OFFSET},
+};
 use crate::{
     codec::{write_ack, write_nack, write_reject},
     connection::Amqp091Connection,
@@ -88,7 +92,11 @@ async fn attach(
     let kind = declared.as_ref().map(|queue| queue.kind);
     let is_stream = consumer.options().start.is_some() || kind == Some(QueueKind::Stream);
     let options = consumer.options();
-    let keeps_order = declared.is_some_and(|queue| queue.single_active_consumer);
+    let keeps_order = declared.as_ref().is_some_and(|queue| queue.single_active_consumer);
+    let is_quorum = !is_stream && kind.is_none_or(|kind| kind == QueueKind::Quorum);
+    // Readers of dead letters return many messages, whose order another consumer would change. Their queues have no limit.
+    let protects_returns = connection.version().counts_failures_separately()
+        && declared.is_some_and(|queue| queue.delivery_limit.is_some());
     let prefetch = Prefetch::new(&consumer, client.client());
     let ack_batch = prefetch.ack_batch();
     let subscription =
@@ -141,6 +149,7 @@ async fn attach(
                 keeps_order,
                 is_cancelled_if_slow: connection.version().cancels_slow_consumers()
                     && kind.is_none_or(|kind| kind == QueueKind::Quorum),
+                backlog: Backlog::new(is_quorum && !consumer.is_presettled(), protects_returns),
                 flush_at: None,
                 retries: JoinSet::new(),
                 acks: Vec::new(),
@@ -227,6 +236,7 @@ struct ConsumerTask {
     keeps_order: bool,
     /// Whether the broker may cancel the consumer because of the consumer timeout.
     is_cancelled_if_slow: bool,
+    backlog: Backlog,
     flush_at: Option<Instant>,
     /// Delayed retries until their copies are confirmed.
     retries: JoinSet<(u64, Result<()>)>,
@@ -241,11 +251,13 @@ impl ConsumerTask {
         let wire = self.connection.consuming_wire().clone();
         match outcome {
             Outcome::Settled => {
-                // The broker answers after it has processed the settlements of the channel.
+                let consumer = (self.handle.queue(), self.keeps_order);
+                let applied = self.backlog.apply(&self.connection, &self.channel, consumer).await;
                 let closing = self.connection.requests().close(&self.channel);
-                let is_confirmed = timeout(CANCEL_TIMEOUT, closing).await.unwrap_or(false);
+                let is_closed = timeout(CANCEL_TIMEOUT, closing).await.unwrap_or(false);
                 wire.remove_handler(self.channel.id());
-                match is_confirmed {
+                // A deleted queue delivers nothing again.
+                match applied.map_or_else(|it| it.kind() == ErrorKind::NotFound, |()| is_closed) {
                     true => self.subscription.lose(),
                     false => self.subscription.interrupt(),
                 }
@@ -444,6 +456,7 @@ impl ConsumerTask {
             let deadline = self.connection.env.deadline(CANCEL_TIMEOUT);
             let call = Call { operation: "settle", deadline };
             self.connection.wait_for(call, self.cancel()).await?;
+            self.backlog.clear();
         }
         Ok(())
     }
@@ -454,6 +467,7 @@ impl ConsumerTask {
             Settlement::Retry { after } => self.retry(tag, *after),
             Settlement::Reject { .. } => {
                 if self.subscription.finish(tag, true) {
+                    self.backlog.add(1);
                     self.write(|buffer, channel| write_nack(buffer, channel, tag, false));
                 }
             }
@@ -478,11 +492,13 @@ impl ConsumerTask {
 
     /// Before 4.3, RabbitMQ counts this as a failure.
     fn requeue(&self, tag: u64) {
+        self.backlog.add_return();
         self.write(|buffer, channel| write_nack(buffer, channel, tag, true));
     }
 
     fn fail(&self, tag: u64) {
         if self.subscription.finish(tag, true) {
+            self.backlog.add(1);
             self.write(|buffer, channel| write_reject(buffer, channel, tag));
         }
     }
@@ -528,6 +544,7 @@ impl ConsumerTask {
         let mut acks = mem::take(&mut self.acks);
         let count = self.subscription.take_acks(&mut acks);
         if count > 0 {
+            self.backlog.add(acks.len());
             self.write(|buffer, channel| {
                 for ack in acks.drain(..) {
                     write_ack(buffer, channel, ack.tag, ack.multiple);

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Address, Envelope, Message, PublisherOptions, Queue, Transport};
+use futures_util::StreamExt;
+use postrider_core::{
+    Address, ConsumerOptions, Envelope, Message, PublisherOptions, Queue, Transport,
+};
 use postrider_patterns::Running;
 use postrider_testkit::proxy::{Direction, FaultProxy};
 use tokio::time::sleep;
@@ -42,6 +45,12 @@ async fn the_process_can_end_after_a_stop(world: &World) {
     assert_eq!(report.parts[0].report.finished, 100);
     wait_for_ready(&*other, &world.job_queue(), 200).await;
     proxy.heal();
+    let options = ConsumerOptions::default().with_prefetch(200);
+    let returned = other.consumer(&world.job_queue(), options).await.unwrap().take(200);
+    for delivery in in_time(returned.collect::<Vec<_>>()).await {
+        let failures = delivery.unwrap().info().failures;
+        assert!(failures == 0 || !other.capabilities().uncounted_release, "a return was lost");
+    }
 }
 
 /// Returns a worker whose only handler is about to finish, and whose acknowledgement cannot reach the broker.

@@ -1,0 +1,105 @@
+//! Keeps RabbitMQ from dropping the last settlements of a channel.
+//!
+//! If a quorum queue has yet to apply 32 commands of a channel, the channel keeps further settlements to itself. Closing it
+//! drops those: acknowledged messages are delivered again, and returned ones count as failed. No method waits for them. But
+//! the queue applies a new consumer after the earlier commands, and the channel has then passed on the rest.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+
+use lapin::{
+    Channel,
+    options::{BasicConsumeOptions, BasicQosOptions},
+    types::{FieldTable, ShortString},
+};
+use postrider_amqp::Call;
+use postrider_core::Result;
+
+use super::{CANCEL_TIMEOUT, return_messages};
+use crate::connection::Amqp091Connection;
+
+/// Somewhat below the broker's `quorum_commands_soft_limit`.
+const SAFE_COMMANDS: usize = 24;
+
+/// The settlements that a channel has sent since its queue last answered.
+#[derive(Debug)]
+pub(super) struct Backlog {
+    is_quorum: bool,
+    /// Whether a return that the broker drops does harm.
+    protects_returns: bool,
+    commands: AtomicUsize,
+    is_at_risk: AtomicBool,
+}
+
+impl Backlog {
+    pub(super) fn new(is_quorum: bool, protects_returns: bool) -> Self {
+        let (commands, is_at_risk) = Default::default();
+        Self { is_quorum, protects_returns, commands, is_at_risk }
+    }
+
+    /// Counts acknowledgements or rejections.
+    pub(super) fn add(&self, commands: usize) {
+        if self.commands.fetch_add(commands, Relaxed) + commands > SAFE_COMMANDS {
+            self.is_at_risk.store(self.is_quorum, Relaxed);
+        }
+    }
+
+    pub(super) fn add_return(&self) {
+        match self.protects_returns {
+            true => self.add(1),
+            false => drop(self.commands.fetch_add(1, Relaxed)),
+        }
+    }
+
+    /// Call this after a cancellation, which passes on all settlements.
+    pub(super) fn clear(&self) {
+        self.commands.store(0, Relaxed);
+        self.is_at_risk.store(false, Relaxed);
+    }
+
+    /// Waits until closing `channel` loses no settlement. `is_active` is whether its consumer is not cancelled.
+    pub(super) async fn apply(
+        &self,
+        connection: &Amqp091Connection,
+        channel: &Channel,
+        (queue, is_active): (ShortString, bool),
+    ) -> Result<()> {
+        if !self.is_at_risk.load(Relaxed) {
+            return Ok(());
+        }
+        if !is_active {
+            connection.consuming_wire().remove_handler(channel.id());
+            return consume_briefly(connection, channel, queue).await;
+        }
+        // The broker may allow only one consumer on a channel.
+        round_trip(connection, channel).await?;
+        let call = Call { operation: "settle", deadline: connection.env.deadline(CANCEL_TIMEOUT) };
+        let other = match connection.requests().take_spare() {
+            Some(spare) => spare,
+            None => connection.consuming_channel(call).await?,
+        };
+        let applied = consume_briefly(connection, &other, queue).await;
+        connection.close_channel(&other).await;
+        applied
+    }
+}
+
+/// Consumes `queue` for a moment. At most one message is delivered, and returned. The channel must have no handler.
+async fn consume_briefly(
+    connection: &Amqp091Connection,
+    channel: &Channel,
+    queue: ShortString,
+) -> Result<()> {
+    round_trip(connection, channel).await?;
+    let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+    let consuming = channel.basic_consume(queue, "".into(), options, arguments);
+    let handle = connection.requests().answer("settle", channel, consuming).await;
+    let handle = handle.inspect_err(|_| connection.count_failed_channel())?;
+    return_messages(connection, channel, &handle).await;
+    Ok(())
+}
+
+/// Waits until the channel has read its earlier frames, and limits its next consumer to one message.
+async fn round_trip(connection: &Amqp091Connection, channel: &Channel) -> Result<()> {
+    let limiting = channel.basic_qos(1, BasicQosOptions::default());
+    connection.requests().answer("settle", channel, limiting).await
+}
