@@ -10,6 +10,7 @@ use postrider::{
     Changes, DeadLetters, EventBus, Transport,
     core::{Address, Envelope, Message},
     dead_letters::DeadMessage,
+    store::Tenant,
 };
 use serde_json::Value;
 
@@ -60,7 +61,7 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     let mut add = |command: &str, arguments: &[&str]| {
         add(&mut keys, command, &[arguments, &["--store", &store_url]].concat())
     };
-    for list in ["messages", "projections", "sagas", "schedules", "tasks", "tenants"] {
+    for list in ["messages", "parked", "projections", "sagas", "schedules", "tasks", "tenants"] {
         add(&format!("{list} list --json"), &[]);
     }
     for saga in ["declined", "failing"] {
@@ -70,6 +71,7 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     for task in &tasks {
         add("tasks status --json", &[task]);
     }
+    add("parked list print --json", &[]);
     add("tasks cancel --json", &[&tasks[3]]);
     for change in ["pause", "resume", "run"] {
         add(&format!("schedules {change} --json"), &["reports"]);
@@ -113,6 +115,10 @@ async fn commands_with_a_broker_print_every_released_key() {
         }
         until("all dead letters have arrived", async || letters.count().await.unwrap() == 3).await;
 
+        let stranded = Envelope::new(Address::queue("invoices"), Message::new("7"));
+        let stranded = Changes::new().publish("7", stranded).for_tenant(&Tenant::named("retired"));
+        shop.store.commit(stranded).await.unwrap();
+
         let mut keys = Keys::default();
         keys.add("tail", &tail(&transport, broker).await);
         let mut add = |command: &str, arguments: &[&str]| {
@@ -122,8 +128,19 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("dead-letters groups --json", &["print"]);
         add("dead-letters show --json", &["print", "full"]);
         add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
+        add("running --json", &["--wait", "60000"]);
+        add(
+            "schedules set --json",
+            &["daily", "print", "--every=86400", "--store", &shop.store_url],
+        );
         for change in ["pause --json", "resume --json"] {
             add(change, &["shop", "scheduler", "--wait", "60000"]);
+        }
+        for (command, arguments) in [
+            ("schedules remove --json", &["daily"][..]),
+            ("parked drop --json", &["print", "--all"]),
+        ] {
+            self::add(&mut keys, command, &[arguments, &["--store", &shop.store_url]].concat());
         }
         keys.assert_include("json_keys_with_broker.txt");
         shop.service.stop().await;

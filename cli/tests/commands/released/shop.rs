@@ -12,6 +12,7 @@ use postrider::{
     schedule::Overlap,
     service::PartSnapshot,
     store::Tenant,
+    work_queue::ParkedTasks,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -191,6 +192,10 @@ impl Shop {
         .await;
         until("the projection fails", async || {
             Projection::list(store).await.unwrap().iter().any(|it| it.failure.is_some())
+        })
+        .await;
+        until("a task is parked", async || {
+            !ParkedTasks::new(store).queues().await.unwrap().is_empty()
         })
         .await;
         until("a tick is skipped", async || {
