@@ -5,6 +5,7 @@ releases=(
     0.1.0=276e62b
     0.1.1=ce60775
     0.1.2=cfd8089
+    0.1.3=64b48062
 )
 # shellcheck disable=SC2034 # For the scripts that source this file.
 last_release=${releases[-1]%=*}

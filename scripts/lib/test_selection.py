@@ -49,6 +49,16 @@ class Selection(unittest.TestCase):
         for turn in range(3):
             self.assertEqual(chosen(tests, turn), set(tests))
 
+    def test_the_guards_of_the_nats_format_always_run(self):
+        beside = "jobs_beside_a_release::"
+        guards = [
+            Test.listed("stores/stores", "", "nats::delivers_released_messages"),
+            Test.listed("queues/queues", "", f"{beside}tag_nats::joins_the_release"),
+        ]
+        other = Test.listed("queues/queues", "", f"{beside}joins_the_release_on_postgres")
+        for turn in range(3):
+            self.assertLessEqual(set(guards), chosen([*guards, other], turn))
+
     def test_no_turn_goes_to_a_test_that_would_not_run(self):
         tags = ["", "slow", "not_applicable"]
         tests = [

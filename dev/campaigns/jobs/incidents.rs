@@ -114,7 +114,7 @@ impl Site {
         let mut command = this_program();
         if version == Version::Released {
             command = Command::new(
-                env::var("POSTRIDER_OLD_JOBS_0_1_2").expect("see `scripts/old-program env`"),
+                env::var("POSTRIDER_OLD_JOBS").expect("see `scripts/old-program env`"),
             );
             command.args(["deploy", &json]);
         }

@@ -1,10 +1,10 @@
-//! Waiting, delayed, postponed, retried and dead messages in the PostgreSQL broker, and a binding.
+//! Waiting, delayed, postponed, retried and dead messages in PostgreSQL or NATS, and a binding.
 
 use std::sync::Arc;
 
 use postrider::{
-    Context, DeadLetters, Event, EventBus, HandlerError, RetryPolicy, SubmitOptions, Subscription,
-    Task, Transport, WorkQueue, Worker,
+    Context, DeadLetters, Event, EventBus, HandlerError, RetryPolicy, Running, SubmitOptions,
+    Subscription, Task, Transport, WorkQueue, Worker,
     consumer::Jitter,
     core::{Env, HeaderValue},
     dead_letters::{DeadLetterFilter, RedriveOptions},
@@ -49,16 +49,38 @@ async fn ready(transport: &Arc<dyn Transport>, queue: &str) -> u64 {
     transport.queue_info(queue).await.unwrap().expect(queue).ready
 }
 
-/// Fills an empty broker. Three of the messages are due in a day, by the clock of the server.
+/// A release can still claim a message just after its stop, which would count as an attempt.
+async fn stop(running: Running, transport: &Arc<dyn Transport>, queue: &str) {
+    running.stop(TIMEOUT).await;
+    let consumers = async || transport.queue_info(queue).await.unwrap().expect(queue).consumers;
+    wait_until("the consumer has ended", async || consumers().await == 0).await;
+}
+
+fn has_priorities(transport: &Arc<dyn Transport>) -> bool {
+    transport.capabilities().priority_levels > 1
+}
+
+/// [Fills](fill) an empty PostgreSQL broker.
 ///
 /// # Panics
 ///
 /// If an operation fails.
 pub async fn write(url: &str) {
-    // A postponed message also has its time in a header. This clock starts on 2026-01-01, so that time has passed.
     let options = Options::default().with_env(Env::simulated(1));
     let transport: Arc<dyn Transport> =
         Arc::new(Postgres::connect_with(url, options).await.unwrap());
+    fill(transport).await;
+}
+
+/// Fills an empty broker, and closes the transport. Three of the messages are due in a day, by the clock of the server.
+///
+/// A postponed message also has its time in a header. The transport needs [`Env::simulated`], which starts on 2026-01-01,
+/// so that this time has passed.
+///
+/// # Panics
+///
+/// If an operation fails.
+pub async fn fill(transport: Arc<dyn Transport>) {
     let queue = WorkQueue::new(&transport).await.unwrap();
     let submit = async |name: &str, options: SubmitOptions| {
         let options = options.with_header("x-values", header());
@@ -80,19 +102,20 @@ pub async fn write(url: &str) {
         (stats.postponed, stats.retried, stats.dead_lettered) == (1, 1, 1)
     })
     .await;
-    failing.stop(TIMEOUT).await;
+    stop(failing, &transport, "parcel").await;
     submit("waiting", SubmitOptions::default()).await;
-    submit("urgent", SubmitOptions::default().with_priority(9)).await;
+    let usual = SubmitOptions::default();
+    submit("urgent", if has_priorities(&transport) { usual.with_priority(9) } else { usual }).await;
     submit("delayed", SubmitOptions::default().with_delay(DAY)).await;
 
     let bus = EventBus::new(&transport).await.unwrap();
     let subscription = subscription().on(|_: Parcel, _| async { Ok(()) });
-    bus.subscribe(subscription).await.unwrap().stop(TIMEOUT).await;
+    stop(bus.subscribe(subscription).await.unwrap(), &transport, "billing.parcels").await;
     bus.publish(&Parcel("earlier event".to_owned())).await.unwrap();
     transport.close(TIMEOUT).await.unwrap();
 }
 
-/// Handles everything that [`write()`] has left. The delayed messages must be due.
+/// Handles everything that [`fill`] has left. The delayed messages must be due.
 ///
 /// # Panics
 ///
@@ -125,7 +148,7 @@ pub async fn resume(url: &str) {
     let mut handled = Vec::new();
     received.recv_many(&mut handled, 100).await;
     let position = |name| handled.iter().position(|(it, ..)| it == name);
-    assert!(position("urgent") < position("waiting"), "{handled:?}");
+    assert_eq!(position("urgent") < position("waiting"), has_priorities(&transport), "{handled:?}");
     handled.sort();
     let expected = [
         ("dead", 1, true),
@@ -139,7 +162,8 @@ pub async fn resume(url: &str) {
     ];
     assert_eq!(handled, expected.map(|(name, attempt, header)| (name.to_owned(), attempt, header)));
     for queue in ["parcel", "dead_letter_parcel", "billing.parcels"] {
-        assert_eq!(ready(&transport, queue).await, 0, "{queue}");
+        wait_until(&format!("{queue} is empty"), async || ready(&transport, queue).await == 0)
+            .await;
     }
     transport.close(TIMEOUT).await.unwrap();
 }

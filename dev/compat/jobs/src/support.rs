@@ -5,11 +5,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Turns a hang into a failure.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
-pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// Longer than any test.
+pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-pub(crate) async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
+/// Polls a condition.
+///
+/// # Panics
+///
+/// If it is still false after [`TIMEOUT`].
+pub async fn wait_until(what: &str, condition: impl AsyncFn() -> bool) {
     let poll = async {
         while !condition().await {
             sleep(Duration::from_millis(20)).await;

@@ -3,12 +3,12 @@
 use std::{env, error::Error, io, sync::Arc, time::Duration};
 
 use postrider::{
-    Context, HandlerError, RetryPolicy, SubmitOptions, Task, Transport, WorkQueue, Worker,
-    core::Env,
+    Context, Event, EventBus, HandlerError, RetryPolicy, SubmitOptions, Subscription, Task,
+    Transport, WorkQueue, Worker, core::Env,
 };
 use postrider_patterns::Jitter;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -28,6 +28,39 @@ impl Job {
 
 impl Task for Job {
     const TYPE: &'static str = "job";
+}
+
+impl Event for Job {
+    const TYPE: &'static str = "job.done";
+}
+
+/// Leaves the work of a fixture: the jobs 0 to 3 are retried, dead, waiting and delayed, and 4 is a waiting event.
+async fn write(transport: &Arc<dyn Transport>) -> Outcome {
+    // Long enough to save the messages, and the sum of two delay queues.
+    const DELAY: Duration = Duration::from_secs(9);
+    let job = |number| Job { number, text: String::new() };
+    let (bus, queue) = (EventBus::new(transport).await?, WorkQueue::new(transport).await?);
+    let subscription = Subscription::durable("billing", "jobs").on(|_: Job, _| async { Ok(()) });
+    bus.subscribe(subscription).await?.stop(STOP_TIMEOUT).await;
+
+    let retry = RetryPolicy::never().with_delayed(1).with_delay(DELAY, 1.0, DELAY);
+    let handler = |Job { number, .. }: Job, _: Context| async move {
+        Err(match number {
+            0 => HandlerError::transient("not yet"),
+            _ => HandlerError::rejected("NO_ADDRESS", "the address is missing"),
+        })
+    };
+    let worker = Worker::new("job").retry(retry.with_jitter(Jitter::None));
+    let worker = worker.on(handler).start(transport).await?;
+    queue.submit_all(&[job(0), job(1)]).await?;
+    while (worker.stats().retried, worker.stats().dead_lettered) != (1, 1) {
+        sleep(Duration::from_millis(20)).await;
+    }
+    worker.stop(STOP_TIMEOUT).await;
+    queue.submit(&job(2)).await?;
+    queue.submit_with(&job(3), SubmitOptions::default().with_delay(DELAY)).await?;
+    bus.publish(&job(4)).await?;
+    Ok(())
 }
 
 /// Prints the number of each completed job, until the standard input ends. A job fails up to three times, and each
@@ -87,12 +120,13 @@ async fn speed(transport: &Arc<dyn Transport>, count: u32) -> Outcome {
 
 #[tokio::main]
 async fn main() -> Outcome {
-    const USAGE: &str = "usage: old-queues URL (work | submit FROM TO | speed COUNT)";
+    const USAGE: &str = "usage: old-queues URL (write | work | submit FROM TO | speed COUNT)";
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let (url, command) = arguments.split_first().ok_or(USAGE)?;
     let transport = postrider::connect(url).await?;
     match command {
+        ["write"] => write(&transport).await?,
         ["work"] => work(&transport).await?,
         ["submit", from, to] => submit(&transport, from.parse()?, to.parse()?).await?,
         ["speed", count] => speed(&transport, count.parse()?).await?,

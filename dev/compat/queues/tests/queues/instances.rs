@@ -1,4 +1,4 @@
-//! An instance of `dev/compat/jobs` in each version: that of 0.1.2 as a process, and today's as a task.
+//! An instance of `dev/compat/jobs` in each version: that of the last release as a process, and today's as a task.
 
 use std::{env, process::Stdio};
 
@@ -74,8 +74,7 @@ async fn serve_in_child(
     mut commands: mpsc::UnboundedReceiver<Command>,
     report: impl Fn(Report),
 ) {
-    let program =
-        env::var("POSTRIDER_OLD_JOBS_0_1_2").expect("the exports of `scripts/old-program env`");
+    let program = env::var("POSTRIDER_OLD_JOBS").expect("the exports of `scripts/old-program env`");
     let mut command = process::Command::new(program);
     command.args(["serve", broker, store]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn().unwrap();

@@ -1,4 +1,4 @@
-//! Instances of 0.1.2 and of this version on the same queues and the same store.
+//! Instances of the last release and of this version on the same queues and the same store.
 
 use std::{env, ops::Range, sync::Arc, time::Duration};
 
@@ -247,4 +247,27 @@ async fn joins_the_release_on_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_release_joins_on_postgres() {
     on_postgres([Today, Released]).await;
+}
+
+/// Without the ending `_on_nats`, these tests do not take turns with those above, and are part of each run.
+mod tag_nats {
+    use postrider_testkit::nats::Server;
+
+    use super::{Released, Today, Version, share_jobs};
+
+    async fn on_nats(versions: [Version; 2]) {
+        let (server, folder) = (Server::start("").await, tempfile::tempdir().unwrap());
+        let store = format!("sqlite:{}", folder.path().join("store.db").display());
+        share_jobs(versions, &server.url(), &store).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn joins_the_release() {
+        on_nats([Released, Today]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_release_joins() {
+        on_nats([Today, Released]).await;
+    }
 }

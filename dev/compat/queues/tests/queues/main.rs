@@ -1,5 +1,5 @@
 //! Tests on RabbitMQ, each in a virtual host of its own and over both protocols. Those with two versions also run on
-//! PostgreSQL.
+//! PostgreSQL and NATS.
 
 mod blocked_runtime;
 mod delayed_tasks;
@@ -12,6 +12,7 @@ mod operations;
 mod permissions;
 mod policies;
 mod prefetch;
+mod released_queues;
 mod support;
 mod virtual_host;
 mod workers_beside_a_release;

@@ -72,6 +72,20 @@ impl VirtualHost {
         ureq::put(self.api("policies", "/test")).send_json(policy).unwrap();
     }
 
+    /// Creates exported queues, exchanges and bindings.
+    pub(crate) fn import(&self, definitions: &Value) {
+        ureq::post(self.api("definitions", "")).send_json(definitions).unwrap();
+    }
+
+    /// Publishes a message as the management API has returned it. It must reach a queue.
+    pub(crate) fn publish(&self, message: &Value) {
+        let exchange = message["exchange"].as_str().filter(|it| !it.is_empty());
+        let url = self.api("exchanges", &format!("/{}/publish", exchange.unwrap_or("amq.default")));
+        let answer: Value =
+            ureq::post(url).send_json(message).unwrap().body_mut().read_json().unwrap();
+        assert_eq!(answer["routed"], true, "{message}");
+    }
+
     /// A negative `value` lifts the limit.
     pub(crate) fn set_limit(&self, name: &str, value: i64) {
         let url = self.api("vhost-limits", &format!("/{name}"));

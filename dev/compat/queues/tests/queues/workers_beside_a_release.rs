@@ -1,4 +1,4 @@
-//! Workers of earlier releases and of this version on the same queues.
+//! Workers of the last release and of this version on the same queues.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -21,7 +21,7 @@ use crate::{
 const NEW: &str = env!("CARGO_BIN_EXE_old-queues");
 
 fn old() -> String {
-    env::var("POSTRIDER_OLD_QUEUES_0_1_1").expect("the exports of `scripts/old-program env`")
+    env::var("POSTRIDER_OLD_QUEUES").expect("the exports of `scripts/old-program env`")
 }
 
 async fn start_worker(program: &str, host: &VirtualHost) -> (Child, Lines<BufReader<ChildStdout>>) {
@@ -85,8 +85,7 @@ async fn the_release_shares_these_queues() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_jobs_survive_a_rolling_deploy_and_its_rollback() {
-    let old =
-        env::var("POSTRIDER_OLD_QUEUES_0_1_2").expect("the exports of `scripts/old-program env`");
+    let old = old();
     on_both(async |host| {
         let (mut worker, mut done) = start_worker(&old, host).await;
         let mut open: HashSet<usize> = (0..98).collect();

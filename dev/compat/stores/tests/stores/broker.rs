@@ -42,12 +42,10 @@ async fn release_delivers_todays_messages() {
         insert into postrider_broker.migrations (version) values (-{});",
         MIGRATIONS.len() + 1
     );
-    for version in WITH_JOBS {
-        let database = Postgres::create().await;
-        write(&database.url()).await;
-        database.execute(END_DELAYS).await;
-        database.execute(&unknown_addition).await;
-        run(version, "jobs", ["resume-broker", &database.url()]).await;
-        database.delete().await;
-    }
+    let database = Postgres::create().await;
+    write(&database.url()).await;
+    database.execute(END_DELAYS).await;
+    database.execute(&unknown_addition).await;
+    run("jobs", ["resume-broker", &database.url()]).await;
+    database.delete().await;
 }

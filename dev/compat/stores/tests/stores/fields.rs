@@ -9,7 +9,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     database::Database,
-    releases::{WITH_JOBS, WITH_STORES},
+    releases::{WITH_CLIENT, WITH_JOBS, WITH_STORES},
     sqlite::Sqlite,
 };
 
@@ -94,6 +94,7 @@ async fn every_released_field_is_still_written() {
 #[tokio::test]
 async fn every_released_field_of_schedules_tasks_and_limits_is_still_written() {
     assert_still_written(WITH_JOBS, "jobs", postrider_compat_jobs::store::write).await;
+    assert_still_written(WITH_CLIENT, "client", postrider_compat_client::store::write).await;
 }
 
 /// Finds a new field or variant even if no test stores it, and shows that the fixture contains all released ones.

@@ -4,6 +4,7 @@ mod broker;
 mod database;
 mod fields;
 mod migrations;
+mod nats;
 mod postgres;
 mod releases;
 mod rollback;

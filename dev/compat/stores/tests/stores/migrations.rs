@@ -12,8 +12,11 @@ pub(crate) const POSTGRES: &[&str] = &[
     "8f3f31d83cf433595dbd074ee002cdc92271522a369bc38d16025f311110e9d9",
     "17655ee901b27dc6464160caf153ade69b31f4616306637e10e9807712c4f238",
 ];
-pub(crate) const BROKER: &[&str] =
-    &["f03a99ffa991d16a885aedd16e3b17cacd88baff8f35a257d17ac30461e28c11"];
+pub(crate) const BROKER: &[&str] = &[
+    "f03a99ffa991d16a885aedd16e3b17cacd88baff8f35a257d17ac30461e28c11",
+    "b78ef7a3dbe5825d8e51a4957a4a7280c2393e2a49d0060072162ca86e6e9a8e",
+    "b4ed3e017a2501a13aeb835719a504981fe5de412c1381bf14c6aa96a36972c2",
+];
 
 #[track_caller]
 fn assert_unchanged(scripts: &[&str], checksums: &[&str]) {

@@ -1,31 +1,27 @@
-//! The released code continues the work that today's code has stored.
+//! The last release continues the work that today's code has stored.
 
-use crate::{
-    database::Database,
-    postgres::Postgres,
-    releases::{WITH_JOBS, WITH_STORES, run},
-    sqlite::Sqlite,
-};
+use crate::{database::Database, postgres::Postgres, releases::run, sqlite::Sqlite};
 
 async fn release_resumes_todays_data<D: Database>() {
-    for version in WITH_STORES {
-        let database = D::create().await;
-        postrider_compat_stores::write(&database.url()).await;
-        database.apply_unknown_addition().await;
-        run(version, "stores", ["resume", &database.url()]).await;
-        database.delete().await;
-    }
+    let database = D::create().await;
+    postrider_compat_stores::write(&database.url()).await;
+    database.apply_unknown_addition().await;
+    run("stores", ["resume", &database.url()]).await;
+    database.delete().await;
+}
+
+async fn release_resumes<D: Database>(program: &str, write: impl AsyncFnOnce(&str)) {
+    let database = D::create().await;
+    write(&database.url()).await;
+    database.age().await;
+    database.apply_unknown_addition().await;
+    run(program, ["resume", &database.url()]).await;
+    database.delete().await;
 }
 
 async fn release_resumes_todays_jobs<D: Database>() {
-    for version in WITH_JOBS {
-        let database = D::create().await;
-        postrider_compat_jobs::store::write(&database.url()).await;
-        database.age().await;
-        database.apply_unknown_addition().await;
-        run(version, "jobs", ["resume", &database.url()]).await;
-        database.delete().await;
-    }
+    release_resumes::<D>("jobs", postrider_compat_jobs::store::write).await;
+    release_resumes::<D>("client", postrider_compat_client::store::write).await;
 }
 
 #[tokio::test]

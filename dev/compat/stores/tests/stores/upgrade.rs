@@ -5,7 +5,7 @@ use postrider_compat_stores::resume;
 use crate::{
     database::Database,
     postgres::Postgres,
-    releases::{LAST, WITH_JOBS, WITH_STORES},
+    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_STORES},
     sqlite::Sqlite,
 };
 
@@ -34,6 +34,11 @@ async fn resumes_released_jobs<D: Database>() {
     for version in WITH_JOBS {
         let database = D::released(version, "jobs").await;
         postrider_compat_jobs::store::resume(&database.url()).await;
+        database.delete().await;
+    }
+    for version in WITH_CLIENT {
+        let database = D::released(version, "client").await;
+        postrider_compat_client::store::resume(&database.url()).await;
         database.delete().await;
     }
 }

@@ -1,0 +1,70 @@
+//! Today's code finishes the work that each release has left in RabbitMQ. `fixtures/write` saves that work.
+
+use std::fs;
+
+use futures_util::future::join_all;
+use postrider::{
+    Context, DeadLetters, Event, EventBus, RetryPolicy, Subscription, Task, Worker,
+    dead_letters::{DeadLetterFilter, RedriveOptions},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::{
+    support::{SECOND, soon},
+    virtual_host::{VirtualHost, on_both},
+};
+
+#[derive(Serialize, Deserialize)]
+struct Job {
+    number: u32,
+}
+
+impl Task for Job {
+    const TYPE: &'static str = "job";
+}
+
+impl Event for Job {
+    const TYPE: &'static str = "job.done";
+}
+
+async fn finish(version: &str, host: &VirtualHost) {
+    let path = format!("{}/fixtures/{version}.json", env!("CARGO_MANIFEST_DIR"));
+    let fixture: Value = serde_json::from_slice(&fs::read(&path).expect(&path)).unwrap();
+    host.import(&fixture["definitions"]);
+    fixture["messages"].as_array().unwrap().iter().for_each(|message| host.publish(message));
+
+    let transport = host.connect().await;
+    let (letters, all) = (DeadLetters::of(&transport, "job"), DeadLetterFilter::default());
+    let dead = letters.list(&all).await.unwrap();
+    assert!(dead.iter().map(|it| it.code()).eq([Some("NO_ADDRESS")]), "{version}: {dead:?}");
+    let _report = letters.redrive(&all, RedriveOptions::default()).await.unwrap();
+    // Before the subscription starts, so that only the stored binding can route it.
+    let bus = EventBus::new(&transport).await.unwrap();
+    bus.publish(&Job { number: 5 }).await.unwrap();
+
+    let (sender, mut received) = mpsc::unbounded_channel();
+    let handler = move |Job { number }: Job, context: Context| {
+        sender.send((number, context.attempt())).unwrap();
+        async { Ok(()) }
+    };
+    let worker = Worker::new("job").retry(RetryPolicy::never().with_delayed(1));
+    let worker = worker.on(handler.clone()).start(&transport).await.unwrap();
+    let subscription = Subscription::durable("billing", "jobs").on(handler);
+    let subscriber = bus.subscribe(subscription).await.unwrap();
+    let mut handled = Vec::new();
+    while handled.len() < 6 {
+        handled.extend(soon(received.recv()).await);
+    }
+    handled.sort_unstable();
+    assert_eq!(handled, [(0, 2), (1, 1), (2, 1), (3, 1), (4, 1), (5, 1)], "{version}");
+    tokio::join!(worker.stop(60 * SECOND), subscriber.stop(60 * SECOND));
+    transport.close(60 * SECOND).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finishes_the_work_of_each_release() {
+    let versions = ["0.1.1", "0.1.2", "0.1.3"];
+    join_all(versions.map(|version| on_both(async move |host| finish(version, host).await))).await;
+}
