@@ -69,6 +69,7 @@ struct Inner {
     message: Cow<'static, str>,
     context: Vec<(&'static str, String)>,
     source: Option<Arc<dyn error::Error + Send + Sync>>,
+    outage_mark: Option<bool>,
 }
 
 impl Error {
@@ -84,6 +85,7 @@ impl Error {
             message: message.into(),
             context: Vec::new(),
             source: None,
+            outage_mark: None,
         }))
     }
 
@@ -102,6 +104,21 @@ impl Error {
     pub fn with_source(mut self, source: impl Into<Box<dyn error::Error + Send + Sync>>) -> Self {
         self.0.source = Some(Arc::from(source.into()));
         self
+    }
+
+    /// States whether the store or broker is at fault, or else the caller, where the kind cannot show that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_outage_mark(mut self, is_outage: bool) -> Self {
+        self.0.outage_mark = Some(is_outage);
+        self
+    }
+
+    /// What [`with_outage_mark`](Self::with_outage_mark) has stated.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outage_mark(&self) -> Option<bool> {
+        self.0.outage_mark
     }
 
     /// The category of the error.

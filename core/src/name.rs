@@ -38,7 +38,8 @@ pub fn check_declared_name(operation: &'static str, name: &str) -> Result<()> {
     }
     if is_reserved_name(name) {
         let why = "names that begin with 'amq.' are reserved for the broker; choose another";
-        return Err(Error::new(ErrorKind::Unauthorized, operation, why).with_context("name", name));
+        let error = Error::new(ErrorKind::Unauthorized, operation, why).with_outage_mark(false);
+        return Err(error.with_context("name", name));
     }
     check_name(operation, name)
 }

@@ -48,7 +48,14 @@ impl Failure {
             // Other operations can be repeated. Items that were claimed in vain are due again after their lease.
             Self::Lost(reason) => (ErrorKind::Unavailable, reason),
         };
-        Error::new(kind, operation, reason.clone())
+        Error::new(kind, operation, reason.clone()).with_outage_mark(self.is_outage())
+    }
+
+    /// Whether the server would fail the statement for any values.
+    fn is_outage(&self) -> bool {
+        let Self::Rejected(code, _) = self else { return true };
+        // Invalid data, a constraint, a limit of size, an exception of a trigger, and the refusals of our own functions.
+        !matches!(code.code().get(..2), Some("22" | "23" | "54" | "P0" | "PR"))
     }
 }
 
@@ -83,5 +90,34 @@ fn kind_of(code: &SqlState) -> ErrorKind {
         ("25006" | "55P03", _) | (_, "08" | "40" | "53" | "57" | "58") => ErrorKind::Unavailable,
         (_, "22" | "54") => ErrorKind::Invalid,
         _ => ErrorKind::Internal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_values_of_a_statement_are_no_outage() {
+        for (what, code, kind, is_outage) in [
+            ("no login", "28000", ErrorKind::Unauthorized, true),
+            ("wrong password", "28P01", ErrorKind::Unauthorized, true),
+            ("missing grant", "42501", ErrorKind::Unauthorized, true),
+            ("missing database", "3D000", ErrorKind::NotFound, true),
+            ("missing table", "42P01", ErrorKind::Internal, true),
+            ("damaged page", "XX001", ErrorKind::Internal, true),
+            ("read-only", "25006", ErrorKind::Unavailable, true),
+            ("too many connections", "53300", ErrorKind::Unavailable, true),
+            ("full disk", "53100", ErrorKind::Unavailable, true),
+            ("conflict", "PR409", ErrorKind::Conflict, false),
+            ("invalid text", "22021", ErrorKind::Invalid, false),
+            ("too large", "54000", ErrorKind::Invalid, false),
+            ("constraint", "23514", ErrorKind::Internal, false),
+            ("trigger", "P0001", ErrorKind::Internal, false),
+        ] {
+            let failure = Failure::Rejected(SqlState::from_code(code), what.to_owned());
+            let error = failure.explain("commit");
+            assert_eq!((error.kind(), error.outage_mark()), (kind, Some(is_outage)), "{what}");
+        }
     }
 }

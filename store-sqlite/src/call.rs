@@ -37,7 +37,7 @@ where
 }
 
 pub(crate) fn panicked() -> Error {
-    Error::new(ErrorKind::Internal, "commit", "the transaction panicked")
+    Error::new(ErrorKind::Internal, "commit", "the transaction panicked").with_outage_mark(false)
 }
 
 struct PendingCall<F, T, E> {

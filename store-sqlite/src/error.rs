@@ -31,9 +31,44 @@ pub(crate) fn explain(operation: &'static str, error: &rusqlite::Error) -> Error
         }
         _ => (ErrorKind::Internal, "SQLite reported an error"),
     };
-    Error::new(kind, operation, format!("{reason} ({error})"))
+    Error::new(kind, operation, format!("{reason} ({error})")).with_outage_mark(is_outage(error))
+}
+
+/// Whether the file or its disk is the cause, and not the values or the function of a transaction.
+fn is_outage(error: &rusqlite::Error) -> bool {
+    use ErrorCode::{ConstraintViolation, OperationAborted, TooBig, TypeMismatch};
+    error.sqlite_error_code().is_some_and(|code| {
+        !matches!(code, ConstraintViolation | OperationAborted | TooBig | TypeMismatch)
+    })
 }
 
 pub(crate) fn is_disk_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::DiskFull)
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::ffi;
+
+    use super::*;
+
+    #[test]
+    fn only_the_content_of_a_transaction_is_no_outage() {
+        for (code, kind, is_outage) in [
+            (ffi::SQLITE_BUSY, ErrorKind::Unavailable, true),
+            (ffi::SQLITE_FULL, ErrorKind::Unavailable, true),
+            (ffi::SQLITE_IOERR, ErrorKind::Unknown, true),
+            (ffi::SQLITE_READONLY, ErrorKind::Unauthorized, true),
+            (ffi::SQLITE_CANTOPEN, ErrorKind::Invalid, true),
+            (ffi::SQLITE_NOTADB, ErrorKind::Invalid, true),
+            (ffi::SQLITE_CORRUPT, ErrorKind::Internal, true),
+            (ffi::SQLITE_CONSTRAINT, ErrorKind::Internal, false),
+            (ffi::SQLITE_ABORT, ErrorKind::Unavailable, false),
+            (ffi::SQLITE_TOOBIG, ErrorKind::Internal, false),
+        ] {
+            let failure = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
+            let error = explain("commit", &failure);
+            assert_eq!((error.kind(), error.outage_mark()), (kind, Some(is_outage)), "{error}");
+        }
+    }
 }

@@ -224,7 +224,7 @@ impl<'a> Transaction<'a> {
         let is_refused = error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
         if is_refused && self.is_autocommit() {
             let reason = format!("a constraint or trigger rolled back the transaction ({error})");
-            return Error::new(ErrorKind::Unavailable, "commit", reason);
+            return Error::new(ErrorKind::Unavailable, "commit", reason).with_outage_mark(false);
         }
         explain("commit", error)
     }

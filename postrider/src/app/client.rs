@@ -244,7 +244,8 @@ impl Postrider {
         }
         let latest = handles.last().ok_or_else(|| {
             let why = format!("no service of this client has the saga '{name}'; add it with `saga`, and start the service");
-            Error::new(ErrorKind::Unavailable, "start", why)
+            // The name may come from a message, which would then wait for ever.
+            Error::new(ErrorKind::Unavailable, "start", why).with_outage_mark(false)
         })?;
         latest.get().await
     }
