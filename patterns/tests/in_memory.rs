@@ -1,5 +1,6 @@
 //! Tests whose results do not depend on the broker.
 
+mod errors;
 mod event_sourcing;
 mod saga;
 mod support;

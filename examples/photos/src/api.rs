@@ -55,7 +55,7 @@ async fn upload(
     State(api): Shared,
     Query(photo): Query<Photo>,
     image: Bytes,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, HandlerError> {
     let id = photo.id.clone();
     let image = ItemChange::put("image", &*id, image);
     // One commit stores the image and publishes the event.
@@ -72,14 +72,14 @@ async fn upload(
 }
 
 /// Returns the thumbnail, or the progress of its worker.
-async fn thumbnail(State(api): Shared, Path(id): Path<String>) -> Result<Response, Failure> {
+async fn thumbnail(State(api): Shared, Path(id): Path<String>) -> Result<Response, HandlerError> {
     if let Some(thumbnail) = api.post.store()?.item("thumbnail", &id).await? {
         return Ok(([(header::CONTENT_TYPE, "image/png")], thumbnail.data).into_response());
     }
     let thumbnails = api.thumbnails.lock().unwrap_or_else(PoisonError::into_inner);
     match thumbnails.get(&id).map(|handle| handle.watch().borrow().clone()) {
-        None => Err(HandlerError::not_found("upload the photo again").into()),
-        Some(TaskState { status: TaskStatus::Failed(error), .. }) => Err(error.into()),
+        None => Err(HandlerError::not_found("upload the photo again")),
+        Some(TaskState { status: TaskStatus::Failed(error), .. }) => Err(error),
         Some(TaskState { progress, .. }) => {
             let progress = progress.map(|progress| json!({ progress.message: progress.fraction }));
             Ok((StatusCode::ACCEPTED, Json(progress)).into_response())
@@ -90,25 +90,10 @@ async fn thumbnail(State(api): Shared, Path(id): Path<String>) -> Result<Respons
 async fn search(
     State(api): Shared,
     Query(search): Query<Search>,
-) -> Result<Json<Page<Photo>>, Failure> {
+) -> Result<Json<Page<Photo>>, HandlerError> {
     Ok(Json(api.post.call(&search).await?))
 }
 
-async fn bill(State(api): Shared, Path(owner): Path<String>) -> Result<Json<u64>, Failure> {
+async fn bill(State(api): Shared, Path(owner): Path<String>) -> Result<Json<u64>, HandlerError> {
     Ok(Json(api.post.call(&GetBill { owner }).await?))
-}
-
-struct Failure(HandlerError);
-
-impl<E: Into<HandlerError>> From<E> for Failure {
-    fn from(error: E) -> Self {
-        Self(error.into())
-    }
-}
-
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.0.class().http_status());
-        (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), self.0.to_string()).into_response()
-    }
 }

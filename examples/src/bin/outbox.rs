@@ -68,8 +68,12 @@ async fn create_order(post: Postrider, Json(order): Json<OrderCreated>) -> (Stat
             (StatusCode::CONFLICT, format!("order {} exists\n", order.id))
         }
         Err(error) => {
-            let status = StatusCode::from_u16(error.class().http_status());
-            (status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), format!("{error}\n"))
+            tracing::error!(%error, "order not created");
+            let status = StatusCode::from_u16(error.http_status());
+            (
+                status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+                format!("{}\n", error.http_message()),
+            )
         }
     }
 }

@@ -13,5 +13,6 @@ mod postgres_guide;
 mod processes;
 mod protobuf;
 mod step_saga;
+mod store_faults;
 mod tag_producers;
 mod user_service;

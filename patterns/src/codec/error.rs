@@ -77,3 +77,10 @@ pub enum CodecError {
 fn list(versions: &[u32]) -> String {
     versions.iter().map(u32::to_string).collect::<Vec<_>>().join(" and ")
 }
+
+impl CodecError {
+    /// Whether a value could not be sent. Other errors are about a body that was received.
+    pub(crate) const fn is_about_encoding(&self) -> bool {
+        matches!(self, Self::Encode { .. } | Self::TooLarge { .. })
+    }
+}

@@ -17,6 +17,7 @@ pub enum ConfigError {
     },
     /// The transport or the broker failed. With [`ErrorKind::Unknown`](postrider_core::ErrorKind::Unknown), the
     /// value may have been published.
-    #[error(transparent)]
+    // Not transparent, which would hide it from the conversion into a `HandlerError`.
+    #[error("{0}")]
     Transport(#[from] postrider_core::Error),
 }

@@ -7,14 +7,17 @@ use std::{
 };
 
 use postrider_core::{DeliveryInfo, Envelope, Escaped};
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Count, Disposition, FromStore, Obstacle, Outcome, Process, Received, Runner, Scope, brief,
     carried::{Carried, Memo, add_failures, count_pass},
     copies::Refused,
-    disposition::{Action, History, MAX_PASS_DELAY, QueueRules, Requeue, choose},
+    disposition::{Action, History, MAX_PASS_DELAY, QueueRules, Requeue, choose, outage_delay},
     received::Slot,
     store_wait::LastWait,
 };
@@ -48,6 +51,8 @@ pub(crate) struct Attempts<'a, P> {
     memo: Option<Memo>,
     /// The sum of the delays of retries in this process, if there was one.
     held: Option<Duration>,
+    /// The lost connections that were known before this delivery.
+    losses: u64,
 }
 
 impl<'a, P: Process> Attempts<'a, P> {
@@ -92,6 +97,7 @@ impl<'a, P: Process> Attempts<'a, P> {
             carried,
             memo,
             held: None,
+            losses: runner.losses.known(),
         }
     }
 
@@ -109,6 +115,7 @@ impl<'a, P: Process> Attempts<'a, P> {
         let last_wait = LastWait::default();
         let (mut handling, mut is_first) = (None, true);
         loop {
+            let mut started = None;
             let refusal = mem::take(&mut is_first).then(|| runner.refusal(envelope, self.info));
             let disposition = if let Some(Some(error)) = refusal {
                 // Boxed, like all rare paths, because this future is part of that of each delivery.
@@ -127,8 +134,8 @@ impl<'a, P: Process> Attempts<'a, P> {
                 handling.get_or_insert_with(|| {
                     runner.start_handling(scope, envelope, attempt, &last_wait)
                 });
-                let _listed =
-                    runner.counters.in_progress.add(envelope, attempt, runner.env().now());
+                let now = *started.insert(runner.env().now());
+                let _listed = runner.counters.in_progress.add(envelope, attempt, now);
                 let received = Received {
                     envelope,
                     info: self.info,
@@ -155,7 +162,7 @@ impl<'a, P: Process> Attempts<'a, P> {
                 Disposition::Retry(_) if self.rules.requeue == Requeue::InProcess => {}
                 _ => handling = None,
             }
-            if let Some(ending) = Box::pin(self.carry_out(disposition)).await {
+            if let Some(ending) = Box::pin(self.carry_out(disposition, started)).await {
                 return ending;
             }
         }
@@ -171,8 +178,12 @@ impl<'a, P: Process> Attempts<'a, P> {
         None
     }
 
-    /// Returns `None` if another attempt follows.
-    async fn carry_out(&mut self, disposition: Disposition) -> Option<Ending> {
+    /// Returns `None` if another attempt follows. `started` is the start of the last one.
+    async fn carry_out(
+        &mut self,
+        disposition: Disposition,
+        started: Option<Instant>,
+    ) -> Option<Ending> {
         let outcome = match disposition {
             Disposition::Retry(_) => Outcome::Retried,
             _ => Outcome::Postponed,
@@ -188,12 +199,20 @@ impl<'a, P: Process> Attempts<'a, P> {
             }
         }
         let (mut refused, start) = (None::<Refused>, self.runner.env().now());
+        let outage = match &disposition {
+            Disposition::Outage(error) => {
+                let took = started.map_or(Duration::ZERO, |started| start - started);
+                Some(self.runner.counters.obstacles.report_outage(error, took))
+            }
+            _ => None,
+        };
         loop {
             let refusal = refused.as_ref().map(|it| it.refusal);
             let history = History {
                 refusal,
                 waited: self.carried.waited,
                 held: self.held.unwrap_or_default(),
+                outage: outage.unwrap_or_default(),
             };
             match choose(&disposition, &self.rules, history) {
                 Action::Ack => return Some(Ending::Ack(outcome)),
@@ -205,15 +224,23 @@ impl<'a, P: Process> Attempts<'a, P> {
                     return Some(Ending::Release);
                 }
                 Action::Copy { after, delay } => {
-                    self.wait(&disposition, after).await;
-                    let elapsed = self.runner.env().now() - start;
-                    match self.copy(&disposition, delay, elapsed).await {
-                        Ok(()) => return Some(Ending::Ack(outcome)),
-                        Err(again) => refused = Some(again),
+                    let copied = if let Some(lasted) = outage {
+                        self.copy_in_outage(after, delay, lasted).await
+                    } else {
+                        self.wait(&disposition, after).await;
+                        let elapsed = self.runner.env().now() - start;
+                        Some(self.copy(&disposition, delay, elapsed).await)
+                    };
+                    match copied {
+                        None => return Some(Ending::Release),
+                        Some(Ok(())) => return Some(Ending::Ack(outcome)),
+                        Some(Err(again)) => refused = Some(again),
                     }
                 }
                 Action::Hold(time) => {
-                    return (!self.hold(&disposition, time).await).then_some(Ending::Release);
+                    let is_over = !self.hold(&disposition, time).await
+                        || (outage.is_some() && self.is_delivered_again());
+                    return is_over.then_some(Ending::Release);
                 }
                 Action::DeadLetter => return Some(Ending::DeadLetter(cause(disposition, refused))),
             }
@@ -253,6 +280,37 @@ impl<'a, P: Process> Attempts<'a, P> {
         // A message that circulates would get a new one in each round.
         let keeps_ttl = matches!(disposition, Disposition::Retry(_));
         self.runner.copies.store(self.envelope, self.info, headers, (delay, keeps_ttl)).await
+    }
+
+    /// Returns `None` if the message must be released instead, because the loop stops or the connection was lost.
+    async fn copy_in_outage(
+        &self,
+        after: Duration,
+        delay: Duration,
+        lasted: Duration,
+    ) -> Option<Result<(), Refused>> {
+        self.halt.run_until_cancelled(sleep(after)).await?;
+        if self.is_delivered_again() {
+            return None;
+        }
+        // A copy that is given up may still arrive, so a broker that works gets the time to confirm it.
+        let stopped = async {
+            self.halt.cancelled().await;
+            sleep(super::MAX_HOLD).await;
+        };
+        let postponed = Disposition::Postpone(outage_delay(lasted));
+        tokio::select! {
+            biased;
+            copied = self.copy(&postponed, delay, Duration::ZERO) => Some(copied),
+            () = stopped => None,
+        }
+    }
+
+    /// Ordered subscriptions watch their connection themselves, and a temporary queue ends with it.
+    fn is_delivered_again(&self) -> bool {
+        let is_watched =
+            !self.rules.is_ordered && !self.rules.is_temporary && self.stored.is_none();
+        is_watched && self.runner.losses.exceed(self.losses)
     }
 
     /// Returns false if the message must be released instead, because the loop stops.

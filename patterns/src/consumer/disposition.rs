@@ -21,6 +21,17 @@ pub(crate) const MAX_TOTAL_DELAY: Duration = Duration::from_secs(15 * 60);
 const MIN_PASS_DELAY: Duration = Duration::from_millis(50);
 pub(crate) const MAX_PASS_DELAY: Duration = Duration::from_secs(30);
 
+/// The time between the attempts during an outage is half of its age, within these limits.
+const MIN_OUTAGE_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(30);
+
+/// After this time, messages make way for others, which the outage may not affect.
+const SHORT_OUTAGE: Duration = Duration::from_secs(10);
+
+pub(crate) fn outage_delay(lasted: Duration) -> Duration {
+    (lasted / 2).clamp(MIN_OUTAGE_DELAY, MAX_OUTAGE_DELAY)
+}
+
 /// The result of one attempt.
 #[derive(Debug)]
 pub(crate) enum Disposition {
@@ -32,6 +43,8 @@ pub(crate) enum Disposition {
     Retry(Duration),
     /// Neither done nor failed.
     Postpone(Duration),
+    /// A store or the broker has failed the handler, which is no failure of the message.
+    Outage(HandlerError),
     /// The message itself says when it is due, so it may return earlier.
     NotDue(Duration),
     /// It is meant for the other consumers of a shared queue.
@@ -94,6 +107,12 @@ pub(super) struct QueueRules {
     pub(super) handler_wait: Duration,
 }
 
+impl QueueRules {
+    fn keeps_waiting_messages(&self) -> bool {
+        self.is_ordered || self.is_temporary || self.requeue == Requeue::Held
+    }
+}
+
 /// Why a copy was not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
@@ -136,6 +155,8 @@ pub(super) struct History {
     pub(super) waited: Duration,
     /// How long this delivery was held between retries.
     pub(super) held: Duration,
+    /// How long the current outage has lasted, for all messages of the loop.
+    pub(super) outage: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,11 +188,10 @@ pub(super) fn choose(disposition: &Disposition, queue: &QueueRules, history: His
         Disposition::DeadLetter(_) => Action::DeadLetter,
         Disposition::Retry(delay) => retry(delay, queue, history),
         Disposition::Postpone(delay) => {
-            let must_stay =
-                queue.is_ordered || queue.is_temporary || queue.requeue == Requeue::Held;
-            let copy = copy(delay, history.refusal).filter(|_| !must_stay);
+            let copy = copy(delay, history.refusal).filter(|_| !queue.keeps_waiting_messages());
             copy.unwrap_or(Action::Hold(delay.max(MIN_HOLD)))
         }
+        Disposition::Outage(_) => wait_for_outage(queue, history),
         Disposition::NotDue(delay) => make_way(delay, queue, history),
         Disposition::Pass => make_way(pass_delay, queue, history),
         Disposition::NoHandler(_) => match queue.handler_wait.saturating_sub(history.waited) {
@@ -193,6 +213,17 @@ fn retry(delay: Duration, queue: &QueueRules, history: History) -> Action {
             Action::Copy { after: Duration::ZERO, delay: at_most("retry delay", MAX_DELAY) }
         }
         _ => Action::Hold(at_most("HandlerError::retry_after", queue.max_retry_hold)),
+    }
+}
+
+/// A message occupies its handler before each copy. Otherwise a whole backlog would run against the outage at full speed.
+fn wait_for_outage(queue: &QueueRules, history: History) -> Action {
+    let delay = outage_delay(history.outage);
+    match history.refusal {
+        _ if history.outage < SHORT_OUTAGE || queue.keeps_waiting_messages() => Action::Hold(delay),
+        None => Action::Copy { after: MAX_HOLD, delay },
+        Some(Refusal::NoDelay) => Action::Copy { after: MAX_HOLD, delay: Duration::ZERO },
+        Some(_) => Action::Hold(delay),
     }
 }
 

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    AttemptTimer, Context, Decision, Disposition, LastFailure, MiddlewareStack, Received,
-    RetryPolicy,
+    AttemptTimer, Context, Counters, Decision, Disposition, LastFailure, MiddlewareStack,
+    Obstacles, Received, RetryPolicy,
 };
 use crate::error::{ErrorClass, HandlerError};
 
@@ -28,6 +28,7 @@ pub(crate) struct HandlerRunner {
     mode: RetryMode,
     handler_timeout: Option<Duration>,
     last_failure: OnceLock<LastFailure>,
+    obstacles: OnceLock<Obstacles>,
 }
 
 /// Where a message is held until its next attempt.
@@ -69,12 +70,19 @@ impl HandlerRunner {
         mode: RetryMode,
         handler_timeout: Option<Duration>,
     ) -> Self {
-        Self { policy, env, mode, handler_timeout, last_failure: OnceLock::new() }
+        let (last_failure, obstacles) = Default::default();
+        Self { policy, env, mode, handler_timeout, last_failure, obstacles }
     }
 
     /// Of several loops that share the handler, the first one receives its failures.
-    pub(super) fn report_to(&self, last_failure: &LastFailure) {
-        self.last_failure.get_or_init(|| last_failure.clone());
+    pub(super) fn report_to(&self, counters: &Counters) {
+        self.last_failure.get_or_init(|| counters.last_failure.clone());
+        self.obstacles.get_or_init(|| counters.obstacles.clone());
+    }
+
+    /// For a pattern that waits for the end of an outage itself.
+    pub(crate) fn obstacles(&self) -> &Obstacles {
+        self.obstacles.get_or_init(Obstacles::default)
     }
 
     pub(crate) const fn policy(&self) -> &RetryPolicy {
@@ -137,6 +145,9 @@ impl HandlerRunner {
         }
         if let Some(last_failure) = self.last_failure.get() {
             last_failure.set(self.env.timestamp(), &error);
+        }
+        if error.is_outage() {
+            return Disposition::Outage(error);
         }
         let failures = retries.saturating_add(match self.mode {
             RetryMode::ByCaller => info.failures,

@@ -2,7 +2,7 @@ use std::{
     fmt,
     future::pending,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -12,7 +12,7 @@ use postrider_core::{DeliveryInfo, Envelope, Error, ErrorKind, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Context, Outcome, Received, StoreWait, store_wait::LastWait};
+use super::{Context, Obstacles, Outcome, Received, StoreWait, store_wait::LastWait};
 use crate::{
     error::{ErrorClass, HandlerError},
     store::{Store, Tenant},
@@ -208,6 +208,7 @@ pub(crate) struct MiddlewareStack {
     system: System,
     is_release_uncounted: bool,
     last_store_wait: Arc<LastWait>,
+    obstacles: OnceLock<Obstacles>,
 }
 
 impl MiddlewareStack {
@@ -245,7 +246,13 @@ impl MiddlewareStack {
     /// instead if that would count towards its delivery limit.
     pub(crate) fn store_wait(&self) -> StoreWait {
         let last = Arc::clone(&self.last_store_wait);
-        StoreWait::new(self.stopping.clone(), last, self.is_release_uncounted)
+        let obstacles = self.obstacles.get().cloned();
+        StoreWait::new(self.stopping.clone(), last, obstacles, self.is_release_uncounted)
+    }
+
+    /// Of several loops that share the stack, the first one shows its waits for a store.
+    pub(super) fn report_to(&self, obstacles: &Obstacles) {
+        self.obstacles.get_or_init(|| obstacles.clone());
     }
 
     pub(super) fn last_store_wait(&self) -> Option<Instant> {

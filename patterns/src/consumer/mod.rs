@@ -5,6 +5,7 @@
 //! - A failed message is retried as its [`RetryPolicy`] says, and then dead-lettered. For tasks and
 //!   durable subscriptions, the broker counts and delays retries, so they continue after a restart.
 //!   Messages that crash the process are dead-lettered at the delivery limit of the queue.
+//! - If a store or the broker [fails](crate::HandlerError::is_outage) a handler, its message waits, and no failure counts.
 //! - If the broker takes a message back after its consumer timeout, the handler is cancelled or not started.
 //! - [`Running::stop`] lets running handlers finish. Messages that are not finished at its deadline
 //!   return to the queue.
@@ -31,8 +32,8 @@
 //! | choice | the message | used for |
 //! |---|---|---|
 //! | return | goes back to its queue | a retry that the queue counts; a stop |
-//! | copy | is published again with a delay, and with its counts in headers | a postponement; a type without a handler; a retry that the queue cannot count |
-//! | hold | stays unacknowledged in this process | ordered and ephemeral subscriptions; a retry or postponement whose copy is refused |
+//! | copy | is published again with a delay, and with its counts in headers | a postponement; a long outage; a type without a handler; a retry that the queue cannot count |
+//! | hold | stays unacknowledged in this process | a short outage; ordered and ephemeral subscriptions; a retry or postponement whose copy is refused |
 //! | dead letter | is published to its dead-letter queue, with its error | the last failure; an expired task |
 //!
 //! The original is acknowledged only after the broker has confirmed its copy or dead letter. A crash in between repeats
@@ -87,6 +88,7 @@ mod in_progress;
 mod inlet;
 mod key_source;
 mod last_failure;
+mod losses;
 pub(crate) mod middleware;
 mod obstacles;
 mod overruns;
@@ -114,7 +116,9 @@ pub(crate) use self::{
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
     dead_letter_writer::DeadLetterWriter,
-    disposition::{Disposition, MAX_HOLD, MAX_PASS_DELAY, MAX_TOTAL_DELAY},
+    disposition::{
+        Disposition, MAX_HOLD, MAX_OUTAGE_DELAY, MAX_PASS_DELAY, MAX_TOTAL_DELAY, outage_delay,
+    },
     flush::Flush,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
     inlet::Inlet,

@@ -11,7 +11,7 @@ use crate::{
 /// Decides when a failed message is retried, and when it is dead-lettered.
 ///
 /// Messages are retried immediately, then with growing delays. In the serde form, delays are in
-/// milliseconds.
+/// milliseconds. Consumers apply no policy to an [outage](HandlerError::is_outage) of their store or broker.
 ///
 /// # Example: once a minute, ten times
 ///

@@ -19,6 +19,7 @@ use super::{
     copies::Copies,
     disposition::{QueueRules, Requeue},
     inlet::StoreSource,
+    losses::Losses,
     overruns::Overruns,
     store_wait::LastWait,
 };
@@ -48,6 +49,7 @@ pub(crate) struct Runner<P> {
     pub(super) copies: Copies,
     pub(super) rules: QueueRules,
     pub(super) memos: Memos,
+    pub(super) losses: Losses,
 }
 
 impl<P: Process> Runner<P> {
@@ -64,7 +66,10 @@ impl<P: Process> Runner<P> {
         settings: Settings,
     ) -> Self {
         if let Some(handler_runner) = process.handler_runner() {
-            handler_runner.report_to(&dead_letters.counters().last_failure);
+            handler_runner.report_to(dead_letters.counters());
+        }
+        if let Some(middleware) = process.middleware() {
+            middleware.report_to(&dead_letters.counters().obstacles);
         }
         let pause = PauseSwitch::current();
         if settings.is_temporary {
@@ -93,6 +98,7 @@ impl<P: Process> Runner<P> {
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),
             copies: Copies::new(transport, publisher, settings.queue_capacity),
+            losses: Losses::new(&**transport),
             rules,
             dead_letters,
             settings,

@@ -10,7 +10,7 @@ use postrider_core::{Env, Escaped};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::middleware::MAX_WAIT;
+use super::{Obstacles, middleware::MAX_WAIT};
 use crate::{
     background::Backoff,
     error::{ErrorClass, HandlerError},
@@ -37,6 +37,7 @@ impl LastWait {
 pub(crate) struct StoreWait {
     stopping: CancellationToken,
     last: Arc<LastWait>,
+    obstacles: Option<Obstacles>,
     /// Whether the wait ends after [`MAX_WAIT`].
     is_limited: bool,
     backoff: Backoff,
@@ -47,9 +48,10 @@ impl StoreWait {
     pub(super) const fn new(
         stopping: CancellationToken,
         last: Arc<LastWait>,
+        obstacles: Option<Obstacles>,
         is_limited: bool,
     ) -> Self {
-        Self { stopping, last, is_limited, backoff: BACKOFF, since: None }
+        Self { stopping, last, obstacles, is_limited, backoff: BACKOFF, since: None }
     }
 
     /// Ends the wait after [`MAX_WAIT`] on all brokers, for a message that is then acknowledged.
@@ -66,11 +68,16 @@ impl StoreWait {
     ///
     /// Returns `error` if it is no outage, and a [released](HandlerError::is_released) one if the wait is over.
     pub(crate) async fn after(&mut self, error: HandlerError) -> Result<(), HandlerError> {
-        if !matches!(
+        // An idempotency store of the user reports an outage by the class alone.
+        let has_class = matches!(
             error.class(),
             ErrorClass::Unavailable | ErrorClass::Unknown | ErrorClass::DeadlineExceeded
-        ) {
+        );
+        if !error.is_outage() && !has_class {
             return Err(error);
+        }
+        if let Some(obstacles) = &self.obstacles {
+            obstacles.report_outage(&error, Duration::ZERO);
         }
         let now = Env::system().now();
         let since = *self.since.get_or_insert_with(|| {

@@ -116,7 +116,7 @@ impl Observer for Trace {
         match outcome {
             Ok(Verdict::Accepted) => {}
             Ok(verdict) => record_error(&span, verdict_text(verdict)),
-            Err(error) => record_error(&span, class_of(error.kind()).as_str()),
+            Err(error) => record_error(&span, class_of(error).as_str()),
         }
     }
 }

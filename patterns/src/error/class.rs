@@ -1,6 +1,5 @@
 use std::{fmt, str::FromStr};
 
-use postrider_core::ErrorKind;
 use serde::{Deserialize, Serialize};
 
 /// The kind of a failure, which decides what happens to the message.
@@ -74,7 +73,8 @@ impl ErrorClass {
         }
     }
 
-    /// The status code of an HTTP response that reports this class.
+    /// The status code of an HTTP response that reports this class. For an error of a handler, use
+    /// [`HandlerError::http_status`](super::HandlerError::http_status), which also knows whose fault it is.
     ///
     /// | class | status |
     /// |---|---|
@@ -136,23 +136,6 @@ impl FromStr for ErrorClass {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("unknown error class")]
 pub struct UnknownClass;
-
-/// Returns the class of a transport error.
-pub(crate) const fn class_of(kind: ErrorKind) -> ErrorClass {
-    match kind {
-        ErrorKind::Unavailable | ErrorKind::Closed => ErrorClass::Unavailable,
-        ErrorKind::TimedOut => ErrorClass::DeadlineExceeded,
-        ErrorKind::Unknown => ErrorClass::Unknown,
-        // This may change later.
-        ErrorKind::Unroutable | ErrorKind::Rejected | ErrorKind::Locked => ErrorClass::Transient,
-        ErrorKind::Conflict => ErrorClass::Conflict,
-        ErrorKind::NotFound => ErrorClass::NotFound,
-        ErrorKind::Invalid => ErrorClass::Invalid,
-        ErrorKind::Unsupported => ErrorClass::Unsupported,
-        ErrorKind::Unauthorized => ErrorClass::Unauthorized,
-        _ => ErrorClass::Internal,
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,10 +1,14 @@
-use std::{borrow::Cow, error::Error, fmt, iter::successors, ops::Deref, time::Duration};
+use std::{borrow::Cow, error::Error, fmt, io, iter::successors, ops::Deref, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     DomainError, ErrorClass, PublishError, RpcError, SagaError, StreamError, class_of, codes,
-    domain::Detail, source::Source, text::chain,
+    domain::Detail,
+    fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
+    source::Source,
+    task::TaskError,
+    text::chain,
 };
 use crate::codec::CodecError;
 
@@ -23,6 +27,12 @@ pub struct HandlerError {
     message: Cow<'static, str>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retry_after: Option<Duration>,
+    /// Whether a service is at fault although the class blames the input. Stored tasks and sagas keep it for HTTP clients.
+    #[serde(default, rename = "internal", skip_serializing_if = "std::ops::Not::not")]
+    is_internal: bool,
+    /// Not stored, because work that has ended with this error no longer waits.
+    #[serde(skip)]
+    is_outage: bool,
     #[serde(skip)]
     detail: Option<Detail>,
     #[serde(skip)]
@@ -45,6 +55,8 @@ impl HandlerError {
             code: Cow::Borrowed(class.as_str()),
             message: message.into(),
             retry_after: None,
+            is_internal: false,
+            is_outage: false,
             detail: None,
             source: Source::default(),
             is_released: false,
@@ -138,6 +150,27 @@ impl HandlerError {
     /// default.
     pub fn internal(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(ErrorClass::Internal, message)
+    }
+
+    /// The error with which another service has answered.
+    pub(crate) fn of_reply(class: ErrorClass, code: String, message: String) -> Self {
+        let fault = Fault::of_reply(class, &code, &message);
+        Self::new(class, message).with_code(code).blaming(fault)
+    }
+
+    /// An error of a store that is known to be no fault of the message.
+    pub(crate) fn outage(message: String) -> Self {
+        Self::new(ErrorClass::Unavailable, message).blaming(Fault::Outage)
+    }
+
+    fn blaming(self, fault: Fault) -> Self {
+        Self { is_internal: fault == Fault::Service, is_outage: fault == Fault::Outage, ..self }
+    }
+
+    /// Returns what is stored of this error, with a code and a message that `shorten` has cut.
+    pub(crate) fn abridged(&self, shorten: impl Fn(&str) -> String) -> Self {
+        let error = Self::new(self.class, shorten(&self.message)).with_code(shorten(&self.code));
+        Self { is_internal: self.is_internal, ..error }
     }
 
     pub(crate) fn undecodable(error: &(dyn Error + 'static)) -> Self {
@@ -269,6 +302,36 @@ impl HandlerError {
         if self.is_postponed { self.retry_after } else { None }
     }
 
+    /// Whether a store or broker of Postrider has failed, in this service or in one that it has called. Examples are a lost
+    /// connection, a refused login, a missing permission, and a full disk or queue.
+    ///
+    /// A message or saga step whose handler returns such an error runs again until the outage ends, and the health of its
+    /// service names the cause. That uses up neither a retry nor the delivery limit. To apply the retry policy instead, return
+    /// a [new](Self::new) error.
+    #[must_use]
+    pub const fn is_outage(&self) -> bool {
+        self.is_outage
+    }
+
+    /// Whether the message is only for the log of this service, whatever the class.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.is_internal || self.is_outage || self.class == ErrorClass::Internal
+    }
+
+    /// Returns the message for another service. `owner` says who has the log, such as `"service"`.
+    pub(crate) fn reply_message(&self, owner: &str, has_details: bool) -> Cow<'_, str> {
+        if !self.is_internal() {
+            return self.message().into();
+        }
+        let text = if self.is_outage { OUTAGE_REPLY } else { INTERNAL_REPLY };
+        match has_details {
+            false => format!("{text}{SEE_LOG}{owner}").into(),
+            // The caller recognizes the others by their beginning.
+            true if !self.is_outage && !self.is_internal => self.message().into(),
+            true => format!("{text}{SEE_LOG}{owner}: {}", self.message).into(),
+        }
+    }
+
     /// Whether a middleware prevented the handler from running.
     pub(crate) const fn is_unhandled(&self) -> bool {
         self.is_released || self.is_unhandled
@@ -362,27 +425,42 @@ impl HandlerError {
         }
         if let Some(error) = error.downcast_ref::<RpcError>() {
             let failed = new(error.class()).with_code(error.code().to_owned());
-            return Some(Self { retry_after: error.retry_after(), ..failed });
+            let failed = Self { retry_after: error.retry_after(), ..failed };
+            return Some(failed.blaming(Fault::of_call(error)));
         }
-        if let Some(error) = error.downcast_ref::<StreamError>() {
-            return Some(new(error.class()).with_code(error.code().to_owned()));
+        // The reader of a stream returns such errors, whose sources skip the inner one.
+        let in_io = error.downcast_ref::<io::Error>().and_then(|it| it.get_ref()?.downcast_ref());
+        let in_io = in_io.filter(|error| Fault::of_stream(error) == Fault::Outage);
+        if let Some(error) = error.downcast_ref::<StreamError>().or(in_io) {
+            let failed = new(error.class()).with_code(error.code().to_owned());
+            return Some(failed.blaming(Fault::of_stream(error)));
         }
         if let Some(SagaError::Failed(error)) = error.downcast_ref() {
             // The saga has failed for good, even if its step asked to wait.
-            return Some(Self { is_postponed: false, ..error.clone() });
+            return Some(Self { is_postponed: false, is_outage: false, ..error.clone() });
         }
-        let class = if let Some(error) = error.downcast_ref::<PublishError>() {
-            error.class()
-        } else if let Some(error) = error.downcast_ref::<SagaError>() {
-            error.class()
-        } else if let Some(error) = error.downcast_ref::<postrider_core::Error>() {
-            class_of(error.kind())
-        } else if error.is::<CodecError>() {
-            ErrorClass::Invalid
-        } else {
-            return None;
-        };
-        Some(new(class))
+        if let Some(error) = error_of_transport_or_store(error) {
+            return Some(new(class_of(error)).blaming(Fault::of(error)));
+        }
+        if let Some(TaskError::Codec(_)) = error.downcast_ref() {
+            return Some(new(ErrorClass::Invalid).blaming(Fault::Service));
+        }
+        if let Some(error) = error.downcast_ref::<SagaError>() {
+            return Some(new(error.class()));
+        }
+        error.is::<CodecError>().then(|| new(ErrorClass::Invalid))
+    }
+}
+
+/// Also looks into the variants that are transparent, and so do not have it as their source.
+fn error_of_transport_or_store<'a>(
+    error: &'a (dyn Error + 'static),
+) -> Option<&'a postrider_core::Error> {
+    match (error.downcast_ref(), error.downcast_ref(), error.downcast_ref()) {
+        (Some(PublishError::Transport(error)), _, _)
+        | (_, Some(SagaError::Other(error)), _)
+        | (_, _, Some(TaskError::Store(error))) => Some(error),
+        _ => error.downcast_ref(),
     }
 }
 
@@ -408,7 +486,7 @@ mod tests {
             "send",
             "no connection",
         )
-        .with_source(std::io::Error::other("reset by peer"));
+        .with_source(io::Error::other("reset by peer"));
         let error = HandlerError::from(lost);
         assert_eq!(error.class(), ErrorClass::Unavailable);
         assert_eq!(error.message(), "send: no connection: reset by peer");
@@ -416,7 +494,7 @@ mod tests {
         let refused = HandlerError::rejected("OUT_OF_STOCK", "none left");
         assert_eq!(HandlerError::from(SagaError::Failed(refused.clone())), refused);
 
-        let error = HandlerError::from(std::io::Error::other("disk"));
+        let error = HandlerError::from(io::Error::other("disk"));
         assert_eq!(error.class(), ErrorClass::Internal);
         assert_eq!(error.to_string(), "INTERNAL: disk");
     }

@@ -8,12 +8,15 @@
 //! | an error of Postrider, also as a source of another error or with `anyhow`'s `context` | unchanged |
 //! | any other error, a `String`, a `&'static str` | [`ErrorClass::Internal`], which is retried |
 //!
+//! If the error says that a store or the broker has failed, it is an [outage](HandlerError::is_outage): the message waits,
+//! and uses up no retry.
+//!
 //! An error with `#[error(transparent)]` of `thiserror` hides its source, so give it a text of its own.
 //!
 //! To decide yourself, return a `HandlerError`, for example [`HandlerError::rejected`].
 //!
 //! `?` converts a `HandlerError` into `Box<dyn Error>`. [`HandlerError::into_std`] prepares it for `anyhow` and
-//! `Box<dyn Error + Send + Sync>`, and [`ErrorClass::http_status`] for an HTTP response.
+//! `Box<dyn Error + Send + Sync>`, and [`HandlerError::http_status`] for an HTTP response.
 //!
 //! # Example
 //!
@@ -34,8 +37,8 @@
 mod class;
 pub mod codes;
 mod domain;
+mod fault;
 mod handler;
-#[cfg(feature = "axum08")]
 mod http;
 mod publish;
 mod rpc;
@@ -43,12 +46,9 @@ mod saga;
 mod source;
 mod stream;
 pub mod stream_codes;
+pub(crate) mod task;
 mod text;
 
-pub(crate) use self::{
-    class::class_of,
-    text::{shorten, truncate},
-};
 pub use self::{
     class::{ErrorClass, UnknownClass},
     domain::{DomainError, RejectionDetail},
@@ -57,4 +57,8 @@ pub use self::{
     rpc::RpcError,
     saga::SagaError,
     stream::StreamError,
+};
+pub(crate) use self::{
+    fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
+    text::{shorten, truncate},
 };

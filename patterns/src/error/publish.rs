@@ -23,7 +23,7 @@ impl PublishError {
     pub fn class(&self) -> ErrorClass {
         match self {
             Self::Codec(_) => ErrorClass::Invalid,
-            Self::Transport(error) => class_of(error.kind()),
+            Self::Transport(error) => class_of(error),
         }
     }
 }

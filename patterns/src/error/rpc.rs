@@ -106,7 +106,7 @@ impl RpcError {
             Self::Failed { class, .. } => *class,
             Self::Cancelled => ErrorClass::Cancelled,
             Self::Codec(_) | Self::TooLarge { .. } => ErrorClass::Invalid,
-            Self::Transport(error) => class_of(error.kind()),
+            Self::Transport(error) => class_of(error),
         }
     }
 

@@ -26,7 +26,7 @@ impl SagaError {
         match self {
             Self::Failed(error) => error.class(),
             Self::Stuck(_) => ErrorClass::Unknown,
-            Self::Other(error) => class_of(error.kind()),
+            Self::Other(error) => class_of(error),
         }
     }
 }

@@ -106,7 +106,7 @@ impl StreamError {
             Self::NotResumable { .. } => ErrorClass::Unsupported,
             Self::Io { .. } => ErrorClass::Internal,
             Self::Busy(_) => ErrorClass::Conflict,
-            Self::Transport(error) => class_of(error.kind()),
+            Self::Transport(error) => class_of(error),
         }
     }
 

@@ -193,6 +193,10 @@ async fn after_failure(
         match guard.try_acquire().await {
             // The handler has failed after its commit.
             Ok(ClaimStatus::Completed(_)) if context.is_committing() => return Ok(()),
+            // The outage is over. Some brokers would count a release.
+            Ok(_) if wait.has_waited() && error.is_outage() => {
+                return Err(HandlerError::released_as_copy());
+            }
             // The outage is the likely cause of the failure.
             Ok(_) if wait.has_waited() && is_retryable => return Err(HandlerError::released()),
             Ok(_) => return Err(error),

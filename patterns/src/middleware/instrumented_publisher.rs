@@ -108,7 +108,7 @@ impl InstrumentedPublisher {
         match self.inner.send(envelope).instrument(operation.span()).await {
             Ok(confirm) => Ok((operation, confirm)),
             Err(error) => {
-                operation.end(Some(class_of(error.kind()).as_str()));
+                operation.end(Some(class_of(&error).as_str()));
                 Err(error)
             }
         }
@@ -116,7 +116,7 @@ impl InstrumentedPublisher {
 
     async fn confirmed(&self, (operation, confirm): (Operation, Confirm)) -> Result<()> {
         let result = (self.check)(confirm.await);
-        operation.end(result.as_ref().err().map(|error| class_of(error.kind()).as_str()));
+        operation.end(result.as_ref().err().map(|error| class_of(error).as_str()));
         result
     }
 }

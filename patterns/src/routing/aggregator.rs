@@ -1,6 +1,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Message, PublisherOptions, Result, Transport};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     aggregator_process::{AggregatorProcess, listen},
@@ -255,6 +256,7 @@ impl Aggregator {
         let process = AggregatorProcess {
             system: System::of(&**transport),
             groups,
+            stopping: CancellationToken::new(),
             _listening: task,
             handler_runner: input.handler_runner(transport, RetryMode::InProcess),
             forwarder: Forwarder {

@@ -8,7 +8,7 @@ use postrider_core::{
     DeliveryInfo, Env, Envelope, HeaderValue, Message, TransportEvent, clamp_setting,
 };
 use tokio::time::{sleep, sleep_until};
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     aggregator::{Aggregator, Completion, Group, Incomplete},
@@ -19,7 +19,7 @@ use super::{
     versions,
 };
 use crate::{
-    consumer::{Disposition, HandlerRunner, Process, Received, catch_panic},
+    consumer::{Disposition, HandlerRunner, Process, Received, catch_panic, outage_delay},
     error::{ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     middleware::Defaults,
@@ -49,6 +49,8 @@ pub(super) struct AggregatorProcess {
     pub(super) forwarder: Forwarder,
     pub(super) env: Env,
     pub(super) system: System,
+    /// Ends the waits for an outage.
+    pub(super) stopping: CancellationToken,
     pub(super) _listening: DropGuard,
 }
 
@@ -109,6 +111,7 @@ impl Process for AggregatorProcess {
 
     /// Releases incomplete groups, because no more messages will arrive.
     fn stopping(&self) {
+        self.stopping.cancel();
         self.groups.close();
     }
 
@@ -238,6 +241,14 @@ impl AggregatorProcess {
                 Disposition::Postpone(delay) => {
                     sleep(delay).await;
                     return Outcome::Released;
+                }
+                // The group waits as a whole. Its parts would return at different times, and leave it incomplete.
+                Disposition::Outage(error) => {
+                    let lasted = runner.obstacles().report_outage(&error, Duration::ZERO);
+                    match self.stopping.run_until_cancelled(sleep(outage_delay(lasted))).await {
+                        Some(()) => continue,
+                        None => return Outcome::Released,
+                    }
                 }
                 _ => return Outcome::Released,
             }

@@ -1,6 +1,6 @@
 use std::{collections::VecDeque, sync::Arc};
 
-use postrider_core::{Address, Capabilities, Confirm, Envelope, Headers, Publisher, Result};
+use postrider_core::{Address, Capabilities, Confirm, Envelope, Error, Headers, Publisher, Result};
 
 use super::{flow::FlowCounters, inbound::Inbound};
 use crate::{
@@ -80,8 +80,24 @@ impl Forwarder {
 
     async fn verdict(&self, (address, confirm): (Address, Confirm)) -> Result<()> {
         let verdict = confirm.await.into_result();
-        verdict.map_err(|error| error.with_context("address", address.to_string()))?;
+        verdict
+            .map_err(|error| blame_address(error).with_context("address", address.to_string()))?;
         self.counters.sent.add(1);
         Ok(())
     }
+}
+
+/// A message may have chosen an exchange that will never accept it. That counts as a failure, as a missing queue does.
+fn blame_address(error: Error) -> Error {
+    let causes = [
+        "no exchange",
+        "' does not exist",
+        "internal exchange",
+        "' is internal",
+        "cannot publish to",
+    ];
+    if causes.iter().any(|cause| error.message().contains(cause)) {
+        return error.with_outage_mark(false);
+    }
+    error
 }

@@ -414,7 +414,9 @@ impl LoopMonitor {
         self.gauge.counters.obstacles.all().into_iter().map(|obstacle| {
             let message = format!("messages of {} wait: {}", self.part, obstacle.reason);
             let problem = Problem::new(Severity::Degraded, ProblemKind::Part, message);
-            problem.of_part(&self.part).about(&obstacle.queue)
+            let is_of_loop = obstacle.queue.is_empty();
+            let queue: &str = if is_of_loop { &self.gauge.queue } else { &obstacle.queue };
+            problem.of_part(&self.part).about(queue)
         })
     }
 

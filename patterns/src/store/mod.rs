@@ -106,6 +106,9 @@ pub(crate) fn needs_polling(store: &dyn Store) -> bool {
 /// reached, and [`Unknown`](postrider_core::ErrorKind::Unknown) if the database did not report whether a commit
 /// succeeded. A commit with an unknown result can be repeated: if it had succeeded, it fails with a conflict.
 ///
+/// Handlers [wait](crate::HandlerError::is_outage) after `Unavailable`, `Unknown`, `TimedOut`, `Closed` and `Unauthorized`. Use
+/// [`Invalid`](postrider_core::ErrorKind::Invalid) for changes that can never be stored.
+///
 /// All methods are cancellation safe. A commit may still succeed after its future was dropped.
 ///
 /// A store that wraps another one should also forward the provided methods, or it loses its [features](StoreFeature).

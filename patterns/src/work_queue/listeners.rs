@@ -70,7 +70,7 @@ impl Listeners<'_> {
                 return Err(self.skipped(Skipped::Cancelled).await);
             }
             Disposition::Retry(_) => self.tell(TaskEvent::Retrying),
-            Disposition::Postpone(_) => self.tell(TaskEvent::Postponed),
+            Disposition::Postpone(_) | Disposition::Outage(_) => self.tell(TaskEvent::Postponed),
             _ => {}
         }
         Err(disposition)

@@ -12,6 +12,7 @@ mod confirmed_stops;
 mod discovery;
 mod draining;
 mod durable;
+mod faults;
 #[cfg(feature = "admin")]
 mod metrics;
 mod operations;
@@ -95,6 +96,7 @@ fn main() -> ExitCode {
         durable::TESTS,
         snapshot::TESTS,
         stores::TESTS,
+        faults::TESTS,
         stored_work::TESTS,
         announcement::TESTS,
         outage::TESTS,

@@ -57,7 +57,7 @@ impl Aggregate for Order {
     fn apply(&mut self, _: &Paid) {}
 }
 
-async fn pay(store: &Arc<dyn Store>, orders: impl IntoIterator<Item = u64>) {
+pub(crate) async fn pay(store: &Arc<dyn Store>, orders: impl IntoIterator<Item = u64>) {
     for order in orders {
         let mut entity = Entity::<Order>::new(order.to_string());
         entity.record(Paid { order });

@@ -30,6 +30,10 @@ pub(crate) enum Status {
     Up,
     /// Operations fail.
     Down,
+    /// Operations fail with this error, as after a refused login.
+    Refusing(ErrorKind, &'static str),
+    /// Commits fail.
+    ReadOnly,
     /// Operations never end.
     Silent,
 }
@@ -105,10 +109,11 @@ impl Database {
         self.state().operations += 1;
         let status = self.state().status;
         match status {
-            Status::Up => Ok(Arc::clone(&self.state().store)),
+            Status::Up | Status::ReadOnly => Ok(Arc::clone(&self.state().store)),
             Status::Down => {
                 Err(Error::new(ErrorKind::Unavailable, "connect", "connection refused"))
             }
+            Status::Refusing(kind, why) => Err(Error::new(kind, "connect", why)),
             Status::Silent => pending().await,
         }
     }
@@ -117,6 +122,9 @@ impl Database {
 #[async_trait]
 impl Store for Database {
     async fn commit(&self, changes: Changes) -> Result<()> {
+        if self.state().status == Status::ReadOnly {
+            return Err(Error::new(ErrorKind::Unavailable, "commit", "the database is read-only"));
+        }
         self.store().await?.commit(changes.clone()).await?;
         self.state().commits.push(Commit::Changes(changes));
         Ok(())

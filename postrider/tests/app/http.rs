@@ -1,5 +1,5 @@
 use axum::{Router, extract::Path, routing::get};
-use postrider::prelude::*;
+use postrider::{Error, ErrorKind, prelude::*};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -25,6 +25,10 @@ async fn result(
     Ok(post.result(&id).await?.to_string())
 }
 
+async fn forbidden() -> Result<(), HandlerError> {
+    Err(Error::new(ErrorKind::Unauthorized, "declare", "access refused for user 'shop'").into())
+}
+
 #[tokio::test]
 async fn routes_use_the_client_and_return_its_errors() -> anyhow::Result<()> {
     let (post, listener) = (crate::connect().await, TcpListener::bind("127.0.0.1:0").await?);
@@ -32,6 +36,7 @@ async fn routes_use_the_client_and_return_its_errors() -> anyhow::Result<()> {
         .route("/divide/{number}", get(submit))
         .route("/results/{id}", get(result))
         .route("/secret", get(async || HandlerError::transient("db-7 is down")))
+        .route("/forbidden", get(forbidden))
         .route("/busy", get(async || HandlerError::throttled("busy", Duration::from_millis(1_500))))
         .with_state(post.clone());
     let address = listener.local_addr()?;
@@ -42,6 +47,7 @@ async fn routes_use_the_client_and_return_its_errors() -> anyhow::Result<()> {
         ("divide/0", "422", r#""code":"ZERO""#),
         ("results/none", "404", "no stored task"),
         ("secret", "503", r#""message":"see the log of the service""#),
+        ("forbidden", "503", r#"{"code":"UNAVAILABLE","message":"see the log of the service"}"#),
         ("busy", "429", "retry-after: 2"),
     ] {
         let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());

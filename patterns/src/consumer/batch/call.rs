@@ -118,7 +118,7 @@ impl<T: Send + 'static, R: Send + 'static> BatchHandler<T, R> {
             }
             Err(error) => error,
         };
-        let is_put_off = error.is_released() || error.postponed().is_some();
+        let is_put_off = error.is_released() || error.postponed().is_some() || error.is_outage();
         if !is_put_off && members.len() > 1 {
             let (queue, size) = (members[0].context.queue(), members.len());
             tracing::warn!(queue, size, error = %Escaped(&error), "batch failed");

@@ -144,3 +144,24 @@ fn classifies_refusals_by_one_rule() {
         assert_eq!(found, (delayed, undelayed), "{text}");
     }
 }
+
+#[test]
+fn an_outage_holds_a_message_and_later_makes_way() {
+    let outage = Disposition::Outage(HandlerError::outage("no login".to_owned()));
+    let copy = |delay| Action::Copy { after: MAX_HOLD, delay };
+    for (kind, seconds, refusal, expected) in [
+        ("own", 0, None, Action::Hold(MIN_OUTAGE_DELAY)),
+        ("own", 8, None, Action::Hold(4 * SECOND)),
+        ("counting", 10, None, copy(5 * SECOND)),
+        ("own", 600, None, copy(MAX_OUTAGE_DELAY)),
+        ("own", 600, Some(Refusal::NoDelay), copy(Duration::ZERO)),
+        ("counting", 600, Some(Refusal::Outage), Action::Hold(MAX_OUTAGE_DELAY)),
+        ("counting", 600, Some(Refusal::NoCopy), Action::Hold(MAX_OUTAGE_DELAY)),
+        ("ordered", 600, None, Action::Hold(MAX_OUTAGE_DELAY)),
+        ("temporary", 600, None, Action::Hold(MAX_OUTAGE_DELAY)),
+        ("drop-head", 600, None, Action::Hold(MAX_OUTAGE_DELAY)),
+    ] {
+        let history = History { refusal, outage: seconds * SECOND, ..History::default() };
+        assert_eq!(choose(&outage, &queue(kind), history), expected, "{kind} {history:?}");
+    }
+}

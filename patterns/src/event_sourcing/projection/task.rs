@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Escaped, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::time::{sleep, timeout};
 
 use super::{Checkpoint, Handler, ProjectionFailure, rebuild};
@@ -166,6 +166,12 @@ impl ProjectionTask {
             match handled {
                 Ok(stored) if stored == checkpoint => self.clear_failure(failed).await?,
                 Ok(_changed_by_another) => break,
+                // No event is the cause, so none is searched or offered for a skip.
+                Err(error) if error.is_outage() => {
+                    self.counters.obstacles.report_outage(&error, Duration::ZERO);
+                    let cause = error.message().to_owned();
+                    return Err(Error::new(ErrorKind::Unavailable, "project", cause));
+                }
                 Err(error) => {
                     self.counters.last_failure.set(self.store.timestamp(), &error);
                     failed.position = last.position;

@@ -3,7 +3,7 @@ use std::{borrow::Cow, time::Duration};
 use postrider_core::Address;
 use tokio::time::Instant;
 
-use crate::rpc::RpcError;
+use crate::error::{CALL_NODE_DOWN, CALL_NOT_SENT, RpcError};
 
 #[derive(Debug)]
 pub(super) struct Call<'a> {
@@ -52,7 +52,7 @@ impl Call<'_> {
     }
 
     pub(super) fn not_sent_within(&self, timeout: Duration) -> RpcError {
-        self.unavailable(false, format!("the broker did not accept the request within {timeout:?}"))
+        self.unavailable(false, format!("{CALL_NOT_SENT} within {timeout:?}"))
     }
 
     pub(super) fn servers_stopped(&self) -> RpcError {
@@ -70,8 +70,7 @@ impl Call<'_> {
 
     /// The broker also rejects requests that the queue had delivered just before its node failed.
     pub(super) fn node_down(&self) -> RpcError {
-        let reason = "the node of its queue is down; the request may have been handled";
-        self.unavailable(true, reason.to_owned())
+        self.unavailable(true, format!("{CALL_NODE_DOWN}; the request may have been handled"))
     }
 
     pub(super) fn timed_out(&self) -> RpcError {

@@ -32,6 +32,7 @@ use crate::{
     background::Backoff,
     codec::{Body, Codec, CodecError, Limits},
     consumer::Context,
+    error::CALL_REJECTED,
     io::{ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
     rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
@@ -332,9 +333,9 @@ impl Inner {
             Verdict::TooLarge(reason) => {
                 Err(RpcError::TooLarge { bytes, reason: reason.into_owned() })
             }
-            Verdict::Rejected(reason) => Err(RpcError::Throttled {
-                reason: format!("the service's queue rejected the request: {reason}"),
-            }),
+            Verdict::Rejected(reason) => {
+                Err(RpcError::Throttled { reason: format!("{CALL_REJECTED}: {reason}") })
+            }
             Verdict::Unknown(cause) => Err(RpcError::Unknown { cause: cause.into_owned() }),
         }
     }

@@ -49,8 +49,9 @@ pub(crate) const MAX_WAITING: u64 = 10_000;
 /// Handles requests to a service. Several servers share the requests of their service.
 ///
 /// A handler's error is returned to the caller with its class, code and message. The message of an
-/// [`Internal`](crate::ErrorClass::Internal) error, or of a panic, is only logged, unless
-/// [`expose_details`](Self::expose_details) is set.
+/// [`Internal`](crate::ErrorClass::Internal) error, of a panic or of an [outage](HandlerError::is_outage) is only
+/// logged, unless [`expose_details`](Self::expose_details) is set. A request without a reply address waits for the end of an
+/// outage, because no caller can repeat it.
 ///
 /// A request is acknowledged after the broker has stored its reply. If that fails, or the outcome
 /// is unknown, the request is handled again. A reply to a caller that is gone is dropped and

@@ -257,6 +257,12 @@ impl Run<'_> {
         self.received.abort.is_cancelled() && !self.call.is_cancelled()
     }
 
+    /// Keeps a request whose sender would not learn of an outage, and so could not repeat it.
+    fn wait_for_outage(&self, error: Option<&HandlerError>) -> Option<Disposition> {
+        let error = error.filter(|it| it.is_outage() && self.request.message.reply_to.is_none())?;
+        Some(Disposition::Outage(error.clone()))
+    }
+
     fn must_release<T>(&self, outcome: &Result<T, HandlerError>) -> bool {
         let Err(error) = outcome else { return false };
         let is_interrupted =
@@ -268,6 +274,9 @@ impl Run<'_> {
         let outcome = self.run(handler).await;
         if self.must_release(&outcome) {
             return Disposition::Release;
+        }
+        if let Some(wait) = self.wait_for_outage(outcome.as_ref().err()) {
+            return wait;
         }
         self.publish(self.encode(outcome.as_ref())).await
     }
@@ -299,7 +308,12 @@ impl Run<'_> {
         match stored {
             Ok(None) => {}
             Ok(Some(stored)) => return self.replay(stored).await,
-            Err(error) => return self.publish(self.encode(Err(&error))).await,
+            Err(error) => {
+                return match self.wait_for_outage(Some(&error)) {
+                    Some(wait) => wait,
+                    None => self.publish(self.encode(Err(&error))).await,
+                };
+            }
         }
         // A renewal would conflict with the transaction of the handler.
         let is_committing = || self.context.is_committing();
@@ -317,8 +331,11 @@ impl Run<'_> {
         if self.must_release(&outcome) {
             return Disposition::Release;
         }
-        let reply = self.encode(outcome.as_ref());
         let error = outcome.as_ref().err();
+        if let Some(wait) = self.wait_for_outage(error) {
+            return wait;
+        }
+        let reply = self.encode(outcome.as_ref());
         let is_final = error.is_none_or(|error| !error.class().is_retryable());
         match reply {
             Some(reply) if is_final => self.store_and_publish(claim, reply).await,

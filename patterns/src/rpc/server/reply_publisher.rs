@@ -1,4 +1,4 @@
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
     Address, Confirm, Env, Envelope, Error, ErrorKind, Escaped, HeaderValue, Message, Publisher,
@@ -56,21 +56,19 @@ impl ReplyPublisher {
     }
 
     fn encode_error(&self, codec: Codec, error: &HandlerError) -> Option<Message> {
-        let is_internal = error.class() == ErrorClass::Internal;
-        if is_internal {
+        if error.is_internal() {
             tracing::error!(error = %Escaped(&error), "request failed");
         }
-        let message = if is_internal && !self.expose_details {
-            "internal error; see the log of the service"
-        } else {
-            error.message()
-        };
+        if error.is_outage() {
+            self.counters.obstacles.report_outage(error, Duration::ZERO);
+        }
+        let message = error.reply_message("service", self.expose_details);
         let time = self.env.timestamp();
         // A rejection is a regular answer.
         if error.class() != ErrorClass::Rejected {
             self.counters.last_failure.set(time, error);
         }
-        match self.format(codec).encode_error(error.code(), message, time) {
+        match self.format(codec).encode_error(error.code(), &message, time) {
             Ok(body) => {
                 let mut reply = wire::with_error_headers(Message::new(body), codec, error);
                 if self.bus.is_some() {

@@ -113,6 +113,9 @@ impl Effects {
     /// Whether a closure is running. Calls need not end before a stop: the next instance repeats them under the same key.
     /// The service may be stopping too, and would not reply in time.
     pub(super) fn has_running_closure(&self) -> bool {
-        self.started.values().any(|started| started.is_closure && !started.has_ended)
+        let in_outage = &self.retries.borrow().in_outage;
+        self.started.iter().any(|(effect, started)| {
+            started.is_closure && !started.has_ended && !in_outage.contains(effect)
+        })
     }
 }

@@ -112,8 +112,7 @@ fn encode(
         (SagaStatus::Completed, _) => bus.outbox(&SagaCompleted { saga_id, name }),
         (SagaStatus::Compensated, Some(Err(error))) => {
             let error = if error.message().len().max(error.code().len()) > max_text_bytes {
-                HandlerError::new(error.class(), short(error.message()))
-                    .with_code(short(error.code()))
+                error.abridged(short)
             } else {
                 error.clone()
             };

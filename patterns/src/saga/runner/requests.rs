@@ -209,10 +209,7 @@ impl RequestProcessor {
 
 /// Encodes the error reply of an RPC service.
 fn encode_error(error: &HandlerError) -> Bytes {
-    let message = match error.class() {
-        ErrorClass::Internal => "internal error; see the log of the service",
-        _ => error.message(),
-    };
+    let message = error.reply_message("service", false);
     let code = error.code();
     json!({ "status": "error", "code": code, "message": message }).to_string().into()
 }

@@ -220,7 +220,7 @@ impl Sagas {
             membership,
             functions,
             options,
-            steps: StepRunner::new(client, transport.env().clone(), counters.last_failure.clone()),
+            steps: StepRunner::new(client, transport.env().clone(), &counters),
             env,
             bus,
             slots: Arc::default(),

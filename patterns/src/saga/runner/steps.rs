@@ -1,4 +1,9 @@
-use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
@@ -15,7 +20,7 @@ use super::{active_saga::ActiveSaga, info::SagaStatus};
 use crate::{
     background::Backoff,
     codec::{AnyEncoding, Either, FiniteJson},
-    consumer::LastFailure,
+    consumer::{Counters, LastFailure, Obstacles, outage_delay},
     error::{ErrorClass, HandlerError, RpcError, codes},
     message::format_time,
     rpc::{Bus, CallOptions, CommandBody, RpcClient},
@@ -51,6 +56,7 @@ pub(super) struct StepRunner {
     client: RpcClient,
     env: Env,
     last_failure: LastFailure,
+    obstacles: Obstacles,
     /// Set when the exchange of commands is declared. Programs without commands may lack the permission.
     command_exchange: Arc<OnceCell<()>>,
 }
@@ -61,6 +67,8 @@ pub(super) struct RetryState {
     /// The times of the next attempts of steps that are retried without end. Only they can wait in the store, because it
     /// does not count retries.
     pub(super) next: HashMap<Effect, DateTime<Utc>>,
+    /// The effects that wait for the end of an outage. They hold up no stop.
+    pub(super) in_outage: HashSet<Effect>,
     /// Failed attempts that the saga has not received yet.
     pub(super) failures: Vec<(Effect, HandlerError)>,
 }
@@ -78,8 +86,9 @@ pub(super) struct Done {
 }
 
 impl StepRunner {
-    pub(super) fn new(client: RpcClient, env: Env, last_failure: LastFailure) -> Self {
-        Self { client, env, last_failure, command_exchange: Arc::default() }
+    pub(super) fn new(client: RpcClient, env: Env, counters: &Counters) -> Self {
+        let (last_failure, obstacles) = (counters.last_failure.clone(), counters.obstacles.clone());
+        Self { client, env, last_failure, obstacles, command_exchange: Arc::default() }
     }
 
     /// Checks that the calls and undos of a new entry can be sent.
@@ -224,6 +233,7 @@ impl Attempts {
         let (mut retries, mut was_sent) = (0, false);
         let started = self.runner.env.now();
         loop {
+            let attempted = self.runner.env.now();
             let failure = match self.attempt(&mut work).await {
                 Ok(value) => {
                     let outcome = Ok(value);
@@ -244,6 +254,13 @@ impl Attempts {
             if error.class() != ErrorClass::Rejected && !self.cancellation.is_cancelled() {
                 let failure = format_args!("a step of saga '{}' failed: {error}", self.saga);
                 self.runner.last_failure.set(self.runner.env.timestamp(), failure);
+            }
+            if error.is_outage() && !self.cancellation.is_cancelled() {
+                let took = self.runner.env.now() - attempted;
+                let lasted = self.runner.obstacles.report_outage(&error, took);
+                if self.wait_for_outage(effect, outage_delay(lasted)).await {
+                    continue;
+                }
             }
             let delay = backoff.next_delay().max(error.retry_after().unwrap_or_default());
             let is_last = retries >= self.max_retries || !error.class().is_retryable();
@@ -283,6 +300,14 @@ impl Attempts {
         if self.is_endless() {
             self.retries.send_modify(|state| _ = state.next.remove(&effect));
         }
+        has_waited
+    }
+
+    /// Returns false after a cancellation. The saga stays in memory, because its store may be the one that has failed.
+    async fn wait_for_outage(&self, effect: Effect, delay: Duration) -> bool {
+        self.retries.send_modify(|state| _ = state.in_outage.insert(effect));
+        let has_waited = self.cancellation.run_until_cancelled(sleep(delay)).await.is_some();
+        self.retries.send_modify(|state| _ = state.in_outage.remove(&effect));
         has_waited
     }
 
@@ -411,7 +436,7 @@ impl From<RpcError> for Failure {
             // Without the prefixes that `RpcError` adds to the text of the service.
             RpcError::Rejected { code, message, .. } => HandlerError::rejected(code, message),
             RpcError::Failed { class, code, message, retry_after } => {
-                let error = HandlerError::new(class, message).with_code(code);
+                let error = HandlerError::of_reply(class, code, message);
                 match retry_after {
                     Some(time) => error.with_retry_after(time),
                     None => error,

@@ -16,7 +16,10 @@ use super::{
     storage::journal_name,
     trace::{self, Trace},
 };
-use crate::store::Item;
+use crate::{
+    error::{ErrorClass, class_of},
+    store::Item,
+};
 
 /// A saga that was kept although it only waits leaves the memory after this time, unless it continues soon after.
 const MAX_IDLE: Duration = Duration::from_secs(5);
@@ -154,7 +157,7 @@ impl Task<'_> {
         let mut backoff = RETRIES;
         while self.saga.has_changes() {
             let Err(mut error) = self.instance.commit(&mut self.saga).await else { return Ok(()) };
-            if error.kind() == ErrorKind::Invalid {
+            if class_of(&error) == ErrorClass::Invalid {
                 self.saga.reject_changes(&error, self.instance.env.timestamp());
             }
             if error.kind() == ErrorKind::Conflict {

@@ -234,7 +234,7 @@ impl Session {
                 ToSender::Fail(Fail {
                     code: error.code().to_owned(),
                     class: error.class(),
-                    message: reported(&error),
+                    message: error.reply_message("receiver", false).into_owned(),
                     again: error.code() == codes::BUSY,
                 })
             }
@@ -515,14 +515,6 @@ impl Session {
         if now >= self.last_sent + KEEPALIVE {
             self.credit(Vec::new()).await;
         }
-    }
-}
-
-/// Details of internal errors are only logged.
-fn reported(error: &HandlerError) -> String {
-    match error.class() {
-        ErrorClass::Internal => "internal error; see the log of the receiver".to_owned(),
-        _ => error.message().to_owned(),
     }
 }
 

@@ -6,9 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{
-    Binding, Delivery, ErrorKind, Escaped, Exchange, Message, Overflow, Queue, Topology,
-};
+use postrider_core::{Binding, Delivery, Escaped, Exchange, Message, Overflow, Queue, Topology};
 
 use super::{
     StoredStatus, marks,
@@ -20,7 +18,7 @@ use crate::{
     background::Backoff,
     codec::{Codec, Limits},
     dead_letters::{DeadMessage, DeadReason, REDRIVE_NOTICE},
-    error::{ErrorClass, HandlerError, codes},
+    error::{ErrorClass, HandlerError, class_of, codes},
     message::{Naming, headers, status_queue},
     work_queue::{
         TaskStatus,
@@ -64,7 +62,7 @@ pub(super) async fn record(records: &Records, delivery: Delivery, limits: Limits
         let mut backoff = BACKOFF;
         while let Err(error) = records.update(id, |record, now| notice.apply(record, now)).await {
             tracing::warn!(task = %Escaped(&id), error = %Escaped(&error), "status of a task not recorded");
-            if error.kind() == ErrorKind::Invalid {
+            if class_of(&error) == ErrorClass::Invalid {
                 break;
             }
             backoff.wait().await;

@@ -267,8 +267,7 @@ impl Record {
             let kept = Self { retention_seconds: marks::MAX_RETENTION.as_secs(), ..ended };
             return (kept != *self).then_some(kept);
         }
-        let error = HandlerError::new(error.class(), shorten(error.message()).to_owned())
-            .with_code(shorten(error.code()).to_owned());
+        let error = error.abridged(|text| shorten(text).to_owned());
         Some(Self { error: Some(error), redrives, ..self.with_status(StoredStatus::Failed, now) })
     }
 

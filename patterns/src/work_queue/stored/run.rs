@@ -1,14 +1,17 @@
 //! One delivery of a stored task in a worker, from its start until it is settled.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{ErrorKind, Escaped, Result};
+use postrider_core::{Escaped, Result};
 use tokio::runtime::Handle;
 
 use super::{
@@ -20,9 +23,10 @@ use super::{
 use crate::{
     codec::{Body, Codec, CodecError, Limits},
     consumer::{
-        CompleteKey, Context, Disposition, DurableKey, ProgressCallback, StoreWait, TaskResult,
+        CompleteKey, Context, Disposition, DurableKey, MAX_OUTAGE_DELAY, ProgressCallback,
+        StoreWait, TaskResult,
     },
-    error::{ErrorClass, HandlerError, codes},
+    error::{ErrorClass, HandlerError, class_of, codes},
     store::Changes,
     work_queue::{cancellation::CancelledTasks, report},
 };
@@ -64,10 +68,8 @@ where
     loop {
         match operation().await {
             Ok(output) => return Ok(output),
-            Err(error) if error.kind() == ErrorKind::Invalid => return Err(error.into()),
-            Err(error) => {
-                wait.after(HandlerError::new(ErrorClass::Unavailable, error.to_string())).await?;
-            }
+            Err(error) if class_of(&error) == ErrorClass::Invalid => return Err(error.into()),
+            Err(error) => wait.after(HandlerError::outage(error.to_string())).await?,
         }
     }
 }
@@ -207,6 +209,9 @@ impl Run {
                 Disposition::Postpone(delay) => {
                     Some(record.waiting(StoredStatus::Queued, now).expected_after(delay))
                 }
+                Disposition::Outage(_) => {
+                    Some(record.waiting(StoredStatus::Queued, now).expected_after(MAX_OUTAGE_DELAY))
+                }
                 _ => Some(record.waiting(StoredStatus::Queued, now)),
             }
         };
@@ -222,6 +227,10 @@ impl Run {
             (Some(StoredStatus::Cancelled), disposition) => {
                 shared.cancelled.add(id);
                 disposition
+            }
+            // The outage is over. Some brokers would count a release.
+            (_, Disposition::Outage(_)) if wait.has_waited() => {
+                Disposition::Postpone(Duration::ZERO)
             }
             // The outage is the likely cause of the failure.
             (_, Disposition::Retry(_)) if wait.has_waited() => Disposition::Release,

@@ -47,7 +47,9 @@ impl Link {
         let status = self.state().status;
         match status {
             Status::Up => Ok(()),
-            Status::Down => Err(Error::new(failure, "query", "connection lost")),
+            Status::Down | Status::Refusing(..) | Status::ReadOnly => {
+                Err(Error::new(failure, "query", "connection lost"))
+            }
             Status::Silent => pending().await,
         }
     }

@@ -1,0 +1,38 @@
+//! Tells a waiting delivery that its connection is gone. The broker then delivers the message again, so another attempt or a
+//! copy would repeat its work.
+
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicU64, Ordering},
+};
+
+use futures_util::{FutureExt, StreamExt, stream::BoxStream};
+use postrider_core::{Transport, TransportEvent};
+use tokio::task::unconstrained;
+
+/// Counts lost connections. It reads the events only on demand, so it can report a loss from before a delivery, but only once.
+pub(super) struct Losses {
+    events: Mutex<BoxStream<'static, TransportEvent>>,
+    count: AtomicU64,
+}
+
+impl Losses {
+    pub(super) fn new(transport: &dyn Transport) -> Self {
+        Self { events: Mutex::new(transport.events().fuse().boxed()), count: AtomicU64::new(0) }
+    }
+
+    pub(super) fn known(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Whether there are more than [`known`](Self::known) has returned earlier.
+    pub(super) fn exceed(&self, earlier: u64) -> bool {
+        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(Some(event)) = unconstrained(events.next()).now_or_never() {
+            if matches!(event, TransportEvent::Lost { .. } | TransportEvent::Missed { .. }) {
+                self.count.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        self.known() > earlier
+    }
+}
