@@ -1,12 +1,18 @@
 //! Tells a waiting delivery that its connection is gone. The broker then delivers the message again, so another attempt or a
 //! copy would repeat its work.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use futures_util::{FutureExt, StreamExt, stream::BoxStream};
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{self, BoxStream},
+};
 use postrider_core::{Transport, TransportEvent};
 use tokio::task::unconstrained;
 
@@ -18,7 +24,10 @@ pub(super) struct Losses {
 
 impl Losses {
     pub(super) fn new(transport: &dyn Transport) -> Self {
-        Self { events: Mutex::new(transport.events().fuse().boxed()), count: AtomicU64::new(0) }
+        // A mock cannot flush, and fails a test at a call that it does not expect.
+        let events = transport.flush_pending(Duration::ZERO).map(|_| transport.events());
+        let events = stream::iter(events).flatten().fuse().boxed();
+        Self { events: Mutex::new(events), count: AtomicU64::new(0) }
     }
 
     pub(super) fn known(&self) -> u64 {
