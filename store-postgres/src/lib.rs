@@ -134,7 +134,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
-    OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
+    OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
 };
 use postrider_postgres::Value;
 use tokio::sync::watch;
@@ -235,6 +235,7 @@ impl PostgresStore {
         sql: &str,
         values: &[&dyn Value],
     ) -> Result<Vec<Row>> {
+        let _call = mark_call();
         match self.database.query_table(sql, values).await {
             Ok(rows) => Ok(rows),
             Err(failure) => Err(Box::pin(self.database.explain(failure, operation)).await),
@@ -245,6 +246,7 @@ impl PostgresStore {
 #[async_trait]
 impl Store for PostgresStore {
     async fn commit(&self, changes: Changes) -> Result<()> {
+        let _call = mark_call();
         self.writer.commit(changes).await
     }
 

@@ -125,7 +125,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
-    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
+    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
 };
 use rusqlite::{OptionalExtension, params};
 use tokio::sync::watch;
@@ -268,6 +268,7 @@ impl Store for SqliteStore {
         changes.check()?;
         let changes = Arc::new(changes);
         let shared = Arc::clone(&changes);
+        let _call = mark_call();
         self.writer.run_grouped(Origin::Store, move |tx| tx.apply_checked(&shared)).await
     }
 

@@ -5,6 +5,7 @@
 
 mod backoff;
 mod conflicts;
+pub(crate) mod stalls;
 
 use std::{
     convert::Infallible,

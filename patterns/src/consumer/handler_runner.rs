@@ -8,14 +8,16 @@ use std::{
 
 use futures_util::FutureExt;
 use postrider_core::{Capabilities, Env, Escaped, Result};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     AttemptTimer, Context, Counters, Decision, Disposition, LastFailure, MiddlewareStack,
     Obstacles, Received, RetryPolicy,
 };
-use crate::error::{ErrorClass, HandlerError};
+use crate::{
+    background::stalls::handler_timeout,
+    error::{ErrorClass, HandlerError},
+};
 
 /// Limits the wake-ups of a handler that waits for a store shortly before its timeout.
 const MIN_EXTENSION: Duration = Duration::from_millis(10);
@@ -173,7 +175,8 @@ async fn with_timeout(
     let Some(limit) = limit else { return handler.await };
     let (mut left, mut granted) = (limit, Duration::ZERO);
     loop {
-        if let Ok(result) = timeout(left, &mut handler).await {
+        // Boxed, because this future is part of that of each delivery.
+        if let Some(result) = Box::pin(handler_timeout(left, &mut handler)).await {
             return result;
         }
         let extension = context.time_outside_timeout().saturating_sub(granted);

@@ -7,6 +7,7 @@ use tracing::Instrument;
 
 use super::{Defaults, PublisherMiddleware};
 use crate::{
+    background::stalls::mark_call,
     error::class_of,
     telemetry::{Operation, System},
 };
@@ -105,6 +106,7 @@ impl InstrumentedPublisher {
     async fn send(&self, mut envelope: Envelope) -> Result<(Operation, Confirm)> {
         let Envelope { address, message, .. } = &mut envelope;
         let operation = Operation::send(&self.env, &self.system, address, message);
+        let _call = mark_call();
         match self.inner.send(envelope).instrument(operation.span()).await {
             Ok(confirm) => Ok((operation, confirm)),
             Err(error) => {
@@ -115,6 +117,7 @@ impl InstrumentedPublisher {
     }
 
     async fn confirmed(&self, (operation, confirm): (Operation, Confirm)) -> Result<()> {
+        let _call = mark_call();
         let result = (self.check)(confirm.await);
         operation.end(result.as_ref().err().map(|error| class_of(error).as_str()));
         result

@@ -216,6 +216,9 @@ impl Subscription {
     /// the attempt fails with [`DeadlineExceeded`](crate::ErrorClass::DeadlineExceeded) and the code
     /// [`HANDLER_TIMEOUT`](crate::codes::HANDLER_TIMEOUT). Independently of this option, RabbitMQ requeues a
     /// message after its [consumer timeout](Self::consumer_timeout) (30 minutes by default).
+    ///
+    /// If one call to the store or broker has taken half of the timeout and goes on, its time does not count, because that is an
+    /// [outage](crate::HandlerError::is_outage).
     pub fn handler_timeout(mut self, limit: Duration) -> Self {
         self.settings.handler_timeout = Some(limit);
         self

@@ -81,6 +81,8 @@ pub(crate) use self::{
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
     unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
 };
+#[doc(hidden)]
+pub use crate::background::stalls::mark_call;
 
 /// An ability that a [`Store`] need not have. The stores of this project have all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use crate::{
     VISIBLE, input, service,
     stored_work::pay,
     support::{
-        Created, Job, Log, Paid, Patterns, SECOND, World,
+        Created, Fault, Job, Log, Paid, Patterns, SECOND, World,
         database::{Database, Status},
         declare_queue, eventually, publish, sorted, take, tests, wait_for_dead_letters,
     },
@@ -27,6 +27,7 @@ use crate::{
 tests! {
     in_memory:
         routers_wait_for_a_full_destination,
+        a_silent_broker_uses_up_no_handler_timeout,
         all_work_outlasts_ten_minutes_without_its_store,
         all_work_waits_if_only_its_handler_is_refused,
         waiting_work_holds_up_no_stop,
@@ -329,6 +330,27 @@ async fn a_waiting_task_runs_once_after_a_lost_connection(world: &World) {
         sleep(2 * MINUTE).await;
     }
     assert_eq!(work.numbers("plain"), [1, 2]);
+}
+
+async fn a_silent_broker_uses_up_no_handler_timeout(world: &World) {
+    let (transport, done) = (world.transport().await, Log::default());
+    let (bus, log) = (world.bus(&transport).await, done.clone());
+    let worker = impatient("plain").handler_timeout(5 * SECOND).on(move |_: For<PLAIN>, _| {
+        let (bus, log) = (bus.clone(), log.clone());
+        async move {
+            sleep(SECOND).await;
+            bus.publish(&Paid { order: 1 }).await?;
+            log.push(());
+            Ok(())
+        }
+    });
+    let running = worker.start(&transport).await.unwrap();
+    world.work_queue(&transport).await.submit(&For::<PLAIN>(1)).await.unwrap();
+    world.begin(Fault::Alarm).await;
+    sleep(10 * MINUTE).await;
+    world.end(Fault::Alarm).await;
+    sleep(2 * MINUTE).await;
+    assert_eq!((done.len(), running.stats().dead_lettered), (1, 0));
 }
 
 async fn routers_wait_for_a_full_destination(world: &World) {

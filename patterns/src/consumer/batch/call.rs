@@ -6,12 +6,12 @@ use futures_util::future::BoxFuture;
 use postrider_core::Escaped;
 use tokio::{
     sync::{Notify, oneshot},
-    time::{sleep, timeout},
+    time::sleep,
 };
 
 use super::{Batch, Outcomes};
 use crate::{
-    background::Conflicts,
+    background::{Conflicts, stalls::handler_timeout},
     consumer::{Context, catch_panic},
     error::{ErrorClass, HandlerError},
 };
@@ -132,7 +132,7 @@ impl<T: Send + 'static, R: Send + 'static> BatchHandler<T, R> {
         let only = (batch.len() == 1).then(|| batch.contexts()[0].clone());
         let handling = catch_panic(async { (self.function)(batch).await });
         let Some(limit) = limit else { return handling.await };
-        timeout(limit, handling).await.unwrap_or_else(|_elapsed| {
+        handler_timeout(limit, handling).await.unwrap_or_else(|| {
             // The contexts of a larger batch are used again.
             only.iter().for_each(Context::cancel);
             Err(HandlerError::timed_out(limit))

@@ -12,13 +12,13 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     sync::{OnceCell, watch},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{active_saga::ActiveSaga, info::SagaStatus};
 use crate::{
-    background::Backoff,
+    background::{Backoff, stalls::handler_timeout},
     codec::{AnyEncoding, Either, FiniteJson},
     consumer::{Counters, LastFailure, Obstacles, outage_delay},
     error::{ErrorClass, HandlerError, RpcError, codes},
@@ -316,9 +316,9 @@ impl Attempts {
             Work::Call(call) => self.call(call).await.map(|FiniteJson(reply)| reply),
             Work::Run(work) => {
                 let work = work(self.key.clone());
-                let outcome = timeout(self.timeout, work).await;
+                let outcome = handler_timeout(self.timeout, work).await;
                 outcome
-                    .unwrap_or_else(|_elapsed| Err(HandlerError::timed_out(self.timeout)))
+                    .unwrap_or_else(|| Err(HandlerError::timed_out(self.timeout)))
                     .map_err(|error| Failure { error, was_sent: true })
             }
             Work::Sleep(until) => {
