@@ -12,6 +12,7 @@ use std::{
 
 use postrider_core::{
     Capabilities, Env, Envelope, Error, ErrorKind, EventSender, Result, TransportEvent,
+    connection::{History, MissingResources},
     flush::Unconfirmed,
 };
 use tokio::{
@@ -20,11 +21,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::health::Missing;
 use crate::{
     Connection, ConnectionStatus, Connector, ConsumerState, Options, Subscription, closed,
-    connect_history::ConnectHistory, delay::queues::DelayQueues, lent_link::LentLinks, lock,
-    protocol::Call, record::TopologyRecord, weak_list::WeakList,
+    delay::queues::DelayQueues, is_about_limit, lent_link::LentLinks, lock, protocol::Call,
+    record::TopologyRecord, weak_list::WeakList,
 };
 
 /// The minimum time for sending acknowledgements while closing.
@@ -76,7 +76,7 @@ pub struct Client {
     connector: Arc<dyn Connector>,
     capabilities: Capabilities,
     state: watch::Sender<State>,
-    history: Mutex<ConnectHistory>,
+    history: Mutex<History>,
     events: EventSender,
     record: Mutex<TopologyRecord>,
     consumers: WeakList<ConsumerState>,
@@ -87,8 +87,7 @@ pub struct Client {
     settled: Notify,
     delay_queues: DelayQueues,
     links: LentLinks,
-    /// The resources that are not restored yet, with the last error.
-    missing: Mutex<BTreeMap<String, Missing>>,
+    missing: Mutex<MissingResources>,
     /// The number of tasks that restore each resource; zero if they were interrupted by a lost connection.
     restoring: Mutex<BTreeMap<String, usize>>,
     /// Notified when the application has declared topology.
@@ -119,7 +118,10 @@ impl Client {
         let mut capabilities = connection.capabilities();
         capabilities.provisioned = options.provisioned && capabilities.topology;
         capabilities.max_message_size = options.max_message_size.or(capabilities.max_message_size);
-        let history = Mutex::new(ConnectHistory::new(connection.status().node()));
+        let mut history = History::new(url.clone(), options.refusal_timeout);
+        history.connected(connection.status().node());
+        let events = EventSender::default();
+        let missing = Mutex::new(MissingResources::new(url.clone(), events.clone()));
         let state = State { phase: Phase::Connected(connection), blocked: None };
         Arc::new(Self {
             url,
@@ -127,8 +129,8 @@ impl Client {
             connector,
             capabilities,
             state: watch::Sender::new(state),
-            history,
-            events: EventSender::default(),
+            history: Mutex::new(history),
+            events,
             record: Mutex::default(),
             consumers: WeakList::default(),
             subscriptions: WeakList::default(),
@@ -136,7 +138,7 @@ impl Client {
             settled: Notify::new(),
             delay_queues: DelayQueues::default(),
             links: LentLinks::default(),
-            missing: Mutex::default(),
+            missing,
             restoring: Mutex::default(),
             declared: Notify::new(),
             removed: broadcast::Sender::new(MAX_REMOVED),
@@ -182,7 +184,7 @@ impl Client {
         &self.connector
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, ConnectHistory> {
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         lock(&self.history)
     }
 
@@ -272,11 +274,25 @@ impl Client {
 
     fn unavailable(&self, operation: &'static str, why: impl Into<String>) -> Error {
         let error = Error::new(ErrorKind::Unavailable, operation, why.into());
-        let error = error.with_context("url", &*self.url);
-        match self.history().error() {
-            Some(cause) => error.with_context("cause", cause),
-            None => error,
+        let error = self.history().explain(error);
+        self.name_limit(error)
+    }
+
+    fn note_limit(&self, status: &ConnectionStatus) {
+        let cause = status.cause();
+        if is_about_limit(&cause) {
+            self.history().reached_limit(cause, self.env().now());
         }
+    }
+
+    /// See [`History::name_limit`].
+    pub(crate) fn name_limit(&self, error: Error) -> Error {
+        // The supervisor may not have seen the loss yet.
+        let phase = self.state.borrow().phase.clone();
+        if let Phase::Connected(connection) = phase {
+            self.note_limit(connection.status());
+        }
+        self.history().name_limit(error, self.env().now())
     }
 
     pub(crate) fn accepts_publishes(&self) -> bool {
@@ -326,6 +342,7 @@ impl Client {
 
     pub(crate) fn disconnected(&self, status: &ConnectionStatus) -> bool {
         let cause = &*status.cause();
+        self.note_limit(status);
         // Missing resources are reported after the next connection is usable.
         self.reports_missing.store(false, Ordering::Release);
         self.isolates_consumers.store(status.is_broker_failure(), Ordering::Relaxed);

@@ -7,14 +7,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{
+    Error, ErrorKind, Result,
+    connection::{Backoff, STABLE_AFTER},
+};
 use tokio::time::sleep;
 
 use crate::{
     Client, Connection, ConsumerState,
-    backoff::Backoff,
     consumer::missing_consumer,
-    recovery::{STABLE_AFTER, attach, missing_queue},
+    recovery::{attach, missing_queue},
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));

@@ -18,10 +18,8 @@
 
 mod admin;
 mod arguments;
-mod backoff;
 mod blocked_runtime;
 mod client;
-mod connect_history;
 mod connection_url;
 mod consumer;
 mod credentials;

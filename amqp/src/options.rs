@@ -1,6 +1,6 @@
 use std::{error::Error, path::PathBuf, sync::Arc, time::Duration};
 
-use postrider_core::Env;
+use postrider_core::{Env, connection::REFUSAL_TIMEOUT};
 
 use crate::{Credentials, Tls, deprecated::AnyProfile, source::Callback};
 
@@ -54,7 +54,7 @@ impl Default for Options {
             tls: Tls::default(),
             connect_timeout: Duration::from_secs(10),
             wait_for_broker: Duration::ZERO,
-            refusal_timeout: Duration::from_secs(60),
+            refusal_timeout: REFUSAL_TIMEOUT,
             credentials: None,
             user_file: None,
             password_file: None,

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use futures_util::future::Either;
 use postrider_core::{
     Confirm, ConfirmSender, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherOptions,
-    Result, Verdict,
+    Result, Verdict, connection::send_batch,
 };
 use tokio::{
     sync::{Notify, Semaphore},
@@ -143,7 +143,9 @@ impl PublisherState {
         match self.open_link() {
             Some(link) => Ok(link),
             // Boxed, because this future is part of that of each message.
-            None => Box::pin(self.next_link(deadline)).await,
+            None => {
+                Box::pin(self.next_link(deadline)).await.map_err(|it| self.client.name_limit(it))
+            }
         }
     }
 
@@ -448,18 +450,7 @@ impl Publisher for AmqpPublisher {
         for envelope in &envelopes {
             self.check(envelope)?;
         }
-        let mut confirms = Vec::with_capacity(envelopes.len());
-        for envelope in envelopes {
-            match self.dispatch(envelope).await {
-                Ok(confirm) => confirms.push(confirm),
-                Err(error) if confirms.is_empty() => return Err(error),
-                // Some messages were sent, so the error becomes the verdict of the others.
-                Err(error) => {
-                    confirms.push(Confirm::ready(Verdict::Rejected(error.to_string().into())));
-                }
-            }
-        }
-        Ok(confirms)
+        send_batch(envelopes, |envelope| self.dispatch(envelope)).await
     }
 
     async fn flush(&self) -> Result<()> {

@@ -11,22 +11,19 @@ use futures_util::{
 };
 use postrider_core::{
     Binding, Error, ErrorKind, Escaped, Exchange, Queue, ReplyMode, Result, Target,
+    connection::{Backoff, FIRST_PAUSE, STABLE_AFTER, jittered},
 };
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 use crate::{
     Client, Connection, ConsumerState,
     admin::Admin,
-    backoff::{Backoff, jittered},
     consumer::missing_consumer,
     isolation::run_isolated,
     no_answer,
     protocol::Call,
     record::{is_temporary_exchange, is_temporary_queue},
 };
-
-/// The first pause between two attempts to restore a resource or connection.
-pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(100);
 
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -35,9 +32,6 @@ const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// How long attaching continues for a dropped consumer, which then returns its messages in order.
 const ABANDON_AFTER: Duration = Duration::from_secs(2);
-
-/// Connections and consumers that end earlier count as unstable.
-pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The number of consecutive early ends after which a consumer is reported as missing.
 const MAX_QUICK_ENDS: u32 = 3;

@@ -1,6 +1,6 @@
 //! Tries the nodes of a cluster in turn, and combines their errors.
 
-use std::{error, io, iter::successors, time::Duration};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use postrider_core::{Error, ErrorKind, Result};
@@ -42,7 +42,7 @@ pub(crate) async fn first_success<T>(
 /// Returns one error that names the cause of each host.
 ///
 /// Its kind is that of a refusal, which needs attention sooner than a dead node. Its source is the error of an
-/// unavailable host, so that [`may_pass`] finds it.
+/// unavailable host, so that [`may_pass`](postrider_core::connection::may_pass) finds it.
 pub(crate) fn error_of_hosts(mut failures: Vec<Failure>) -> Error {
     if failures.len() == 1 {
         return failures.remove(0).1;
@@ -78,14 +78,4 @@ const fn urgency(kind: ErrorKind) -> u8 {
         ErrorKind::Unavailable => 2,
         _ => 1,
     }
-}
-
-/// Whether waiting can help, because the error or one of its causes is an outage or a missing file.
-pub(crate) fn may_pass(error: &Error) -> bool {
-    successors(Some(error as &dyn error::Error), |cause| cause.source()).any(|cause| {
-        cause.downcast_ref::<Error>().is_some_and(|it| it.kind() == ErrorKind::Unavailable)
-            || cause
-                .downcast_ref::<io::Error>()
-                .is_some_and(|it| it.kind() == io::ErrorKind::NotFound)
-    })
 }

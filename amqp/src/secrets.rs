@@ -98,8 +98,9 @@ fn invalid(why: &'static str) -> Error {
 mod tests {
     use std::{fs, future::pending};
 
+    use postrider_core::connection::may_pass;
+
     use super::*;
-    use crate::rotation::may_pass;
 
     async fn read_password(content: Option<&[u8]>) -> Result<String> {
         let folder = tempfile::tempdir().unwrap();

@@ -1,25 +1,22 @@
 use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
-use postrider_core::{Error, Escaped};
+use postrider_core::connection::{Pacing, jittered};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     Client, Connection,
-    backoff::{Backoff, jittered},
     majority::leave_minority,
-    recovery::{FIRST_PAUSE, STABLE_AFTER, restore},
+    recovery::restore,
     replaceable::{lease, lease_names::LeaseNames},
 };
-
-/// The number of consecutive unstable connections after which the next one is delayed.
-const MAX_UNSTABLE: u32 = 5;
 
 /// Publishing waits for restored queues, so that the first messages are not published to missing ones.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Replaces lost connections until the client is closed.
 pub(crate) async fn supervise(client: &Arc<Client>, mut connection: Arc<dyn Connection>) {
-    let (mut unstable, mut leases) = (0, LeaseNames::default());
+    let mut pacing = Pacing::new(client.options().max_reconnect_pause);
+    let mut leases = LeaseNames::default();
     loop {
         let opened = client.env().now();
         tokio::select! {
@@ -35,10 +32,13 @@ pub(crate) async fn supervise(client: &Arc<Client>, mut connection: Arc<dyn Conn
         if !client.disconnected(connection.status()) {
             return;
         }
-        let is_stable = client.env().now() - opened >= STABLE_AFTER;
-        unstable = if is_stable { 0 } else { unstable + 1 };
+        if let Some(pause) = pacing.after_loss(client.env().now() - opened)
+            && wait(client, pause).await.is_none()
+        {
+            return;
+        }
         let epoch = connection.status().epoch() + 1;
-        let Some(next) = reconnect(client, epoch, unstable).await else { return };
+        let Some(next) = reconnect(client, epoch, &mut pacing).await else { return };
         connection = next;
     }
 }
@@ -79,39 +79,24 @@ async fn watch(client: &Arc<Client>, connection: &Arc<dyn Connection>, leases: &
 }
 
 /// Returns `None` if the client is closed. A running attempt is not cancelled, so that its connection can be closed.
-async fn reconnect(client: &Client, epoch: u64, unstable: u32) -> Option<Arc<dyn Connection>> {
-    let backoff = Backoff::new(FIRST_PAUSE, client.options().max_reconnect_pause);
-    let mut pauses = unstable.saturating_sub(MAX_UNSTABLE);
-    if unstable >= MAX_UNSTABLE {
-        wait(client, backoff.after(pauses)).await?;
-    }
+async fn reconnect(
+    client: &Client,
+    epoch: u64,
+    pacing: &mut Pacing,
+) -> Option<Arc<dyn Connection>> {
     loop {
-        let pause = backoff.after(pauses);
-        match client.connector().connect(epoch).await {
-            Ok(connection) => {
-                let changed = client.history().connected(connection.status().node());
-                if let Some(event) = changed {
-                    client.events().send(event);
-                }
-                return Some(connection);
-            }
-            Err(error) => report_failure(client, &error, pause),
+        let attempt = client.connector().connect(epoch).await;
+        let event = match &attempt {
+            Ok(connection) => client.history().connected(connection.status().node()),
+            Err(error) => client.history().failed(error, client.env().now()),
+        };
+        if let Some(event) = event {
+            client.events().send(event);
         }
-        wait(client, pause).await?;
-        pauses = pauses.saturating_add(1);
-    }
-}
-
-fn report_failure(client: &Client, error: &Error, pause: Duration) {
-    let (url, limit) = (client.url(), client.options().refusal_timeout);
-    tracing::warn!(error = %Escaped(error), ?pause, url, "cannot reconnect; retrying");
-    let refused = client.history().failed(error, client.env().now(), limit);
-    if let Some(event) = refused {
-        tracing::error!(
-            error = %Escaped(error), refused_for = ?limit, url,
-            "connections are refused; check the credentials and the permissions"
-        );
-        client.events().send(event);
+        if let Ok(connection) = attempt {
+            return Some(connection);
+        }
+        wait(client, pacing.after_failure()).await?;
     }
 }
 

@@ -9,25 +9,24 @@ use postrider_core::{
     Address, Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Escaped, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, QueueKind, Replies,
     ReplyAddress, ReplyMode, ReplyOptions, Result, Topology, Transport, TransportEvent, amqp_rules,
-    check_name, clamp_setting,
+    check_name,
+    connection::{may_pass, wait_for_broker},
 };
 use tokio::time::{sleep, timeout};
 
 use crate::{
     Client, ClientHandle, Connection, Connector, ConsumerState, Options,
     admin::{Admin, prune_record},
-    backoff::{Backoff, jittered},
     blocked_runtime::warn_if_blocked,
     consumer::{ChangingReplies, Deliveries},
     delay::strays,
-    error::is_about_missing_process,
+    error::{is_about_limit, is_about_missing_process},
     existing, lost_exchange,
     permission::with_advice,
     protocol::Call,
     provisioned,
     publisher::AmqpPublisher,
-    recovery::{FIRST_PAUSE, attach},
-    rotation::may_pass,
+    recovery::attach,
     supervisor::supervise,
 };
 
@@ -52,36 +51,16 @@ const QUEUE_START_PAUSE: Duration = Duration::from_millis(250);
 const RESET_PAUSE: Duration = Duration::from_millis(50);
 
 /// Brokers reset some connections if many clients connect simultaneously.
-async fn connect_first(
-    url: &str,
-    connector: &dyn Connector,
-    options: &Options,
-) -> Result<Arc<dyn Connection>> {
-    let env = &options.env;
-    let deadline = env.deadline(options.wait_for_broker);
-    let max_pause = clamp_setting(
-        "Options::max_reconnect_pause",
-        options.max_reconnect_pause,
-        FIRST_PAUSE..=Duration::MAX,
-    );
-    let backoff = Backoff::new(FIRST_PAUSE, max_pause);
-    let (mut resets, mut pauses) = (0, 0_u32);
-    loop {
+async fn connect_first(connector: &dyn Connector, env: &Env) -> Result<Arc<dyn Connection>> {
+    for _ in 0..MAX_RESETS {
         match connector.connect(1).await {
-            Err(error) if resets < MAX_RESETS && is_reset(&error) => {
-                resets += 1;
+            Err(error) if is_reset(&error) => {
                 sleep(RESET_PAUSE.mul_f64(1.0 + env.random_unit())).await;
-            }
-            Err(error) if may_pass(&error) && env.now() < deadline => {
-                let pause = backoff.after(pauses);
-                tracing::warn!(error = %Escaped(&error), ?pause, url, "cannot connect; retrying");
-                sleep(jittered(env, pause).min(deadline.saturating_duration_since(env.now())))
-                    .await;
-                pauses = pauses.saturating_add(1);
             }
             connection => return connection,
         }
     }
+    connector.connect(1).await
 }
 
 fn is_reset(error: &Error) -> bool {
@@ -115,7 +94,10 @@ impl AmqpTransport {
         connector: Arc<dyn Connector>,
         options: Options,
     ) -> Result<Self> {
-        let connection = connect_first(&url, &*connector, &options).await;
+        let (env, patience) = (&options.env, options.wait_for_broker);
+        let connect = || connect_first(&*connector, env);
+        let connection =
+            wait_for_broker(env, &url, patience, options.max_reconnect_pause, connect).await;
         let connection = connection.map_err(|error| error.with_context("url", &*url))?;
         tracing::debug!(url, node = connection.status().node(), "connected");
         let client = Client::new(url, options, connector, connection.clone());
@@ -141,7 +123,7 @@ impl AmqpTransport {
     }
 
     fn advised(&self, error: Error) -> Error {
-        with_advice(error, self.capabilities().provisioned)
+        with_advice(self.client().name_limit(error), self.capabilities().provisioned)
     }
 
     /// Returns what is restored after a lost connection.
@@ -164,13 +146,14 @@ impl AmqpTransport {
         &self.0
     }
 
+    /// Returns `None` if the broker has closed the connection because of a limit. Try again then, until `call` fails.
     async fn consume(
         &self,
+        call: Call,
         queue: &str,
         options: ConsumerOptions,
         replies: Option<ChangingReplies>,
-    ) -> Result<Consumer> {
-        let call = self.client().call("consume");
+    ) -> Result<Option<Consumer>> {
         let connection = self.client().connection(call).await?;
         if options.timeout.is_some() && !connection.version().cancels_slow_consumers() {
             let why = "a consumer can set its consumer timeout only on RabbitMQ 4.3 or later; remove the \
@@ -190,11 +173,16 @@ impl AmqpTransport {
             Error::new(ErrorKind::Internal, "consume", "the task of the consumer has ended")
                 .with_source(error)
         })?;
-        // After a loss, the supervisor attaches the consumer.
         if !was_interrupted(&*connection, &attached).await {
             attached.map_err(|error| self.advised(error))?;
+        } else if is_about_limit(&connection.status().cause()) {
+            // Restoring this consumer would end each further connection, and the caller would not learn why.
+            drop(deliveries);
+            sleep(LOSS_TIME).await;
+            return Ok(None);
         }
-        Ok(Consumer::new(deliveries))
+        // After a loss, the supervisor attaches the consumer.
+        Ok(Some(Consumer::new(deliveries)))
     }
 }
 
@@ -228,7 +216,7 @@ impl Transport for AmqpTransport {
                 false => admin.plan(topology).await,
             };
             if !was_interrupted(&*connection, &plan).await {
-                return plan;
+                return plan.map_err(|error| self.client().name_limit(error));
             }
         }
     }
@@ -295,7 +283,7 @@ impl Transport for AmqpTransport {
             return Ok(true);
         }
         let found = self.managed_connection(call).await?.poll_exchange(call, name).await;
-        found.map_err(|error| error.with_context("exchange", name.to_owned()))
+        found.map_err(|error| self.client().name_limit(error.with_context("exchange", name)))
     }
 
     async fn remove(&self, topology: &Topology) -> Result<()> {
@@ -322,7 +310,7 @@ impl Transport for AmqpTransport {
         if removed.is_ok() {
             topology.queues.iter().for_each(|queue| self.client().notify_removed(&queue.name));
         }
-        removed
+        removed.map_err(|error| self.client().name_limit(error))
     }
 
     async fn queue_info(&self, queue: &str) -> Result<Option<QueueInfo>> {
@@ -334,7 +322,8 @@ impl Transport for AmqpTransport {
             }
             let found = Admin::new(&*connection, call).queue(queue).await;
             if !was_interrupted(&*connection, &found).await {
-                return Ok(found?.map(|queue| queue.info));
+                let found = found.map_err(|error| self.client().name_limit(error))?;
+                return Ok(found.map(|queue| queue.info));
             }
         }
     }
@@ -345,7 +334,8 @@ impl Transport for AmqpTransport {
         if let Some(refusal) = connection.topology_refusal(call.operation) {
             return Err(refusal);
         }
-        Admin::new(&*connection, call).purge(queue).await
+        let purged = Admin::new(&*connection, call).purge(queue).await;
+        purged.map_err(|error| self.client().name_limit(error))
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
@@ -378,10 +368,13 @@ impl Transport for AmqpTransport {
         let may_start = |error: &Error| {
             is_about_missing_process(error.message()) && self.env().now() < deadline
         };
+        let call = self.client().call("consume");
         loop {
-            match self.consume(queue, options.clone(), None).await {
+            match self.consume(call, queue, options.clone(), None).await {
                 Err(error) if may_start(&error) => sleep(QUEUE_START_PAUSE).await,
-                consumed => return consumed,
+                Err(error) => return Err(error),
+                Ok(Some(consumer)) => return Ok(consumer),
+                Ok(None) => {}
             }
         }
     }
@@ -394,13 +387,16 @@ impl Transport for AmqpTransport {
         connection.check_reply_mode(options.mode)?;
         let consumer_options = options.consumer().with_name(options.name.clone());
         consumer_options.check()?;
-        let (sender, address) = ReplyAddress::changing();
-        let replies = Some(ChangingReplies {
-            mode: options.mode,
-            auto_ack: options.auto_ack,
-            address: sender,
-        });
-        Ok(Replies::new(self.consume(&options.name, consumer_options, replies).await?, address))
+        let (call, mode, auto_ack) =
+            (self.client().call("consume"), options.mode, options.auto_ack);
+        loop {
+            let (sender, address) = ReplyAddress::changing();
+            let replies = Some(ChangingReplies { mode, auto_ack, address: sender });
+            let consuming = self.consume(call, &options.name, consumer_options.clone(), replies);
+            if let Some(consumer) = consuming.await? {
+                return Ok(Replies::new(consumer, address));
+            }
+        }
     }
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use postrider_core::{Error, ErrorKind, MAX_NAME_BYTES, Result};
+use postrider_core::{Error, ErrorKind, MAX_NAME_BYTES, Result, connection::parse_seconds};
 
 use crate::{
     Options,
@@ -98,10 +98,10 @@ pub fn set_option(
             0 => return Err(invalid(format!("{name} in the URL must be a number above zero"))),
             millis => options.connect_timeout = Duration::from_millis(millis),
         },
-        "wait_for_broker" => options.wait_for_broker = Duration::from_secs(number("seconds")?),
+        "wait_for_broker" => options.wait_for_broker = parse_seconds(name, value)?,
         "topology" if value == "provisioned" => options.provisioned = true,
         "topology" => return Err(invalid("topology must be provisioned or omitted".to_owned())),
-        "refusal_timeout" => options.refusal_timeout = Duration::from_secs(number("seconds")?),
+        "refusal_timeout" => options.refusal_timeout = parse_seconds(name, value)?,
         "max_message_size" => match number("bytes")? {
             0 => return Err(invalid(format!("{name} in the URL must be a number above zero"))),
             bytes => options.max_message_size = Some(bytes),

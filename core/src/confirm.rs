@@ -103,6 +103,14 @@ impl Confirm {
         (ConfirmSender { slot: slot.clone(), generation: None }, Self(State::Pending(slot)))
     }
 
+    /// Returns the verdict if it has arrived, and leaves it for `poll`.
+    pub(crate) fn peek(&self) -> Option<Verdict> {
+        match &self.0 {
+            State::Ready(verdict) => verdict.clone(),
+            State::Pending(slot) => lock(slot).verdict.clone(),
+        }
+    }
+
     /// Waits for a verdict other than `Accepted`, possibly forever. Use it together with another
     /// proof of delivery, such as the reply to a request.
     pub async fn failure(mut self) -> Verdict {

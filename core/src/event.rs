@@ -174,11 +174,12 @@ pub struct Health {
     pub state: ConnectionState,
     /// The node of the open connection: a `host:port` of the URL. `None` for a broker without a network.
     pub node: Option<String>,
-    /// Why the last attempt to reconnect failed. `None` while the connection is open.
+    /// Why the last attempt to reconnect failed, or the limit of the broker that has ended the last connection. `None` while
+    /// the connection is open.
     pub connect_error: Option<String>,
     /// Whether all attempts to reconnect have been refused for a long time, by default 60 seconds. Causes are wrong or
-    /// unreadable credentials, a rejected certificate, and a virtual host that is forbidden or gone, but not an outage. The
-    /// transport keeps trying.
+    /// unreadable credentials, a rejected certificate, and a virtual host or database that is forbidden or gone. An outage or
+    /// a limit of the broker does not count. The transport keeps trying.
     pub is_refused: bool,
     /// The active consumers.
     pub consumers: Vec<ConsumerHealth>,

@@ -36,6 +36,8 @@ mod address;
 pub mod amqp_rules;
 mod capabilities;
 mod confirm;
+#[doc(hidden)]
+pub mod connection;
 mod consumer;
 mod delivery;
 mod deprecated;

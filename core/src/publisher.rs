@@ -66,7 +66,11 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// - [`Closed`](crate::ErrorKind::Closed)
     async fn send(&self, envelope: Envelope) -> Result<Confirm>;
 
-    /// Sends several messages in order.
+    /// Sends several messages in order, and returns a confirm for each.
+    ///
+    /// The batch ends when a message cannot be sent, or when one gets the verdict [`Unknown`](Verdict::Unknown). The messages
+    /// that are not sent by then are [`Rejected`](Verdict::Rejected). An outage therefore costs one timeout, and no message
+    /// is sent behind one that is known to have failed in this way.
     ///
     /// Not cancellation safe, as [`send`](Self::send).
     ///
@@ -105,6 +109,8 @@ pub trait PublisherExt: Publisher {
 
     /// Sends a stream of messages, up to `window` of them unconfirmed, and returns their verdicts
     /// in order. The window is at least 1.
+    ///
+    /// The stream continues after a failure, and during an outage each message waits for the timeout. Drop the stream to stop.
     fn publish_all<'a, S>(
         &'a self,
         envelopes: S,

@@ -3,6 +3,8 @@ use std::error;
 use postrider_core::{Error, ErrorKind};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
+const CANNOT_CONNECT: &str = "cannot connect to PostgreSQL";
+
 /// The reason why a statement has failed.
 #[derive(Debug, Clone)]
 pub enum Failure {
@@ -16,7 +18,12 @@ pub enum Failure {
 
 impl Failure {
     pub(crate) fn cannot_connect(cause: &str) -> Self {
-        Self::NotSent(ErrorKind::Unavailable, format!("cannot connect to PostgreSQL: {cause}"))
+        Self::NotSent(ErrorKind::Unavailable, format!("{CANNOT_CONNECT}: {cause}"))
+    }
+
+    /// Whether a server has given the reason, such as its limit on connections.
+    pub(crate) fn is_from_server(&self) -> bool {
+        !matches!(self, Self::NotSent(_, reason) if reason.starts_with(CANNOT_CONNECT))
     }
 
     /// Converts an error of a login, or of another step before the statement.

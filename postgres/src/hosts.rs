@@ -160,8 +160,8 @@ impl Hosts {
         let results = race(attempts.collect(), is_wanted).await;
         // An answer of a server explains more than an address at which none listens.
         let best = results.into_iter().max_by_key(|result| match result {
-            Ok(_) => 2 + u8::from(is_wanted(result)),
-            Err(failure) => u8::from(is_permanent(failure)),
+            Ok(_) => 3 + u8::from(is_wanted(result)),
+            Err(failure) => u8::from(failure.is_from_server()) + u8::from(is_permanent(failure)),
         });
         let connection =
             best.ok_or_else(|| Failure::cannot_connect("the host has no address"))??;

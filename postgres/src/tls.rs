@@ -53,7 +53,7 @@ pub(crate) fn connector(url: &Url) -> Result<Tls> {
                 pem::Error::NoItemsFound => {
                     unusable("sslkey", path, "it has no unencrypted key in PEM")
                 }
-                error => unusable("sslkey", path, error),
+                error => unreadable("sslkey", path, error),
             })?;
             config
                 .with_client_auth_cert(chain, key)
@@ -75,7 +75,16 @@ fn trust(trusted: &mut RootCertStore, path: &str) -> Result<()> {
 fn certificates(parameter: &str, path: &str) -> Result<Vec<CertificateDer<'static>>> {
     match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Ok(all) if all.is_empty() => Err(unusable(parameter, path, "it has no certificate in PEM")),
-        all => all.map_err(|error| unusable(parameter, path, error)),
+        all => all.map_err(|error| unreadable(parameter, path, error)),
+    }
+}
+
+/// Keeps the error of a missing file, for which `wait_for_broker` waits.
+fn unreadable(parameter: &str, path: &str, cause: pem::Error) -> Error {
+    let error = unusable(parameter, path, &cause);
+    match cause {
+        pem::Error::Io(cause) => error.with_source(cause),
+        _ => error,
     }
 }
 

@@ -1,9 +1,12 @@
-//! The URL of a server. Its parameters are those of libpq, and `schema`.
+//! The URL of a server. Its parameters are those of libpq, `schema`, `wait_for_broker` and `refusal_timeout`.
 
 use std::{error::Error as _, time::Duration};
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
-use postrider_core::Result;
+use postrider_core::{
+    Env, Result,
+    connection::{parse_seconds, wait_for_broker},
+};
 use tokio_postgres::{Config, config::SslMode};
 
 use crate::{
@@ -44,6 +47,9 @@ const FIXED: &[(&str, &[&str])] = &[
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Between attempts to open the first connection.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
 /// How the certificate of the server is verified. The paths are those of authorities in PEM.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verification {
@@ -78,6 +84,10 @@ pub struct Url {
     pub schema: Schema,
     /// The URL without its password.
     pub redacted: String,
+    /// The parameter `wait_for_broker`.
+    pub wait_for_broker: Option<Duration>,
+    /// The parameter `refusal_timeout`. A store accepts it, because a broker may have the same URL.
+    pub refusal_timeout: Option<Duration>,
     pub(crate) target: Target,
     pub(crate) verification: Verification,
     pub(crate) identity: Option<Identity>,
@@ -97,6 +107,8 @@ impl Url {
             ["schema", "target_session_attrs", "sslmode"].map(|name| parameters.take(name));
         let [authorities, certificate, key] = ["sslrootcert", "sslcert", "sslkey"]
             .map(|name| parameters.take(name).filter(|path| !path.is_empty()));
+        let [wait_for_broker, refusal_timeout] = ["wait_for_broker", "refusal_timeout"]
+            .map(|name| parameters.take(name).map(|value| parse_seconds(name, &value)).transpose());
         check_fixed(&mut parameters)?;
         // The other form, `host=… password=…`, is left to the driver.
         let mut config =
@@ -125,7 +137,29 @@ impl Url {
             }
         };
         let schema = schema.as_deref().map(Schema::new).transpose()?.unwrap_or_default();
-        Ok(Self { config, schema, redacted: redact(base, query), target, verification, identity })
+        Ok(Self {
+            config,
+            schema,
+            redacted: redact(base, query),
+            wait_for_broker: wait_for_broker?,
+            refusal_timeout: refusal_timeout?,
+            target,
+            verification,
+            identity,
+        })
+    }
+
+    /// Repeats `connect` as long as `wait_for_broker` allows. For callers without options of their own.
+    ///
+    /// # Errors
+    ///
+    /// The last error of `connect`.
+    pub async fn wait_for_server<T, F: Future<Output = Result<T>>>(
+        &self,
+        connect: impl FnMut() -> F,
+    ) -> Result<T> {
+        let patience = self.wait_for_broker.unwrap_or_default();
+        wait_for_broker(&Env::system(), &self.redacted, patience, MAX_PAUSE, connect).await
     }
 }
 
@@ -294,6 +328,7 @@ mod tests {
             ("ssl_min_protocol_version=TLSv1.3", "`ssl_min_protocol_version`"),
             ("dbname=a%00b", "`dbname`"),
             ("schema=", "`schema`"),
+            ("wait_for_broker=s3cret", "wait_for_broker"),
             ("password=a&s3cret", "malformed"),
         ] {
             let error = parse(query).unwrap_err();

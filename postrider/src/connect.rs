@@ -11,6 +11,8 @@ use postrider_patterns::service::connect_until_signal;
 struct Options {
     #[cfg(feature = "inmemory")]
     env: postrider_core::Env,
+    #[cfg(feature = "inmemory")]
+    wait_for_broker: std::time::Duration,
 }
 
 /// The URL schemes that this build supports.
@@ -46,6 +48,9 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, the connection refuses what RabbitMQ refuses
 /// over that protocol, such as a delay together with a time to live.
 ///
+/// Every URL takes `?wait_for_broker=60`: the first connection is then retried for so many seconds while the broker is
+/// unavailable.
+///
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] for an invalid URL, [`ErrorKind::Unsupported`] for a scheme that this build
@@ -66,10 +71,10 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 }
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
-/// [`Options::env`]. Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
+/// [`Options::env`] and [`Options::wait_for_broker`]. Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
 ///
-/// NATS and PostgreSQL use [`Options::env`], [`Options::wait_for_broker`], [`Options::operation_timeout`] and
-/// [`Options::max_reconnect_pause`].
+/// NATS and PostgreSQL use [`Options::env`], [`Options::wait_for_broker`], [`Options::refusal_timeout`],
+/// [`Options::operation_timeout`] and [`Options::max_reconnect_pause`].
 ///
 /// # Errors
 ///
@@ -97,7 +102,11 @@ async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
         #[cfg(feature = "inmemory")]
         "memory" => {
             let url = format!("memory{}", &url[scheme.len()..]);
-            Ok(Arc::new(postrider_transport_inmemory::InMemory::connect_with(&url, options.env)?))
+            let (env, patience) = (options.env, options.wait_for_broker);
+            Ok(Arc::new(
+                postrider_transport_inmemory::InMemory::connect_waiting(&url, env, patience)
+                    .await?,
+            ))
         }
         #[cfg(feature = "amqp091")]
         "amqp" | "amqps" => {

@@ -1,16 +1,11 @@
 //! Applies the options of `connect_with`, which are those of AMQP, to the other brokers.
 
-use std::time::Duration;
-
 use postrider_amqp::Options;
 use postrider_core::{Error, ErrorKind, Result};
 #[cfg(feature = "nats")]
 use postrider_transport_nats::{self as nats, Nats};
 #[cfg(feature = "postgres")]
 use postrider_transport_postgres::{self as postgres, Postgres};
-use tokio::time::sleep;
-
-const PAUSE: Duration = Duration::from_millis(250);
 
 #[cfg(feature = "nats")]
 pub(crate) async fn nats(url: &str, options: Options) -> Result<Nats> {
@@ -24,14 +19,15 @@ pub(crate) async fn nats(url: &str, options: Options) -> Result<Nats> {
     let own = nats::Options::default()
         .with_env(options.env.clone())
         .with_operation_timeout(options.operation_timeout)
-        .with_max_reconnect_pause(options.max_reconnect_pause);
-    wait_for_broker(&options, || Nats::connect_with(url, own.clone())).await
+        .with_max_reconnect_pause(options.max_reconnect_pause)
+        .with_wait_for_broker(options.wait_for_broker)
+        .with_refusal_timeout(options.refusal_timeout);
+    Nats::connect_with(url, own).await
 }
 
 #[cfg(feature = "postgres")]
 pub(crate) async fn postgres(url: &str, options: Options) -> Result<Postgres> {
-    let own = convert(&options)?;
-    wait_for_broker(&options, || Postgres::connect_with(url, own.clone())).await
+    Postgres::connect_with(url, convert(&options)?).await
 }
 
 #[cfg(feature = "postgres")]
@@ -48,22 +44,9 @@ fn convert(options: &Options) -> Result<postgres::Options> {
     Ok(postgres::Options::default()
         .with_env(options.env.clone())
         .with_operation_timeout(options.operation_timeout)
-        .with_max_reconnect_pause(options.max_reconnect_pause))
-}
-
-async fn wait_for_broker<T, F: Future<Output = Result<T>>>(
-    options: &Options,
-    connect: impl Fn() -> F,
-) -> Result<T> {
-    let deadline = options.env.deadline(options.wait_for_broker);
-    loop {
-        match connect().await {
-            Err(error)
-                if error.kind() == ErrorKind::Unavailable && options.env.now() < deadline => {}
-            result => return result,
-        }
-        sleep(PAUSE).await;
-    }
+        .with_max_reconnect_pause(options.max_reconnect_pause)
+        .with_wait_for_broker(options.wait_for_broker)
+        .with_refusal_timeout(options.refusal_timeout))
 }
 
 /// Fails for an option without an equivalent. Ignoring `tls`, for example, would skip the verification of the server.
@@ -75,7 +58,6 @@ fn check(options: &Options, broker: &str, advice: fn(&str) -> &'static str) -> R
         ("name", options.name.is_some()),
         ("connect_timeout", options.connect_timeout != default.connect_timeout),
         ("max_message_size", options.max_message_size.is_some()),
-        ("refusal_timeout", options.refusal_timeout != default.refusal_timeout),
         ("provisioned", options.provisioned),
     ];
     let Some((name, _)) = set.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
@@ -85,6 +67,8 @@ fn check(options: &Options, broker: &str, advice: fn(&str) -> &'static str) -> R
 
 #[cfg(all(test, feature = "postgres"))]
 mod tests {
+    use std::time::Duration;
+
     use postrider_amqp::Tls;
 
     use super::*;
@@ -95,7 +79,9 @@ mod tests {
     fn applies_the_common_options() {
         let options =
             Options::default().with_operation_timeout(TIME).with_max_reconnect_pause(2 * TIME);
+        let options = options.with_wait_for_broker(3 * TIME).with_refusal_timeout(4 * TIME);
         let options = convert(&options).unwrap();
+        assert_eq!((options.wait_for_broker, options.refusal_timeout), (3 * TIME, 4 * TIME));
         assert_eq!((options.operation_timeout, options.max_reconnect_pause), (TIME, 2 * TIME));
     }
 
@@ -108,7 +94,6 @@ mod tests {
             (default().with_password_file("password"), "`credentials`"),
             (default().with_name("shop"), "`name`"),
             (default().with_connect_timeout(TIME), "`connect_timeout`"),
-            (default().with_refusal_timeout(TIME), "`refusal_timeout`"),
             (default().with_provisioned_topology(), "`provisioned`"),
         ] {
             let error = convert(&options).unwrap_err();

@@ -14,6 +14,8 @@ use postrider_patterns::{
 /// | `sqlite:shop.db` | `sqlite` | a file, which is created if it does not exist |
 /// | `postgres://user:password@host/database` | `postgres` | the schema `postrider` of a database, or that of `?schema=` |
 ///
+/// With `?wait_for_broker=60`, a store in PostgreSQL waits for its server as [the broker](crate::connect()) does.
+///
 /// For transactions with your own tables, pass the result to `SqliteStore::of` or `PostgresStore::of`.
 ///
 /// # Errors
@@ -52,7 +54,9 @@ async fn open(url: &str) -> Result<Arc<dyn Store>> {
         }
         #[cfg(feature = "postgres")]
         "postgres" | "postgresql" => {
-            Ok(Arc::new(postrider_store_postgres::PostgresStore::connect(url).await?))
+            // A program with one URL for both may open its store before its broker.
+            let connect = || postrider_store_postgres::PostgresStore::connect(url);
+            Ok(Arc::new(postrider_postgres::Url::parse(url)?.wait_for_server(connect).await?))
         }
         scheme => Err(unsupported(scheme)),
     }

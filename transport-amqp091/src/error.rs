@@ -13,7 +13,7 @@ pub(crate) fn translate(operation: &'static str, error: lapin::Error) -> Error {
         }
         LapinErrorKind::ChannelsLimitReached => (
             ErrorKind::Unavailable,
-            "the connection has no free channels; close publishers or consumers".to_owned(),
+            "the connection has reached its limit `channel_max`; raise it, or close publishers or consumers".to_owned(),
         ),
         LapinErrorKind::AuthProviderError(_) => {
             (ErrorKind::Unauthorized, "the credentials cannot be used".to_owned())

@@ -276,7 +276,8 @@ impl Amqp10Connection {
                 Some(Err(
                     BeginError::LocalChannelMaxReached | BeginError::RemoteEndedWithError(_),
                 )) => {
-                    let why = "the connection has no free sessions; close publishers or consumers";
+                    let why = "the connection has no free sessions; raise the broker's limit, on RabbitMQ \
+                               `session_max_per_connection`, or close publishers or consumers";
                     return Err(Error::new(ErrorKind::Unavailable, call.operation, why));
                 }
                 Some(Err(error)) => return Err(connection_lost(call.operation).with_source(error)),

@@ -63,6 +63,7 @@ mod strictness;
 mod timer;
 mod topology;
 mod transport;
+mod url;
 mod weak_list;
 
 pub use broker::Broker;

@@ -6,6 +6,7 @@ use std::{
 use async_trait::async_trait;
 use postrider_core::{
     Address, Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result, Verdict,
+    connection::send_batch,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -97,6 +98,17 @@ impl InMemoryPublisher {
         }
     }
 
+    async fn send_checked(&self, envelope: Envelope) -> Result<Confirm> {
+        // A publisher that never has to wait must not starve other tasks.
+        coop::consume_budget().await;
+        if self.is_ready() {
+            return Ok(self.store(envelope, None));
+        }
+        // Keeps the future small for the common case.
+        let permit = Box::pin(self.wait_until_ready()).await?;
+        Ok(self.store(envelope, permit))
+    }
+
     fn store(&self, mut envelope: Envelope, permit: Option<OwnedSemaphorePermit>) -> Confirm {
         if let Some(strictness) = self.connection.strictness()
             && let Some(verdict) = strictness.refusal(&envelope.message.headers)
@@ -162,39 +174,14 @@ fn reuse(envelope: Envelope, spare: Option<Arc<Envelope>>) -> Arc<Envelope> {
 impl Publisher for InMemoryPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
         self.connection.check_envelope(&envelope)?;
-        // A publisher that never has to wait must not starve other tasks.
-        coop::consume_budget().await;
-        if self.is_ready() {
-            return Ok(self.store(envelope, None));
-        }
-        // Keeps the future small for the common case.
-        let permit = Box::pin(self.wait_until_ready()).await?;
-        Ok(self.store(envelope, permit))
+        self.send_checked(envelope).await
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
         for envelope in &envelopes {
             self.connection.check_envelope(envelope)?;
         }
-        let mut confirms = Vec::with_capacity(envelopes.len());
-        for envelope in envelopes {
-            coop::consume_budget().await;
-            if self.is_ready() {
-                confirms.push(self.store(envelope, None));
-                continue;
-            }
-            let permit = match Box::pin(self.wait_until_ready()).await {
-                Ok(permit) => permit,
-                Err(error) if confirms.is_empty() => return Err(error),
-                // Some messages were sent, so this one gets the error as its verdict.
-                Err(error) => {
-                    confirms.push(Confirm::ready(Verdict::Rejected(error.to_string().into())));
-                    continue;
-                }
-            };
-            confirms.push(self.store(envelope, permit));
-        }
-        Ok(confirms)
+        send_batch(envelopes, |envelope| self.send_checked(envelope)).await
     }
 
     async fn flush(&self) -> Result<()> {

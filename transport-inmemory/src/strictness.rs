@@ -50,17 +50,6 @@ pub enum Strictness {
 }
 
 impl Strictness {
-    pub(crate) fn from_query(query: &str) -> Result<Self> {
-        match query {
-            "strict=amqp" => Ok(Self::Amqp091),
-            "strict=amqp10" => Ok(Self::Amqp10),
-            _ => {
-                let why = "the only option of an in-memory broker is strict=amqp or strict=amqp10";
-                Err(Error::new(ErrorKind::Invalid, "connect", why))
-            }
-        }
-    }
-
     /// Returns the verdict of RabbitMQ if it cannot read the further routing keys of a message.
     pub(crate) fn refusal(self, headers: &Headers) -> Option<Verdict> {
         match self {

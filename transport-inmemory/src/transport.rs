@@ -1,4 +1,9 @@
-use std::{fmt, future::Ready, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::{Ready, ready},
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use futures_util::{
@@ -9,11 +14,12 @@ use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Exchange, Existing, Health,
     Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport,
     TransportEvent, check_name,
+    connection::{FIRST_PAUSE, wait_for_broker},
 };
 
 use crate::{
     broker::Broker, connection::Connection, consumer::Deliveries, publisher::InMemoryPublisher,
-    strictness::Strictness,
+    url::Url,
 };
 
 /// A connection to a [`Broker`] inside this process.
@@ -25,7 +31,8 @@ pub struct InMemory(Arc<Connection>);
 impl InMemory {
     /// Connects to an in-memory broker. All connections to `memory://shop` share one broker;
     /// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, this connection
-    /// [refuses what RabbitMQ refuses](Strictness).
+    /// [refuses what RabbitMQ refuses](crate::Strictness). The option `wait_for_broker` is accepted, but only
+    /// `postrider::connect` waits for a stopped broker, because this function does not block.
     ///
     /// Must be called in a Tokio runtime, which also runs the broker's timers.
     ///
@@ -44,25 +51,20 @@ impl InMemory {
     ///
     /// See [`connect`](Self::connect).
     pub fn connect_with(url: &str, env: Env) -> Result<Self> {
-        let (url, query) = url.split_once('?').map_or((url, None), |(url, it)| (url, Some(it)));
-        let name = url.strip_prefix("memory://").ok_or_else(|| {
-            Error::new(
-                ErrorKind::Invalid,
-                "connect",
-                "the URL of an in-memory broker is memory://NAME, or memory:// for a new broker",
-            )
-        })?;
-        if name.contains(['/', '#', '@']) {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                "connect",
-                "the URL of an in-memory broker has no path, fragment or credentials",
-            ));
-        }
-        let strictness = query.map(Strictness::from_query).transpose()?;
+        let Url { base, name, strictness, .. } = Url::parse(url)?;
         let broker =
             if name.is_empty() { Broker::new(env.clone()) } else { Broker::named(name, &env) };
-        Connection::open(&broker, url.to_owned(), env, strictness).map(Self)
+        Connection::open(&broker, base.to_owned(), env, strictness).map(Self)
+    }
+
+    /// Like [`connect_with`](Self::connect_with), but waits for a stopped broker. `patience` is the default of the URL's
+    /// `wait_for_broker`. For `postrider::connect`.
+    #[doc(hidden)]
+    pub async fn connect_waiting(url: &str, env: Env, patience: Duration) -> Result<Self> {
+        let parsed = Url::parse(url)?;
+        let patience = parsed.wait_for_broker.unwrap_or(patience);
+        let connect = || ready(Self::connect_with(url, env.clone()));
+        wait_for_broker(&env, parsed.base, patience, FIRST_PAUSE, connect).await
     }
 
     /// Connects to the given broker.

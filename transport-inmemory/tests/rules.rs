@@ -263,3 +263,22 @@ async fn strictness_in_a_url_applies_to_one_connection_of_the_named_broker() {
     drop(lenient.consumer("q", exclusive()).await.unwrap());
     assert_eq!(InMemory::connect("memory://?strict=yes").unwrap_err().kind(), ErrorKind::Invalid);
 }
+
+#[tokio::test(start_paused = true)]
+async fn waits_for_a_stopped_broker_as_the_url_says() {
+    let (env, minute) = (postrider_core::Env::system(), Duration::from_secs(60));
+    let broker = InMemory::connect("memory://stopped?wait_for_broker=1").unwrap().broker().clone();
+    broker.stop();
+    let connect = |url| InMemory::connect_waiting(url, env.clone(), minute);
+    let starting = async {
+        tokio::time::sleep(minute / 2).await;
+        broker.start();
+    };
+    let (impatient, patient, ()) = tokio::join!(
+        connect("memory://stopped?wait_for_broker=29"),
+        connect("memory://stopped?strict=amqp&wait_for_broker=31"),
+        starting
+    );
+    assert_eq!(impatient.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(patient.unwrap().url(), "memory://stopped");
+}

@@ -10,7 +10,8 @@ use std::{
 };
 
 use postrider_core::{
-    ConnectionState, Error, ErrorKind, Health, MissingResource, Result, Target, Topology,
+    ConnectionState, Error, ErrorKind, Health, Result, Target, Topology,
+    connection::{History, MissingResources},
     flush::Unconfirmed,
 };
 use tokio::{
@@ -33,7 +34,7 @@ pub(crate) const VANISHED_TIME: Duration = Duration::from_secs(3_600);
 #[derive(Debug)]
 pub(crate) enum Status {
     Up(Arc<Session>),
-    Down { error: Option<String>, is_refused: bool },
+    Down,
     Closed,
 }
 
@@ -56,7 +57,8 @@ pub(crate) struct Client {
     pub(crate) lost_queues: Mutex<BTreeMap<String, LostQueue>>,
     /// Those that a restored catalog lacks, by their queue or exchange.
     pub(crate) lost_bindings: Mutex<HashMap<Target, Topology>>,
-    pub(crate) missing: Mutex<Vec<MissingResource>>,
+    pub(crate) history: Mutex<History>,
+    pub(crate) missing: Mutex<MissingResources>,
     /// With the end of their report.
     pub(crate) vanished: Mutex<BTreeMap<String, Instant>>,
     pub(crate) unconfirmed: Unconfirmed,
@@ -69,9 +71,11 @@ fn closed(operation: &'static str) -> Error {
 
 impl Client {
     pub(crate) fn new(url: String, options: Options) -> Self {
-        let (shutdown, is_closing, lost_queues, missing, vanished, buffers) = Default::default();
+        let (shutdown, is_closing, lost_queues, vanished, buffers) = Default::default();
         let reports = Arc::new(Reports::new(options.env.clone()));
-        let status = watch::Sender::new(Status::Down { error: None, is_refused: false });
+        let status = watch::Sender::new(Status::Down);
+        let history = Mutex::new(History::new(url.clone(), options.refusal_timeout));
+        let missing = Mutex::new(MissingResources::new(url.clone(), reports.events.clone()));
         Self {
             url,
             options,
@@ -81,6 +85,7 @@ impl Client {
             is_closing,
             lost_queues,
             lost_bindings: Mutex::default(),
+            history,
             missing,
             vanished,
             unconfirmed: Unconfirmed::default(),
@@ -141,8 +146,9 @@ impl Client {
             }
             if timeout_at(deadline, status.changed()).await.is_err() {
                 let why = "the connection to NATS is lost; reconnecting";
-                return Err(Error::new(ErrorKind::Unavailable, operation, why)
-                    .with_context("url", &*self.url));
+                let error = Error::new(ErrorKind::Unavailable, operation, why);
+                let error = lock(&self.history).explain(error);
+                return Err(self.name_limit(error));
             }
         }
     }
@@ -176,11 +182,8 @@ impl Client {
                     return Err(Error::new(ErrorKind::Internal, operation, panic.to_string()));
                 }
                 Err(_) => {
-                    return Err(Error::new(
-                        ErrorKind::TimedOut,
-                        operation,
-                        "NATS has not answered in time",
-                    ));
+                    let why = "NATS has not answered in time";
+                    return Err(self.name_limit(Error::new(ErrorKind::TimedOut, operation, why)));
                 }
             }
         }
@@ -197,24 +200,25 @@ impl Client {
         self.unconfirmed.flush(ends.collect(), deadline).await
     }
 
+    fn name_limit(&self, error: Error) -> Error {
+        lock(&self.history).name_limit(error, self.options.env.now())
+    }
+
     pub(crate) fn health(&self) -> Health {
         let consumers = self.buffers().iter().filter_map(|it| it.health()).collect();
         let mut health = Health::new(ConnectionState::Reconnecting, consumers);
         match &*self.status.borrow() {
             Status::Closed => return Health::new(ConnectionState::Closed, Vec::new()),
-            Status::Down { error, is_refused } => {
-                (health.connect_error, health.is_refused) = (error.clone(), *is_refused);
+            Status::Up(session) if !session.link.loss.is_set() => {
+                health.state = ConnectionState::Connected;
             }
-            Status::Up(session) if session.link.loss.is_set() => {}
-            Status::Up(session) => {
-                (health.state, health.node) =
-                    (ConnectionState::Connected, Some(session.link.node.clone()));
-            }
+            Status::Up(_) | Status::Down => {}
         }
         let now = self.options.env.now();
         health.vanished =
             lock(&self.vanished).iter().filter(|it| now < *it.1).map(|it| it.0.clone()).collect();
         health.obstacle = self.reports.obstacle();
-        health.with_missing(lock(&self.missing).clone())
+        health.missing = lock(&self.missing).list();
+        lock(&self.history).add_to(health)
     }
 }

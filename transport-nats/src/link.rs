@@ -162,6 +162,12 @@ pub(crate) fn count(value: &Value) -> u64 {
     value.as_u64().unwrap_or(0)
 }
 
+/// Whether the server has refused or ended a connection because of a limit on connections or subscriptions.
+pub(crate) fn is_about_limit(text: &str) -> bool {
+    let text = text.to_lowercase();
+    text.contains("maximum ") && text.contains(" exceeded")
+}
+
 fn not_connected(node: &str, error: &ConnectError) -> Error {
     let (kind, advice) = match error.kind() {
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
@@ -171,6 +177,9 @@ fn not_connected(node: &str, error: &ConnectError) -> Error {
             || error.to_string().to_lowercase().contains("certificate") =>
         {
             (ErrorKind::Unauthorized, "Check the certificates, and that the server has TLS")
+        }
+        _ if is_about_limit(&error.to_string()) => {
+            (ErrorKind::Unavailable, "Raise that limit, or stop other clients")
         }
         _ if error.to_string().contains("corrupt message") => {
             (ErrorKind::Unavailable, "Does the server expect `tls=first`?")

@@ -2,7 +2,8 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use postrider_core::{
-    Capabilities, Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result, Verdict,
+    Capabilities, Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result,
+    connection::send_batch,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -101,21 +102,7 @@ impl Publisher for NatsPublisher {
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
         envelopes.iter().try_for_each(|it| it.check("publish", &self.capabilities))?;
-        let (mut confirms, mut rest) = (Vec::with_capacity(envelopes.len()), envelopes.into_iter());
-        while let Some(envelope) = rest.next() {
-            match self.send_checked(envelope).await {
-                Ok(confirm) => confirms.push(confirm),
-                Err(error) if confirms.is_empty() => return Err(error),
-                // Later messages would be out of order.
-                Err(error) => {
-                    let unsent = 0..=rest.by_ref().count();
-                    confirms.extend(
-                        unsent.map(|_| Confirm::ready(Verdict::Rejected(error.to_string().into()))),
-                    );
-                }
-            }
-        }
-        Ok(confirms)
+        send_batch(envelopes, |envelope| self.send_checked(envelope)).await
     }
 
     async fn flush(&self) -> Result<()> {

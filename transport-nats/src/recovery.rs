@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use postrider_core::{Escaped, MissingResource, Queue, Result, Target, Topology, TransportEvent};
+use postrider_core::{MissingResource, Queue, Result, Target, Topology, TransportEvent};
 use tokio::time::timeout;
 
 use crate::{
@@ -134,22 +134,7 @@ pub(crate) async fn restore(client: &Client, session: &Arc<Session>) -> bool {
             Err(error) => buffer.stop(Some(error)),
         }
     }
-    report(client, &missing);
-    missing.is_empty()
-}
-
-fn report(client: &Client, missing: &[MissingResource]) {
-    let before = std::mem::replace(&mut *lock(&client.missing), missing.to_vec());
-    let lacks = |list: &[MissingResource], resource: &MissingResource| {
-        list.iter().all(|it| it.entity != resource.entity)
-    };
-    for MissingResource { entity, cause, .. } in
-        missing.iter().filter(|it| lacks(&before, it)).cloned()
-    {
-        tracing::warn!(entity, cause = %Escaped(&cause), "cannot restore resource; retrying");
-        client.reports.events.send(TransportEvent::NotRestored { entity, cause });
-    }
-    for MissingResource { entity, .. } in before.into_iter().filter(|it| lacks(missing, it)) {
-        client.reports.events.send(TransportEvent::ResourceRestored { entity });
-    }
+    let is_complete = missing.is_empty();
+    lock(&client.missing).replace(missing);
+    is_complete
 }

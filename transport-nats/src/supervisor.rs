@@ -6,7 +6,10 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use futures_util::future::join_all;
-use postrider_core::{Error, ErrorKind, Escaped, Result, TransportEvent};
+use postrider_core::{
+    Error, ErrorKind, Escaped, Result, TransportEvent,
+    connection::{Pacing, is_refusal, jittered},
+};
 use tokio::{
     runtime::Builder,
     sync::oneshot,
@@ -16,7 +19,8 @@ use tokio::{
 use crate::{
     buffer::{Command, flush},
     client::{Client, Status},
-    link::{Link, REQUEST_TIMEOUT, unavailable},
+    link::{Link, REQUEST_TIMEOUT, is_about_limit, unavailable},
+    lock::lock,
     options::Options,
     recovery::{remember, restore, succeed},
     removal::clear_owner,
@@ -26,10 +30,8 @@ use crate::{
     url::Url,
 };
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-
-/// A session that ends earlier counts as a failed attempt.
-const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// Between attempts to restore resources, or to start a runtime.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long publishers wait for restored queues and consumers.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -38,8 +40,6 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 const TIME_FOR_ONE_OF_SEVERAL: Duration = Duration::from_secs(4);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
-
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Closes the connection when it is dropped.
 #[derive(Debug)]
@@ -59,14 +59,16 @@ pub(crate) async fn start(url: Url, options: Options) -> Result<(Handle, usize)>
     let supervisor = Supervisor {
         next_server: env.random() as usize % url.servers.len(),
         first: Some((sender, env.deadline(REQUEST_TIMEOUT))),
+        pacing: Pacing::new(client.options.max_reconnect_pause),
+        pause: None,
         client,
         url,
         last: None,
         epoch: 0,
         failures: 0,
         has_reached_server: false,
+        may_be_electing: false,
         error_of_server: None,
-        refused_since: None,
         revival: Revival::default(),
     };
     let failed =
@@ -95,12 +97,18 @@ struct Supervisor {
     last: Option<Arc<Session>>,
     next_server: usize,
     epoch: u64,
+    pacing: Pacing,
+    /// Before the next attempt.
+    pause: Option<Duration>,
+    /// The failed attempts since the last session, one for each server.
     failures: usize,
     /// In this attempt.
     has_reached_server: bool,
-    /// Before the first session, the last error of a server that accepts connections. It says more than that of a dead one.
+    /// Whether a server has accepted a connection before the first session, and then failed without a limit as the reason.
+    may_be_electing: bool,
+    /// The error that says more than that of a dead server. Before the first session, it is the last one of a server that
+    /// answers. Later, it is a refusal in this round of the servers.
     error_of_server: Option<Error>,
-    refused_since: Option<Instant>,
     revival: Revival,
 }
 
@@ -123,7 +131,7 @@ impl Supervisor {
                 }
                 Err(error) => {
                     self.failed(unavailable(format!("cannot start a runtime: {error}")));
-                    thread::sleep(STABLE_AFTER);
+                    thread::sleep(RETRY_PAUSE);
                 }
             }
         }
@@ -133,6 +141,10 @@ impl Supervisor {
         let client = self.client.clone();
         let session = match client.shutdown.run_until_cancelled(Box::pin(self.open())).await {
             Some(Ok(session)) => session,
+            // A shared stream has just been deleted. That is no refusal, because the next attempt creates it.
+            Some(Err(error)) if error.kind() == ErrorKind::NotFound => {
+                return self.failed(unavailable(error.to_string()));
+            }
             Some(Err(error)) => return self.failed(error),
             None => return,
         };
@@ -142,7 +154,10 @@ impl Supervisor {
             cause = link.loss.wait() => {
                 tracing::warn!(cause = %Escaped(&cause), url = client.url, "connection lost; reconnecting");
                 session.feeds().iter().for_each(|it| it.doubt_settlements());
-                client.status.send_replace(Status::Down { error: None, is_refused: false });
+                if is_about_limit(&cause) {
+                    lock(&client.history).reached_limit(cause.clone(), link.env.now());
+                }
+                client.status.send_replace(Status::Down);
                 client.reports.events.send(TransportEvent::Lost { cause });
                 remember(&client, &session);
             }
@@ -153,18 +168,15 @@ impl Supervisor {
             () = self.serve(&session) => {}
         }
         session.router.clear();
-        self.failures = if link.env.now() < opened + STABLE_AFTER { self.failures + 1 } else { 0 };
+        self.pause = self.pacing.after_loss(link.env.now() - opened);
         self.last = Some(session);
     }
 
     async fn open(&mut self) -> Result<Arc<Session>> {
         let (client, servers) = (&self.client, self.url.servers.len());
         let (env, rounds) = (&client.options.env, (self.failures / servers).min(16) as u32);
-        if rounds > 0 && self.failures.is_multiple_of(servers) {
-            let pause = (FIRST_PAUSE * (1 << rounds))
-                .min(client.options.max_reconnect_pause)
-                .max(FIRST_PAUSE);
-            sleep(pause.mul_f64(0.5 + env.random_unit() / 2.0)).await;
+        if let Some(pause) = self.pause.take() {
+            sleep(jittered(env, pause)).await;
         }
         self.next_server = (self.next_server + 1) % servers;
         let link =
@@ -183,11 +195,12 @@ impl Supervisor {
             upkeep::start(&session).await.map(|()| session)
         };
         tokio::select! {
-            session = opening => session,
+            biased;
             cause = link.loss.wait() => {
-                let is_refusal = cause.to_lowercase().contains("violation");
-                Err(Error::new(if is_refusal { ErrorKind::Unauthorized } else { ErrorKind::Unavailable }, "connect", cause))
+                let is_denied = cause.to_lowercase().contains("violation");
+                Err(Error::new(if is_denied { ErrorKind::Unauthorized } else { ErrorKind::Unavailable }, "connect", cause))
             }
+            session = opening => session,
             () = sleep(TIME_FOR_ONE_OF_SEVERAL * (rounds + 1)), if servers > 1 => {
                 Err(unavailable(format!("{} does not answer. Does a majority of the servers run?", link.node)))
             }
@@ -196,16 +209,20 @@ impl Supervisor {
 
     fn failed(&mut self, error: Error) {
         let (client, now) = (&self.client, self.client.options.env.now());
-        // A shared stream that has just been deleted is created by the next attempt.
-        let is_outage = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NotFound);
         self.failures += 1;
+        let ends_round = self.failures.is_multiple_of(self.url.servers.len());
+        self.pause = ends_round.then(|| self.pacing.after_failure());
         if let Some((_, deadline)) = &self.first {
+            let is_outage = error.kind() == ErrorKind::Unavailable;
             let has_reached_server = std::mem::take(&mut self.has_reached_server);
-            let earlier = self.error_of_server.take().filter(|_| is_outage && !has_reached_server);
-            let is_of_server = has_reached_server || earlier.is_some();
+            let is_limit = is_about_limit(error.message());
+            self.may_be_electing |= has_reached_server && !is_limit;
+            let is_answer = !is_outage || has_reached_server || is_limit;
+            let earlier = self.error_of_server.take().filter(|_| !is_answer);
+            let is_of_server = is_answer || earlier.is_some();
             // A cluster that accepts connections may be electing its leaders.
             let has_hope =
-                self.failures < self.url.servers.len() || (is_of_server && now < *deadline);
+                self.failures < self.url.servers.len() || (self.may_be_electing && now < *deadline);
             let error = earlier.unwrap_or(error);
             if let Some((caller, _)) = self.first.take_if(|_| !(is_outage && has_hope)) {
                 client.shutdown.cancel();
@@ -215,20 +232,21 @@ impl Supervisor {
             }
             return;
         }
-        tracing::warn!(error = %Escaped(&error), url = client.url, "cannot reconnect; retrying");
-        self.refused_since = (!is_outage).then(|| self.refused_since.unwrap_or(now));
-        let is_refused = self.refused_since.is_some_and(|since| now >= since + REFUSAL_TIMEOUT);
-        let before =
-            client.status.send_replace(Status::Down { error: Some(error.to_string()), is_refused });
-        if is_refused && !matches!(before, Status::Down { is_refused: true, .. }) {
-            client.reports.events.send(TransportEvent::Refused { cause: error.to_string() });
+        // A dead server must not hide that the others refuse the client.
+        let error = self.error_of_server.take().unwrap_or(error);
+        if !ends_round {
+            tracing::debug!(error = %Escaped(&error), "cannot reconnect; trying the next server");
+            self.error_of_server = Some(error).filter(is_refusal);
+        } else if let Some(event) = lock(&client.history).failed(&error, now) {
+            client.reports.events.send(event);
         }
     }
 
     /// Never returns.
     async fn serve(&mut self, session: &Arc<Session>) {
         let (client, node) = (&self.client, &session.link.node);
-        (self.epoch, self.refused_since) = (self.epoch + 1, None);
+        (self.epoch, self.failures, self.error_of_server) = (self.epoch + 1, 0, None);
+        let changed = lock(&client.history).connected(Some(node));
         let mut restoring = Box::pin(restore(client, session));
         let outcome = timeout(GRACE_PERIOD, &mut restoring).await;
         client.status.send_replace(Status::Up(session.clone()));
@@ -239,15 +257,15 @@ impl Supervisor {
             Ok(is_complete) => is_complete,
             Err(_) => restoring.await,
         };
-        if let Some(last) = self.last.take() {
-            if last.link.node != *node {
-                client.reports.events.send(TransportEvent::NodeChanged { node: node.clone() });
+        if self.last.take().is_some() {
+            if let Some(event) = changed {
+                client.reports.events.send(event);
             }
             tracing::info!(url = client.url, node, "connection restored");
             client.reports.events.send(TransportEvent::Restored { epoch: self.epoch });
         }
         while !is_complete {
-            sleep(STABLE_AFTER).await;
+            sleep(RETRY_PAUSE).await;
             is_complete = restore(client, session).await;
         }
         std::future::pending::<()>().await;

@@ -11,7 +11,7 @@ use futures_util::{Stream, future::BoxFuture, stream::BoxStream};
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Delay, Delivery, Env, Error, ErrorKind, Exchange,
     Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology,
-    Transport, TransportEvent, check_name,
+    Transport, TransportEvent, check_name, connection::wait_for_broker,
 };
 use tokio::{
     sync::Semaphore,
@@ -57,14 +57,15 @@ impl Nats {
     /// | `replicas` | of new streams, 1 to 5 | 3 in a cluster, otherwise 1 |
     /// | `heartbeat` | half the time after which a silent connection is given up, 1 to 60 seconds | 3 |
     /// | `connection_name` | the name in the tools of NATS | `postrider` |
+    /// | `wait_for_broker`, `refusal_timeout` | those [`Options`], in seconds | 0, 60 |
     ///
     /// # Errors
     ///
     /// - `Invalid`: the URL is invalid, or one of its files is unreadable
-    /// - `Unavailable`: no server answers
+    /// - `Unavailable`: no server answers, or a limit on connections is reached
     /// - `Unauthorized`: the credentials or a certificate are refused, or the user lacks a permission
     /// - `Unsupported`: the server is older than 2.15, or has no JetStream for this account
-    /// - `Rejected`: a limit of the server or the account forbids a stream
+    /// - `Rejected`: a limit of the server or the account forbids a stream or a consumer
     pub async fn connect(url: &str) -> Result<Self> {
         Self::connect_with(url, Options::default()).await
     }
@@ -74,8 +75,14 @@ impl Nats {
     /// # Errors
     ///
     /// As [`connect`](Self::connect).
-    pub async fn connect_with(url: &str, options: Options) -> Result<Self> {
-        let (handle, max_payload) = supervisor::start(Url::parse(url)?, options).await?;
+    pub async fn connect_with(url: &str, mut options: Options) -> Result<Self> {
+        let url = Url::parse(url)?;
+        options.refusal_timeout = url.refusal_timeout.unwrap_or(options.refusal_timeout);
+        let patience = url.wait_for_broker.unwrap_or(options.wait_for_broker);
+        let connect = || supervisor::start(url.clone(), options.clone());
+        let (env, max_pause) = (&options.env, options.max_reconnect_pause);
+        let (handle, max_payload) =
+            wait_for_broker(env, &url.redacted, patience, max_pause, connect).await?;
         let mut capabilities = Capabilities::minimal();
         capabilities.topology = true;
         (capabilities.delayed_publish, capabilities.delayed_retry) = (Delay::Native, Delay::Native);

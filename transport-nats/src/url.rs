@@ -4,18 +4,21 @@ use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use async_nats::{ConnectOptions, ServerAddr};
 use percent_encoding::percent_decode_str;
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, connection::parse_seconds};
 
-const PARAMETERS: &str = "ca_certificate, client_certificate, client_key, connection_name, creds, heartbeat, replicas and tls";
+const PARAMETERS: &str = "ca_certificate, client_certificate, client_key, connection_name, creds, heartbeat, \
+                          refusal_timeout, replicas, tls and wait_for_broker";
 
 /// It has no `Debug`, which would show the password.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Url {
     pub(crate) redacted: String,
     pub(crate) servers: Vec<ServerAddr>,
     pub(crate) namespace: String,
     pub(crate) heartbeat: Duration,
     pub(crate) replicas: Option<u64>,
+    pub(crate) wait_for_broker: Option<Duration>,
+    pub(crate) refusal_timeout: Option<Duration>,
     /// Without a user, the secret is a token.
     login: Option<(Option<String>, String)>,
     name: Option<String>,
@@ -105,11 +108,13 @@ impl Url {
             "connection_name" => self.name = Some(value),
             "creds" => self.creds = Some(value.into()),
             "heartbeat" => self.heartbeat = Duration::from_secs(number(name, &value, 1..=60)?),
+            "refusal_timeout" => self.refusal_timeout = Some(parse_seconds(name, &value)?),
             "replicas" => self.replicas = Some(number(name, &value, 1..=5)?),
             "tls" if value == "required" || value == "first" => {
                 (self.requires_tls, self.starts_with_tls) = (true, value == "first");
             }
             "tls" => return Err(invalid("`tls` must be `required` or `first`")),
+            "wait_for_broker" => self.wait_for_broker = Some(parse_seconds(name, &value)?),
             _ => {
                 return Err(invalid(format!(
                     "the URL has an unknown parameter; NATS has {PARAMETERS}"
@@ -121,8 +126,9 @@ impl Url {
 
     /// Reads the files again, so that a new connection has renewed credentials.
     pub(crate) async fn options(&self) -> Result<ConnectOptions> {
-        let unreadable =
-            |path: &PathBuf, error| invalid(format!("cannot read {}: {error}", path.display()));
+        let unreadable = |path: &PathBuf, error: std::io::Error| {
+            invalid(format!("cannot read {}: {error}", path.display())).with_source(error)
+        };
         for path in [&self.authorities, &self.certificate, &self.key].into_iter().flatten() {
             std::fs::File::open(path).map_err(|error| unreadable(path, error))?;
         }

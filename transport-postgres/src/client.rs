@@ -10,8 +10,9 @@ use std::{
 
 use futures_util::future::join_all;
 use postrider_core::{
-    Capabilities, ConnectionState, Error, ErrorKind, EventSender, Health, MissingResource, Result,
-    TransportEvent, flush::Unconfirmed,
+    Capabilities, ConnectionState, Error, ErrorKind, EventSender, Health, Result, TransportEvent,
+    connection::{History, MissingResources},
+    flush::Unconfirmed,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -39,10 +40,16 @@ pub(crate) struct Link {
     pub(crate) outbox: Arc<Outbox>,
 }
 
+impl Link {
+    pub(crate) fn node(&self) -> &str {
+        &self.session.connection(Lane::Control).node
+    }
+}
+
 #[derive(Debug)]
 pub(crate) enum Status {
     Up(Link),
-    Down { error: Option<String>, is_refused: bool },
+    Down,
     Closed,
 }
 
@@ -54,7 +61,8 @@ pub(crate) struct Client {
     pub(crate) events: EventSender,
     pub(crate) status: watch::Sender<Status>,
     pub(crate) record: Mutex<Record>,
-    pub(crate) missing: Mutex<Vec<MissingResource>>,
+    pub(crate) history: Mutex<History>,
+    pub(crate) missing: Mutex<MissingResources>,
     /// A consumer needs a new subscription.
     pub(crate) interrupted: Notify,
     pub(crate) unconfirmed: Unconfirmed,
@@ -71,14 +79,19 @@ impl Client {
         capabilities: Capabilities,
         link: Link,
     ) -> Self {
+        let mut history = History::new(url.clone(), options.refusal_timeout);
+        history.connected(Some(link.node()));
+        let events = EventSender::default();
+        let missing = Mutex::new(MissingResources::new(url.clone(), events.clone()));
         Self {
             url,
             options,
             capabilities,
-            events: EventSender::default(),
+            events,
             status: watch::Sender::new(Status::Up(link)),
             record: Mutex::default(),
-            missing: Mutex::default(),
+            history: Mutex::new(history),
+            missing,
             interrupted: Notify::new(),
             unconfirmed: Unconfirmed::default(),
             is_closing: AtomicBool::new(false),
@@ -98,16 +111,15 @@ impl Client {
     pub(crate) async fn link(&self, operation: &'static str, deadline: Instant) -> Result<Link> {
         let mut status = self.status.subscribe();
         loop {
-            let cause = match &*status.borrow_and_update() {
+            match &*status.borrow_and_update() {
                 Status::Up(link) if !link.session.is_lost() => return Ok(link.clone()),
                 Status::Closed => return Err(closed(operation)),
-                Status::Down { error: Some(error), .. } => format!(": {error}"),
-                _ => String::new(),
-            };
+                _ => {}
+            }
             if timeout_at(deadline, status.changed()).await.is_err() {
-                let why = format!("the connection was not restored in time{cause}");
-                return Err(Error::new(ErrorKind::Unavailable, operation, why)
-                    .with_context("url", &*self.url));
+                let why = "the connection was not restored in time";
+                let error = Error::new(ErrorKind::Unavailable, operation, why);
+                return Err(lock(&self.history).explain(error));
             }
         }
     }
@@ -218,18 +230,15 @@ impl Client {
         let consumers = self.consumers().iter().filter_map(|consumer| consumer.health()).collect();
         let mut health = Health::new(ConnectionState::Reconnecting, consumers);
         match &*self.status.borrow() {
-            Status::Up(link) if link.session.is_lost() => {}
-            Status::Up(link) => {
+            Status::Up(link) if !link.session.is_lost() => {
                 health.state = ConnectionState::Connected;
                 health.obstacle = link.session.obstruction.cause();
-                health.node = Some(link.session.connection(Lane::Control).node.clone());
             }
-            Status::Down { error, is_refused } => {
-                (health.connect_error, health.is_refused) = (error.clone(), *is_refused);
-            }
+            Status::Up(_) | Status::Down => {}
             Status::Closed => health.state = ConnectionState::Closed,
         }
-        health.with_missing(lock(&self.missing).clone())
+        health.missing = lock(&self.missing).list();
+        lock(&self.history).add_to(health)
     }
 }
 

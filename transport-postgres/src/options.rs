@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result, connection::REFUSAL_TIMEOUT};
 
 /// Options of [`Postgres::connect_with`](crate::Postgres::connect_with).
 #[derive(Debug, Clone)]
@@ -11,12 +11,18 @@ pub struct Options {
     /// Half the time after which a silent server or a frozen process is given up, from 100 milliseconds to an hour.
     /// Behind a pooler, this also applies to a killed process. Default: 10 seconds.
     pub heartbeat: Duration,
-    /// The longest pause between attempts to reconnect, at least 1 millisecond. Default: 5 seconds.
+    /// The longest pause between attempts to reconnect, at least 100 milliseconds. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
     /// Whether connecting creates and updates the tables. Otherwise they must exist. Default: true.
     pub migrate: bool,
     /// How long operations other than publishing wait for a lost connection. Default: 30 seconds.
     pub operation_timeout: Duration,
+    /// How long the first connection is retried while the server is unavailable, has reached a limit, or a file of the URL is
+    /// missing. Other errors are returned at once. Default: zero. `wait_for_broker` in the URL replaces it, in seconds.
+    pub wait_for_broker: Duration,
+    /// How long attempts to reconnect may be refused before [`Health::is_refused`](postrider_core::Health::is_refused) is
+    /// set, and a service is no longer live. Default: 60 seconds. `refusal_timeout` in the URL replaces it, in seconds.
+    pub refusal_timeout: Duration,
 }
 
 impl Default for Options {
@@ -27,6 +33,8 @@ impl Default for Options {
             max_reconnect_pause: Duration::from_secs(5),
             migrate: true,
             operation_timeout: Duration::from_secs(30),
+            wait_for_broker: Duration::ZERO,
+            refusal_timeout: REFUSAL_TIMEOUT,
         }
     }
 }
@@ -57,6 +65,20 @@ impl Options {
     #[must_use]
     pub const fn with_migrate(mut self, migrate: bool) -> Self {
         self.migrate = migrate;
+        self
+    }
+
+    /// Sets [`wait_for_broker`](Self::wait_for_broker).
+    #[must_use]
+    pub const fn with_wait_for_broker(mut self, time: Duration) -> Self {
+        self.wait_for_broker = time;
+        self
+    }
+
+    /// Sets [`refusal_timeout`](Self::refusal_timeout).
+    #[must_use]
+    pub const fn with_refusal_timeout(mut self, timeout: Duration) -> Self {
+        self.refusal_timeout = timeout;
         self
     }
 

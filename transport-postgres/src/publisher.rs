@@ -2,7 +2,8 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use postrider_core::{
-    Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result, Verdict,
+    Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result,
+    connection::send_batch,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -31,8 +32,7 @@ impl PostgresPublisher {
         Ok(Self { handle, timeout: options.timeout, window, window_size: options.window as u32 })
     }
 
-    /// Returns a place in the window, and the deadline of its verdict.
-    async fn room(&self) -> Result<(Link, OwnedSemaphorePermit, Instant)> {
+    async fn send_checked(&self, envelope: Envelope) -> Result<Confirm> {
         // A publisher that never has to wait must not starve other tasks.
         coop::consume_budget().await;
         let client = &self.handle.client;
@@ -43,7 +43,7 @@ impl PostgresPublisher {
             // Keeps the future small for the common case.
             None => Box::pin(self.wait_for_room(deadline)).await?,
         };
-        Ok((link, permit, deadline))
+        Ok(link.outbox.push(envelope, deadline, permit, &self.handle.client.unconfirmed))
     }
 
     async fn wait_for_room(&self, deadline: Instant) -> Result<(Link, OwnedSemaphorePermit)> {
@@ -59,36 +59,14 @@ impl PostgresPublisher {
 impl Publisher for PostgresPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
         envelope.check("publish", &self.handle.client.capabilities)?;
-        let (link, permit, deadline) = self.room().await?;
-        Ok(link.outbox.push(envelope, deadline, permit, &self.handle.client.unconfirmed))
+        self.send_checked(envelope).await
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
         for envelope in &envelopes {
             envelope.check("publish", &self.handle.client.capabilities)?;
         }
-        let count = envelopes.len();
-        let mut confirms = Vec::with_capacity(count);
-        for envelope in envelopes {
-            match self.room().await {
-                Ok((link, permit, deadline)) => {
-                    confirms.push(link.outbox.push(
-                        envelope,
-                        deadline,
-                        permit,
-                        &self.handle.client.unconfirmed,
-                    ));
-                }
-                Err(error) if confirms.is_empty() => return Err(error),
-                // The rest is not sent either: each would wait as long, and then be out of order.
-                Err(error) => {
-                    let verdict = Verdict::Rejected(error.to_string().into());
-                    confirms.resize_with(count, || Confirm::ready(verdict.clone()));
-                    break;
-                }
-            }
-        }
-        Ok(confirms)
+        send_batch(envelopes, |envelope| self.send_checked(envelope)).await
     }
 
     async fn flush(&self) -> Result<()> {

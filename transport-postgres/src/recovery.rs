@@ -1,10 +1,8 @@
 //! Restores temporary queues and consumers in a new session.
 
-use std::{collections::HashSet, mem, sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use postrider_core::{
-    Binding, Entity, ErrorKind, Escaped, MissingResource, Topology, TransportEvent,
-};
+use postrider_core::{Binding, Entity, ErrorKind, MissingResource, Topology};
 use tokio::time::sleep;
 
 use crate::{
@@ -37,7 +35,7 @@ pub(crate) async fn restore(
         session.lose("cannot resume the expiry of queues");
     }
     if !session.is_lost() {
-        report(client, &missing);
+        lock(&client.missing).replace(missing);
     }
 }
 
@@ -119,26 +117,10 @@ async fn subscribe_again(
     }
 }
 
-fn report(client: &Client, missing: &[MissingResource]) {
-    let before = mem::replace(&mut *lock(&client.missing), missing.to_vec());
-    let lacks = |list: &[MissingResource], entity: &str| list.iter().all(|it| it.entity != entity);
-    for MissingResource { entity, cause, .. } in missing.iter().cloned() {
-        if lacks(&before, &entity) {
-            tracing::error!(entity = %Escaped(&entity), cause = %Escaped(&cause), "resource not restored after reconnecting");
-            client.events.send(TransportEvent::NotRestored { entity, cause });
-        }
-    }
-    for MissingResource { entity, .. } in before {
-        if lacks(missing, &entity) {
-            client.events.send(TransportEvent::ResourceRestored { entity });
-        }
-    }
-}
-
 /// Retries what is missing, and subscribes consumers again after their timeout. Never returns.
 pub(crate) async fn keep_restoring(client: &Arc<Client>, session: &Arc<Session>) {
     loop {
-        let missing = lock(&client.missing).clone();
+        let missing = lock(&client.missing).list();
         tokio::select! {
             () = client.interrupted.notified() => {}
             () = sleep(RETRY_PAUSE), if !missing.is_empty() => {}

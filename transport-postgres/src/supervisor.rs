@@ -2,26 +2,25 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use postrider_core::{ErrorKind, Escaped, TransportEvent, clamp_setting};
+use postrider_core::{
+    Error, ErrorKind, Escaped, TransportEvent,
+    connection::{Pacing, jittered},
+};
 use postrider_postgres::Hosts;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     client::{Client, Link, Status},
+    lock::lock,
     outbox::Outbox,
     recovery,
     session::{Lane, Session},
     upkeep, vacuum,
 };
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-
 /// For an attempt to reconnect, including the migrations.
 const MAX_ATTEMPT: Duration = Duration::from_secs(60);
-
-/// How long logins must fail until the transport counts as refused.
-const REFUSED_AFTER: Duration = Duration::from_secs(60);
 
 /// For the last settlements, and the end of the session.
 const MAX_FAREWELL: Duration = Duration::from_millis(2_500);
@@ -52,7 +51,7 @@ impl Handle {
         let mut status = self.client.status.subscribe();
         let closed = status.wait_for(|status| matches!(status, Status::Closed));
         // The runtime of the task may be gone.
-        let _closed = timeout(MAX_FAREWELL + FIRST_PAUSE, closed).await.is_ok();
+        let _closed = timeout(MAX_FAREWELL + Duration::from_millis(50), closed).await.is_ok();
     }
 }
 
@@ -90,55 +89,53 @@ async fn supervise(client: Arc<Client>, hosts: Hosts, mut link: Link, stop: Canc
 }
 
 async fn stay_connected(client: &Arc<Client>, hosts: &Hosts, link: &mut Link) {
-    let node_of = |link: &Link| link.session.connection(Lane::Control).node.clone();
+    let env = &client.options.env;
+    let (mut pacing, mut opened) = (Pacing::new(client.options.max_reconnect_pause), env.now());
     for epoch in 2.. {
         tokio::select! {
             biased;
             () = link.session.lost() => {}
             () = recovery::keep_restoring(client, &link.session) => {}
         }
-        let (cause, old_node) = (link.session.cause().to_owned(), node_of(link));
-        client.status.send_replace(Status::Down { error: None, is_refused: false });
+        let cause = link.session.cause().to_owned();
+        client.status.send_replace(Status::Down);
         tracing::warn!(cause = %Escaped(&cause), "connection lost; reconnecting");
         client.events.send(TransportEvent::Lost { cause });
         while link.session.is_lost() {
-            *link = activate(reconnect(client, hosts, &link.session).await);
+            if let Some(pause) = pacing.after_loss(env.now() - opened) {
+                sleep(jittered(env, pause)).await;
+            }
+            *link = activate(reconnect(client, hosts, &link.session, &mut pacing).await);
+            opened = env.now();
             recovery::restore(client, &link.session, |_| true).await;
         }
+        let changed = lock(&client.history).connected(Some(link.node()));
         client.status.send_replace(Status::Up(link.clone()));
-        let node = node_of(link);
-        tracing::info!(node = %Escaped(&node), "connection restored");
-        if node != old_node {
-            client.events.send(TransportEvent::NodeChanged { node });
+        tracing::info!(node = %Escaped(link.node()), "connection restored");
+        if let Some(event) = changed {
+            client.events.send(event);
         }
         client.events.send(TransportEvent::Restored { epoch });
     }
 }
 
-async fn reconnect(client: &Client, hosts: &Hosts, previous: &Session) -> Session {
+async fn reconnect(
+    client: &Client,
+    hosts: &Hosts,
+    previous: &Session,
+    pacing: &mut Pacing,
+) -> Session {
     let (options, env) = (&client.options, &client.options.env);
-    let range = Duration::from_millis(1)..=Duration::MAX;
-    let max_pause =
-        clamp_setting("Options::max_reconnect_pause", options.max_reconnect_pause, range);
-    let (mut pause, mut refused_since, mut was_refused) = (FIRST_PAUSE, None, false);
     loop {
-        // At random, so that the clients of a restarted server do not all come at once.
-        let limit = pause.min(max_pause);
-        sleep(limit.mul_f64(0.5 + env.random_unit() / 2.0)).await;
-        pause = limit.saturating_mul(2);
         let attempt = Session::open(hosts, &previous.schema, options, Some(previous.id));
-        let (cause, is_outage) = match timeout(MAX_ATTEMPT, attempt).await {
+        let error = match timeout(MAX_ATTEMPT, attempt).await {
             Ok(Ok(session)) => return session,
-            Ok(Err(error)) => (error.to_string(), error.kind() == ErrorKind::Unavailable),
-            Err(_) => ("PostgreSQL does not respond".to_owned(), true),
+            Ok(Err(error)) => error,
+            Err(_) => Error::new(ErrorKind::Unavailable, "connect", "PostgreSQL does not respond"),
         };
-        tracing::warn!(cause = %Escaped(&cause), "cannot reconnect; retrying");
-        refused_since = refused_since.or_else(|| Some(env.now())).filter(|_| !is_outage);
-        let is_refused = refused_since.is_some_and(|since| env.now() >= since + REFUSED_AFTER);
-        client.status.send_replace(Status::Down { error: Some(cause.clone()), is_refused });
-        if is_refused && !was_refused {
-            client.events.send(TransportEvent::Refused { cause });
+        if let Some(event) = lock(&client.history).failed(&error, env.now()) {
+            client.events.send(event);
         }
-        was_refused = is_refused;
+        sleep(jittered(env, pacing.after_failure())).await;
     }
 }

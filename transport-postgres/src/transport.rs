@@ -5,7 +5,7 @@ use futures_util::{future::BoxFuture, stream::BoxStream};
 use postrider_core::{
     Capabilities, ConsumerOptions, Delay, Env, Error, ErrorKind, Exchange, Existing, Health, Plan,
     Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport, TransportEvent,
-    check_name,
+    check_name, connection::wait_for_broker,
 };
 use postrider_postgres::{Hosts, Url};
 use tokio::time::timeout;
@@ -37,12 +37,13 @@ impl Postgres {
     ///
     /// The URL is that of the store, `postgres://user:password@host/database`. The tables are in the schema
     /// `postrider_broker`, or with the parameter `schema=shop` in `shop_broker`. If the user may not update existing tables,
-    /// the transport logs a warning and uses them as they are.
+    /// the transport logs a warning and uses them as they are. The parameters `wait_for_broker` and `refusal_timeout` set
+    /// those [`Options`], in seconds.
     ///
     /// # Errors
     ///
     /// - `Invalid`: the URL is invalid
-    /// - `Unavailable`: no writable server answers
+    /// - `Unavailable`: no writable server answers, or it has reached a limit on connections
     /// - `Unauthorized`: the login fails, or the user may not create the tables
     /// - `NotFound`: the database does not exist
     /// - `Unsupported`: the tables are too new for this release, or their schema was renamed or restored in part
@@ -56,12 +57,20 @@ impl Postgres {
     ///
     /// As [`connect`](Self::connect), and `Invalid` if an option is out of range. Without
     /// [`migrate`](Options::migrate), `NotFound` if the tables are missing.
-    pub async fn connect_with(url: &str, options: Options) -> Result<Self> {
+    pub async fn connect_with(url: &str, mut options: Options) -> Result<Self> {
         options.check()?;
         let url = Url::parse(url)?;
-        let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
-        let session = Box::pin(Session::open(&hosts, &schema, &options, None)).await;
-        let session = session.map_err(|error| error.with_context("url", &*url.redacted))?;
+        let schema = url.schema.of_broker()?;
+        options.refusal_timeout = url.refusal_timeout.unwrap_or(options.refusal_timeout);
+        let patience = url.wait_for_broker.unwrap_or(options.wait_for_broker);
+        let connect = || async {
+            let hosts = Hosts::new(&url)?;
+            let session = Box::pin(Session::open(&hosts, &schema, &options, None)).await?;
+            Ok((hosts, session))
+        };
+        let (env, max_pause) = (&options.env, options.max_reconnect_pause);
+        let opened = wait_for_broker(env, &url.redacted, patience, max_pause, connect).await;
+        let (hosts, session) = opened.map_err(|error| error.with_context("url", &*url.redacted))?;
         if session.is_pooled() {
             tracing::info!(
                 lease = ?session.lease,
@@ -83,7 +92,7 @@ impl Postgres {
         let url = Url::parse(url)?;
         let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
         let apply = async {
-            let mut connection = connect_writable(&hosts).await?;
+            let mut connection = url.wait_for_server(|| connect_writable(&hosts)).await?;
             TABLES.verify(&connection.client, &schema, FILLED).await?;
             TABLES.apply(&mut connection.client, &schema).await
         };
@@ -98,7 +107,8 @@ impl Postgres {
     pub async fn missing_migrations(url: &str) -> Result<usize> {
         let url = Url::parse(url)?;
         let (hosts, schema) = (Hosts::new(&url)?, url.schema.of_broker()?);
-        let connection = hosts.connect().await.map_err(|failure| failure.explain("connect"))?;
+        let connect = || async { hosts.connect().await.map_err(|it| it.explain("connect")) };
+        let connection = url.wait_for_server(connect).await?;
         TABLES.missing(&connection.client, &schema).await
     }
 

@@ -1,37 +1,26 @@
 //! The resources that a client has not restored yet, and its health.
 
-use std::{
-    collections::BTreeMap,
-    sync::{MutexGuard, atomic::Ordering},
-};
+use std::sync::{MutexGuard, atomic::Ordering};
 
-use postrider_core::{ConnectionState, Error, Health, MissingResource, TransportEvent};
+use postrider_core::{
+    ConnectionState, Error, Health, MissingResource, connection::MissingResources,
+};
 
 use super::{Client, Phase};
 use crate::lock;
 
-/// Log filters of programs may name it.
-const TARGET: &str = "postrider_amqp::client";
-
-#[derive(Debug, Clone, Default)]
-pub(super) struct Missing {
-    cause: String,
-    /// After a [`TransportEvent::NotRestored`], a [`TransportEvent::ResourceRestored`] must follow.
-    is_reported: bool,
-}
-
 impl Client {
-    fn missing(&self) -> MutexGuard<'_, BTreeMap<String, Missing>> {
+    fn missing(&self) -> MutexGuard<'_, MissingResources> {
         lock(&self.missing)
     }
 
     /// After a lost connection, reports the resource as missing if it is not restored soon.
     pub(crate) fn start_restoring<'a>(&'a self, entity: &'a str) -> Restoring<'a> {
         *lock(&self.restoring).entry(entity.to_owned()).or_default() += 1;
-        if !self.reports_missing.load(Ordering::Acquire) {
+        let mut missing = self.missing();
+        if !self.reports_missing.load(Ordering::Acquire) && !missing.contains(entity) {
             let cause = "the broker has not restored it yet".to_owned();
-            let missing = Missing { cause, is_reported: false };
-            self.missing().entry(entity.to_owned()).or_insert(missing);
+            missing.note(MissingResource::new(entity.to_owned(), cause));
         }
         Restoring { client: self, entity, is_finished: false }
     }
@@ -46,31 +35,20 @@ impl Client {
     }
 
     pub(crate) fn is_missing(&self, entity: &str) -> bool {
-        self.missing().contains_key(entity)
+        self.missing().contains(entity)
     }
 
     pub(crate) fn set_missing(&self, entity: &str, error: &Error) {
+        let resource = MissingResource::new(entity.to_owned(), error.to_string());
         let mut missing = self.missing();
-        let missing = missing.entry(entity.to_owned()).or_default();
-        missing.cause = error.to_string();
-        if !missing.is_reported && self.reports_missing.load(Ordering::Acquire) {
-            self.report_missing(entity, missing);
+        match self.reports_missing.load(Ordering::Acquire) {
+            true => missing.report(resource),
+            false => missing.note(resource),
         }
-    }
-
-    fn report_missing(&self, entity: &str, missing: &mut Missing) {
-        let cause = missing.cause.clone();
-        tracing::warn!(target: TARGET, entity, cause, url = self.url, "cannot restore resource; retrying");
-        missing.is_reported = true;
-        self.events.send(TransportEvent::NotRestored { entity: entity.to_owned(), cause });
     }
 
     pub(crate) fn clear_missing(&self, entity: &str) {
-        let missing = self.missing().remove(entity);
-        if missing.is_some_and(|missing| missing.is_reported) {
-            tracing::info!(target: TARGET, entity, url = self.url, "resource restored");
-            self.events.send(TransportEvent::ResourceRestored { entity: entity.to_owned() });
-        }
+        self.missing().clear(entity);
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -84,13 +62,11 @@ impl Client {
             }
         };
         let consumers = self.consumers.alive().iter().filter_map(|it| it.health()).collect();
-        let missing = self.missing().clone().into_iter();
-        let missing = missing.map(|(entity, missing)| {
-            let mut resource = MissingResource::new(entity, missing.cause);
+        let mut missing = self.missing().list();
+        for resource in &mut missing {
             resource.is_replaceable = self.is_replaceable(&resource.entity);
-            resource
-        });
-        let mut health = Health::new(connection, consumers).with_missing(missing.collect());
+        }
+        let mut health = Health::new(connection, consumers).with_missing(missing);
         health.vanished = self.delay_queues.vanished(self.env().now());
         health
     }
@@ -105,9 +81,7 @@ impl Client {
     pub(super) fn report_all_missing(&self) {
         self.forget_interrupted();
         self.reports_missing.store(true, Ordering::Release);
-        for (entity, missing) in &mut *self.missing() {
-            self.report_missing(entity, missing);
-        }
+        self.missing().report_all();
     }
 }
 

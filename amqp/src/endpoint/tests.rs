@@ -2,10 +2,11 @@
 
 use std::{future::pending, time::Duration};
 
+use postrider_core::connection::may_pass;
 use tokio::time::sleep;
 
 use super::*;
-use crate::rotation::{HEAD_START, may_pass};
+use crate::rotation::HEAD_START;
 
 /// The port of a node selects how it answers.
 const DEAD: u16 = 11;

@@ -118,11 +118,15 @@ async fn waits_for_the_server_only_if_asked() {
         assert_eq!(postrider::connect(&url).await.unwrap_err().kind(), ErrorKind::Unavailable);
         let waiting =
             postrider::connect_with(&url, Options::default().with_wait_for_broker(TIMEOUT));
+        let url = format!("{url}?wait_for_broker={}", TIMEOUT.as_secs());
+        let with_store = postrider::Postrider::connect_with_store(&url, &url);
         let heal = async {
             sleep(Duration::from_millis(300)).await;
             proxy.heal();
         };
-        tokio::join!(waiting, heal).0.unwrap().close(TIMEOUT).await.unwrap();
+        let (transport, post, ()) = tokio::join!(waiting, with_store, heal);
+        transport.unwrap().close(TIMEOUT).await.unwrap();
+        post.unwrap().transport().close(TIMEOUT).await.unwrap();
     })
     .await;
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod cluster;
+mod connections;
 mod limits;
 mod operators;
 mod plain_clients;

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use postrider_core::{
-    Capability, ConsumerOptions, Delay, ErrorKind, Queue, ReplyMode, Topology, Transport,
+    Capability, ConsumerOptions, Delay, ErrorKind, Health, Queue, ReplyMode, Topology, Transport,
     TransportEvent,
 };
 use postrider_testkit::{proxy::FaultProxy, wait::eventually};
@@ -125,4 +125,56 @@ async fn holds_a_message_longer_than_the_idle_timeout_of_a_proxy() {
     slow.ack();
     database.wait_for_count("postrider_broker.messages", 0).await;
     database.delete().await;
+}
+
+/// Returns a role that owns the database, and the URL with which it logs in.
+async fn owner_of(database: &Database) -> (String, String) {
+    let (server, name) = database.url.rsplit_once('/').unwrap();
+    let sql = format!(
+        "create role {name} login password '{name}'; alter database {name} owner to {name}"
+    );
+    database.execute(&sql).await;
+    (name.to_owned(), format!("postgres://{name}:{name}@{}/{name}", address_in(server)))
+}
+
+async fn delete_with_role(database: Database, role: &str) {
+    database.delete().await;
+    let server = connect(&std::env::var("POSTRIDER_POSTGRES_URL").unwrap()).await;
+    server.batch_execute(&format!("drop role {role}")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_start_names_the_limit_on_connections_or_waits_until_it_is_lifted() {
+    let database = Database::create().await;
+    let (role, url) = owner_of(&database).await;
+    for (kind, limit) in [("role", 0), ("role", 3), ("database", 3)] {
+        database.execute(&format!("alter {kind} {role} connection limit {limit}")).await;
+        let error = Postgres::connect(&url).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+        assert!(error.message().contains(&format!("too many connections for {kind}")), "{error}");
+        let url = format!("{url}?wait_for_broker=600");
+        let mut connecting = Box::pin(Postgres::connect(&url));
+        assert!(timeout(Duration::from_millis(300), &mut connecting).await.is_err());
+        database.execute(&format!("alter {kind} {role} connection limit -1")).await;
+        connecting.await.unwrap().close(PATIENCE).await.unwrap();
+    }
+    delete_with_role(database, &role).await;
+}
+
+#[tokio::test]
+async fn a_forbidden_login_is_a_refusal_but_a_limit_is_not() {
+    let database = Database::create().await;
+    let (role, url) = owner_of(&database).await;
+    let transport = Postgres::connect(&format!("{url}?refusal_timeout=0")).await.unwrap();
+    database.execute(&format!("alter role {role} connection limit 0")).await;
+    database.execute(&format!("select pg_terminate_backend(pid) from {OWN}")).await;
+    let is_limited = |it: &Health| it.connect_error.iter().any(|it| it.contains("too many"));
+    assert!(!eventually(|| transport.health(), is_limited).await.is_refused);
+    database.execute(&format!("alter role {role} nologin")).await;
+    eventually(|| transport.health(), |it| it.is_refused).await;
+    database.execute(&format!("alter role {role} login connection limit -1")).await;
+    let health = eventually(|| transport.health(), Health::is_ready).await;
+    assert!(!health.is_refused && health.connect_error.is_none() && health.node.is_some());
+    transport.close(PATIENCE).await.unwrap();
+    delete_with_role(database, &role).await;
 }

@@ -4,6 +4,7 @@
 //! only redeliveries may be duplicates.
 
 mod alarm;
+mod batches;
 mod confirms;
 mod connection_loss;
 mod consumers;
@@ -31,6 +32,7 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
         permissions::behaviours(),
         consumers::behaviours(),
         confirms::behaviours(),
+        batches::behaviours(),
     ]
     .into_iter()
     .flatten()

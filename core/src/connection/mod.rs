@@ -1,0 +1,17 @@
+//! The rules for connections that all transports follow: when they try again, what they report, and how a batch ends.
+//!
+//! For the transports of this workspace. It is not a stable API.
+
+mod backoff;
+mod batch;
+mod history;
+mod missing;
+mod start;
+
+pub use self::{
+    backoff::{Backoff, FIRST_PAUSE, Pacing, STABLE_AFTER, jittered},
+    batch::send_batch,
+    history::{History, REFUSAL_TIMEOUT, is_refusal},
+    missing::MissingResources,
+    start::{may_pass, parse_seconds, wait_for_broker},
+};
