@@ -9,14 +9,15 @@ use std::{
 };
 
 use postrider::{
-    DeadLetterFilter, DeadLetters, ErrorClass, Event, EventBus, HandlerError, OutboxRelay, Service,
-    Store, SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker,
+    DeadLetterFilter, DeadLetters, ErrorClass, Event, EventBus, HandlerError, Options, OutboxRelay,
+    Service, Store, SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker,
+    core::{Address, ConsumerOptions, Queue},
 };
 use postrider_patterns::{outbox::UnpublishedMessage, store::InMemoryStore};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    support::{SECOND, until},
+    support::{SECOND, consume, delayed, next, publish, until},
     virtual_host::{VirtualHost, on_both},
 };
 
@@ -148,4 +149,65 @@ async fn a_postponed_task_is_delayed_again_after_the_queue_limit_is_lifted() {
         assert_eq!(attempts.load(Ordering::Relaxed), 1);
     })
     .await;
+}
+
+/// Starts a service with eight subscriptions, and returns its error.
+async fn failed_start(url: &str) -> String {
+    let options = Options::default().with_operation_timeout(5 * SECOND);
+    let transport = match postrider::connect_with(url, options).await {
+        Ok(transport) => transport,
+        Err(error) => return error.to_string(),
+    };
+    let bus = EventBus::new(&transport).await.unwrap();
+    let service = (0..8).fold(Service::new("archive", &transport), |service, number| {
+        let subscription = Subscription::durable("archive", format!("reports-{number}"));
+        service.subscription(&bus, subscription.on(handle))
+    });
+    service.start().await.map(drop).unwrap_err().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_names_the_limit_on_queues_or_connections() {
+    on_both(async |host| {
+        let url = host.add_user(".*");
+        host.set_limit("max-queues", 1);
+        let error = failed_start(&url).await;
+        assert!(error.contains("queue limit in vhost"), "{error}");
+        host.set_user_limit("max-connections", 0);
+        let error = failed_start(&url).await;
+        assert!(error.contains("connection limit"), "{error}");
+    })
+    .await;
+}
+
+// This limit does not apply to the sessions of AMQP 1.0.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_names_the_limit_on_channels() {
+    let host = VirtualHost::new("", "amqp");
+    let url = host.add_user(".*");
+    host.set_user_limit("max-channels", 4);
+    let error = failed_start(&url).await;
+    assert!(error.contains("number of channels") && error.contains("limit of 4"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_beyond_the_limit_on_channels_fails_and_the_others_continue() {
+    let host = VirtualHost::new("", "amqp");
+    let options = Options::default().with_operation_timeout(5 * SECOND);
+    let transport = postrider::connect_with(&host.add_user(".*"), options).await.unwrap();
+    host.set_user_limit("max-channels", 4);
+    let mut consumers = vec![consume(&transport, Queue::classic("q")).await];
+    let error = loop {
+        match transport.consumer("q", ConsumerOptions::default()).await {
+            Ok(consumer) => consumers.push(consumer),
+            Err(error) => break error,
+        }
+        assert!(consumers.len() <= 4, "a consumer has no channel");
+    };
+    assert!(error.to_string().contains("limit of 4"), "{error}");
+    consumers.truncate(1);
+    publish(&host.connect().await, vec![delayed(Address::queue("q"), Duration::ZERO)])
+        .await
+        .unwrap();
+    next(&mut consumers[0]).await.ack();
 }

@@ -58,13 +58,24 @@ impl VirtualHost {
 
     /// Connects as a user with all permissions on the names that match `pattern`.
     pub(crate) async fn connect_with_access(&self, pattern: &str) -> Arc<dyn Transport> {
+        postrider::connect(&self.add_user(pattern)).await.unwrap()
+    }
+
+    /// Returns the URL of a user with all permissions on the names that match `pattern`.
+    pub(crate) fn add_user(&self, pattern: &str) -> String {
         let user = &self.name;
         ureq::put(self.api("users", ""))
             .send_json(json!({ "password": user, "tags": "" }))
             .unwrap();
         let permissions = json!({ "configure": pattern, "write": pattern, "read": pattern });
         ureq::put(self.api("permissions", &format!("/{user}"))).send_json(permissions).unwrap();
-        postrider::connect(&self.url_of(user)).await.unwrap()
+        self.url_of(user)
+    }
+
+    /// Limits the user of [`add_user`](Self::add_user).
+    pub(crate) fn set_user_limit(&self, name: &str, value: i64) {
+        let url = self.api("user-limits", &format!("/{name}"));
+        ureq::put(url).send_json(json!({ "value": value })).unwrap();
     }
 
     pub(crate) fn set_policy(&self, pattern: &str, definition: &Value) {
