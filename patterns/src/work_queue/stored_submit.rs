@@ -163,6 +163,10 @@ impl Inner {
                 // The queue was deleted after it was declared.
                 if verdict.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unroutable) {
                     *verdict = self.publish(name, envelope.clone()).await;
+                    // Each further task would wait for the broker as long.
+                    if verdict.as_ref().is_err_and(Error::is_retryable) {
+                        break;
+                    }
                 }
             }
             verdicts

@@ -176,8 +176,8 @@ impl<'a> Dispatch<'a> {
         records: &Records,
         clock: &Env,
     ) -> Result<()> {
-        let mut rest = Vec::new();
-        for envelope in self.envelopes {
+        let (mut rest, mut envelopes) = (Vec::new(), self.envelopes.iter());
+        while let Some(envelope) = envelopes.next() {
             let task = Submission(envelope);
             if !records.read(task.id()).await?.is_some_and(|it| it.record.is_untouched()) {
                 continue;
@@ -194,6 +194,10 @@ impl<'a> Dispatch<'a> {
                 Err(error) => {
                     tracing::warn!(task = task.id(), error = %Escaped(&error), "task not published; retrying");
                     rest.push(envelope);
+                    // Each further task would wait for the broker as long, and then overtake this one.
+                    if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Unknown) {
+                        rest.extend(envelopes.by_ref());
+                    }
                 }
             }
         }

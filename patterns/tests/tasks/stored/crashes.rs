@@ -10,6 +10,7 @@ use postrider_patterns::{
     CancelOutcome, Context, Deduplicate, ErrorClass, RetryPolicy, Store, StoredStatus, WorkQueue,
     work_queue::TaskQuery,
 };
+use postrider_testkit::harness::Fault;
 use tokio::time::{sleep, timeout};
 
 use super::{DAY, Setup, stored};
@@ -21,6 +22,7 @@ use crate::support::{
 tests! {
     in_memory:
         interrupted_submission_is_completed,
+        interrupted_submission_keeps_its_order_in_an_outage,
         completed_submission_is_not_repeated,
         refused_task_leaves_no_record,
         finished_task_does_not_run_again,
@@ -51,6 +53,22 @@ async fn interrupted_submission_is_completed(world: &World) {
         assert_eq!(setup.get(&task.id).await.status, StoredStatus::Done);
     }
     assert_eq!(setup.store.count_items("postrider.task_dispatch").await.unwrap(), 0);
+}
+
+async fn interrupted_submission_keeps_its_order_in_an_outage(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let store = setup.freezing_after(1);
+    let queue = WorkQueue::builder(&setup.transport).store(&store).connect().await.unwrap();
+    timeout(SECOND, queue.submit_all_with(&jobs(0..5), stored())).await.unwrap_err();
+    drop(queue);
+    gate.open(5);
+    let _running = setup.start(gate.handle(setup.worker().concurrency(1))).await;
+    world.begin(Fault::Alarm).await;
+    // The lease of the submitter, and more than one timeout.
+    sleep(100 * SECOND).await;
+    world.end(Fault::Alarm).await;
+    sleep(HOUR).await;
+    assert_eq!(gate.started(), [0, 1, 2, 3, 4]);
 }
 
 async fn completed_submission_is_not_repeated(world: &World) {
