@@ -43,8 +43,9 @@ pub struct HandlerError {
     is_unhandled: bool,
     #[serde(skip)]
     is_postponed: bool,
+    /// A larger type would make Clippy report the size of many results.
     #[serde(skip)]
-    retries: u32,
+    retries: u16,
 }
 
 impl HandlerError {
@@ -337,14 +338,14 @@ impl HandlerError {
         self.is_released || self.is_unhandled
     }
 
-    pub(crate) const fn after_retries(mut self, retries: u32) -> Self {
-        self.retries = retries;
+    pub(crate) fn after_retries(mut self, retries: u32) -> Self {
+        self.retries = retries.try_into().unwrap_or(u16::MAX);
         self
     }
 
     /// The retries in this process, which the delivery does not count.
     pub(crate) const fn retries(&self) -> u32 {
-        self.retries
+        self.retries as u32
     }
 
     pub(crate) const fn detail(&self) -> Option<&Detail> {
