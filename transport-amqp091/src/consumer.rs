@@ -35,7 +35,7 @@ use self::{
     receiver::{Receiver, STREAM_OFFSET},
 };
 use crate::{
-    codec::{write_ack, write_nack, write_reject},
+    codec::{write_ack, write_nack, write_reject, write_requeue_up_to},
     connection::Amqp091Connection,
     error::is_consumer_timeout,
 };
@@ -408,10 +408,16 @@ impl ConsumerTask {
         Ok(())
     }
 
-    fn requeue_unread(&self, tags: Vec<u64>) {
-        tags.into_iter()
-            .filter(|tag| self.subscription.finish(*tag, false))
-            .for_each(|tag| self.requeue(tag));
+    fn requeue_unread(&mut self, mut tags: Vec<u64>) {
+        tags.retain(|tag| self.subscription.finish(*tag, false));
+        let Some(&last) = tags.iter().max() else { return };
+        if self.is_consuming || self.subscription.open_tags().iter().any(|open| *open < last) {
+            return tags.into_iter().for_each(|tag| self.requeue(tag));
+        }
+        // One command leaves no backlog, whose remedy would change the order.
+        self.flush();
+        self.backlog.add_return();
+        self.write(|buffer, channel| write_requeue_up_to(buffer, channel, last));
     }
 
     async fn adapt_prefetch(&mut self) -> Result<()> {

@@ -199,6 +199,15 @@ pub(crate) fn write_nack(buffer: &mut BytesMut, channel: u16, tag: u64, requeue:
     });
 }
 
+/// Requeues all unsettled deliveries up to `tag`.
+pub(crate) fn write_requeue_up_to(buffer: &mut BytesMut, channel: u16, tag: u64) {
+    write_method(buffer, channel, 120, |buffer| {
+        buffer.put_u64(tag);
+        // The bits `multiple` and `requeue`.
+        buffer.put_u8(0b11);
+    });
+}
+
 /// RabbitMQ 4.3 and later counts a `reject` as a failure, but not a `nack`.
 pub(crate) fn write_reject(buffer: &mut BytesMut, channel: u16, tag: u64) {
     write_method(buffer, channel, 90, |buffer| {

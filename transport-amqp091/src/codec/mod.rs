@@ -9,7 +9,7 @@ mod table;
 
 pub(crate) use frame::{
     FRAME_END, FrameHeader, HEARTBEAT, METHOD, Method, write_ack, write_nack, write_publish,
-    write_reject, write_reopen,
+    write_reject, write_reopen, write_requeue_up_to,
 };
 pub(crate) use properties::{Content, read_content};
 pub(crate) use table::read_table;
