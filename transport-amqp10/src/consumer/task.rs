@@ -148,12 +148,13 @@ impl ConsumerTask {
         tokio::select! {
             biased;
             () = connection.status().lost() => false,
-            () = slot.ended().cancelled() => false,
+            // RabbitMQ 3 answers in ways that count as errors, and ends the session of a failed link.
+            () = slot.ended().cancelled() => connection.dialect().unmanaged().is_some(),
             detached = timeout(limit, receiver.close()) => {
                 if detached.is_err() {
                     slot.set_unusable();
                 }
-                matches!(detached, Ok(Ok(())))
+                detached.is_ok() && !connection.is_lost()
             }
         }
     }
