@@ -35,8 +35,7 @@ pub fn mark_call() -> Option<DropGuard> {
     CALLS.try_with(mark).ok()
 }
 
-/// Returns `None` if `handler` exceeds `limit`. If one [call](mark_call) has taken half of that time and goes on, its time does not
-/// count.
+/// Returns `None` if `handler` exceeds `limit`. The time of a [call](mark_call) that is open at that moment does not count.
 pub(crate) async fn handler_timeout<F: Future>(limit: Duration, handler: F) -> Option<F::Output> {
     let calls = Calls::default();
     let mut handler = pin!(CALLS.scope(Arc::clone(&calls), handler));
@@ -48,9 +47,6 @@ pub(crate) async fn handler_timeout<F: Future>(limit: Duration, handler: F) -> O
         calls.iter().find(|(_, ended)| !ended.is_cancelled())?.clone()
     };
     let waited = Env::system().now() - since;
-    if waited < limit / 2 {
-        return None;
-    }
     match ended.run_until_cancelled(&mut handler).await {
         Some(output) => Some(output),
         None => timeout(waited, handler).await.ok(),
@@ -64,10 +60,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_one_stalled_call_extends_the_timeout() {
+    async fn only_an_open_call_extends_the_timeout() {
         // The seconds before, in and after a call, and those until the timeout of 10 seconds ends the handler.
         for (before, call, after, ended) in
-            [(2, 30, 7, None), (2, 30, 9, Some(40)), (6, 30, 0, Some(10)), (0, 9, 2, Some(10))]
+            [(2, 30, 7, None), (2, 30, 9, Some(40)), (9, 30, 0, None), (0, 9, 2, Some(10))]
         {
             let handler = async {
                 sleep(Duration::from_secs(before)).await;

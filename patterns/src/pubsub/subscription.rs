@@ -217,8 +217,8 @@ impl Subscription {
     /// [`HANDLER_TIMEOUT`](crate::codes::HANDLER_TIMEOUT). Independently of this option, RabbitMQ requeues a
     /// message after its [consumer timeout](Self::consumer_timeout) (30 minutes by default).
     ///
-    /// If one call to the store or broker has taken half of the timeout and goes on, its time does not count, because that is an
-    /// [outage](crate::HandlerError::is_outage).
+    /// If the handler is waiting for the store or broker at that moment, the time of that one call does not count, because it may
+    /// be an [outage](crate::HandlerError::is_outage).
     pub fn handler_timeout(mut self, limit: Duration) -> Self {
         self.settings.handler_timeout = Some(limit);
         self
