@@ -9,14 +9,14 @@ use postrider_core::{
 };
 use postrider_patterns::{
     Codec, headers,
-    routing::{Aggregator, Completion, Field, Otherwise, Router, Splitter},
+    routing::{Aggregator, Completion, Field, Flow, Otherwise, Router, Splitter},
 };
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::{
     routing::{Queues, aggregator, id, json, message, part, stop, value},
-    support::{TIMEOUT, World, eventually, int, tests, text},
+    support::{TIMEOUT, World, eventually, in_time, int, tests, text},
 };
 
 tests! {
@@ -48,6 +48,11 @@ async fn take_until(
         }
     });
     assert!(taking.await.is_ok(), "messages are missing in {queue}");
+}
+
+/// A message whose send the loss has interrupted may still wait for that outage, and is then released.
+async fn stop_after_loss(flow: Flow) {
+    assert_eq!(in_time(flow.stop(TIMEOUT)).await.still_running, 0);
 }
 
 async fn put_all(transport: &dyn Transport, queue: &str, messages: impl Iterator<Item = Message>) {
@@ -93,7 +98,7 @@ async fn router_loses_no_messages_on_connection_loss(world: &World) {
     tokio::join!(sending, taking("one"), taking("two"));
     assert!(router.is_running());
     assert_eq!(router.stats().run.dead_lettered, 0);
-    stop(router).await;
+    stop_after_loss(router).await;
 }
 
 async fn dropped_router_leaves_its_messages_to_the_next(world: &World) {
@@ -207,5 +212,5 @@ async fn splitter_and_aggregator_lose_no_messages_on_connection_loss(world: &Wor
     assert!(splitter.is_running() && aggregator.is_running());
     assert_eq!(aggregator.stats().incomplete, 0);
     drop(aggregator);
-    stop(splitter).await;
+    stop_after_loss(splitter).await;
 }
