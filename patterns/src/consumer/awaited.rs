@@ -2,7 +2,7 @@
 //!
 //! A service that stops lets its requests finish, and a request may wait for a task. No other instance may be left to take that
 //! task, and a backlog may be in front of it. So the worker searches its queue: it holds the other messages for a moment, and
-//! returns them unhandled.
+//! returns them unhandled. A task that is not in the queue may be parked by a limit, so the worker then resumes parked tasks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,10 @@ use crate::{background::Backoff, io::connection_key};
 /// How long an awaited task is left to other instances.
 const PATIENCE: Duration = Duration::from_millis(250);
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+
+/// After this time without a message, a search has seen the whole queue.
+const QUIET_TIME: Duration = Duration::from_millis(500);
 
 /// How many messages a search passes, and for how long. Other instances cannot take them meanwhile.
 const MAX_PASSED: u16 = 10_000;
@@ -35,10 +38,17 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// A connection, a queue and the ID of a task.
 type Key = (usize, String, String);
 
-/// The number of waiters of each task. Clients and workers have nothing in common but their connection.
-static WAITERS: Mutex<BTreeMap<Key, usize>> = Mutex::new(BTreeMap::new());
+#[derive(Default)]
+struct Waiters {
+    count: usize,
+    /// Whether a search has not found the task.
+    is_missed: bool,
+}
 
-fn waiters() -> MutexGuard<'static, BTreeMap<Key, usize>> {
+/// Clients and workers have nothing in common but their connection.
+static WAITERS: Mutex<BTreeMap<Key, Waiters>> = Mutex::new(BTreeMap::new());
+
+fn waiters() -> MutexGuard<'static, BTreeMap<Key, Waiters>> {
     WAITERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -48,7 +58,7 @@ pub(crate) struct Awaited(Key);
 impl Awaited {
     pub(crate) fn new(transport: &dyn Transport, queue: String, id: &str) -> Self {
         let key = (connection_key(transport), queue, id.to_owned());
-        *waiters().entry(key.clone()).or_default() += 1;
+        waiters().entry(key.clone()).or_default().count += 1;
         Self(key)
     }
 }
@@ -57,10 +67,26 @@ impl Drop for Awaited {
     fn drop(&mut self) {
         let mut waiters = waiters();
         match waiters.get_mut(&self.0) {
-            Some(count) if *count > 1 => *count -= 1,
+            Some(Waiters { count, .. }) if *count > 1 => *count -= 1,
             _ => drop(waiters.remove(&self.0)),
         }
     }
+}
+
+fn key<P>(inlet: &Inlet<P>, id: &str) -> Key {
+    let (transport, _) = inlet.runner.dead_letters.broker();
+    (connection_key(&**transport), inlet.queue.to_string(), id.to_owned())
+}
+
+/// Returns the ID of each awaited task of the queue, and whether it was missed.
+fn of_queue<P>(inlet: &Inlet<P>) -> Vec<(String, bool)> {
+    let (first, waiters) = (key(inlet, ""), waiters());
+    let own = waiters.range(&first..).take_while(|(key, _)| (key.0, &key.1) == (first.0, &first.1));
+    own.map(|(key, waiters)| (key.2.clone(), waiters.is_missed)).collect()
+}
+
+pub(super) fn is_any_missed<P>(inlet: &Inlet<P>) -> bool {
+    of_queue(inlet).iter().any(|(_, is_missed)| *is_missed)
 }
 
 /// Runs beside the last handlers of a stopped worker.
@@ -68,11 +94,10 @@ pub(super) async fn run<P: Process>(inlet: Inlet<P>, requests_ended: Cancellatio
     let abort = inlet.runner.control.abort.clone();
     let mut search =
         Search { inlet, requests_ended, handlers: JoinSet::new(), taken: BTreeSet::new() };
-    let running = async {
-        search.requests_ended.clone().run_until_cancelled(search.repeat()).await;
-        while search.handlers.join_next().await.is_some() {}
-    };
-    abort.run_until_cancelled(running).await;
+    let requests_ended = search.requests_ended.clone();
+    abort.run_until_cancelled(requests_ended.run_until_cancelled(search.repeat())).await;
+    search.inlet.process().stop_inlet();
+    while let Some(Some(_ended)) = abort.run_until_cancelled(search.handlers.join_next()).await {}
     search.handlers.shutdown().await;
 }
 
@@ -90,16 +115,16 @@ impl<P: Process> Search<P> {
         self.inlet.runner.dead_letters.broker().0
     }
 
-    fn key(&self, id: &str) -> Key {
-        (connection_key(&**self.transport()), self.inlet.queue.to_string(), id.to_owned())
-    }
-
     /// Returns the IDs of the awaited tasks that are not found yet.
     fn wanted(&self) -> BTreeSet<String> {
-        let (first, waiters) = (self.key(""), waiters());
-        let own = waiters.range(&first..).map(|it| it.0);
-        let own = own.take_while(|key| (key.0, &key.1) == (first.0, &first.1));
-        own.map(|key| key.2.clone()).filter(|id| !self.taken.contains(id)).collect()
+        let awaited = of_queue(&self.inlet).into_iter().map(|(id, _)| id);
+        awaited.filter(|id| !self.taken.contains(id)).collect()
+    }
+
+    fn set_missed(&self, ids: &BTreeSet<String>) {
+        for id in ids {
+            waiters().entry(key(&self.inlet, id)).and_modify(|it| it.is_missed = true);
+        }
     }
 
     /// Never completes.
@@ -113,7 +138,7 @@ impl<P: Process> Search<P> {
             let mut wanted = self.wanted();
             wanted.retain(|id| env.now() >= again || !not_found.contains(id));
             sleep(if wanted.is_empty() { LOOK_INTERVAL } else { PATIENCE }).await;
-            if wanted.is_disjoint(&self.wanted()) || self.inlet.is_paused() {
+            if wanted.is_disjoint(&self.wanted()) || self.inlet.runner.pause.is_paused() {
                 continue;
             }
             if let Err(error) = self.search().await {
@@ -121,6 +146,7 @@ impl<P: Process> Search<P> {
             }
             wanted.append(&mut not_found);
             not_found = &wanted & &self.wanted();
+            self.set_missed(&not_found);
             if not_found.is_empty() {
                 backoff = BACKOFF;
             }
@@ -128,7 +154,7 @@ impl<P: Process> Search<P> {
         }
     }
 
-    /// Consumes until no task is wanted, or other messages have been held for too long.
+    /// Consumes until no task is wanted, the queue is empty, or other messages have been held for too long.
     async fn search(&mut self) -> Result<()> {
         let transport = Arc::clone(self.transport());
         // Where a release counts as a failure, the tasks in front are handled instead.
@@ -138,15 +164,20 @@ impl<P: Process> Search<P> {
         // Declared first, so that they return after the consumer has ended.
         let mut passed = Vec::new();
         let options = ConsumerOptions::default().with_prefetch(prefetch);
+        let (env, start) = (transport.env(), transport.env().now());
         let mut consumer = transport.consumer(&self.inlet.queue, options).await?;
-        let (env, mut until) = (transport.env(), None);
+        // Messages from a distant broker take as long as its answer.
+        let quiet_time = QUIET_TIME + (env.now() - start);
+        let (mut quiet, mut until) = (env.deadline(quiet_time), None);
         let (mut wanted, mut next_look) = (self.wanted(), env.deadline(LOOK_INTERVAL));
-        while !wanted.is_empty() && until.is_none_or(|until| env.now() < until) {
+        while !wanted.is_empty() && env.now() < until.map_or(quiet, |until| quiet.min(until)) {
             if let Ok(received) = timeout(LOOK_INTERVAL, consumer.recv()).await {
                 let Some(delivery) = received.transpose()? else { break };
                 let id = delivery.message().message_id.as_deref().unwrap_or_default().to_owned();
                 wanted.remove(&id);
-                let is_wanted = !self.taken.contains(&id) && waiters().contains_key(&self.key(&id));
+                quiet = env.deadline(quiet_time);
+                let is_wanted =
+                    !self.taken.contains(&id) && waiters().contains_key(&key(&self.inlet, &id));
                 if is_wanted || !may_pass {
                     self.start(id, delivery);
                 } else {
@@ -165,7 +196,7 @@ impl<P: Process> Search<P> {
         self.taken.insert(id.clone());
         let (inlet, requests_ended) = (self.inlet.clone(), self.requests_ended.clone());
         self.handlers.spawn(async move {
-            match requests_ended.run_until_cancelled(inlet.slot()).await.flatten() {
+            match requests_ended.run_until_cancelled(inlet.slot_during_stop()).await.flatten() {
                 Some(slot) => inlet.handle_received(delivery, slot).await,
                 None => delivery.release(),
             }

@@ -167,8 +167,9 @@ impl<P: Process> ConsumeLoop<P> {
     async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>) {
         let mut inlets: JoinSet<()> = from_store.into_iter().collect();
         let error = self.receive().await;
-        if let Some(requests_ended) = self.requests_ended.get().filter(|_| self.runner.runs_tasks) {
-            inlets.spawn(awaited::run(self.inlet(), requests_ended.clone()));
+        match self.requests_ended.get().filter(|_| self.runner.runs_tasks) {
+            Some(ended) => drop(inlets.spawn(awaited::run(self.inlet(), ended.clone()))),
+            None => self.runner.process.stop_inlet(),
         }
         let Self { runner, consumer, mut handlers, .. } = self;
         runner.stop_process();

@@ -155,6 +155,8 @@ pub(crate) struct Counters {
     queue: metrics::Queue,
     counts: [AtomicU64; 13],
     unfinished: Mutex<Vec<String>>,
+    /// Finished tasks from a store that still has them as running.
+    pub(crate) unrecorded: AtomicU64,
     is_sequential: AtomicBool,
     /// The tasks of all instances that wait for a limit. Unset until they are counted.
     parked: OnceLock<AtomicU64>,

@@ -10,12 +10,14 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{Count, Counters, FromStore, Process, Runner, Scopes, active_delivery::ActiveDelivery};
+use super::{
+    Count, Counters, FromStore, Process, Runner, Scopes, active_delivery::ActiveDelivery, awaited,
+};
 
 /// How long busy handlers are waited for, so that a source can fetch several messages at once.
 const GATHER_TIME: Duration = Duration::from_millis(2);
 
-/// Runs beside the loop. It must end soon after [`Process::stopping`].
+/// Runs beside the loop. It must end soon after [`Process::stop_inlet`].
 pub(crate) type StoreSource<P> = Box<dyn FnOnce(Inlet<P>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 pub(crate) struct Inlet<P> {
@@ -47,16 +49,29 @@ impl<P> Inlet<P> {
         &self.runner.counters
     }
 
+    /// During a stop, the source is paused unless it may have a task that this process awaits.
+    fn is_stopped(&self) -> bool {
+        self.runner.control.stop.is_cancelled() && !awaited::is_any_missed(self)
+    }
+
     pub(crate) fn is_paused(&self) -> bool {
-        self.runner.pause.is_paused()
+        self.runner.pause.is_paused() || self.is_stopped()
     }
 
     pub(crate) async fn opened(&self) {
         self.runner.pause.opened().await;
+        while self.is_stopped() {
+            sleep(awaited::LOOK_INTERVAL).await;
+        }
     }
 
-    /// Waits for a free handler. Returns `None` if the part is paused. Cancellation safe.
+    /// Waits for a free handler. Returns `None` if the source is paused. Cancellation safe.
     pub(crate) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        self.slot_during_stop().await.filter(|_| !self.is_stopped())
+    }
+
+    /// Returns `None` only if an operator has paused the part.
+    pub(super) async fn slot_during_stop(&self) -> Option<OwnedSemaphorePermit> {
         let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
         self.runner.counters.paused.all_resumed().await;
         if self.runner.pause.allows().await { slot } else { None }

@@ -63,6 +63,9 @@ pub(crate) trait Process: Send + Sync + 'static {
         }
     }
 
+    /// Called after [`stopping`](Self::stopping), when the source of its [inlet](super::Inlet) must end.
+    fn stop_inlet(&self) {}
+
     fn settled(&self, envelope: &Envelope, info: &DeliveryInfo, outcome: Outcome) {
         if let Some(middleware) = self.middleware() {
             middleware.settled(envelope, info, outcome);

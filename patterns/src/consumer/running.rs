@@ -1,5 +1,5 @@
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
 
@@ -102,8 +102,9 @@ impl StopReport {
             unfinished: counters.take_unfinished(),
             still_running,
             unconfirmed: Vec::new(),
-            is_interrupted: at_deadline
-                .is_some_and(|then| after.released > then.released || still_running > 0),
+            is_interrupted: counters.unrecorded.load(Ordering::Relaxed) > 0
+                || at_deadline
+                    .is_some_and(|then| after.released > then.released || still_running > 0),
         }
     }
 

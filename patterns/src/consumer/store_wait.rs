@@ -60,6 +60,12 @@ impl StoreWait {
         self
     }
 
+    /// Keeps waiting during a stop, for work that is finished and would be repeated. The deadline of the stop ends it.
+    pub(crate) fn outlasting_stop(mut self) -> Self {
+        self.stopping = CancellationToken::new();
+        self
+    }
+
     pub(crate) const fn has_waited(&self) -> bool {
         self.since.is_some()
     }
@@ -81,7 +87,7 @@ impl StoreWait {
         }
         let now = Env::system().now();
         let since = *self.since.get_or_insert_with(|| {
-            tracing::warn!(error = %Escaped(&error), "store of idempotency keys unavailable; waiting");
+            tracing::warn!(error = %Escaped(&error), "store unavailable; waiting");
             now
         });
         self.last.set_now();

@@ -224,8 +224,8 @@ impl Service {
     }
 
     /// Serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP at this address while the
-    /// service runs. With port 0, [`RunningService::admin_address`] returns the chosen port. There is no authentication,
-    /// so only your orchestrator should reach it. Default: none.
+    /// service runs. With port 0, [`admin_address`](super::RunningService::admin_address) returns the chosen port. There is no
+    /// authentication, so only your orchestrator should reach it. Default: none.
     ///
     /// `/metrics` contains the metrics of the whole program, if it has not installed a recorder of the crate `metrics`.
     #[cfg(feature = "admin")]

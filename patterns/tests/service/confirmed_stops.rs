@@ -4,17 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use postrider_core::{
-    Address, ConsumerOptions, Envelope, Message, PublisherOptions, Queue, Transport,
+    Address, ConsumerOptions, Envelope, ErrorKind, Message, PublisherOptions, Queue, Transport,
 };
-use postrider_patterns::Running;
+use postrider_patterns::{Running, Saga, Sagas, SubmitOptions, WorkQueue};
 use postrider_testkit::proxy::{Direction, FaultProxy};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     service,
     support::{
-        Gate, HOUR, Patterns, SECOND, World, declare_queue, in_time, tests, wait_for_ready,
-        wait_until,
+        Gate, HOUR, Job, Patterns, SECOND, World,
+        database::{Database, Status},
+        declare_queue, in_time, tests, wait_for_ready, wait_until,
     },
     worker,
 };
@@ -26,6 +27,8 @@ tests! {
         reports_acknowledgements_that_are_lost_with_their_connection;
     in_memory:
         reports_handlers_that_finish_after_a_lost_connection,
+        waits_for_the_store_of_a_finished_task,
+        a_silent_store_does_not_hold_up_sagas,
         waits_for_confirms_and_keeps_the_transport_open;
 }
 
@@ -98,6 +101,37 @@ async fn reports_handlers_that_finish_after_a_lost_connection(world: &World) {
     let (report, ()) = tokio::join!(running.stop(), finishing);
     assert!(!report.is_clean());
     assert!(report.unconfirmed.concat().contains(&world.job_queue()), "{report:?}");
+}
+
+async fn waits_for_the_store_of_a_finished_task(world: &World) {
+    let transport = world.transport().await;
+    for (outage, is_clean) in [(10 * SECOND, true), (HOUR, false)] {
+        let ((database, store), gate) = (Database::new(transport.env()), Gate::default());
+        let running = service(&transport).store(&store).worker(gate.handle(worker()));
+        let running = running.start().await.unwrap();
+        let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+        queue.submit_with(&Job { number: 1 }, SubmitOptions::default().stored()).await.unwrap();
+        gate.wait_for(1).await;
+        database.set(Status::Refusing(ErrorKind::Unauthorized, "may not log in"));
+        gate.open(1);
+        let ending = async {
+            sleep(outage).await;
+            database.set(Status::Up);
+        };
+        let (report, ()) = tokio::join!(running.stop(), ending);
+        let expected = (is_clean, u64::from(is_clean));
+        assert_eq!((report.is_clean(), report.parts[0].report.finished), expected, "{report:?}");
+    }
+}
+
+async fn a_silent_store_does_not_hold_up_sagas(world: &World) {
+    let transport = world.transport().await;
+    let (database, store) = Database::new(transport.env());
+    let sagas = Sagas::new(&transport, &store).on("idle", |_: Saga, (): ()| async { Ok(()) });
+    let running = service(&transport).with_sagas(sagas).stop_deadline(SECOND);
+    let running = running.start().await.unwrap();
+    database.set(Status::Silent);
+    timeout(11 * SECOND, running.stop()).await.expect("the stop ends within its grace period");
 }
 
 async fn waits_for_confirms_and_keeps_the_transport_open(world: &World) {

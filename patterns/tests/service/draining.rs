@@ -4,7 +4,7 @@ use std::{future::pending, sync::Arc};
 
 use postrider_core::Transport;
 use postrider_patterns::{
-    CallOptions, RpcClient, Service, Store, SubmitOptions, Subscription, WorkQueue,
+    CallOptions, Limit, RpcClient, Service, Store, SubmitOptions, Subscription, WorkQueue,
     store::InMemoryStore,
 };
 use tokio::{sync::oneshot, time::sleep};
@@ -25,6 +25,7 @@ tests! {
         takes_no_tasks_or_events_while_a_response_is_open,
         passes_no_tasks_where_that_counts_as_a_failure,
         leaves_the_backlog_to_others_while_an_awaited_task_is_delayed,
+        resumes_parked_tasks_only_for_an_awaited_one,
         serves_requests_during_the_stop_delay;
 }
 
@@ -130,6 +131,26 @@ async fn leaves_the_backlog_to_others_while_an_awaited_task_is_delayed(world: &W
         _ = handle.result() => panic!("the task is delayed"),
         () = others => assert_eq!(own.started(), [0; 0]),
     }
+}
+
+async fn resumes_parked_tasks_only_for_an_awaited_one(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let worker = gate.handle(worker()).limit(Limit::at_once(1));
+    let running =
+        with_open_response(&transport).store(&store).worker(worker).start().await.unwrap();
+    let queue = world.work_queue(&transport).await;
+    world.submit(&transport, [1, 2]).await;
+    sleep(SECOND).await;
+    let request = async {
+        gate.open(3);
+        sleep(5 * SECOND).await;
+        assert_eq!(gate.started(), [1]);
+        let handle = queue.submit_for_result(&Job { number: 3 }, SubmitOptions::default());
+        assert_eq!(in_time(handle.await.unwrap().result()).await.unwrap(), 3);
+    };
+    assert!(tokio::join!(biased; running.stop(), request).0.is_clean());
+    assert_eq!(gate.started(), [1, 2, 3]);
 }
 
 async fn serves_requests_during_the_stop_delay(world: &World) {

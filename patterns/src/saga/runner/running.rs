@@ -25,6 +25,9 @@ use crate::{
 /// The time in which tasks end after they were aborted, unless they block their thread.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// It can follow the deadline of a stop, so it must fit into the rest of a grace period.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The delays between queries for the result of a saga that runs in another instance.
 const MIN_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_secs(10);
@@ -233,8 +236,13 @@ impl RunningSagas {
         let at_deadline = (finished != Some(Ok(()))).then(|| counters.stats());
         abort.cancel();
         let _is_aborted = timeout(ABORT_TIMEOUT, tasks.wait()).await;
-        let handing_over = store.renew(UNFINISHED, *owner, Duration::ZERO);
-        if let Some(Err(error)) = hurry.run_until_cancelled(handing_over).await {
+        let handing_over =
+            timeout(HANDOVER_TIMEOUT, store.renew(UNFINISHED, *owner, Duration::ZERO));
+        let silent =
+            |_| Err(Error::new(ErrorKind::TimedOut, "renew", "the store does not respond"));
+        if let Some(Err(error)) =
+            hurry.run_until_cancelled(handing_over).await.map(|it| it.unwrap_or_else(silent))
+        {
             tracing::warn!(
                 error = %Escaped(&error),
                 "sagas not handed over; other instances continue them after the lease"

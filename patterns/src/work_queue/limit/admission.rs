@@ -228,7 +228,10 @@ impl Process for Limited {
     }
 
     fn stopping(&self) {
-        self.limiter.iter().for_each(|limiter| limiter.stopping.cancel());
         self.inner.middleware.stop();
+    }
+
+    fn stop_inlet(&self) {
+        self.limiter.iter().for_each(|limiter| limiter.stopping.cancel());
     }
 }

@@ -106,7 +106,12 @@ impl Resumed {
         let delivery = Delivery::new(envelope, info, 0, Arc::clone(&acked) as _);
         let running = async {
             Box::pin(inlet.handle(delivery, &stored, slot)).await;
-            self.settle(&limiter, acked.0.load(Ordering::Relaxed)).await;
+            let (is_done, unrecorded) =
+                (acked.0.load(Ordering::Relaxed), &inlet.counters().unrecorded);
+            unrecorded.fetch_add(is_done.into(), Ordering::Relaxed);
+            if self.settle(&limiter, is_done).await {
+                unrecorded.fetch_sub(is_done.into(), Ordering::Relaxed);
+            }
         };
         let renew = || limiter.buckets.store.renew(RESUMED_TASK, self.id, self.lease).map_ok(drop);
         renewing(self.lease, "lease of a resumed task not renewed", renew, running).await;
@@ -116,8 +121,8 @@ impl Resumed {
         }
     }
 
-    /// Deletes the task if it `is_done`, or else returns it to its place.
-    pub(super) async fn settle(&self, limiter: &Limiter, is_done: bool) {
+    /// Deletes the task if it `is_done`, or else returns it to its place. Returns false if a stop has given that up.
+    pub(super) async fn settle(&self, limiter: &Limiter, is_done: bool) -> bool {
         let (buckets, mut backoff) = (&limiter.buckets, BACKOFF);
         let end_of_lease = buckets.env.deadline(self.lease);
         loop {
@@ -132,11 +137,12 @@ impl Resumed {
             match settled {
                 Err(error) if error.kind() != ErrorKind::Conflict => {
                     if limiter.stopping.is_cancelled() && buckets.env.now() >= end_of_lease {
-                        return tracing::warn!(error = %Escaped(&error), "resumed task not settled; it will run again");
+                        tracing::warn!(error = %Escaped(&error), "resumed task not settled; it will run again");
+                        return false;
                     }
                     backoff.wait().await;
                 }
-                _ => return,
+                _ => return true,
             }
         }
     }

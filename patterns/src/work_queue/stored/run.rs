@@ -178,8 +178,8 @@ impl Run {
         if let Err(error) = &outcome {
             tracing::error!(error = %Escaped(error), "task completed, but its result is not stored");
         }
-        self.update(&mut self.0.wait.clone(), |record, now| record?.complete(&outcome, now))
-            .await?;
+        let mut wait = self.0.wait.clone().outlasting_stop();
+        self.update(&mut wait, |record, now| record?.complete(&outcome, now)).await?;
         self.set_settled();
         Ok(())
     }
