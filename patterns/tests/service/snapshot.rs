@@ -112,8 +112,9 @@ async fn counts_waiting_tasks_and_dead_letters(world: &World) {
         let queue = &it.parts[0].queues[0];
         (queue.waiting, queue.unsettled, queue.dead_letters)
     };
-    let snapshot =
-        eventually(|| running.monitor().snapshot(), |it| counts(it) == (Some(7), 2, Some(1))).await;
+    eventually(|| running.monitor().snapshot(), |it| counts(it) == (Some(7), 2, Some(1))).await;
+    // That snapshot may have read its problems before the count arrived.
+    let snapshot = running.monitor().snapshot();
     let (part, queue) = (&snapshot.parts[0], world.job_queue());
     assert_eq!(part.queues[0].dead_letter_queue, Some(world.naming().dead_letter_queue(&queue)));
     assert_eq!(part.last_error.as_ref().unwrap().message, "BUG: no address");
