@@ -51,12 +51,6 @@ pub enum TransportEvent {
         /// The queue.
         queue: String,
     },
-    /// A dropped consumer has ended before the broker confirmed its last settlements. The broker may deliver their
-    /// messages again.
-    UnconfirmedSettlements {
-        /// The queue.
-        queue: String,
-    },
     /// The subscriber was too slow, and the oldest events were dropped.
     Missed {
         /// The number of dropped events.
@@ -82,6 +76,12 @@ pub enum TransportEvent {
     Refused {
         /// The error of the last attempt.
         cause: String,
+    },
+    /// A dropped consumer has ended before the broker confirmed its last settlements. The broker may deliver their
+    /// messages again.
+    UnconfirmedSettlements {
+        /// The queue.
+        queue: String,
     },
 }
 

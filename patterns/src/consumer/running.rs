@@ -1,4 +1,5 @@
 use std::{
+    panic::AssertUnwindSafe,
     sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
@@ -24,8 +25,8 @@ pub struct Running {
     abort: CancellationToken,
     task: Option<JoinHandle<()>>,
     memberships: Vec<Membership>,
-    /// Set if it consumes from a broker.
-    transport: Option<Arc<dyn Transport>>,
+    /// Set if it consumes from a broker. The wrapper keeps this type unwind safe.
+    transport: Option<AssertUnwindSafe<Arc<dyn Transport>>>,
     /// The results at an early stop.
     before_stop: Option<RunStats>,
     requests_ended: Arc<OnceLock<CancellationToken>>,
@@ -141,7 +142,7 @@ impl Running {
 
     /// Sets the transport that must have the settlements of the loop before a stop returns.
     pub(crate) fn on(mut self, transport: Arc<dyn Transport>) -> Self {
-        self.transport = Some(transport);
+        self.transport = Some(AssertUnwindSafe(transport));
         self
     }
 
@@ -155,7 +156,7 @@ impl Running {
     }
 
     pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
-        self.transport.clone()
+        self.transport.as_deref().cloned()
     }
 
     /// Keeps these until the loop is stopped.
