@@ -414,9 +414,9 @@ impl ConsumerTask {
         if self.is_consuming || self.subscription.open_tags().iter().any(|open| *open < last) {
             return tags.into_iter().for_each(|tag| self.requeue(tag));
         }
-        // One command leaves no backlog, whose remedy would change the order.
+        // One command leaves no backlog.
         self.flush();
-        self.backlog.add_return();
+        self.backlog.add_return(tags.len());
         self.write(|buffer, channel| write_requeue_up_to(buffer, channel, last));
     }
 
@@ -498,7 +498,7 @@ impl ConsumerTask {
 
     /// Before 4.3, RabbitMQ counts this as a failure.
     fn requeue(&self, tag: u64) {
-        self.backlog.add_return();
+        self.backlog.add_return(1);
         self.write(|buffer, channel| write_nack(buffer, channel, tag, true));
     }
 
