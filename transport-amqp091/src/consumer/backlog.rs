@@ -30,7 +30,7 @@ const MAX_IN_ORDER: usize = 2_000;
 /// The time that the queue gets instead where a consumer would add a failure to the messages that it returns.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// The settlements that a channel has sent since its queue last answered.
+/// The settlements that a channel has sent.
 #[derive(Debug)]
 pub(super) struct Backlog {
     is_quorum: bool,
@@ -63,9 +63,9 @@ impl Backlog {
         }
     }
 
-    /// Call this after a cancellation, which passes on all settlements.
+    /// Call this after a cancellation, which passes on all settlements so far. The count of commands stays, because the channel
+    /// may learn of their application only after it has answered.
     pub(super) fn clear(&self) {
-        self.commands.store(0, Relaxed);
         self.returned.store(0, Relaxed);
         self.is_at_risk.store(false, Relaxed);
     }
