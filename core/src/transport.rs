@@ -188,7 +188,7 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
     /// deliveries are all settled, until the broker has those settlements and the prefetched messages. If such a consumer
     /// loses its connection, the transport sends [`TransportEvent::UnconfirmedSettlements`] before the future completes.
     ///
-    /// Default: the future of the [inner](Self::inner) transport, or else `None`, for transports that cannot tell.
+    /// Default: the future of the [inner](Self::inner) transport, or else `None`, if the transport does not support this.
     ///
     /// # Errors
     ///

@@ -28,7 +28,7 @@ pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(25);
 /// After this time without a message, a search has seen the whole queue.
 const QUIET_TIME: Duration = Duration::from_millis(500);
 
-/// How many messages a search passes, and for how long. Other instances cannot take them meanwhile.
+/// How many other messages a search keeps unacknowledged, and for how long. No other consumer receives them meanwhile.
 const MAX_PASSED: u16 = 10_000;
 const MAX_HOLD: Duration = Duration::from_secs(3);
 

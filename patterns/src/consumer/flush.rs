@@ -83,14 +83,14 @@ impl Watched {
         let error = tokio::select! {
             biased;
             error = flush(time) => error,
-            // Without time, it only names what is missing.
+            // With a deadline of zero, the flush only lists what is unconfirmed.
             () = hurried => flush(Duration::ZERO).await,
         };
         let mut queues = BTreeSet::new();
         while let Some(Some(event)) = unconstrained(self.events.next()).now_or_never() {
             match event {
                 TransportEvent::UnconfirmedSettlements { queue } => queues.insert(queue),
-                // Without a finished handler it is a release, which the broker has made itself.
+                // If no handler has finished, the settlement was a requeue, and the broker has requeued the message anyway.
                 TransportEvent::StaleSettlement { queue } if has_finished => queues.insert(queue),
                 _ => continue,
             };

@@ -1,4 +1,4 @@
-//! Tells a waiting delivery that its connection is gone. The broker then delivers the message again, so another attempt or a
+//! Detects that the connection of a waiting delivery was lost. The broker then redelivers the message, so another attempt or a
 //! copy would repeat its work.
 
 use std::{
