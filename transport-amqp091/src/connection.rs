@@ -84,6 +84,7 @@ impl Amqp091Connector {
         let socket = node.connect().await?;
         let env = self.endpoint.env.clone();
         let (wire, stream) = Wire::start(socket, status.clone(), self.heartbeat(), env);
+        let runtime = LapinRuntime::of(&stream);
         let stream = Mutex::new(Some(stream));
         // lapin calls it in the thread that reads and writes.
         let connect = async move |_: AMQPUri, _| {
@@ -98,7 +99,6 @@ impl Amqp091Connector {
             .with_connection_name(name.into())
             .with_client_property("product".into(), "Postrider".into())
             .with_client_property("version".into(), env!("CARGO_PKG_VERSION").into());
-        let runtime = LapinRuntime::current();
         let mut broker = self.broker.clone();
         let login = &mut broker.authority.userinfo;
         login.username = node.user().unwrap_or(&login.username).to_owned();

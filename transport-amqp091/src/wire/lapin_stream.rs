@@ -16,6 +16,7 @@ use async_rs::{
 use bytes::{Buf, BytesMut};
 use futures_util::{
     Stream,
+    future::BoxFuture,
     io::{AsyncRead, AsyncWrite},
 };
 use postrider_amqp::OutgoingBytes;
@@ -72,6 +73,8 @@ pub(crate) struct LapinStream {
     /// An incomplete frame of lapin.
     unfinished: BytesMut,
     closing: CancellationToken,
+    /// Unlike `closing`, it is cancelled only after lapin has ended the connection.
+    dropped: CancellationToken,
 }
 
 impl fmt::Debug for LapinStream {
@@ -82,7 +85,8 @@ impl fmt::Debug for LapinStream {
 
 impl LapinStream {
     pub(super) fn new(outgoing: Arc<OutgoingBytes>, closing: CancellationToken) -> Self {
-        Self { incoming: Arc::default(), outgoing, unfinished: BytesMut::new(), closing }
+        let (unfinished, dropped) = (BytesMut::new(), CancellationToken::new());
+        Self { incoming: Arc::default(), outgoing, unfinished, closing, dropped }
     }
 
     pub(super) const fn incoming(&self) -> &Arc<Incoming> {
@@ -161,6 +165,7 @@ impl AsyncWrite for LapinStream {
 impl Drop for LapinStream {
     fn drop(&mut self) {
         self.close();
+        self.dropped.cancel();
     }
 }
 
@@ -179,11 +184,11 @@ pub(crate) fn disable_logs() {
 
 /// Tokio as the runtime of lapin, with [`LapinStream`] as the socket.
 #[derive(Debug, Clone)]
-pub(crate) struct LapinRuntime(Tokio);
+pub(crate) struct LapinRuntime(Tokio, CancellationToken);
 
 impl LapinRuntime {
-    pub(crate) fn current() -> async_rs::Runtime<Self> {
-        async_rs::Runtime::new(Self(Tokio::current()))
+    pub(crate) fn of(stream: &LapinStream) -> async_rs::Runtime<Self> {
+        async_rs::Runtime::new(Self(Tokio::current(), stream.dropped.clone()))
     }
 }
 
@@ -219,7 +224,7 @@ fn unsupported() -> io::Error {
 
 impl Reactor for LapinRuntime {
     type TcpStream = LapinStream;
-    type Sleep = <Tokio as Reactor>::Sleep;
+    type Sleep = BoxFuture<'static, ()>;
 
     fn register<H: Send + 'static>(
         &self,
@@ -229,7 +234,12 @@ impl Reactor for LapinRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> Self::Sleep {
-        self.0.sleep(duration)
+        // The heartbeat task of lapin notices the end of its connection only when it wakes up. Later sleeps take their time, so
+        // that no loop spins.
+        let is_dropped = self.1.is_cancelled();
+        let dropped = if is_dropped { CancellationToken::new() } else { self.1.clone() };
+        let sleep = self.0.sleep(duration);
+        Box::pin(async move { _ = dropped.run_until_cancelled(sleep).await })
     }
 
     fn interval(&self, duration: Duration) -> impl Stream<Item = Instant> + Send + 'static {
