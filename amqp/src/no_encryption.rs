@@ -35,3 +35,17 @@ impl Encryption {
 pub(crate) const fn explain(_: &io::Error) -> Option<(ErrorKind, String)> {
     None
 }
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::ErrorKind;
+
+    use crate::{Encryption, Tls};
+
+    #[test]
+    fn refuses_encryption_and_names_the_feature() {
+        let error = Encryption::new(&Tls::default(), "localhost").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert!(error.to_string().contains("enable the feature 'tls'"), "{error}");
+    }
+}

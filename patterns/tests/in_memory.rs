@@ -1,8 +1,11 @@
-//! Tests whose results do not depend on the broker.
+//! Tests whose results do not depend on the broker, and the table that compares the brokers.
 
+mod brokers;
 mod errors;
 mod event_sourcing;
+mod project;
 mod saga;
+mod schedules;
 mod support;
 mod takeover;
 mod wire;

@@ -1,7 +1,7 @@
 //! Tests on PostgreSQL as a broker (feature `postgres`).
 //!
 //! `scripts/brokers up --postgres` starts the server and prints `POSTRIDER_POSTGRES_URL`. Each test process uses a
-//! database of its own, `postrider_test_N`, which a later process empties and reuses. The user of the URL must be allowed
+//! database of its own, `postrider_test_N`, which a later run empties and reuses. The user of the URL must be allowed
 //! to create databases.
 //!
 //! The server is never stopped or reconfigured, so other programs can share it. A proxy causes [`Fault::Outage`].

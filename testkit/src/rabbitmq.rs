@@ -119,6 +119,9 @@ impl Release {
         management_variable: "POSTRIDER_AMQP_MANAGEMENT_URL_40",
     };
 
+    /// The newest and the oldest version.
+    pub const ALL: &[Self] = &[Self::NEWEST, Self::OLDEST];
+
     /// Cluster of the newest version, for [`Fault::NodeOutage`].
     const CLUSTER: Self = Self {
         name: "rabbitmq-cluster",
@@ -135,12 +138,29 @@ impl Release {
         management_variable: "POSTRIDER_AMQP_MANAGEMENT_URL_SPARE",
     };
 
+    /// Returns the harness of this version, with the arguments of [`main`].
+    ///
+    /// Unlike those of [`harnesses`], its tests do not depend on the environment: they fail if their broker does not run. For
+    /// [`Fault::NodeOutage`], that is the cluster of `scripts/brokers`.
+    #[must_use]
+    pub fn harness(self, connect: Connect, heartbeat: Option<Duration>) -> Arc<dyn BrokerHarness> {
+        Arc::new(RabbitMq::new(self, connect, heartbeat))
+    }
+
     pub(crate) const fn name(self) -> &'static str {
         self.name
     }
 
+    fn variable(self, name: &str) -> Result<String> {
+        env::var(name).map_err(|_| {
+            let up = format!("scripts/brokers up --version {}", self.version);
+            let message = format!("{name} is not set; run `eval \"$({up})\"`");
+            Error::new(ErrorKind::Unavailable, "connect", message)
+        })
+    }
+
     pub(crate) fn login(self) -> Result<RawLogin> {
-        let url = variable(self.url_variable)?;
+        let url = self.variable(self.url_variable)?;
         let rest = url.split_once("://").map_or(&*url, |(_, rest)| rest);
         let (credentials, host) = rest.rsplit_once('@').unwrap_or(("guest:guest", rest));
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
@@ -175,7 +195,8 @@ pub fn harnesses(connect: Connect, heartbeat: Option<Duration>) -> Vec<Arc<dyn B
     } else {
         eprintln!("skipping {}: {} is not set", oldest.name, oldest.url_variable);
     }
-    let harness = |release| RabbitMq::new(release, connect, heartbeat);
+    let has_cluster = env::var_os(Release::CLUSTER.url_variable).is_some();
+    let harness = |release| RabbitMq { has_cluster, ..RabbitMq::new(release, connect, heartbeat) };
     releases
         .into_iter()
         .map(|release| Arc::new(harness(release)) as Arc<dyn BrokerHarness>)
@@ -188,13 +209,7 @@ struct RabbitMq {
     connect: Connect,
     heartbeat: Option<Duration>,
     heartbeat_is_set: Arc<OnceCell<()>>,
-}
-
-fn variable(name: &str) -> Result<String> {
-    env::var(name).map_err(|_| {
-        let message = format!("{name} is not set; run `eval \"$(scripts/brokers up --all)\"`");
-        Error::new(ErrorKind::Unavailable, "connect", message)
-    })
+    has_cluster: bool,
 }
 
 fn failed(what: &str, error: impl Display) -> Error {
@@ -214,7 +229,7 @@ pub(crate) fn has_id(name: &str) -> bool {
 
 impl RabbitMq {
     fn new(release: Release, connect: Connect, heartbeat: Option<Duration>) -> Self {
-        Self { release, connect, heartbeat, heartbeat_is_set: Arc::default() }
+        Self { release, connect, heartbeat, heartbeat_is_set: Arc::default(), has_cluster: true }
     }
 
     async fn script(&self, arguments: &[&str]) -> Result<()> {
@@ -268,10 +283,8 @@ impl BrokerHarness for RabbitMq {
             Fault::QuorumLoss,
             Fault::NodeOutage,
         ];
-        let has_cluster =
-            self.release == Release::NEWEST && env::var_os(Release::CLUSTER.url_variable).is_some();
         let missing = match self.release {
-            Release::NEWEST => usize::from(!has_cluster),
+            Release::NEWEST => usize::from(!self.has_cluster),
             // RabbitMQ 4.0 deletes a quorum queue that is shrunk to its last member.
             _ => 2,
         };
@@ -290,7 +303,8 @@ impl BrokerHarness for RabbitMq {
             self.clone()
         };
         let login = harness.release.login()?;
-        let management = Management::new(&variable(harness.release.management_variable)?);
+        let management =
+            Management::new(&harness.release.variable(harness.release.management_variable)?);
         if is_disruptive {
             harness.heartbeat_is_set.get_or_try_init(|| harness.set_heartbeat()).await?;
         }

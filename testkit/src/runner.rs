@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     env,
     ffi::OsString,
+    fmt::Display,
     fs, mem,
     panic::AssertUnwindSafe,
     process::ExitCode,
@@ -13,7 +14,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use libtest_mimic::{Failed, Trial};
+use libtest_mimic::{Arguments, Failed, Trial};
 use postrider_core::{Capabilities, Env, Result};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
@@ -21,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    behaviour::{Behaviour, Exceptions, behaviours},
+    behaviour::{Behaviour, Exceptions, Need, behaviours},
     context::TestContext,
     harness::{BrokerHarness, Clock, Fault},
     lock,
@@ -31,11 +32,18 @@ use crate::{
 /// Variable with the number of rounds. The run ends after the first failed round.
 const REPEAT: &str = "POSTRIDER_REPEAT";
 
+/// Variable that omits the connection before threads are counted, for transports whose threads all end. With a process for
+/// each test, that connection takes as long as a short test.
+const ALL_THREADS_END: &str = "POSTRIDER_ALL_THREADS_END";
+
 /// The test that compares the behaviours that do not apply with their list.
 const COMPARISON: &str = "matches_list_of_exceptions";
 
 /// More than the processors, since the tests mostly wait.
 pub(crate) const THREADS: usize = 8;
+
+/// The name of a thread that lives as long as its harness. Linux keeps 15 bytes of a name.
+pub(crate) const HARNESS_THREAD: &str = "test-harness";
 
 const TASK_TIMEOUT: Duration = Duration::from_secs(25);
 const THREAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,10 +67,10 @@ pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>], list: Option<&str>) -> 
             eprintln!("round {round} of {rounds}");
         }
         let leaks = Leaks::default();
-        let trials = trials(harnesses, list, &leaks);
+        let trials = trials(harnesses, list, &arguments, &leaks);
         // Taken after the first connections, which can start threads that never end.
         let before = threads();
-        let conclusion = libtest_mimic::run(&arguments, trials);
+        let conclusion = trial::run(&arguments, trials);
         let leaked_threads = leaked_threads(&before);
         let leaked_tasks = mem::take(&mut *lock(&leaks));
         if conclusion.has_failed() {
@@ -79,15 +87,25 @@ pub(crate) fn main(harnesses: &[Arc<dyn BrokerHarness>], list: Option<&str>) -> 
 }
 
 /// Returns the tests of all harnesses, those with broker-wide faults last.
-fn trials(harnesses: &[Arc<dyn BrokerHarness>], list: Option<&str>, leaks: &Leaks) -> Vec<Trial> {
-    let mut trials: Vec<_> = harnesses
-        .iter()
-        .flat_map(|harness| trials_of(harness, list, leaks).into_iter().enumerate())
-        .map(|(index, (is_broker_wide, trial))| (is_broker_wide, index, trial))
-        .collect();
+fn trials(
+    harnesses: &[Arc<dyn BrokerHarness>],
+    list: Option<&str>,
+    arguments: &Arguments,
+    leaks: &Leaks,
+) -> Vec<Trial> {
+    let mut trials = Vec::new();
+    for harness in harnesses {
+        let own = trials_of(harness, list, leaks);
+        let runs = !arguments.list && own.iter().any(|(_, it)| !arguments.is_filtered_out(it));
+        if runs && env::var_os(ALL_THREADS_END).is_none() {
+            // If it fails, so do the tests.
+            let _first_connection = capabilities(&**harness);
+        }
+        trials.extend(own.into_iter().enumerate());
+    }
     // By index, so that the harnesses take turns: tests with broker-wide faults block their broker.
-    trials.sort_by_key(|(is_broker_wide, index, _)| (*is_broker_wide, *index));
-    trials.into_iter().map(|(_, _, trial)| trial).collect()
+    trials.sort_by_key(|(index, (is_broker_wide, _))| (*is_broker_wide, *index));
+    trials.into_iter().map(|(_, (_, trial))| trial).collect()
 }
 
 /// Returns the name of each thread by ID. Empty on systems without `/proc`.
@@ -106,7 +124,7 @@ fn leaked_threads(before: &BTreeMap<OsString, String>) -> Vec<String> {
     let deadline = Env::system().now() + THREAD_TIMEOUT;
     loop {
         let mut running = threads();
-        running.retain(|id, _| !before.contains_key(id));
+        running.retain(|id, name| !before.contains_key(id) && name != HARNESS_THREAD);
         if running.is_empty() || Env::system().now() > deadline {
             return running.into_values().map(|name| format!("thread '{name}'")).collect();
         }
@@ -114,74 +132,79 @@ fn leaked_threads(before: &BTreeMap<OsString, String>) -> Vec<String> {
     }
 }
 
-/// Returns each test with whether it causes a broker-wide fault, or one failing test if none can run.
+fn unmet(behaviour: &Behaviour, capabilities: &Capabilities, faults: &[Fault]) -> Vec<Need> {
+    behaviour.needs().iter().copied().filter(|need| !need.is_met(capabilities, faults)).collect()
+}
+
+fn needing(needs: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+    let needs: Vec<_> = needs.into_iter().map(|need| need.to_string()).collect();
+    (!needs.is_empty()).then(|| format!("needs {}", needs.join(", ")))
+}
+
+/// Returns each test with whether it causes a broker-wide fault. Names and tags do not depend on the broker, so they can be
+/// listed without it.
 fn trials_of(
     harness: &Arc<dyn BrokerHarness>,
     list: Option<&str>,
     leaks: &Leaks,
 ) -> Vec<(bool, Trial)> {
-    let name = harness.name();
-    let failure = |test: &str, message: String| {
-        vec![(false, trial::test(format!("{name}::{test}"), &[], |_| Err(message.into())))]
-    };
-    let capabilities = match runtime(harness.clock()).block_on(capabilities(&**harness)) {
-        Ok(capabilities) => capabilities,
-        Err(error) => return failure("connect", format!("cannot connect to the broker: {error}")),
-    };
-    let exceptions = match list.map(|list| Exceptions::parse(list, name)).transpose() {
-        Ok(exceptions) => exceptions,
-        Err(message) => return failure(COMPARISON, message),
-    };
-    let unmet = |behaviour: &Behaviour| -> Vec<_> {
-        let needs = behaviour.needs().iter().copied();
-        needs.filter(|need| !need.is_met(&capabilities, harness.faults())).collect()
-    };
-    let behaviours = behaviours();
-    let comparison = exceptions.as_ref().map(|exceptions| {
-        let all: Vec<_> = behaviours.iter().map(|it| (it.name(), unmet(it))).collect();
-        let outcome = exceptions.compare(&all).map_err(Failed::from);
-        (false, trial::test(format!("{name}::{COMPARISON}"), &[name], |_| outcome))
+    let (name, faults) = (harness.name(), harness.faults());
+    let comparison = list.map(|list| {
+        let (harness, list) = (Arc::clone(harness), list.to_owned());
+        let title = format!("{name}::{COMPARISON}");
+        (false, trial::test(title, &[name], move |_| compare(&*harness, &list)))
     });
+    let Ok(exceptions) = Exceptions::parse(list.unwrap_or_default(), name) else {
+        return comparison.into_iter().collect();
+    };
     let broker_lock = Arc::new(RwLock::new(()));
-    behaviours
-        .into_iter()
-        .map(|behaviour| {
-            let title = format!("{name}::{}", behaviour.name());
-            let mut tags = vec![name];
-            tags.extend(behaviour.faults().any(Fault::is_disruptive).then_some("disruptive"));
-            if let Some(reason) =
-                exceptions.as_ref().and_then(|it| it.reason_to_skip(behaviour.name()))
-            {
-                return (false, trial::skipped(title, &tags, reason.to_owned()));
+    let trial = |behaviour: Behaviour| {
+        let title = format!("{name}::{}", behaviour.name());
+        let caused: Vec<_> = behaviour.faults().map(|fault| format!("fault={fault:?}")).collect();
+        let mut tags = vec![name];
+        tags.extend(behaviour.faults().any(Fault::is_disruptive).then_some("disruptive"));
+        tags.extend(caused.iter().map(String::as_str));
+        let listed = exceptions.reason_not_to_run(behaviour.name()).map(ToOwned::to_owned);
+        let unsupported = behaviour.faults().filter(|fault| !faults.contains(fault));
+        if let Some(reason) = listed.or_else(|| needing(unsupported)) {
+            return (false, trial::skipped(title, &tags, reason));
+        }
+        let (harness, broker_lock, leaks) = (harness.clone(), broker_lock.clone(), leaks.clone());
+        let is_broker_wide = behaviour.is_broker_wide();
+        let trial = trial::conditional(title, &tags, move |report| {
+            let (_exclusive, _shared);
+            if is_broker_wide {
+                _exclusive = broker_lock.write().unwrap_or_else(PoisonError::into_inner);
+            } else {
+                _shared = broker_lock.read().unwrap_or_else(PoisonError::into_inner);
             }
-            let missing: Vec<_> = unmet(&behaviour).iter().map(ToString::to_string).collect();
-            if !missing.is_empty() {
-                return (false, trial::not_applicable(title, &tags, missing.join(", ")));
-            }
-            let (harness, broker_lock) = (harness.clone(), broker_lock.clone());
-            let leaks = leaks.clone();
-            let is_broker_wide = behaviour.is_broker_wide();
-            let trial = trial::test(title, &tags, move |report| {
-                let (_exclusive, _shared);
-                if is_broker_wide {
-                    _exclusive = broker_lock.write().unwrap_or_else(PoisonError::into_inner);
-                } else {
-                    _shared = broker_lock.read().unwrap_or_else(PoisonError::into_inner);
-                }
-                report.restart();
-                run_with_timeout(&harness, behaviour, &leaks)
-            });
-            (is_broker_wide, trial)
-        })
-        .chain(comparison)
-        .collect()
+            report.restart();
+            run_with_timeout(&harness, behaviour, &leaks)
+        });
+        (is_broker_wide, trial)
+    };
+    behaviours().into_iter().map(trial).chain(comparison).collect()
 }
 
-async fn capabilities(harness: &dyn BrokerHarness) -> Result<Capabilities> {
-    let ctx = TestContext::open(harness, harness.broker(&[]).await?).await?;
-    let capabilities = ctx.capabilities().clone();
-    ctx.clean_up().await?;
-    Ok(capabilities)
+/// Compares the behaviours that do not apply with their list.
+fn compare(harness: &dyn BrokerHarness, list: &str) -> Result<(), Failed> {
+    let (exceptions, behaviours) = (Exceptions::parse(list, harness.name())?, behaviours());
+    let capabilities = capabilities(harness).map_err(cannot_connect)?;
+    let unmet = behaviours.iter().map(|it| (it.name(), unmet(it, &capabilities, harness.faults())));
+    Ok(exceptions.compare(&unmet.collect::<Vec<_>>())?)
+}
+
+fn capabilities(harness: &dyn BrokerHarness) -> Result<Capabilities> {
+    runtime(harness.clock()).block_on(async {
+        let ctx = TestContext::open(harness, harness.broker(&[]).await?).await?;
+        let capabilities = ctx.capabilities().clone();
+        ctx.clean_up().await?;
+        Ok(capabilities)
+    })
+}
+
+fn cannot_connect(error: impl Display) -> String {
+    format!("cannot connect to the broker: {error}")
 }
 
 /// Runs a behaviour within the time limit of its harness, and adds the tasks that outlive it to `leaks`.
@@ -189,7 +212,7 @@ fn run_with_timeout(
     harness: &Arc<dyn BrokerHarness>,
     behaviour: Behaviour,
     leaks: &Leaks,
-) -> Result<(), Failed> {
+) -> Result<Option<String>, Failed> {
     let (name, limit) = (behaviour.name().to_owned(), harness.time_limit());
     let (harness, leaks) = (harness.clone(), leaks.clone());
     trial::with_timeout(&name, limit, move |outcome| {
@@ -214,12 +237,15 @@ fn runtime(clock: Clock) -> Runtime {
     runtime.expect("a Tokio runtime")
 }
 
-/// Runs a behaviour and cleans up, also after a failure.
-async fn run(harness: &dyn BrokerHarness, behaviour: Behaviour) -> Result<(), String> {
+/// Runs a behaviour and cleans up, also after a failure. Returns the reason if it does not apply.
+async fn run(harness: &dyn BrokerHarness, behaviour: Behaviour) -> Result<Option<String>, String> {
     let faults: Vec<_> = behaviour.faults().collect();
-    let cannot_connect = |error| format!("cannot connect to the broker: {error}");
     let broker = harness.broker(&faults).await.map_err(cannot_connect)?;
     let ctx = TestContext::open(harness, broker.clone()).await.map_err(cannot_connect)?;
+    if let Some(reason) = needing(unmet(&behaviour, ctx.capabilities(), harness.faults())) {
+        ctx.clean_up().await.map_err(|error| format!("cleaning up failed: {error}"))?;
+        return Ok(Some(reason));
+    }
     let outcome = AssertUnwindSafe(behaviour.run(ctx.clone())).catch_unwind().await;
     let mut faults_ended = Ok(());
     for fault in faults.into_iter().filter(|fault| fault.lasts()) {
@@ -230,6 +256,7 @@ async fn run(harness: &dyn BrokerHarness, behaviour: Behaviour) -> Result<(), St
         Err(panic) => Err(panic_text(&*panic)),
         Ok(()) => faults_ended
             .and(cleaned_up)
+            .map(|()| None)
             .map_err(|error| format!("the test passed, but cleaning up failed: {error}")),
     }
 }
@@ -255,7 +282,6 @@ mod tests {
 
     use super::*;
     use crate::{
-        behaviour::Need,
         harness::{Connection, ConnectionFaults, TestBroker},
         mock::MockTransport,
     };
@@ -345,10 +371,18 @@ mod tests {
 
     /// Returns the numbers of passed and failed tests whose names contain `filter`, and the log.
     fn run_filtered(filter: &str, list: Option<&str>) -> (u64, u64, String) {
+        run_on(harness(true, 60), filter, list)
+    }
+
+    fn run_on(
+        harness: Arc<dyn BrokerHarness>,
+        filter: &str,
+        list: Option<&str>,
+    ) -> (u64, u64, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
         let (logfile, filter) = (Some(log.path().display().to_string()), Some(filter.to_owned()));
-        let arguments = libtest_mimic::Arguments { logfile, filter, ..Default::default() };
-        let trials = trials(&[harness(true, 60)], list, &Leaks::default());
+        let arguments = Arguments { logfile, filter, ..Default::default() };
+        let trials = trials(&[harness], list, &arguments, &Leaks::default());
         let conclusion = libtest_mimic::run(&arguments, trials);
         (conclusion.num_passed, conclusion.num_failed, fs::read_to_string(log.path()).unwrap())
     }
@@ -372,10 +406,14 @@ mod tests {
     }
 
     #[test]
-    fn reports_a_missing_broker_as_one_failed_test() {
-        let harness = harness(false, 60);
-        let trials = trials_of(&harness, None, &Leaks::default());
-        let names: Vec<_> = trials.iter().map(|(_, trial)| trial.name()).collect();
-        assert_eq!(names, ["mock::connect"]);
+    fn a_missing_broker_fails_the_tests_and_does_not_change_their_list() {
+        let listed = |is_reachable| -> Vec<_> {
+            let arguments = Arguments { list: true, ..Default::default() };
+            let trials = trials(&[harness(is_reachable, 60)], None, &arguments, &Leaks::default());
+            trials.iter().map(|trial| format!("[{}] {}", trial.kind(), trial.name())).collect()
+        };
+        assert_eq!(listed(false), listed(true));
+        let (passed, failed, log) = run_on(harness(false, 60), "mock::priority::", None);
+        assert!(passed == 0 && failed > 0 && log.contains("cannot connect to the broker"), "{log}");
     }
 }

@@ -8,12 +8,14 @@ use std::{
     time::Duration,
 };
 
-use libtest_mimic::{Arguments, Completion, Failed, FormatSetting, Trial};
+use libtest_mimic::{Arguments, Completion, Conclusion, Failed, FormatSetting, Trial};
 use postrider_core::Env;
 use tokio::time::Instant;
 
 /// An argument of Rust's own test harness that `libtest_mimic` lacks.
 const REPORT_TIME: &str = "--report-time";
+
+const NOT_APPLICABLE: &str = "not_applicable";
 
 fn reports_time() -> bool {
     env::args_os().any(|word| word == REPORT_TIME)
@@ -29,16 +31,31 @@ pub(crate) fn arguments() -> Arguments {
     arguments
 }
 
+/// Runs or lists tests. A list omits those that do not apply, because cargo-nextest would count them as passed.
+pub(crate) fn run(arguments: &Arguments, mut trials: Vec<Trial>) -> Conclusion {
+    trials.retain(|trial| !(arguments.list && trial.kind().ends_with(NOT_APPLICABLE)));
+    libtest_mimic::run(arguments, trials)
+}
+
 /// Creates a test. Its tags stand in brackets before its name.
 pub(crate) fn test<F>(name: String, tags: &[&str], run: F) -> Trial
 where
     F: FnOnce(&mut Report) -> Result<(), Failed> + Send + 'static,
 {
-    let trial = Trial::test(name.clone(), move || {
+    conditional(name, tags, |report| run(report).map(|()| None))
+}
+
+/// As [`test()`]. The test counts as ignored if it returns why it does not apply.
+pub(crate) fn conditional<F>(name: String, tags: &[&str], run: F) -> Trial
+where
+    F: FnOnce(&mut Report) -> Result<Option<String>, Failed> + Send + 'static,
+{
+    let trial = Trial::ignorable_test(name.clone(), move || {
         let mut report = Report::new(name, "FAILED");
-        run(&mut report)?;
-        report.outcome = "ok";
-        Ok(())
+        let reason = run(&mut report)?;
+        report.outcome = if reason.is_some() { "not applicable" } else { "ok" };
+        let ignored = |reason| Completion::ignored_with(format!("not applicable: {reason}"));
+        Ok(reason.map_or(Completion::Completed, ignored))
     });
     trial.with_kind(tags.join(" "))
 }
@@ -51,20 +68,17 @@ pub(crate) fn not_applicable(name: String, tags: &[&str], mut missing: String) -
 
 /// As [`not_applicable`], with any reason. Both add the tag `not_applicable`.
 pub(crate) fn skipped(name: String, tags: &[&str], reason: String) -> Trial {
-    let trial = Trial::ignorable_test(name.clone(), move || {
-        let _report = Report::new(name, "not applicable");
-        Ok(Completion::ignored_with(format!("not applicable: {reason}")))
-    });
-    trial.with_kind([tags, &["not_applicable"]].concat().join(" "))
+    conditional(name, &[tags, &[NOT_APPLICABLE]].concat(), |_| Ok(Some(reason)))
 }
 
 /// Runs a test on its own thread, and fails after `limit` of real time.
 ///
 /// Tokio's timeouts would not end a test that blocks its runtime, or that keeps a virtual clock from advancing.
 /// The thread of such a test is abandoned.
-pub(crate) fn with_timeout<F>(name: &str, limit: Duration, run: F) -> Result<(), Failed>
+pub(crate) fn with_timeout<T, F>(name: &str, limit: Duration, run: F) -> Result<T, Failed>
 where
-    F: FnOnce(Outcome) + Send + 'static,
+    T: Send + 'static,
+    F: FnOnce(Outcome<T>) + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel();
     let thread = thread::Builder::new().name(name.to_owned()).spawn(|| run(Outcome(sender)))?;
@@ -79,10 +93,10 @@ where
 }
 
 /// Ends a test of [`with_timeout`]. Its thread can go on to clean up, without delaying the next test.
-pub(crate) struct Outcome(mpsc::Sender<Result<(), Failed>>);
+pub(crate) struct Outcome<T>(mpsc::Sender<Result<T, Failed>>);
 
-impl Outcome {
-    pub(crate) fn send(self, outcome: Result<(), Failed>) {
+impl<T> Outcome<T> {
+    pub(crate) fn send(self, outcome: Result<T, Failed>) {
         // Fails after a timeout.
         let _ = self.0.send(outcome);
     }

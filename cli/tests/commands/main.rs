@@ -3,6 +3,7 @@
 mod asyncapi;
 mod console;
 mod dead_letters;
+mod drills;
 mod guides;
 mod live;
 mod messages;

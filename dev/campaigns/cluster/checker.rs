@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crate::record::{CLIENTS, Fact, Id, Instance, Outage, Pattern, Record};
+use crate::cluster::record::{CLIENTS, Fact, Id, Instance, Outage, Pattern, Record};
 
 /// An instance that handles these should be ready, and one that is ready should handle them.
 const NEEDED_FOR_READINESS: [Pattern; 2] = [Pattern::Calls, Pattern::Tasks];

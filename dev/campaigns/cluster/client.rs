@@ -19,7 +19,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
-use crate::{
+use crate::cluster::{
     messages::{
         Book, CALL_SERVICE, CHUNK_BYTES, CLIENT_SERVICE, Delayed, Doomed, Echo, Endless, Flaky,
         Happened, List, Moved, Parts, Plain, ROUTING_INPUT, SERVICE, STREAMED_ITEMS, payload,

@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::{
+use crate::cluster::{
     checker::History,
     client::{Client, Pace},
     instance::{Handlers, Hold},

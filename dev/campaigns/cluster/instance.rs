@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
+use crate::cluster::{
     messages::{
         Book, Booked, CALL_SERVICE, CLIENT_SERVICE, Delayed, Doomed, Echo, Endless, Flaky,
         Happened, Ledger, List, Moved, Plain, ROUTING_INPUT, Redriven, SERVICE, STREAMED_ITEMS,

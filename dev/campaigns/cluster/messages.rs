@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use postrider::{Aggregate, Event, Request, Task};
 use serde::{Deserialize, Serialize};
 
-use crate::record::Id;
+use crate::cluster::record::Id;
 
 pub(crate) const SERVICE: &str = "shop";
 /// Has a queue for plain calls alone. With other traffic, the turns of the instances could give all calls to one of them.

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use postrider::core::Env;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{
+use crate::cluster::{
     checker::{History, Limits, Report, check},
     client::Pace,
     deployment::Deployment,

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, time::Duration};
 
-use crate::{
+use crate::cluster::{
     checker::{InstanceRow, PatternRow, Report},
     record::Pattern,
 };

@@ -2,7 +2,7 @@
 
 use postrider::{Changes, Error, ErrorKind, Result};
 
-use crate::{fails_on_purpose, program::Program, services::Service};
+use crate::crash::{fails_on_purpose, program::Program, services::Service};
 
 /// A service kills itself once at each of its points.
 pub(crate) const CRASHES: &[(Service, &str)] = &[

@@ -13,7 +13,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{
+use crate::crash::{
     crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingStore, CrashingTransport},
     points::describe,
     program::{PROGRAM, Program},
@@ -27,7 +27,7 @@ const SERVICE: &str = "POSTRIDER_CAMPAIGN_SERVICE";
 const BROKER: &str = "POSTRIDER_CAMPAIGN_BROKER";
 const STORE: &str = "POSTRIDER_CAMPAIGN_STORE";
 
-/// The points of [`CRASHES`](crate::points::CRASHES) that were not reached yet.
+/// The points of [`CRASHES`](crate::crash::points::CRASHES) that were not reached yet.
 pub(crate) type Remaining = watch::Sender<Vec<(Service, &'static str)>>;
 
 /// A process is killed after a random time up to this one, unless it crashes earlier.

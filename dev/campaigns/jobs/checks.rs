@@ -12,7 +12,7 @@ use postrider::{
 };
 use tokio_postgres::types::ToSql;
 
-use crate::{
+use crate::jobs::{
     job::{AT_ONCE, Expiring, PER_PERIOD, PERIOD, Plan, REFUSED, SCHEDULES},
     record::Record,
     submitter::Submitted,

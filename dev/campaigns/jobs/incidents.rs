@@ -1,4 +1,4 @@
-//! Purges queues, shifts clocks and rolls back to the last release. No work may then stop [in silence](crate::silence).
+//! Purges queues, shifts clocks and rolls back to the last release. No work may then stop [in silence](crate::jobs::silence).
 
 use std::{env, sync::Arc, time::Duration};
 
@@ -16,9 +16,9 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{
+use crate::common::{Protocol, VirtualHost, with_database};
+use crate::jobs::{
     MAX_WAIT,
-    common::{Protocol, VirtualHost, with_database},
     processes::{kill, start, this_program, until_ready},
     silence::{Expected, Observer},
 };

@@ -19,7 +19,7 @@ use postrider_compat_jobs::service::READY;
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::{
+use crate::jobs::{
     job::{
         AT_ONCE, Batched, Beat, Expiring, Job, PER_PERIOD, PERIOD, Plan, REFUSED, Rate, SCHEDULES,
         Single, Slots,

@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
+use crate::jobs::{
     MAX_WAIT, TEST,
     instance::{PROGRAM, Program},
 };

@@ -7,7 +7,7 @@ use postrider::{
 };
 use tokio_postgres::{Client, NoTls, Row, types::ToSql};
 
-use crate::job::Job;
+use crate::jobs::job::Job;
 
 #[derive(Debug)]
 pub(crate) struct Record(Client);

@@ -12,7 +12,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
+use crate::jobs::{
     MAX_WAIT,
     instance::Program,
     job::{AT_ONCE, Batched, Expiring, Job, PER_PERIOD, Plan, Rate, Single, Slots},

@@ -10,7 +10,7 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{HOUR, MINUTE, Report, SECOND, Site, report};
+use crate::schedules::{HOUR, MINUTE, Report, SECOND, Site, report};
 
 #[derive(Serialize, Deserialize)]
 struct HourEnded(Report);

@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use postrider_patterns::Schedule;
 use tokio::time::sleep;
 
-use crate::{HOUR, SECOND, Site, report};
+use crate::schedules::{HOUR, SECOND, Site, report};
 
 #[tokio::test(start_paused = true)]
 async fn a_daily_job_runs_once_on_each_day_of_a_year() {

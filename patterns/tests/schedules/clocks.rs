@@ -19,7 +19,7 @@ use postrider_patterns::{
 use postrider_transport_inmemory::{Broker, InMemory};
 use tokio::time::sleep;
 
-use crate::{
+use crate::schedules::{
     HOUR, MINUTE, Report, SECOND, Schedule, Site, every, report, server_store::ServerStore,
 };
 

@@ -12,7 +12,7 @@ use postrider_patterns::{
 };
 use postrider_transport_inmemory::InMemory;
 
-use crate::{HOUR, MINUTE, SECOND, Site, every};
+use crate::schedules::{HOUR, MINUTE, SECOND, Site, every};
 
 #[tokio::test(start_paused = true)]
 async fn the_old_definition_runs_until_its_last_instance_stops() {

@@ -82,15 +82,15 @@ fn errors_name_the_field() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_expressions_and_zones_fail_at_the_start() {
-    let site = crate::Site::without_worker();
-    let cron = |expression| Schedule::cron("nightly", expression).submit(crate::report);
+    let site = crate::schedules::Site::without_worker();
+    let cron = |expression| Schedule::cron("nightly", expression).submit(crate::schedules::report);
     let refusal = site.refusal(cron("0 25 * * *")).await;
     assert!(refusal.contains("the hour") && refusal.contains("nightly"), "{refusal}");
     for zone in ["Europe/Berlim", "", "Etc/Unknown", "+01:00"] {
         let refusal = site.refusal(cron("@daily").time_zone(zone)).await;
         assert!(refusal.contains(&format!("unknown time zone '{zone}'")), "{refusal}");
     }
-    let interval = crate::every(crate::HOUR).time_zone("UTC");
+    let interval = crate::schedules::every(crate::schedules::HOUR).time_zone("UTC");
     assert!(site.refusal(interval).await.contains("an interval has no time zone"));
 }
 

@@ -10,13 +10,13 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{HOUR, MINUTE, Report, SECOND, Site, every};
+use crate::schedules::{HOUR, MINUTE, Report, SECOND, Site, every};
 
 #[tokio::test(start_paused = true)]
 async fn a_panic_stops_no_other_schedule_and_a_fixed_release_runs_the_tick() {
     let site = Site::new().await;
     let broken = Schedule::every("report", HOUR).submit(|_| -> Report { panic!("no template") });
-    let other = Schedule::every("other", 45 * MINUTE).submit(crate::report);
+    let other = Schedule::every("other", 45 * MINUTE).submit(crate::schedules::report);
     let scheduler = Scheduler::new(&site.store).schedule(broken).schedule(other);
     let old = scheduler.start(&site.transport).await.unwrap();
     site.until(100).await;

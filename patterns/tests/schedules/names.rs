@@ -3,7 +3,7 @@
 use postrider_patterns::{RunningService, Schedule, Scheduler, Service, Task, schedule::Missed};
 use serde::{Deserialize, Serialize};
 
-use crate::{HOUR, MINUTE, SECOND, Site, every, report};
+use crate::schedules::{HOUR, MINUTE, SECOND, Site, every, report};
 
 #[derive(Serialize, Deserialize)]
 struct Mail;

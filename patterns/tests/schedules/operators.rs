@@ -3,7 +3,7 @@
 use postrider_core::ErrorKind;
 use postrider_patterns::schedule::{Missed, ScheduleState};
 
-use crate::{HOUR, MINUTE, SECOND, Site, every};
+use crate::schedules::{HOUR, MINUTE, SECOND, Site, every};
 
 #[tokio::test(start_paused = true)]
 async fn lists_the_next_and_the_last_run() {

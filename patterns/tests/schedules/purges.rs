@@ -2,7 +2,7 @@
 
 use postrider_patterns::{Schedule, Scheduler, Service, SubmitOptions, Task, schedule::Overlap};
 
-use crate::{MINUTE, Report, Site, report};
+use crate::schedules::{MINUTE, Report, Site, report};
 
 fn stored(overlap: Overlap) -> Schedule {
     Schedule::every("report", MINUTE)

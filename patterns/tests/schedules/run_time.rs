@@ -11,7 +11,7 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use crate::{HOUR, MINUTE, Report, SECOND, Site, every, server_store::ServerStore};
+use crate::schedules::{HOUR, MINUTE, Report, SECOND, Site, every, server_store::ServerStore};
 
 impl Site {
     async fn run_time_scheduler(&self) -> RunningScheduler {

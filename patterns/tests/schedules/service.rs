@@ -6,7 +6,7 @@ use postrider_patterns::{
     service::{ProblemKind, Severity},
 };
 
-use crate::{HOUR, MINUTE, Report, Site, actions::sagas, every, report};
+use crate::schedules::{HOUR, MINUTE, Report, Site, actions::sagas, every, report};
 
 fn service(site: &Site, schedule: Schedule) -> Service {
     Service::new("reports", &site.transport)

@@ -9,7 +9,7 @@ use postrider_patterns::{
 use postrider_testkit::{Harness, Strictness};
 use tokio::time::sleep;
 
-use crate::{HOUR, MINUTE, Report, report};
+use crate::schedules::{HOUR, MINUTE, Report, report};
 
 #[tokio::test(start_paused = true)]
 async fn a_delay_with_a_time_to_live_fails_only_on_a_strict_broker() {

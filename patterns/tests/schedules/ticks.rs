@@ -16,7 +16,7 @@ use postrider_patterns::{
     store::{Tenant, Tenants},
 };
 
-use crate::{HOUR, MINUTE, SECOND, Site, every, report, test_store::Point};
+use crate::schedules::{HOUR, MINUTE, SECOND, Site, every, report, test_store::Point};
 
 #[tokio::test(start_paused = true)]
 async fn three_instances_commit_each_tick_once() {

@@ -2,32 +2,30 @@ use std::{env, process::ExitCode, sync::Arc};
 
 use postrider_testkit::{
     nats,
+    rabbitmq::Release,
     world::{Suite, Test},
 };
 use postrider_transport_nats::Nats;
 
-/// Runs tests in memory, and with `--include-ignored` or the feature `live-broker` also on RabbitMQ, PostgreSQL and NATS.
+/// Runs tests in memory. Those on RabbitMQ, PostgreSQL and NATS are ignored, unless the feature `live-broker` is enabled.
 pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
-    let is_live =
-        cfg!(feature = "live-broker") || env::args().any(|word| word == "--include-ignored");
-    let mut suite = Suite::new(modules).in_memory();
-    if is_live {
-        suite = suite.on_rabbitmq(rabbitmq::TRANSPORTS);
-        if env::var_os(postgres::URL).is_some() {
-            suite = suite.on(&postgres::harness(), include_str!("not_on_postgres.txt"));
-        } else {
-            eprintln!("skipping postgres: {} is not set", postgres::URL);
-        }
-        if env::var_os(nats::PROGRAM).is_some() {
-            let harness = nats::harness(|url| {
-                Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) })
-            });
-            suite = suite.on(&harness, include_str!("not_on_nats.txt"));
-        } else {
-            eprintln!("skipping nats: {} is not set", nats::PROGRAM);
-        }
+    let mut suite = Suite::new(modules);
+    if cfg!(feature = "live-broker") {
+        suite = on_servers(suite);
+    } else if env::args().any(|word| word == "--ignored" || word == "--include-ignored") {
+        // Otherwise they are left out, because thousands of lines would report them as ignored.
+        suite = on_servers(suite).ignored();
     }
-    suite.run()
+    suite.in_memory().run()
+}
+
+fn on_servers(suite: Suite) -> Suite {
+    let nats =
+        nats::harness(|url| Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) }));
+    suite
+        .on_releases(Release::ALL, rabbitmq::TRANSPORTS)
+        .on(&postgres::harness(), include_str!("not_on_postgres.txt"))
+        .on(&nats, include_str!("not_on_nats.txt"))
 }
 
 mod postgres {
@@ -36,8 +34,6 @@ mod postgres {
     use postrider_core::{Result, Transport};
     use postrider_testkit::harness::BrokerHarness;
     use postrider_transport_postgres::{Options, Postgres};
-
-    pub(super) const URL: &str = "POSTRIDER_POSTGRES_URL";
 
     pub(super) fn harness() -> Arc<dyn BrokerHarness> {
         postrider_testkit::postgres::harness(|url, _heartbeat| Box::pin(connect(url)))

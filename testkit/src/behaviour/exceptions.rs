@@ -68,8 +68,9 @@ impl<'a> Exceptions<'a> {
         self.0.iter().find(|entry| entry.kind == kind && entry.matches(name))
     }
 
-    pub(crate) fn reason_to_skip(&self, name: &str) -> Option<&'a str> {
-        self.find(Kind::Skipped, name).map(|entry| entry.reason)
+    pub(crate) fn reason_not_to_run(&self, name: &str) -> Option<&'a str> {
+        let entry = self.find(Kind::Skipped, name).or_else(|| self.find(Kind::Unsupported, name));
+        entry.map(|entry| entry.reason)
     }
 
     /// Compares the list with all behaviours, each with its unmet needs. Returns the differences.
@@ -153,7 +154,8 @@ skipped: too slow
 
     #[test]
     fn skips_only_for_the_named_harness() {
-        let reason = |harness, name| Exceptions::parse(LIST, harness).unwrap().reason_to_skip(name);
+        let reason =
+            |harness, name| Exceptions::parse(LIST, harness).unwrap().reason_not_to_run(name);
         assert_eq!(reason("one", "load::million"), Some("too slow"));
         assert_eq!((reason("two", "load::million"), reason("one", "node::stops")), (None, None));
     }

@@ -14,7 +14,7 @@ use tokio::{runtime::Builder, sync::oneshot};
 use tokio_postgres::{Client, Config, NoTls, config::Host};
 
 use super::Connect;
-use crate::harness::ConnectOptions;
+use crate::{harness::ConnectOptions, runner::HARNESS_THREAD};
 
 const URL: &str = "POSTRIDER_POSTGRES_URL";
 
@@ -65,7 +65,7 @@ impl Database {
                 }
             });
         };
-        thread::Builder::new().name("postgres-harness".to_owned()).spawn(hold).map_err(failure)?;
+        thread::Builder::new().name(HARNESS_THREAD.to_owned()).spawn(hold).map_err(failure)?;
         receiver.await.map_err(failure)?
     }
 
@@ -92,8 +92,7 @@ impl Database {
         let lock = open(&config).await?;
         config.dbname(take_database(&lock).await.map_err(failure)?);
         let database = Self { config, address, _reserved: reserved };
-        let empty = "drop schema if exists postrider_broker cascade";
-        database.client().await?.batch_execute(empty).await.map_err(failure)?;
+        empty_once(&database.client().await?).await.map_err(failure)?;
         let cleaner = connect(database.url("test-cleaner", &ConnectOptions::default()), None);
         Ok((database, lock, cleaner.await?))
     }
@@ -118,6 +117,19 @@ impl Database {
         let database = encode(database.unwrap_or_default().as_bytes());
         format!("postgres://{user}{password}@{address}/{database}?application_name={name}")
     }
+}
+
+/// Drops the schema, unless a process of the same run of cargo-nextest has done so. There each test is a process, and creating
+/// the schema takes longer than most tests.
+async fn empty_once(client: &Client) -> std::result::Result<(), tokio_postgres::Error> {
+    let run = env::var("NEXTEST_RUN_ID").ok();
+    client.batch_execute("create table if not exists test_run (id text)").await?;
+    if client.query_opt("select from test_run where id = $1", &[&run]).await?.is_none() {
+        let empty = "drop schema if exists postrider_broker cascade; delete from test_run";
+        client.batch_execute(empty).await?;
+        client.execute("insert into test_run values ($1)", &[&run]).await?;
+    }
+    Ok(())
 }
 
 /// Locks the first database that no process uses, and returns its name. Creates it if necessary.

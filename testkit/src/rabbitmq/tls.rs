@@ -70,7 +70,8 @@ pub struct TlsBroker {
 }
 
 fn variable(name: &str, suffix: &str) -> String {
-    super::variable(&format!("{name}{suffix}")).unwrap_or_else(|error| panic!("{error}"))
+    let release = if suffix.is_empty() { super::Release::NEWEST } else { super::Release::OLDEST };
+    release.variable(&format!("{name}{suffix}")).unwrap()
 }
 
 fn options(tls: Tls) -> Options {

@@ -74,6 +74,17 @@ pub fn run(create: CreateDatabase) -> ExitCode {
     libtest_mimic::run(&trial::arguments(), tests().map(trial).collect()).exit_code()
 }
 
+/// As [`run`], on several kinds of database. The name of each test starts with that of its kind.
+#[must_use]
+pub fn run_each(kinds: &[(&str, CreateDatabase)]) -> ExitCode {
+    let trials = kinds.iter().flat_map(|&(kind, create)| {
+        tests().map(move |test| {
+            trial::test(format!("{kind}::{}", test.name), &[], move |_| test.run_on(create))
+        })
+    });
+    libtest_mimic::run(&trial::arguments(), trials.collect()).exit_code()
+}
+
 fn tests() -> impl Iterator<Item = Test> {
     let modules = [
         commits::tests(),

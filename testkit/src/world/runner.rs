@@ -16,7 +16,7 @@ use tokio::{
 use super::{TIMEOUT, World, exceptions::Exceptions};
 use crate::{
     harness::{BrokerHarness, Clock, Fault},
-    rabbitmq::{Connect, harnesses},
+    rabbitmq::{Connect, Release, harnesses},
     runner::THREADS,
     trial,
 };
@@ -261,10 +261,31 @@ impl Suite {
     pub fn on_rabbitmq(mut self, transports: &[(&str, Connect)]) -> Self {
         for (protocol, connect) in transports {
             for harness in harnesses(*connect, None) {
-                let trial = |test: &Test| test.rabbitmq_trial(protocol, &harness);
-                self.trials.extend(self.tests.iter().filter_map(trial));
+                self.add_rabbitmq(protocol, &harness);
             }
         }
+        self
+    }
+
+    /// As [`on_rabbitmq`](Self::on_rabbitmq), on these versions whatever the environment has. A test fails if its broker does
+    /// not run.
+    pub fn on_releases(mut self, releases: &[Release], transports: &[(&str, Connect)]) -> Self {
+        for (protocol, connect) in transports {
+            for release in releases {
+                self.add_rabbitmq(protocol, &release.harness(*connect, None));
+            }
+        }
+        self
+    }
+
+    fn add_rabbitmq(&mut self, protocol: &str, harness: &Arc<dyn BrokerHarness>) {
+        let trial = |test: &Test| test.rabbitmq_trial(protocol, harness);
+        self.trials.extend(self.tests.iter().filter_map(trial));
+    }
+
+    /// Marks the tests of the brokers that were added so far as ignored, as `#[ignore]` does.
+    pub fn ignored(mut self) -> Self {
+        self.trials = self.trials.into_iter().map(|trial| trial.with_ignored_flag(true)).collect();
         self
     }
 
@@ -294,6 +315,6 @@ impl Suite {
     pub fn run(self) -> ExitCode {
         let mut arguments = trial::arguments();
         arguments.test_threads.get_or_insert(THREADS);
-        libtest_mimic::run(&arguments, self.trials).exit_code()
+        trial::run(&arguments, self.trials).exit_code()
     }
 }

@@ -2,6 +2,7 @@
 
 mod capabilities;
 mod differential;
+mod hostile_traffic;
 #[path = "../login/mod.rs"]
 mod login;
 mod rabbitmq;

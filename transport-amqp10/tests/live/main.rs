@@ -6,6 +6,7 @@ mod credentials;
 mod differential;
 mod dispositions;
 mod hostile;
+mod hostile_traffic;
 mod hosts;
 #[path = "../login/mod.rs"]
 mod login;

@@ -1,9 +1,10 @@
 //! Compares the in-memory broker with a simple model, on a virtual clock.
 //!
 //! proptest generates sequences of publishes, consumers, settlements, lost connections and passing
-//! time. It shrinks a failing sequence, prints it, and stores its seed next to this file.
+//! time. It shrinks a failing sequence, prints it, and stores its seed next to this file. `rules` has single examples.
 
 mod reference;
+mod rules;
 mod system;
 
 use proptest::prelude::*;

@@ -3,13 +3,14 @@
 mod backlogs;
 mod connections;
 mod copies;
+mod differential;
 mod dumps;
 mod idle;
 mod lengths;
 mod limits;
 mod locks;
 mod messages;
-#[path = "../../../store-postgres/tests/support/own_server.rs"]
+#[path = "../../../store-postgres/tests/server/own_server.rs"]
 mod own_server;
 mod processes;
 mod recovery;

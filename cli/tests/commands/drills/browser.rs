@@ -1,0 +1,169 @@
+//! Operates `postrider console` in headless Chromium, through `chromedriver`.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tokio::task::block_in_place;
+
+use crate::drills::{
+    billing::Billing,
+    nginx::{HOST, Nginx},
+    process::Process,
+    wait::{promptly, until, with_all},
+};
+
+/// The key of an element's ID, from the standard that `chromedriver` implements.
+const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+
+pub(crate) const READ_TOKEN: &str = "a-token-for-reading";
+
+pub(crate) struct Browser {
+    agent: ureq::Agent,
+    session: String,
+    _driver: Process,
+    _console: Process,
+    nginx: Nginx,
+}
+
+impl Browser {
+    /// Starts the console behind nginx, and signs in with the token that it prints.
+    pub(crate) fn open(billing: &Billing) -> Self {
+        block_in_place(|| {
+            let mut tool = billing.tool();
+            tool.args([
+                "console",
+                "--bind",
+                "127.0.0.1:0",
+                "--base-path",
+                "/postrider",
+                "--allow-host",
+                HOST,
+            ]);
+            tool.env("POSTRIDER_CONSOLE_READ_TOKEN", READ_TOKEN);
+            let (_console, link) = Process::start(tool, "http://");
+            let (console, query) =
+                link.trim_start_matches("http://").split_once("/postrider/").expect("a link");
+            let nginx = Nginx::start(console);
+            let names =
+                format!("--host-resolver-rules=MAP {HOST} {}, MAP * ~NOTFOUND", nginx.address.ip());
+            let mut driver = Command::new("chromedriver");
+            driver.arg("--port=0");
+            let (_driver, port) = Process::start(driver, "started successfully");
+            let session = format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
+            let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+            let mut browser =
+                Self { agent: config.build().into(), session, _driver, _console, nginx };
+            // The sandbox does not start as root.
+            let arguments = "--headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
+                             --disable-background-networking --window-size=1280,900";
+            let options = json!({ "args": arguments.split_whitespace().chain([&*names]).collect::<Vec<_>>() });
+            let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
+            let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
+            let created = browser.post("", &wanted).unwrap();
+            browser.session += &format!("/{}", created["sessionId"].as_str().unwrap());
+            browser.post("/url", &json!({ "url": browser.url(query) })).unwrap();
+            browser
+        })
+    }
+
+    fn url(&self, page: &str) -> String {
+        format!("https://{HOST}:{}/postrider/{page}", self.nginx.address.port())
+    }
+
+    pub(crate) async fn follow_link_from_a_chat(&self, page: &str) {
+        let chat = format!("data:text/html,<main><a href='{}'>Look</a></main>", self.url(page));
+        block_in_place(|| self.post("/url", &json!({ "url": chat }))).unwrap();
+        self.click("Look").await;
+    }
+
+    fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
+        let request = self.agent.post(format!("{}{path}", self.session));
+        let mut response = request.content_type("application/json").send(body.to_string()).unwrap();
+        let mut answer: Value = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
+        if response.status().is_success() {
+            Ok(answer["value"].take())
+        } else {
+            Err(answer.to_string())
+        }
+    }
+
+    fn script(&self, script: &str) -> String {
+        let body = json!({ "script": script, "args": [] });
+        let result = block_in_place(|| self.post("/execute/sync", &body));
+        result.map_or_else(|error| error, |text| text.as_str().unwrap_or_default().to_owned())
+    }
+
+    fn text(&self) -> String {
+        self.script("return document.querySelector('main').innerText")
+    }
+
+    /// Repeats the actions if the page is not ready, or replaces the element meanwhile.
+    async fn act(&self, xpath: &str, actions: &[(&str, Value)]) {
+        let attempt = || {
+            let found = self.post("/element", &json!({ "using": "xpath", "value": xpath }))?;
+            let element = found[ELEMENT].as_str().expect("an ID");
+            let act = |(action, body): &(&str, Value)| {
+                self.post(&format!("/element/{element}/{action}"), body).map(drop)
+            };
+            actions.iter().try_for_each(act)
+        };
+        until(async || block_in_place(attempt).map_err(|error| error + "\n" + &self.text())).await;
+    }
+
+    /// Clicks the first link or button whose text contains this one.
+    pub(crate) async fn click(&self, text: &str) {
+        let xpath =
+            format!("//main//*[self::a or self::button or self::summary][contains(., '{text}')]");
+        self.click_at(&xpath).await;
+    }
+
+    pub(crate) async fn click_at(&self, xpath: &str) {
+        self.act(xpath, &[("click", json!({}))]).await;
+    }
+
+    pub(crate) async fn confirm(&self) {
+        self.click_at("//*[contains(@class, 'prompt')]//button[contains(@class, 'danger')]").await;
+    }
+
+    pub(crate) async fn go_to_overview(&self) {
+        self.click_at("//nav//a[contains(., 'Overview')]").await;
+    }
+
+    /// Replaces a text in the page's text area, by typing.
+    pub(crate) async fn edit(&self, old: &str, new: &str) {
+        let value = "return document.querySelector('textarea').value";
+        let text = until(async || with_all(self.script(value), &[old])).await.replace(old, new);
+        self.act("//textarea", &[("clear", json!({})), ("value", json!({ "text": text }))]).await;
+    }
+
+    pub(crate) async fn shows(&self, texts: &[&str]) -> String {
+        until(async || with_all(self.text(), texts)).await
+    }
+
+    /// The overview must show it without a reload. The row of `part` must then have nothing green.
+    pub(crate) async fn shows_problem(&self, part: &str, texts: &[&str]) {
+        let script = format!(
+            "const green = document.getElementById('part-billing/{part}').querySelectorAll('.ok').length;
+            return `${{green}} green: ${{document.querySelector('#problems').innerText}}`"
+        );
+        let seen =
+            promptly(&format!("{texts:?}"), async || with_all(self.script(&script), texts)).await;
+        assert!(seen.starts_with("0 green"), "{seen}");
+    }
+
+    pub(crate) async fn shows_no_problem(&self) {
+        let script =
+            "return document.querySelector('#healthy') ? 'healthy' : document.body.innerText";
+        promptly("no problem", async || {
+            Some(self.script(script)).filter(|it| it != "healthy").map_or(Ok(()), Err)
+        })
+        .await;
+    }
+}
+
+impl Drop for Browser {
+    /// Chromium would outlive its driver.
+    fn drop(&mut self) {
+        let _ended = self.agent.delete(&self.session).call();
+    }
+}

@@ -1,0 +1,4 @@
+//! Checks of the sources and the manual.
+
+mod architecture;
+mod docs;

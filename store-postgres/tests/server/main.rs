@@ -1,0 +1,9 @@
+//! What only this store does, on the server in `POSTRIDER_POSTGRES_URL` or on one that the test starts.
+
+mod connections;
+mod crash;
+mod failover;
+mod locks;
+mod own_server;
+#[path = "../support/mod.rs"]
+mod support;

@@ -1,0 +1,5 @@
+//! What only this store does.
+
+mod calls;
+mod files;
+mod groups;
