@@ -5,7 +5,7 @@ use std::fs;
 use crate::markdown::{Example, examples, pages_in, repository, tested_pages};
 
 /// Its example uses a transport that the reader has yet to write.
-const EXEMPT: &str = "CONTRIBUTING.md";
+const EXEMPT: &str = "own-transport/README.md";
 
 #[test]
 fn all_rust_blocks_are_tested_as_they_are_shown() {

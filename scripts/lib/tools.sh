@@ -4,17 +4,27 @@
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/postrider/tools
 PATH=$tools/bin:$PATH
 
-install_deny() {
-    if command -v cargo-deny >/dev/null; then return; fi
-    echo "installing cargo-deny" >&2
-    # conda-forge has a binary; compiling takes minutes.
-    if [[ -x $tools/deny/bin/cargo-deny ]] ||
-        micromamba create --yes --quiet --prefix "$tools/deny" --channel conda-forge cargo-deny 2>/dev/null; then
-        mkdir -p "$tools/bin"
-        ln -sf "$tools/deny/bin/cargo-deny" "$tools/bin"
-    else
-        cargo install --quiet --locked --root "$tools" cargo-deny
-    fi
+# No check needs an optimized SQLite, which takes more than a minute to compile. The flag would rebuild that of the tests.
+use_folder_of_checks() {
+    CARGO_TARGET_DIR=$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/checks")
+    export CARGO_TARGET_DIR CFLAGS=-O0
+}
+
+# from_conda PROGRAM fails without micromamba.
+from_conda() {
+    echo "installing $1" >&2
+    micromamba create --yes --quiet --prefix "$tools/$1" --channel conda-forge "$1" >/dev/null 2>&1 &&
+        mkdir -p "$tools/bin" && ln -sf "$tools/$1/bin/$1" "$tools/bin"
+}
+
+# install_crate PROGRAM prefers the binary of conda-forge, because compiling takes minutes.
+install_crate() {
+    command -v "$1" >/dev/null || from_conda "$1" || cargo install --quiet --locked --debug --root "$tools" "$1"
+}
+
+install_actionlint() {
+    command -v actionlint >/dev/null || from_conda actionlint ||
+        { echo "actionlint is missing; install it, or micromamba" >&2; return 1; }
 }
 
 # book.toml and book.py depend on the formats of this version.
@@ -57,6 +67,7 @@ install_eslint() {
     local version=10.17.0
     eslint_modules=$tools/eslint-$version/node_modules
     if [[ -x $eslint_modules/.bin/eslint ]]; then return; fi
+    command -v npm >/dev/null || { echo "npm is missing; install Node.js 20.19 or newer" >&2; return 1; }
     npm install --prefix "$tools/eslint-$version" --loglevel=error --ignore-scripts --no-audit --no-fund \
         "eslint@$version" @eslint/js@10.0.1 >&2
 }

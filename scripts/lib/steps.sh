@@ -1,0 +1,170 @@
+# shellcheck shell=bash disable=SC2034,SC2154 # scripts/test uses `tiers`, and sets `without_root`.
+# The steps of scripts/test. Each runs in a shell of its own, and can run alone.
+
+declare -A tiers=(
+    [ci]="checks build workspace servers cluster"
+    [full]="patterns load faults programs campaigns kills other-servers newest-postgres timed failover features packages"
+    [soak]="sizes rabbitmq-4-0 long-campaigns other-builds rivals"
+)
+
+list_step() {
+    case $1 in
+        workspace) cargo nextest list "${nextest[@]}" --cargo-quiet --message-format=oneline ;;
+        other-servers) list "$1" && list both-versions ;;
+        timed) list "$1" && list drills ;;
+        *) if grep --quiet "^\[profile.$1\]" .config/nextest.toml; then list "$1"; fi ;;
+    esac
+}
+
+# ci
+
+step_checks() { scripts/check; }
+
+step_build() {
+    build
+    # The profiles that are missing here repeat tests under other conditions.
+    check_profiles "servers cluster" "patterns load faults programs campaigns kills other-servers drills failover rabbitmq-4-0"
+}
+
+# The README's command. The timeout ends a test that hangs.
+step_workspace() {
+    cargo test --quiet --workspace --locked --no-run
+    timeout --foreground 30m cargo test --workspace --no-fail-fast -- --quiet
+}
+
+step_servers() {
+    start 4.3 spare postgres nats
+    POSTRIDER_CRASH_SECONDS=5 run servers
+}
+
+step_cluster() {
+    start 4.3 cluster nats
+    run cluster
+}
+
+# full
+
+step_patterns() {
+    start 4.3 postgres nats
+    run patterns
+}
+
+step_load() {
+    start 4.3 postgres nats
+    POSTRIDER_DIFFERENTIAL_PROGRAMS=100 run load
+}
+
+step_faults() {
+    start 4.3 spare nats
+    run faults
+}
+
+step_programs() {
+    provide POSTRIDER_ASYNCAPI scripts/asyncapi-validator
+    provide POSTRIDER_PRODUCERS scripts/producers
+    start 4.3 postgres nats
+    run programs
+}
+
+step_campaigns() {
+    [[ $without_root ]] || install_package faketime faketime
+    provide POSTRIDER_OLD_SHOP scripts/old-program shop
+    start 4.3 postgres nats
+    POSTRIDER_CRASH_SECONDS=5 run campaigns
+}
+
+step_kills() {
+    start 4.3 spare postgres
+    POSTRIDER_CRASH_SERVERS=yes POSTRIDER_CRASH_SECONDS=60 run kills
+}
+
+step_other-servers() {
+    # These examples of the documentation connect to PostgreSQL. They are compiled when they run, so the brokers start later.
+    (start postgres; cargo test --quiet --locked --workspace --features postrider-store-postgres/live-broker --doc -- store-postgres)
+    start 4.3 4.0 3.10 proton postgres pgbouncer
+    POSTRIDER_DIFFERENTIAL_PROGRAMS=100 run other-servers
+    run both-versions
+}
+
+step_newest-postgres() {
+    build
+    scripts/newest-postgres cargo nextest run "${nextest[@]}" --profile newest-postgres \
+        --test store_behaviour --test server --test postgres_behaviour --test postgres_server
+}
+
+step_timed() {
+    [[ $without_root ]] || { install_package chromedriver chromium chromium-driver && install_nginx; }
+    start 4.3 spare postgres nats
+    POSTRIDER_TIMED=1 cargo test --quiet --workspace --locked --test service -- --test-threads=1 memory::admin::
+    POSTRIDER_TIMED=1 run timed
+    POSTRIDER_DRILL_SECONDS=15 run drills
+}
+
+step_failover() {
+    start cluster nats
+    POSTRIDER_CLUSTER_SCENARIOS="kill-3 rolling-restart freeze partition" run failover
+}
+
+# Any build of the whole workspace has TLS, metrics and traces, because some member enables them.
+step_features() {
+    install_crate cargo-hack
+    use_folder_of_checks
+    cargo hack check --quiet --locked --each-feature --exclude-all-features --package postrider
+    cargo hack check --quiet --locked --package postrider-examples --package postrider-benches
+    cargo test --quiet --locked --package postrider-amqp --lib refuses_encryption
+    cp Cargo.lock dev/compat/own-transport/
+    cargo check --quiet --tests --manifest-path dev/compat/own-transport/Cargo.toml
+    RUSTDOCFLAGS="-D warnings" cargo doc --quiet --locked --workspace --all-features --no-deps
+}
+
+step_packages() {
+    use_folder_of_checks
+    scripts/check-old-programs
+    scripts/check-packages
+}
+
+# soak
+
+step_sizes() {
+    export POSTRIDER_{FUZZ,HOSTILE}_SECONDS=60 POSTRIDER_{FUZZ,JOBS,COPIES}_SEED=new POSTRIDER_SAGA_RUNS=10000 \
+        POSTRIDER_STREAM_MIB=1024 POSTRIDER_DELAYED_TASKS=100000 POSTRIDER_SHARED_TASKS=10000 POSTRIDER_JOBS_SECONDS=120 \
+        POSTRIDER_EVENTS=1000000
+    cargo test --workspace --locked --no-fail-fast -- --quiet
+    start 4.3 postgres nats
+    run sizes
+}
+
+step_rabbitmq-4-0() {
+    start 4.0
+    run rabbitmq-4-0
+}
+
+step_long-campaigns() {
+    build
+    scripts/cluster-campaign
+    scripts/crash-campaign
+}
+
+# The tests without optional features, and the pattern suites as another transport would build them.
+step_other-builds() {
+    local packages=(--package=quickstart --package=postrider-patterns)
+    if cargo tree "${packages[@]}" --prefix none --format '{p} [{f}]' | grep -E '^postrider.*\[.*(tls|metrics|opentelemetry)'; then
+        echo "a dependency of these tests enables an optional feature" && return 1
+    fi
+    cargo test --locked "${packages[@]}" --no-fail-fast --bins --test demo --test messaging --test telemetry -- --quiet
+    cp Cargo.lock dev/compat/own-transport/
+    cargo test --manifest-path dev/compat/own-transport/Cargo.toml --target-dir "${CARGO_TARGET_DIR:-target}" -- --quiet
+}
+
+step_rivals() {
+    local manifest smoke=(cargo test --quiet --locked --workspace --features postrider-benches/live-broker --test smoke)
+    for manifest in dev/benches/*rivals/Cargo.toml; do
+        (use_folder_of_checks && cargo clippy --quiet --locked --manifest-path "$manifest" \
+            --target-dir "$CARGO_TARGET_DIR/rivals" -- -D warnings)
+    done
+    cargo test --quiet --locked --package postrider-benches --lib
+    "${smoke[@]}" --no-run
+    provide POSTRIDER_PRODUCERS scripts/producers
+    start 4.3 postgres nats
+    "${smoke[@]}"
+}
