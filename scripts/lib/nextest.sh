@@ -8,18 +8,19 @@ servers_of_root=' 3.10 proton cluster pgbouncer '
 tests_of_root='test(/tag_(foreign|pgbouncer|own_postgres|shifted_clock|browser)::|^cluster::tag_cluster|fault=NodeOutage/)
     | test(/no_job_stops_in_silence|ends_as_process_one/)'
 
-# Prints the options of Cargo that select the test targets with `test = false`. All their tests need servers.
-server_targets() {
-    cargo metadata --no-deps --format-version=1 | python3 -c 'import json, sys
+# Sets `targets` to the options of Cargo that select the test targets with `test = false`. All their tests need servers.
+find_server_targets() {
+    local found
+    found=$(cargo metadata --no-deps --format-version=1 | python3 -c 'import json, sys
 targets = [target for package in json.load(sys.stdin)["packages"] for target in package["targets"]]
-print(*sorted({"--test=" + it["name"] for it in targets if it["kind"] == ["test"] and not it["test"]}))'
+print(*sorted({"--test=" + it["name"] for it in targets if it["kind"] == ["test"] and not it["test"]}))')
+    read -ra targets <<<"$found"
 }
 
 # in_both_halves COMMAND... calls nextest for the tests that `cargo test --workspace` ignores, and then for the targets that it
 # does not build. No option of Cargo selects both. `--test` goes by the name, so the two kinds must not share one.
 in_both_halves() {
-    local targets status=0
-    read -ra targets <<<"$(server_targets)"
+    local status=0
     half=ignored "$@" --run-ignored=only || status=$?
     half=targets "$@" --run-ignored=all "${targets[@]}" || status=$?
     return "$status"
@@ -30,7 +31,10 @@ list() { in_both_halves cargo nextest list "${nextest[@]}" --cargo-quiet --messa
 
 # run PROFILE [OPTION]... keeps the duration of each test in `reports`.
 run() {
-    local filter=()
+    local filter=() tests
+    # One of the halves may be empty.
+    tests=$(list "$1")
+    [[ $tests ]] || { echo "the profile $1 has no tests" && return 1; }
     if [[ $without_root ]]; then
         list "$1" --filterset "$tests_of_root" >>"$left_out"
         filter=(--filterset "not ($tests_of_root)")
@@ -47,8 +51,7 @@ run_half() {
 
 # Compiles everything that tests need, so that no compiler runs beside a server.
 build() {
-    local targets exports
-    read -ra targets <<<"$(server_targets)"
+    local exports
     cargo test --quiet --workspace --locked --no-run
     cargo test --quiet --workspace --locked --no-run "${targets[@]}"
     exports=$(scripts/old-program env)
@@ -66,7 +69,6 @@ provide() {
 # start SERVER... builds the tests, and starts servers until the step ends. Those that already run are used and kept.
 start() {
     local server exports needed=()
-    build
     started=()
     for server; do
         if [[ $servers_of_root == *" $server "* ]]; then
@@ -76,6 +78,7 @@ start() {
         needed+=("--version=$server")
         scripts/brokers env "--version=$server" >/dev/null 2>&1 || started+=("--version=$server")
     done
+    build
     trap '((${#started[@]} == 0)) || scripts/brokers down "${started[@]}"' EXIT
     # With more schedulers, the brokers would take the cores from the tests.
     if (($(nproc) <= 2)); then export POSTRIDER_BROKER_THREADS=1; fi

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2034,SC2154 # scripts/test uses `tiers`, and sets `without_root`.
+# shellcheck shell=bash disable=SC2034,SC2154 # scripts/test uses `tiers`, and sets `without_root` and `left_out`.
 # The steps of scripts/test. Each runs in a shell of its own, and can run alone.
 
 declare -A tiers=(
@@ -141,14 +141,16 @@ step_rabbitmq-4-0() {
 
 step_long-campaigns() {
     build
-    scripts/cluster-campaign
+    if [[ $without_root ]]; then echo scripts/cluster-campaign >>"$left_out"; else scripts/cluster-campaign; fi
+    start 4.3 postgres
     scripts/crash-campaign
 }
 
 # The tests without optional features, and the pattern suites as another transport would build them.
 step_other-builds() {
-    local packages=(--package=quickstart --package=postrider-patterns)
-    if cargo tree "${packages[@]}" --prefix none --format '{p} [{f}]' | grep -E '^postrider.*\[.*(tls|metrics|opentelemetry)'; then
+    local features packages=(--package=quickstart --package=postrider-patterns)
+    features=$(cargo tree "${packages[@]}" --prefix none --format '{p} [{f}]')
+    if grep --extended-regexp '^postrider.*\[.*(tls|metrics|opentelemetry)' <<<"$features"; then
         echo "a dependency of these tests enables an optional feature" && return 1
     fi
     cargo test --locked "${packages[@]}" --no-fail-fast --bins --test demo --test messaging --test telemetry -- --quiet
