@@ -88,7 +88,7 @@ step_other-servers() {
 
 step_newest-postgres() {
     build
-    scripts/newest-postgres cargo nextest run "${nextest[@]}" --profile newest-postgres \
+    POSTRIDER_DIFFERENTIAL_PROGRAMS=100 scripts/newest-postgres cargo nextest run "${nextest[@]}" --profile newest-postgres \
         --test store_behaviour --test server --test postgres_behaviour --test postgres_server
 }
 
