@@ -60,13 +60,7 @@ where
     trial.with_kind(tags.join(" "))
 }
 
-/// Creates a test that counts as ignored, also with `--include-ignored`.
-pub(crate) fn not_applicable(name: String, tags: &[&str], mut missing: String) -> Trial {
-    missing.insert_str(0, "needs ");
-    skipped(name, tags, missing)
-}
-
-/// As [`not_applicable`], with any reason. Both add the tag `not_applicable`.
+/// Creates a test that counts as ignored, also with `--include-ignored`, and adds the tag `not_applicable`.
 pub(crate) fn skipped(name: String, tags: &[&str], reason: String) -> Trial {
     conditional(name, &[tags, &[NOT_APPLICABLE]].concat(), |_| Ok(Some(reason)))
 }

@@ -141,7 +141,7 @@ impl Test {
         };
         Some(match missing {
             Some(need) => {
-                trial::not_applicable(self.title(broker), &[broker, "pattern"], need.to_owned())
+                trial::skipped(self.title(broker), &[broker, "pattern"], format!("needs {need}"))
             }
             None => self.trial_on(broker, harness),
         })
