@@ -32,8 +32,8 @@ use crate::{
 /// Variable with the number of rounds. The run ends after the first failed round.
 const REPEAT: &str = "POSTRIDER_REPEAT";
 
-/// Variable that omits the connection before threads are counted, for transports whose threads all end. With a process for
-/// each test, that connection takes as long as a short test.
+/// The suite connects once before it counts threads, because a first connection can start permanent ones. This variable
+/// skips that connection, which cargo-nextest would repeat for each test.
 const ALL_THREADS_END: &str = "POSTRIDER_ALL_THREADS_END";
 
 /// The test that compares the behaviours that do not apply with their list.
