@@ -61,6 +61,8 @@ mod setting;
 mod topology;
 mod transport;
 #[doc(hidden)]
+pub mod watch;
+#[doc(hidden)]
 pub mod window;
 
 pub use address::{Address, Envelope, MAX_DELAY};

@@ -7,11 +7,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::Stream};
-use tokio::sync::watch;
 
 use crate::{
     Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Queue, ReplyMode, Result, Topology,
-    Transport,
+    Transport, watch,
 };
 
 /// Options for receiving replies.

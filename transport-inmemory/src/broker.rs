@@ -11,9 +11,8 @@ use std::{
 };
 
 use postrider_core::{
-    Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting,
+    Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting, watch,
 };
-use tokio::sync::watch;
 
 use crate::{
     connection::Connection,

@@ -178,6 +178,7 @@ impl Connection {
                     ConnectionPhase::Closed => return Err(closed("publish")),
                     ConnectionPhase::Down => changed.await,
                     ConnectionPhase::Up | ConnectionPhase::Closing => tokio::select! {
+                        biased;
                         () = flow.unblocked() => {}
                         () = changed => {}
                     },

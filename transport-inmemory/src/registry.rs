@@ -1,5 +1,5 @@
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashSet},
     sync::Arc,
 };
 
@@ -11,8 +11,8 @@ use crate::queue::Queue;
 
 #[derive(Debug)]
 pub(crate) struct Registry {
-    exchanges: HashMap<String, BoundExchange>,
-    queues: HashMap<String, Arc<Queue>>,
+    exchanges: BTreeMap<String, BoundExchange>,
+    queues: BTreeMap<String, Arc<Queue>>,
     declared: u64,
 }
 
@@ -45,7 +45,7 @@ impl Registry {
         };
         Self {
             exchanges: predeclared.into_iter().map(bound).collect(),
-            queues: HashMap::new(),
+            queues: BTreeMap::new(),
             declared: 0,
         }
     }

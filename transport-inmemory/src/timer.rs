@@ -69,6 +69,7 @@ impl Timer {
                 None => earlier.await,
                 Some(at) => {
                     tokio::select! {
+                        biased;
                         () = tokio::time::sleep_until(at) => return,
                         () = earlier => {}
                     }

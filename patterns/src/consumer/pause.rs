@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use tokio::sync::watch;
+use postrider_core::watch;
 
 tokio::task_local! {
     /// The switch of the part that is starting. Patterns also start without a service, so it is none of their options.

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use postrider_core::watch;
 
 /// A queue that is paused because a dead letter cannot be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -129,6 +129,7 @@ impl RequestQueue {
         let pings = supervisor.requests.answer_pings();
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = sender.closed() => {}
                 () = pings => {}
                 () = supervisor.run() => {}
@@ -213,6 +214,7 @@ impl Supervisor {
         loop {
             self.switch_back().await;
             tokio::select! {
+                biased;
                 () = wait_for_outage(&self.requests, &mut self.events) => {}
                 () = linger(&self.requests) => {
                     self.send(Change::CloseStandby);

@@ -4,8 +4,8 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, Transport};
-use tokio::{sync::watch, task::JoinHandle, time::timeout};
+use postrider_core::{Error, Transport, watch};
+use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Counters, Flush, RunStats};

@@ -1,5 +1,5 @@
 use std::{
-    collections::{HashSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -128,7 +128,7 @@ pub(super) struct Redrive<'a> {
     options: RedriveOptions,
     pace: Option<Pace>,
     report: DeadLetterReport,
-    blocked_keys: HashSet<String>,
+    blocked_keys: BTreeSet<String>,
     /// Published instead of each selected dead letter.
     edited: Option<DeadMessage>,
 }
@@ -162,7 +162,7 @@ impl<'a> Redrive<'a> {
             pace: options.per_second.map(pace),
             options,
             report: DeadLetterReport::default(),
-            blocked_keys: HashSet::new(),
+            blocked_keys: BTreeSet::new(),
             edited,
         })
     }
@@ -348,7 +348,7 @@ impl DeadLetters {
         &self,
         publisher: &dyn Publisher,
         mut pace: Option<Pace>,
-        keys: HashSet<String>,
+        keys: BTreeSet<String>,
     ) -> Result<()> {
         // A full partition receives no messages. Its consumer searches the dead letters for
         // requests.

@@ -3,7 +3,7 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::watch;
+use postrider_core::watch;
 
 use super::{
     Instance,

@@ -1,7 +1,6 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use postrider_core::{Error, ErrorKind, Result, Transport};
-use tokio::sync::watch;
+use postrider_core::{Error, ErrorKind, Result, Transport, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{

@@ -43,7 +43,7 @@ pub(super) struct NewEvents<'a, A: Aggregate> {
 impl<A: Aggregate> Repository<A> {
     /// Creates a repository with the events of `store`.
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        let (store, env) = (Arc::clone(store), Env::system());
+        let (store, env) = (Arc::clone(store), store.env());
         Self {
             store,
             env,
@@ -55,7 +55,7 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Sets the source of the times and IDs of new events, for tests on virtual time. Entities that are created with
-    /// [`Entity::new`] always use the system clock. Default: [`Env::system`].
+    /// [`Entity::new`] always use the system clock. Default: [that of the store](Store::env).
     #[must_use]
     pub fn with_env(mut self, env: Env) -> Self {
         self.env = env;

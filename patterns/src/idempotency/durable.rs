@@ -60,7 +60,7 @@ impl DurableIdempotencyStore {
     pub fn new(store: &Arc<dyn Store>) -> Self {
         Self {
             store: Arc::clone(store),
-            env: with_clock_of(store, &Env::system()),
+            env: with_clock_of(store, &store.env()),
             tenant: Tenant::default(),
             retention: RETENTION,
             next_cleanup: Arc::default(),

@@ -21,10 +21,10 @@ use std::{
 use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
     Error, ErrorKind, Escaped, Exchange, Existing, MissingResource, Result, Topology, Transport,
-    Verdict, is_reserved_name,
+    Verdict, is_reserved_name, watch,
 };
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, sleep},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -236,6 +236,7 @@ impl Watcher {
                 drop(phases.wait_for(|phase| *phase == Phase::Missing).await);
             };
             tokio::select! {
+                biased;
                 () = self.wait_for_loss(&mut deletions) => {}
                 () = reported => {}
             }

@@ -43,11 +43,13 @@ pub(crate) async fn keep_bound(
                     sleep(CHECK_INTERVAL).await;
                 };
                 tokio::select! {
+                    biased;
                     () = sleep(interval) => {}
                     () = unwatched => {}
                 }
             };
             tokio::select! {
+                biased;
                 () = is_due => {}
                 _changed = phases.changed() => {}
             }

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
-use tokio::{sync::watch, time::timeout};
+use postrider_core::watch;
+use tokio::time::timeout;
 
 /// Keeps a relay from publishing until the subscriptions of its program are declared. Clones share their state.
 #[derive(Debug, Clone)]

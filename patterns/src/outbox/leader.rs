@@ -123,8 +123,9 @@ impl Leader {
         let role = watch::Sender::new(Role::default());
         let own = self.follow(&role, stop, |role| role.tenants(&self.tenant));
         tokio::select! {
-            ended = async { tokio::try_join!(own, self.watch_others(&role, stop)) } => ended.map(drop),
+            biased;
             _ = async { tokio::join!(self.keep_common_lease(&role), self.watch_common_owner(&role)) } => Ok(()),
+            ended = async { tokio::try_join!(own, self.watch_others(&role, stop)) } => ended.map(drop),
         }
     }
 
@@ -150,6 +151,7 @@ impl Leader {
                 next.map(|role| tenants_of(*role)).unwrap_or_default()
             };
             let next = tokio::select! {
+                biased;
                 ended = &mut session => return ended,
                 next = changed => next,
             };
@@ -213,6 +215,7 @@ impl Leader {
         let (mut adopted, mut sessions) = (BTreeMap::new(), FuturesUnordered::new());
         loop {
             tokio::select! {
+                biased;
                 () = &mut surveying => {}
                 Some(ended) = sessions.next() => { let () = ended?; }
                 Ok(()) = latest.changed() => {

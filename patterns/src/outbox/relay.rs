@@ -176,6 +176,7 @@ async fn run_on_demand(
     while !stop.is_cancelled() {
         if !may_have_backlog(store, tenant).await {
             tokio::select! {
+                biased;
                 Ok(()) = work.changed() => {}
                 () = stop.cancelled() => {}
             }
@@ -191,6 +192,7 @@ async fn run_on_demand(
             }
         };
         tokio::select! {
+            biased;
             ended = leader.run(&rest) => ended?,
             () = rest_when_empty => {}
         }

@@ -134,6 +134,7 @@ impl<'a> Session<'a> {
                 let wake =
                     (self.buffer.has_room() && !is_stopping).then(|| next_read.min(self.next_poll));
                 tokio::select! {
+                    biased;
                     Some(report) = self.publishing.join_next() => self.finish(report, stop).await?,
                     () = stop.cancelled(), if !is_stopping => {}
                     Ok(()) = self.work.changed(), if !is_stopping => self.notified(),

@@ -55,6 +55,7 @@ pub(super) async fn report(
         }
     };
     tokio::select! {
+        biased;
         () = stop.cancelled() => {}
         () = reporting => {}
     }

@@ -78,6 +78,7 @@ impl EventTap {
     pub async fn recv(&mut self) -> Option<Result<Tapped>> {
         // Without a bias, so that neither events nor notices starve.
         tokio::select! {
+            biased;
             Some(gap) = self.gaps.next() => Some(Ok(Tapped::Gap(gap))),
             notice = self.overflow.recv() => Some(notice?.map(|notice| {
                 notice.ack();

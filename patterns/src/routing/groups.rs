@@ -4,7 +4,7 @@
 //! another group.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -91,7 +91,7 @@ pub(super) struct Groups {
 
 #[derive(Debug)]
 struct State {
-    held: HashMap<String, OpenGroup>,
+    held: BTreeMap<String, OpenGroup>,
     by_age: BTreeMap<u64, String>,
     next: u64,
     parts: usize,
@@ -105,7 +105,7 @@ struct OpenGroup {
     number: u64,
     parts: Vec<Arc<Inbound>>,
     /// Index in `parts` by identity.
-    known: HashMap<String, usize>,
+    known: BTreeMap<String, usize>,
     /// In the order of `parts`.
     waiting: Vec<oneshot::Sender<Outcome>>,
     deadline: GroupDeadline,
@@ -256,7 +256,7 @@ fn part_id(key: &str, id: &str) -> Uuid {
 impl State {
     fn new() -> Self {
         Self {
-            held: HashMap::new(),
+            held: BTreeMap::new(),
             by_age: BTreeMap::new(),
             next: 0,
             parts: 0,
@@ -282,7 +282,7 @@ impl State {
         let group = OpenGroup {
             number: self.next,
             parts: Vec::new(),
-            known: HashMap::new(),
+            known: BTreeMap::new(),
             waiting: Vec::new(),
             deadline: GroupDeadline { end, full: Arc::default() },
             bytes: 0,

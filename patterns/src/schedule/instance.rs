@@ -85,6 +85,7 @@ impl Instance {
                 }
             };
             tokio::select! {
+                biased;
                 () = stop.cancelled() => {}
                 () = sleep(if is_polled { wait.min(POLL_INTERVAL) } else { wait }) => {}
                 Ok(()) = changes.changed(), if !is_polled => {}

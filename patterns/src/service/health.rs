@@ -9,8 +9,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use postrider_core::{ConnectionState, Env, Error, Health, MissingResource, Transport};
-use tokio::{sync::watch, time::sleep};
+use postrider_core::{ConnectionState, Env, Error, Health, MissingResource, Transport, watch};
+use tokio::time::sleep;
 
 use super::{
     inventory::Inventory,

@@ -155,6 +155,7 @@ impl System {
     /// Cancellation safe.
     async fn next(&mut self) {
         tokio::select! {
+            biased;
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
         }

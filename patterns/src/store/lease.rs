@@ -62,10 +62,11 @@ impl Lease {
         loop {
             let end = stop.run_until_cancelled(self.acquire()).await?;
             tokio::select! {
-                output = work() => return Some(output),
+                biased;
                 () = self.keep(end) => {
                     tracing::warn!(kind = self.kind, "lease lost; another process may take over");
                 }
+                output = work() => return Some(output),
             }
         }
     }

@@ -213,6 +213,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns the source of times and IDs for patterns that have no transport, such as repositories and projections.
+    /// Default: [`Env::system`].
+    fn env(&self) -> Env {
+        Env::system()
+    }
+
     /// Returns the current time for clients that have no transport. Default: that of [`clock`](Self::clock), or else of the
     /// system.
     fn timestamp(&self) -> DateTime<Utc> {

@@ -106,7 +106,7 @@ impl Tenants {
     /// Creates a client that uses the [clock of the store](Store::clock), or else that of the system.
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        Self { store: Arc::clone(store), env: with_clock_of(store, &Env::system()) }
+        Self { store: Arc::clone(store), env: with_clock_of(store, &store.env()) }
     }
 
     /// Sets the clock for a store without one, for example that of a transport.

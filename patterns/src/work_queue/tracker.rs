@@ -2,7 +2,7 @@
 //! therefore end with the connection.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -140,9 +140,9 @@ struct Table {
 
 #[derive(Debug, Default)]
 struct Entries {
-    by_id: HashMap<String, Arc<Entry>>,
+    by_id: BTreeMap<String, Arc<Entry>>,
     /// The ID of the last task for each queue and unique key.
-    by_key: HashMap<(String, String), String>,
+    by_key: BTreeMap<(String, String), String>,
     closed: bool,
 }
 

@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::Capabilities;
+use postrider_core::{Capabilities, watch};
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::Semaphore,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -52,6 +52,7 @@ impl Rules {
     /// Waits until an open batch should not wait for more messages. Cancellation safe.
     pub(super) async fn flush(&self) {
         tokio::select! {
+            biased;
             () = self.stopping.cancelled() => {}
             () = self.pause.paused() => {}
             () = self.early_flush.begun() => {}

@@ -173,6 +173,7 @@ impl<T: Send + 'static, R: Send + 'static> Collector<T, R> {
         };
         let Some(due) = due else { return };
         tokio::select! {
+            biased;
             () = filled => {}
             () = sleep_until(due) => {}
             () = rules.flush() => {}

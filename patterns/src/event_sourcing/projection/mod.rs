@@ -8,7 +8,7 @@ mod task;
 use std::{fmt, future::ready, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result};
 
 use super::Recorded;
 use crate::{
@@ -182,7 +182,7 @@ impl Projection {
     pub(crate) fn start_with(self, tolerance: Tolerance) -> Result<Running> {
         let handler = self.handler()?;
         let Self { name, store, max_events, .. } = self;
-        let lease = Lease::new(&store, &Env::system(), lease_kind(&name), LEASE);
+        let lease = Lease::new(&store, &store.env(), lease_kind(&name), LEASE);
         let control = LoopControl::default();
         let mut counters = Counters::new(&name);
         counters.tolerance = Arc::new(tolerance);

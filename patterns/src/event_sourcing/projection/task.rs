@@ -89,6 +89,7 @@ impl ProjectionTask {
                 Ok(Progress::Handled) => continue,
                 Ok(Progress::Idle) => {
                     tokio::select! {
+                        biased;
                         Ok(()) = work.changed() => {}
                         () = sleep(self.store.poll_interval("events")) => {}
                         () = self.pause.paused() => {}

@@ -3,7 +3,7 @@
 //! After a lost connection, running handlers are aborted, because the broker may deliver the
 //! messages of their keys to another instance. After a consumer timeout, the same holds for one partition.
 
-use std::{collections::HashMap, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::{
     FutureExt, StreamExt,
@@ -31,7 +31,7 @@ pub(crate) struct Order {
     pub(crate) batches: Option<EarlyFlush>,
     pub(crate) key: KeyFunction,
     /// By the queue of each partition.
-    pub(crate) partitions: HashMap<String, Arc<BlockedKeys>>,
+    pub(crate) partitions: BTreeMap<String, Arc<BlockedKeys>>,
 }
 
 /// Subscribe to `events` before consuming.

@@ -137,7 +137,9 @@ impl PendingCalls {
     fn fail(&self, cause: &str, is_affected: impl Fn(&PendingCall) -> bool) {
         let cause: Arc<str> = cause.into();
         let mut state = self.state();
-        let failed: Vec<_> = state.calls.extract_if(|_id, call| is_affected(call)).collect();
+        let mut failed: Vec<_> = state.calls.extract_if(|_id, call| is_affected(call)).collect();
+        // In a fixed order, so that a simulation repeats.
+        failed.sort_unstable_by_key(|(id, _)| *id);
         drop(state);
         for (_id, call) in failed {
             call.sender.send(Err(Arc::clone(&cause)));

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use postrider_core::{Binding, Exchange, Queue, Result, Topology, Transport};
-use tokio::sync::watch;
+use postrider_core::{Binding, Exchange, Queue, Result, Topology, Transport, watch};
 use tokio_util::sync::DropGuard;
 
 use super::pending_calls::PendingCalls;

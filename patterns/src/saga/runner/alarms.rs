@@ -35,6 +35,7 @@ impl Alarms {
                 first
             };
             tokio::select! {
+                biased;
                 first = due => {
                     let now = env.timestamp().max(first);
                     return self.0.send_modify(|times| times.retain(|time| *time > now));

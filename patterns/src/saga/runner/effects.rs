@@ -1,4 +1,4 @@
-use std::{collections::HashMap, mem};
+use std::{collections::BTreeMap, mem};
 
 use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -15,7 +15,7 @@ use crate::saga::{Action, Effect};
 pub(super) struct Effects {
     in_progress: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Contains an effect until it has ended and the saga does not need it any more.
-    started: HashMap<Effect, Started>,
+    started: BTreeMap<Effect, Started>,
     retries: Retries,
 }
 

@@ -1,12 +1,12 @@
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, Escaped, Result};
-use tokio::{sync::watch, time::sleep};
+use postrider_core::{Env, Escaped, Result, watch};
+use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
 
@@ -216,6 +216,7 @@ impl Instance {
                 false
             });
             tokio::select! {
+                biased;
                 Ok(()) = work.changed() => {}
                 Ok(()) = count.changed(), if has_more => {}
                 () = sleep(self.store.poll_interval(UNFINISHED)), if !has_more => {}
@@ -287,7 +288,7 @@ impl Instance {
     /// Passes commands of other processes to the tasks, and stops tasks that have lost their sagas. Also continues sagas that
     /// were claimed although the store has reported an error.
     async fn read_items(self: &Arc<Self>) -> Result<()> {
-        let mut missing = HashSet::<String>::from_iter(self.slots.saga_ids());
+        let mut missing = BTreeSet::<String>::from_iter(self.slots.saga_ids());
         let mut query = ItemQuery::new(UNFINISHED, PAGE).owned_by(self.owner);
         loop {
             let items = self.store.items(&query).await?;

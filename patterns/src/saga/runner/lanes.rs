@@ -14,8 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use postrider_core::{Error, ErrorKind, Result};
-use tokio::sync::watch;
+use postrider_core::{Error, ErrorKind, Result, watch};
 
 use crate::store::{Lane, MAX_KEY_BYTES, Tenant};
 

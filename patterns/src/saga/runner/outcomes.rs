@@ -1,15 +1,15 @@
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tokio::sync::watch;
+use postrider_core::watch;
 
 use super::info::SagaInfo;
 
 /// Passes the outcomes of sagas to the callers that wait for them in this process.
 #[derive(Debug, Default)]
-pub(super) struct Outcomes(Mutex<HashMap<String, watch::Sender<Option<SagaInfo>>>>);
+pub(super) struct Outcomes(Mutex<BTreeMap<String, watch::Sender<Option<SagaInfo>>>>);
 
 /// Receives the outcome of a saga.
 pub(super) struct OutcomeReceiver {
@@ -19,7 +19,7 @@ pub(super) struct OutcomeReceiver {
 }
 
 impl Outcomes {
-    fn senders(&self) -> MutexGuard<'_, HashMap<String, watch::Sender<Option<SagaInfo>>>> {
+    fn senders(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Option<SagaInfo>>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Escaped, Result, Transport};
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport, watch};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -194,6 +194,7 @@ impl RunningSagas {
                 }
             }
             tokio::select! {
+                biased;
                 Some(info) = outcome.recv() => return Ok(info),
                 // Another instance may run the saga.
                 () = backoff.wait() => is_known = env.now() < trusted_until && slots.contains(saga_id),

@@ -1,8 +1,7 @@
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use postrider_core::{Error, ErrorKind, Exchange, Result, Topology, Transport};
+use postrider_core::{Error, ErrorKind, Exchange, Result, Topology, Transport, watch};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{

@@ -1,5 +1,4 @@
-use postrider_core::{Error, ErrorKind, Result};
-use tokio::sync::watch;
+use postrider_core::{Error, ErrorKind, Result, watch};
 
 use super::running::RunningSagas;
 

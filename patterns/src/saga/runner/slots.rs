@@ -1,5 +1,5 @@
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -11,7 +11,7 @@ use crate::store::Item;
 /// The sagas that have a task in this process, or are being started. Each of them has one slot.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    updates: Mutex<HashMap<String, watch::Sender<Update>>>,
+    updates: Mutex<BTreeMap<String, watch::Sender<Update>>>,
     /// The number of active slots.
     count: watch::Sender<usize>,
 }
@@ -38,7 +38,7 @@ pub(super) enum Update {
 }
 
 impl Slots {
-    fn updates(&self) -> MutexGuard<'_, HashMap<String, watch::Sender<Update>>> {
+    fn updates(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Update>>> {
         self.updates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

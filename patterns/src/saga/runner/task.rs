@@ -113,6 +113,11 @@ impl Task<'_> {
         let now = env.timestamp();
         let is_idle = continues_at.is_some_and(|time| time > now + 2 * MAX_IDLE);
         tokio::select! {
+            biased;
+            Ok(()) = self.slot.updates.changed() => {
+                let update = self.slot.updates.borrow_and_update().clone();
+                return self.update(update).await;
+            }
             Some(done) = self.effects.next() => {
                 let now = env.timestamp();
                 self.saga.finish(done, now);
@@ -120,10 +125,6 @@ impl Task<'_> {
                 while let Some(Some(done)) = self.effects.next().now_or_never() {
                     self.saga.finish(done, now);
                 }
-            }
-            Ok(()) = self.slot.updates.changed() => {
-                let update = self.slot.updates.borrow_and_update().clone();
-                return self.update(update).await;
             }
             () = woken => {}
             () = backoff => {}

@@ -112,6 +112,7 @@ impl Runner {
             };
             let wait = if self.publish(&mut troubles) { wait.min(TROUBLE_TIME) } else { wait };
             tokio::select! {
+                biased;
                 () = stop.cancelled() => {}
                 () = sleep(wait) => {}
                 // A busy database notifies of each message.

@@ -102,9 +102,10 @@ impl Server {
             }
         };
         tokio::select! {
-            () = self.answer_surveys(listener, &*publisher) => {}
-            () = self.stay_present(&id) => {}
+            biased;
             () = self.stay_listed(&id, &*publisher, first_try) => {}
+            () = self.stay_present(&id) => {}
+            () = self.answer_surveys(listener, &*publisher) => {}
         }
     }
 

@@ -176,6 +176,7 @@ async fn follow_schedules(
         problems.extend(run_time.borrow_and_update().iter().map(problem));
         output.send_replace(Reading { value: None, problems });
         let changed = tokio::select! {
+            biased;
             changed = own.changed() => changed,
             changed = run_time.changed() => changed,
         };

@@ -160,6 +160,10 @@ impl Store for InMemoryStore {
         next.map_or(Duration::MAX, |due| (due - now).to_std().unwrap_or_default())
     }
 
+    fn env(&self) -> Env {
+        self.env.clone()
+    }
+
     fn timestamp(&self) -> DateTime<Utc> {
         self.env.timestamp()
     }

@@ -6,10 +6,11 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Address, Consumer, Delivery, Envelope, Error, ErrorKind, Escaped, Publisher, Transport, Verdict,
+    Address, Consumer, Delivery, Envelope, Error, ErrorKind, Escaped, Publisher, Transport,
+    Verdict, watch,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -231,7 +232,7 @@ async fn serve(shared: Arc<Shared>, offer: Delivery, permit: OwnedSemaphorePermi
     let (begin_sender, begin) = oneshot::channel();
     let (pieces, piece_receiver) = mpsc::channel(1);
     let initial = Progress { length: open.length, ..Progress::default() };
-    let (progress, progress_receiver) = watch::channel(initial);
+    let (progress, progress_receiver) = tokio::sync::watch::channel(initial);
     let end = End::new(shared.kill.clone());
     let reader = Reader { begin, pieces, end: end.clone(), progress };
     let described = (id, Arc::clone(&open), codec);

@@ -3,7 +3,7 @@
 //! This is an item of the worker, because a change of a task's record would conflict with the commit of its handler.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -72,7 +72,7 @@ pub(super) struct ActiveRuns {
 #[derive(Debug, Default)]
 struct State {
     last_run: u64,
-    runs: HashMap<u64, Option<(f64, String)>>,
+    runs: BTreeMap<u64, Option<(f64, String)>>,
     has_progress: bool,
 }
 

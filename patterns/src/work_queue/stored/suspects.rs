@@ -1,7 +1,7 @@
 //! The unfinished tasks of a queue whose messages are overdue, and the places in the store where those may be.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     time::Duration,
 };
 
@@ -37,7 +37,7 @@ const PAGE: usize = 200;
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     /// The version of each record, by its ID.
-    pub(super) versions: HashMap<String, u64>,
+    pub(super) versions: BTreeMap<String, u64>,
     /// When the first of the other tasks can become one.
     pub(super) next: Option<DateTime<Utc>>,
 }
@@ -45,7 +45,7 @@ pub(super) struct Suspects {
 impl Suspects {
     /// Reads the records of `owner` after the ID `cursor`, and moves that on.
     pub(super) async fn find(records: &Records, owner: Uuid, cursor: &mut String) -> Result<Self> {
-        let (mut found, mut presences) = (Self::default(), HashMap::new());
+        let (mut found, mut presences) = (Self::default(), BTreeMap::new());
         while found.versions.len() < MAX_SUSPECTS {
             let query = ItemQuery::new(TASK, PAGE).owned_by(owner).with_after(&*cursor);
             let page = records.store.items(&query).await?;
@@ -117,7 +117,7 @@ fn overdue_at(record: &Record, now: DateTime<Utc>) -> DateTime<Utc> {
 async fn is_running(
     records: &Records,
     record: &Record,
-    presences: &mut HashMap<Uuid, Presence>,
+    presences: &mut BTreeMap<Uuid, Presence>,
 ) -> Result<bool> {
     let Some(holder) = record.holder.filter(|_| record.status == StoredStatus::Running) else {
         return Ok(false);

@@ -1,5 +1,5 @@
 use std::{
-    collections::{HashMap, HashSet, hash_map::Entry},
+    collections::{BTreeMap, HashSet, btree_map::Entry},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -91,7 +91,7 @@ struct Broker {
     transport: Arc<dyn Transport>,
     tenant: Tenant,
     /// By the name of the task queue.
-    keepers: Mutex<HashMap<String, Keeper>>,
+    keepers: Mutex<BTreeMap<String, Keeper>>,
     /// The declarations of status queues, by the name of the task queue.
     declarations: Declarations,
     /// The task queues whose status queue is being declared in the background.
@@ -103,7 +103,7 @@ impl Broker {
         self.declaring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn keepers(&self) -> MutexGuard<'_, HashMap<String, Keeper>> {
+    fn keepers(&self) -> MutexGuard<'_, BTreeMap<String, Keeper>> {
         self.keepers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -145,7 +145,7 @@ impl Tasks {
         loop {
             let Some(record) = self.read(id).await? else { return Ok(None) };
             if !self.catch_up(&record).await {
-                return self.describe(id.clone(), record, &mut HashMap::new()).await.map(Some);
+                return self.describe(id.clone(), record, &mut BTreeMap::new()).await.map(Some);
             }
         }
     }
@@ -221,7 +221,7 @@ impl Tasks {
         self.get(id).await?.ok_or_else(|| not_found("cancel", id))?;
         let current = self.records.update(id.as_str(), Record::cancel).await?;
         let record = current.ok_or_else(|| not_found("cancel", id))?.record;
-        Ok(match self.describe(id.clone(), record, &mut HashMap::new()).await?.status {
+        Ok(match self.describe(id.clone(), record, &mut BTreeMap::new()).await?.status {
             StoredStatus::Cancelled => CancelOutcome::Cancelled,
             status if status.is_finished() => CancelOutcome::TooLate(status),
             _ => CancelOutcome::Requested,
@@ -242,7 +242,7 @@ impl Tasks {
             return Err(Error::new(ErrorKind::Invalid, "list", "the maximum is 0; set at least 1"));
         }
         let (mut page, mut presences, mut tenants) =
-            (TaskPage::default(), HashMap::new(), HashMap::new());
+            (TaskPage::default(), BTreeMap::new(), BTreeMap::new());
         let mut items = ItemQuery::new(TASK, LIST_PAGE);
         // No key contains NUL, and PostgreSQL refuses it.
         let after = query.after.as_ref().and_then(|id| id.as_str().split('\0').next());
@@ -402,7 +402,7 @@ impl Tasks {
         &self,
         id: MessageId,
         record: Record,
-        presences: &mut HashMap<Uuid, Presence>,
+        presences: &mut BTreeMap<Uuid, Presence>,
     ) -> Result<TaskInfo> {
         let (holder, mut task) = (record.holder, TaskInfo::new(id, record));
         let Some(holder) = holder.filter(|_| !task.status.is_finished()) else { return Ok(task) };

@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Env, Escaped, Result};
+use postrider_core::{Env, Escaped, Result, watch};
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{Instant, timeout_at},
 };
 
@@ -110,7 +110,7 @@ impl Waiters {
         loop {
             let next = {
                 let (mut state, now) = (self.state(), Env::system().now());
-                state.waiters.retain(|_, waiter| !waiter.seen.is_closed());
+                state.waiters.retain(|_, waiter| waiter.seen.receiver_count() > 0);
                 let mut ids = Vec::new();
                 for (id, waiter) in &mut state.waiters {
                     if *waiter.next.get_or_insert(now) <= now {
