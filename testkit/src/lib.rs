@@ -2,7 +2,8 @@
 //!
 //! # Test a service
 //!
-//! `Harness` (feature `patterns`) runs services in memory, and records their messages. `saga::explore` (feature
+//! `Harness` (feature `patterns`) runs services in memory, and records their messages. `Simulation` (feature
+//! `patterns`) runs them under kills, outages and deploys. `saga::explore` (feature
 //! `patterns`) runs a saga with every possible failure. `world` (feature `rabbitmq`) runs the same tests in memory and
 //! on RabbitMQ. [`wait`] waits for counters and background work. Other modules cause failures:
 //!
@@ -51,6 +52,9 @@ pub mod durability;
 #[cfg(feature = "patterns")]
 pub mod event_sourcing;
 pub mod harness;
+#[cfg(feature = "patterns")]
+#[doc(hidden)]
+pub mod hooks;
 pub mod mock;
 #[cfg(feature = "nats")]
 pub mod nats;
@@ -69,6 +73,8 @@ mod samples;
 #[cfg(feature = "patterns")]
 mod services;
 #[cfg(feature = "patterns")]
+pub mod simulation;
+#[cfg(feature = "patterns")]
 pub mod store;
 mod trial;
 pub mod wait;
@@ -82,6 +88,8 @@ pub use postrider_transport_inmemory::Strictness;
 pub use samples::Samples;
 #[cfg(feature = "patterns")]
 pub use services::Harness;
+#[cfg(feature = "patterns")]
+pub use simulation::Simulation;
 
 /// The crates whose types appear in this API, in the versions that it uses.
 pub mod reexports {

@@ -1,0 +1,219 @@
+//! A store that calls hooks around each operation of another one, to delay, fail or count them.
+
+use std::{any::Any, fmt, ops::Deref, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use postrider_core::{Env, Result};
+use postrider_patterns::{
+    Changes, Store,
+    store::{
+        Backlog, EventQuery, Item, ItemQuery, Lane, OutboxMessage, OutboxQuery, QueuedMessage,
+        SagaGroup, StoreFeature, StoredEvent, Tenant,
+    },
+};
+use tokio::sync::watch;
+use uuid::Uuid;
+
+/// An operation of a store.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Call<'a> {
+    /// The name of the method.
+    pub method: &'static str,
+    /// The kind of the items, or else empty.
+    pub kind: &'a str,
+    pub is_write: bool,
+    /// Set for a commit.
+    pub changes: Option<&'a Changes>,
+}
+
+impl<'a> Call<'a> {
+    const fn read(method: &'static str, kind: &'a str) -> Self {
+        Self { method, kind, is_write: false, changes: None }
+    }
+
+    const fn write(method: &'static str, kind: &'a str) -> Self {
+        Self { is_write: true, ..Self::read(method, kind) }
+    }
+}
+
+/// What a [`HookedStore`] adds to its store.
+pub trait Hooks: fmt::Debug + Send + Sync + 'static {
+    /// An error prevents the operation.
+    fn before(&self, _call: Call<'_>) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Follows an operation that has succeeded, and has read this many `rows`. An error replaces its result.
+    fn after(&self, _call: Call<'_>, _rows: usize) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    fn subscribe(&self, store: &dyn Store) -> watch::Receiver<()> {
+        store.subscribe()
+    }
+
+    fn clock(&self, store: &dyn Store) -> Option<DateTime<Utc>> {
+        store.clock()
+    }
+}
+
+/// Patterns poll it as they poll a database, also if its store is in memory. It dereferences to its hooks.
+#[derive(Debug)]
+pub struct HookedStore<H> {
+    inner: Arc<dyn Store>,
+    hooks: H,
+}
+
+impl<H: Hooks> HookedStore<H> {
+    pub fn new(store: &Arc<dyn Store>, hooks: H) -> Arc<Self> {
+        Arc::new(Self { inner: Arc::clone(store), hooks })
+    }
+
+    async fn call<T>(
+        &self,
+        call: Call<'_>,
+        operation: impl Future<Output = Result<T>>,
+        rows: fn(&T) -> usize,
+    ) -> Result<T> {
+        self.hooks.before(call).await?;
+        let output = operation.await?;
+        self.hooks.after(call, rows(&output)).await?;
+        Ok(output)
+    }
+}
+
+impl<H> Deref for HookedStore<H> {
+    type Target = H;
+
+    fn deref(&self) -> &H {
+        &self.hooks
+    }
+}
+
+#[async_trait]
+impl<H: Hooks> Store for HookedStore<H> {
+    async fn commit(&self, changes: Changes) -> Result<()> {
+        let call = Call { changes: Some(&changes), ..Call::write("commit", "") };
+        self.call(call, self.inner.commit(changes.clone()), |()| 0).await
+    }
+
+    async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
+        self.call(Call::read("events", ""), self.inner.events(query), Vec::len).await
+    }
+
+    async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
+        self.call(Call::read("journal", ""), self.inner.journal(name, from, max), Vec::len).await
+    }
+
+    async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
+        self.call(Call::read("items", &query.kind), self.inner.items(query), Vec::len).await
+    }
+
+    async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>> {
+        self.call(Call::read("item", kind), self.inner.item(kind, key), |it| it.iter().len()).await
+    }
+
+    async fn count_items(&self, kind: &str) -> Result<u64> {
+        self.call(Call::read("count_items", kind), self.inner.count_items(kind), |count| {
+            *count as usize
+        })
+        .await
+    }
+
+    async fn claim(
+        &self,
+        kind: &str,
+        owner: Uuid,
+        lease: Duration,
+        max: usize,
+    ) -> Result<Vec<Item>> {
+        self.call(Call::write("claim", kind), self.inner.claim(kind, owner, lease, max), Vec::len)
+            .await
+    }
+
+    async fn claim_in(
+        &self,
+        kind: &str,
+        lanes: &[Lane],
+        owner: Uuid,
+        lease: Duration,
+        max: usize,
+    ) -> Result<Vec<Item>> {
+        self.call(
+            Call::write("claim_in", kind),
+            self.inner.claim_in(kind, lanes, owner, lease, max),
+            Vec::len,
+        )
+        .await
+    }
+
+    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
+        self.call(Call::write("renew", kind), self.inner.renew(kind, owner, lease), |()| 0).await
+    }
+
+    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
+        self.call(Call::read("messages", ""), self.inner.messages(after, max), Vec::len).await
+    }
+
+    async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
+        self.call(Call::read("outbox", ""), self.inner.outbox(query), Vec::len).await
+    }
+
+    async fn lane(&self, kind: &str, key: &str) -> Result<Lane> {
+        self.call(Call::read("lane", kind), self.inner.lane(kind, key), |_| 1).await
+    }
+
+    async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
+        self.call(Call::read("backlog", kind), self.inner.backlog(kind), |it| total(it)).await
+    }
+
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+        self.call(Call::read("count_sagas", kind), self.inner.count_sagas(kind, group), |it| {
+            total(it)
+        })
+        .await
+    }
+
+    async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
+        self.call(Call::write("reassign", ""), self.inner.reassign(from, to), |_| 0).await
+    }
+
+    fn subscribe(&self) -> watch::Receiver<()> {
+        self.hooks.subscribe(&*self.inner)
+    }
+
+    fn clock(&self) -> Option<DateTime<Utc>> {
+        self.hooks.clock(&*self.inner)
+    }
+
+    fn env(&self) -> Env {
+        self.inner.env()
+    }
+
+    fn timestamp(&self) -> DateTime<Utc> {
+        self.inner.timestamp()
+    }
+
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        self.inner.last_disk_full()
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        self.inner.obstacle()
+    }
+
+    fn supports(&self, feature: StoreFeature) -> bool {
+        self.inner.supports(feature)
+    }
+
+    fn backend(&self) -> Option<&dyn Any> {
+        self.inner.backend()
+    }
+}
+
+fn total(lanes: &[Backlog]) -> usize {
+    lanes.iter().map(|it| it.count as usize).sum()
+}

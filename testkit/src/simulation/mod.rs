@@ -1,0 +1,215 @@
+//! Runs whole services under kills, outages and deploys that a seed chooses (feature `patterns`).
+//!
+//! The services run their real code on virtual time, with a broker and a store in memory. If the scenario panics, the
+//! [`Simulation`] prints the seed, the fewest faults that still cause the failure, and a timeline.
+//!
+//! # Example: each accepted task runs
+//!
+//! ```
+//! use std::{collections::BTreeSet, sync::{Arc, Mutex}, time::Duration};
+//! use postrider_patterns::{Service, Task, WorkQueue, Worker};
+//! use postrider_testkit::Simulation;
+//!
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct Mail(u32);
+//! impl Task for Mail { const TYPE: &'static str = "mail"; }
+//!
+//! Simulation::new().seeds(0..3).run(async |site| {
+//!     let sent = Arc::new(Mutex::new(BTreeSet::new()));
+//!     let log = Arc::clone(&sent);
+//!     site.services("mailer", 2, move |process| {
+//!         let log = Arc::clone(&log);
+//!         let worker = Worker::new("mail").on(move |Mail(number), _| {
+//!             log.lock().unwrap().insert(number);
+//!             async { Ok(()) }
+//!         });
+//!         Service::new("mailer", process.transport()).worker(worker).start()
+//!     }).await;
+//!     let queue = WorkQueue::new(site.client("web").await.transport()).await.unwrap();
+//!     let mut accepted = BTreeSet::new();
+//!     for number in 0..30 {
+//!         accepted.extend(queue.submit(&Mail(number)).await.map(|_| number));
+//!         tokio::time::sleep(Duration::from_secs(1)).await;
+//!     }
+//!     site.settle().await;
+//!     assert!(accepted.is_subset(&sent.lock().unwrap()));
+//! });
+//! ```
+//!
+//! # Repeating a seed
+//!
+//! A seed repeats exactly if your own code does. Take times and IDs from the [`Env`](postrider_core::Env) of the
+//! transport, and iterate over no `HashMap`. Tokio chooses at random in a `select!` without `biased;`, and when a `watch`
+//! channel wakes several tasks. With `RUSTFLAGS="--cfg tokio_unstable"`, those choices follow the seed too.
+
+mod capture;
+mod fault;
+mod inject;
+mod link;
+mod report;
+mod site;
+mod store;
+mod timeline;
+mod transport;
+
+use std::{
+    env,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{runtime::Builder, time::timeout};
+
+use self::{capture::Capture, fault::Planned, report::Outcome, timeline::Timeline};
+pub use self::{
+    fault::{Fault, Incident},
+    site::{Process, Site},
+};
+
+/// The variable that selects one seed, and prints its whole timeline.
+const SEED_VARIABLE: &str = "POSTRIDER_SIMULATION_SEED";
+
+/// The virtual time that a scenario may take after the faults.
+const MAX_TIME: Duration = Duration::from_secs(3_600);
+
+/// Runs a scenario once for each seed. See the [module](self) for an example.
+///
+/// Call it in a plain `#[test]`, because it creates its own runtimes. If the variable `POSTRIDER_SIMULATION_SEED` is set, only
+/// that seed runs, and a failure shows every message and commit.
+#[derive(Debug, Clone)]
+#[must_use = "call run"]
+pub struct Simulation {
+    seeds: Range<u64>,
+    faults: Vec<Fault>,
+    max_faults: u32,
+    duration: Duration,
+    runs_twice: bool,
+}
+
+impl Default for Simulation {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Simulation {
+    /// Creates a simulation with the defaults of the other methods.
+    pub fn new() -> Self {
+        let faults = Fault::ALL.iter().copied().filter(|it| *it != Fault::Purge).collect();
+        let duration = Duration::from_secs(30);
+        Self { seeds: 0..50, faults, max_faults: 8, duration, runs_twice: false }
+    }
+
+    /// Sets the seeds. Default: `0..50`.
+    pub const fn seeds(mut self, seeds: Range<u64>) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    /// Sets the kinds of faults that a seed chooses from. Default: all but [`Fault::Purge`], which loses accepted messages.
+    pub fn faults(mut self, faults: &[Fault]) -> Self {
+        self.faults = faults.to_vec();
+        self
+    }
+
+    /// Sets the most faults of one seed. Default: 8.
+    pub const fn max_faults(mut self, faults: u32) -> Self {
+        self.max_faults = faults;
+        self
+    }
+
+    /// Sets the virtual time in which faults happen, from the start of the scenario. Spread your workload over it.
+    /// Default: 30 seconds.
+    pub const fn duration(mut self, duration: Duration) -> Self {
+        self.duration = duration;
+        self
+    }
+
+    /// Runs each seed twice, and fails it if any message or call of the store differs.
+    pub const fn twice(mut self) -> Self {
+        self.runs_twice = true;
+        self
+    }
+
+    /// Runs `scenario` for each seed, until one fails.
+    ///
+    /// # Panics
+    ///
+    /// With a report, if the scenario or any task panics, or if the scenario runs for an hour of virtual time after the
+    /// faults. Also inside a Tokio runtime, and if there are no seeds.
+    #[track_caller]
+    pub fn run(&self, scenario: impl AsyncFn(Site)) {
+        let (seeds, is_selected) = self.selected_seeds();
+        for seed in seeds {
+            let outcome = self.check(seed, is_selected, &scenario);
+            if outcome.failure.is_some() {
+                let again = |faults: &[Planned]| self.once(seed, faults, is_selected, &scenario);
+                panic!("{}", report::of_failure(seed, outcome, is_selected, again));
+            }
+        }
+    }
+
+    /// Runs `scenario` for all seeds, and returns those that fail, each with its message.
+    ///
+    /// # Panics
+    ///
+    /// Inside a Tokio runtime, and if there are no seeds.
+    #[must_use]
+    pub fn failures(&self, scenario: impl AsyncFn(Site)) -> Vec<(u64, String)> {
+        let failure = |seed| Some((seed, self.check(seed, false, &scenario).failure?));
+        self.selected_seeds().0.filter_map(failure).collect()
+    }
+
+    fn selected_seeds(&self) -> (Range<u64>, bool) {
+        assert!(!self.seeds.is_empty(), "the simulation has no seeds: {:?}", self.seeds);
+        let Ok(text) = env::var(SEED_VARIABLE) else { return (self.seeds.clone(), false) };
+        let seed = text.trim().parse().ok().filter(|seed| *seed < u64::MAX);
+        let seed: u64 = seed.unwrap_or_else(|| panic!("{SEED_VARIABLE} is no number: '{text}'"));
+        (seed..seed + 1, true)
+    }
+
+    fn check(&self, seed: u64, is_detailed: bool, scenario: &impl AsyncFn(Site)) -> Outcome {
+        let faults = fault::plan(seed, &self.faults, self.max_faults, self.duration);
+        let is_detailed = is_detailed || self.runs_twice;
+        let mut outcome = self.once(seed, &faults, is_detailed, scenario);
+        if self.runs_twice && outcome.failure.is_none() {
+            let second = self.once(seed, &faults, true, scenario);
+            outcome.failure = outcome.timeline.difference(&second.timeline).or(second.failure);
+        }
+        outcome
+    }
+
+    fn once(
+        &self,
+        seed: u64,
+        faults: &[Planned],
+        is_detailed: bool,
+        scenario: &impl AsyncFn(Site),
+    ) -> Outcome {
+        let is_outside = tokio::runtime::Handle::try_current().is_err();
+        assert!(is_outside, "a simulation has its own runtime; use #[test], not #[tokio::test]");
+        let mut builder = Builder::new_current_thread();
+        #[cfg(tokio_unstable)]
+        builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+        let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
+        let timeline = Arc::new(runtime.block_on(async { Timeline::new(is_detailed) }));
+        let capture = Capture::begin(&timeline);
+        let running = async {
+            let site = Site::new(seed, self.duration, &timeline);
+            site.inject(faults);
+            let ended = timeout(self.duration.saturating_add(MAX_TIME), scenario(site)).await;
+            assert!(ended.is_ok(), "the scenario has not ended an hour after the faults");
+        };
+        let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(running)));
+        // The tasks that the runtime now drops are no part of the history.
+        timeline.close();
+        let failure = capture.first_panic().or(ended.err().map(|_| "a panic".to_owned()));
+        drop((runtime, capture));
+        Outcome { failure, faults: faults.to_vec(), timeline }
+    }
+}
+
+#[cfg(test)]
+mod tests;

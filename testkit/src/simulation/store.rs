@@ -1,0 +1,96 @@
+//! The connection of a process to the store, which behaves as PostgreSQL does: it has a clock, and notifies a process only
+//! of its own commits.
+
+use std::{sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Error, ErrorKind, Result};
+use postrider_patterns::{Store, store::mark_call};
+use tokio::{
+    sync::watch,
+    time::{sleep, sleep_until},
+};
+
+use super::{
+    Fault,
+    link::{Link, Trouble},
+};
+use crate::{
+    hooks::{Call, Hooks},
+    lock,
+};
+
+/// How long a call waits for a silent store.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(super) struct StoreLink(pub(super) Arc<Link>);
+
+impl StoreLink {
+    /// Fails with `kind` during an outage.
+    async fn travel(&self, kind: ErrorKind) -> Result<()> {
+        let link = &self.0;
+        if let Some(end) = link.has(Trouble::StoreIsSilent) {
+            let _call = mark_call();
+            sleep_until(end.min(link.world.env.deadline(TIMEOUT))).await;
+        }
+        link.alive().await;
+        match link.has(Trouble::StoreIsSilent).or(link.has(Trouble::StoreRefuses)) {
+            Some(_) => Err(Error::new(kind, "query", "the store cannot be reached")),
+            None => Ok(()),
+        }
+    }
+
+    fn lose_answer(&self, what: &str) -> Result<()> {
+        match self.0.is_struck(Fault::UnknownCommit, what) {
+            true => Err(Error::new(ErrorKind::Unknown, "commit", "the store has not answered")),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Hooks for StoreLink {
+    async fn before(&self, call: Call<'_>) -> Result<()> {
+        let link = &self.0;
+        // Polling makes most calls. They wait only once, and afterwards, so that their result can be outdated.
+        if call.changes.is_some() || link.has(Trouble::StoreRefuses).is_some() {
+            sleep(link.world.next_latency()).await;
+        }
+        if call.changes.is_some() {
+            link.reach("before a commit");
+        }
+        self.travel(ErrorKind::Unavailable).await?;
+        call.changes.map_or(Ok(()), |_| self.lose_answer("gets no answer to a commit that is lost"))
+    }
+
+    async fn after(&self, call: Call<'_>, rows: usize) -> Result<()> {
+        let link = &self.0;
+        link.world.timeline.call(&link.host.name, call, rows);
+        let has_changed = call.changes.is_some() || (call.is_write && rows > 0);
+        if has_changed {
+            link.reach("after a commit");
+        }
+        sleep(link.world.next_latency()).await;
+        self.travel(if call.is_write { ErrorKind::Unknown } else { ErrorKind::Unavailable })
+            .await?;
+        if has_changed {
+            self.lose_answer("gets no answer to a commit that is applied")?;
+        }
+        if call.changes.is_some_and(|it| it.creates_work(link.world.env.timestamp())) {
+            lock(&link.subscribers).retain(|subscriber| subscriber.send(()).is_ok());
+        }
+        Ok(())
+    }
+
+    fn subscribe(&self, _store: &dyn Store) -> watch::Receiver<()> {
+        let (sender, receiver) = watch::channel(());
+        let mut subscribers = lock(&self.0.subscribers);
+        subscribers.retain(|subscriber| !subscriber.is_closed());
+        subscribers.push(sender);
+        receiver
+    }
+
+    fn clock(&self, store: &dyn Store) -> Option<DateTime<Utc>> {
+        Some(store.timestamp())
+    }
+}

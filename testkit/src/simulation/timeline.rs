@@ -1,0 +1,238 @@
+//! What has happened in a run, and its text.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use postrider_core::{Env, Envelope, Escaped, Settlement};
+use postrider_patterns::{Changes, Codec};
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::{hooks::Call, lock};
+
+const MAX_PAYLOAD_CHARS: usize = 60;
+
+/// Of a short timeline.
+const MAX_LINES: usize = 150;
+const LOG_TIME: Duration = Duration::from_millis(50);
+
+#[derive(Debug)]
+pub(super) struct Timeline {
+    start: Instant,
+    /// Whether it has the calls of the store, which are most of the entries.
+    is_detailed: bool,
+    is_closed: AtomicBool,
+    entries: Mutex<Vec<Entry>>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Entry {
+    at: Duration,
+    who: String,
+    what: What,
+}
+
+#[derive(Debug, PartialEq)]
+enum What {
+    Fault(String),
+    Note(String),
+    Log(String),
+    Message(Step, Arc<Envelope>),
+    Commit(Box<Changes>),
+    /// Any other call of the store: its method, its kind of items, and the number of rows.
+    Call(&'static str, String, usize),
+}
+
+/// What a process does with a message.
+#[derive(Debug, PartialEq)]
+pub(super) enum Step {
+    Sends,
+    Loses,
+    Receives { queue: Arc<str>, attempt: u32 },
+    Settles(Settlement),
+}
+
+impl Timeline {
+    pub(super) fn new(is_detailed: bool) -> Self {
+        let start = Env::system().now();
+        Self { start, is_detailed, is_closed: AtomicBool::new(false), entries: Mutex::default() }
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    fn push(&self, who: &str, what: What) {
+        if !self.is_closed.load(Ordering::Relaxed) {
+            lock(&self.entries).push(Entry { at: self.elapsed(), who: who.to_owned(), what });
+        }
+    }
+
+    pub(super) fn fault(&self, who: &str, text: String) {
+        self.push(who, What::Fault(text));
+    }
+
+    pub(super) fn note(&self, who: &str, text: String) {
+        self.push(who, What::Note(text));
+    }
+
+    pub(super) fn log(&self, text: String) {
+        self.push("", What::Log(text));
+    }
+
+    pub(super) fn message(&self, who: &str, step: Step, envelope: &Arc<Envelope>) {
+        self.push(who, What::Message(step, Arc::clone(envelope)));
+    }
+
+    pub(super) fn call(&self, who: &str, call: Call<'_>, rows: usize) {
+        match call.changes {
+            _ if !self.is_detailed => {}
+            Some(changes) => self.push(who, What::Commit(Box::new(changes.clone()))),
+            None => self.push(who, What::Call(call.method, call.kind.to_owned(), rows)),
+        }
+    }
+
+    /// Describes the first entry in which two runs differ.
+    pub(super) fn difference(&self, other: &Self) -> Option<String> {
+        let (own, other) = (lock(&self.entries), lock(&other.entries));
+        // Some warnings are logged once in the life of the process.
+        let [mut own, mut other] =
+            [&own, &other].map(|all| all.iter().filter(|it| !matches!(it.what, What::Log(_))));
+        loop {
+            match (own.next(), other.next()) {
+                (None, None) => return None,
+                (first, second) if first == second => {}
+                (first, second) => {
+                    return Some(format!(
+                        "the seed does not repeat; the first run has\n  {first:?}\nand the second\n  {second:?}"
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Unless it `is_whole`, it has only the messages whose IDs `failure` names, or else those that took no usual course.
+    pub(super) fn text(&self, failure: &str, is_whole: bool) -> String {
+        let entries = lock(&self.entries);
+        let named: BTreeSet<_> = messages(&entries).map(|it| it.0).collect();
+        let named: BTreeSet<_> = named.into_iter().filter(|id| failure.contains(id)).collect();
+        let shown = if named.is_empty() { unusual(&entries) } else { named };
+        let is_shown =
+            |it: &&Entry| matches!(&it.what, What::Message(_, it) if shown.contains(id_of(it)));
+        let times: Vec<_> = entries.iter().filter(is_shown).map(|it| it.at).collect();
+        // A log names no message, but one about these comes just before their next step.
+        let is_related = |at: &Duration| {
+            times.is_empty() || times.iter().any(|it| (*at..=*at + LOG_TIME).contains(it))
+        };
+        let (mut numbers, mut lines) = (BTreeMap::new(), Vec::new());
+        for Entry { at, who, what } in entries.iter() {
+            let text = match what {
+                What::Fault(text) => format!("{text}   <- fault"),
+                What::Log(_) if !is_whole && !is_related(at) => continue,
+                What::Note(text) | What::Log(text) => text.clone(),
+                What::Message(step, envelope) => {
+                    let (id, next) = (id_of(envelope), numbers.len() + 1);
+                    if !is_whole && !shown.contains(id) {
+                        continue;
+                    }
+                    describe(step, envelope, *numbers.entry(id).or_insert(next))
+                }
+                What::Commit(changes) if is_whole => describe_commit(changes),
+                What::Commit(_) | What::Call(..) => continue,
+            };
+            lines.push(format!("{:8.3}  {who:<10} {text}", at.as_secs_f64()));
+        }
+        if !is_whole && lines.len() > MAX_LINES {
+            let more = lines.split_off(MAX_LINES).len();
+            lines.push(format!("and {more} more lines"));
+        }
+        lines.join("\n")
+    }
+}
+
+fn id_of(envelope: &Envelope) -> &str {
+    let message = &envelope.message;
+    message.message_id.as_deref().or(message.correlation_id.as_deref()).unwrap_or_default()
+}
+
+fn messages(entries: &[Entry]) -> impl Iterator<Item = (&str, &Step)> {
+    entries.iter().filter_map(|entry| match &entry.what {
+        What::Message(step, it) if !id_of(it).is_empty() => Some((id_of(it), step)),
+        _ => None,
+    })
+}
+
+/// Returns the messages that were lost, or that a queue has delivered twice or without an acknowledgement.
+fn unusual(entries: &[Entry]) -> BTreeSet<&str> {
+    let (mut unusual, mut received) = (BTreeSet::new(), BTreeSet::new());
+    for (id, step) in messages(entries) {
+        let is_usual = match step {
+            Step::Sends | Step::Settles(Settlement::Ack) => true,
+            Step::Receives { queue, .. } => received.insert((id, queue)),
+            Step::Loses | Step::Settles(_) => false,
+        };
+        unusual.extend((!is_usual).then_some(id));
+    }
+    unusual
+}
+
+fn describe(step: &Step, envelope: &Envelope, number: usize) -> String {
+    let Envelope { address, message, delay, .. } = envelope;
+    let name =
+        format!("#{number} {}", Escaped(message.message_type.as_deref().unwrap_or("message")));
+    match step {
+        Step::Sends if delay.is_zero() => {
+            format!("sends {name} {} to {address}", payload(envelope))
+        }
+        Step::Sends => format!("sends {name} {} to {address} in {delay:.1?}", payload(envelope)),
+        Step::Loses => format!("loses {name} {}", payload(envelope)),
+        Step::Receives { queue, attempt: 1 } => format!("receives {name} from '{queue}'"),
+        Step::Receives { queue, attempt } => {
+            format!("receives {name} from '{queue}', attempt {attempt}")
+        }
+        Step::Settles(Settlement::Ack) => format!("acknowledges {name}"),
+        Step::Settles(Settlement::Retry { after }) => format!("retries {name} in {after:.1?}"),
+        Step::Settles(Settlement::Reject { .. }) => format!("rejects {name}"),
+        Step::Settles(_) => format!("returns {name}"),
+    }
+}
+
+fn payload(Envelope { message, .. }: &Envelope) -> String {
+    let Ok(body) = Codec::decode::<Value>(message.content_type.as_deref(), &message.body) else {
+        return format!("({} bytes)", message.body.len());
+    };
+    let payload = body.get("params").or(body.get("data")).unwrap_or(&body);
+    payload.to_string().chars().take(MAX_PAYLOAD_CHARS).collect()
+}
+
+fn describe_commit(changes: &Changes) -> String {
+    let mut text = "commits".to_owned();
+    for item in &changes.items {
+        let sign = if item.data.is_some() { '+' } else { '-' };
+        let _ = write!(text, " {sign}{}/{}", Escaped(&item.kind), Escaped(&item.key));
+    }
+    for append in &changes.appends {
+        let _ = write!(text, " entry {} of {}", append.number, Escaped(&append.journal));
+    }
+    for (count, what) in [
+        (changes.events.len(), "events"),
+        (changes.messages.len(), "messages for the outbox"),
+        (changes.published.len(), "published messages"),
+    ] {
+        if count > 0 {
+            let _ = write!(text, " {count} {what}");
+        }
+    }
+    text
+}
