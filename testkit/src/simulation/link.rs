@@ -19,6 +19,9 @@ use tokio_util::sync::CancellationToken;
 use super::{Fault, Incident, timeline::Timeline};
 use crate::lock;
 
+/// Of each flaky fault in a run. Duplicates of messages that are copied would otherwise multiply without end.
+const MAX_STRIKES: usize = 40;
+
 #[derive(Debug)]
 pub(super) struct World {
     pub(super) env: Env,
@@ -183,7 +186,10 @@ impl Link {
 
     /// Returns whether a [flaky](Trouble::Flaky) fault strikes this operation, and records that.
     pub(super) fn is_struck(&self, fault: Fault, what: &str) -> bool {
-        let is_struck = self.has(Trouble::Flaky(fault)).is_some() && self.world.one_in(5);
+        let count = || lock(&self.world.incidents).iter().filter(|it| it.fault == fault).count();
+        let is_struck = self.has(Trouble::Flaky(fault)).is_some()
+            && self.world.one_in(5)
+            && count() < MAX_STRIKES;
         if is_struck {
             self.world.record(fault, &self.host.name, Duration::ZERO, what);
         }

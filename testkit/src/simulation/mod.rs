@@ -199,7 +199,9 @@ impl Simulation {
         let running = async {
             let site = Site::new(seed, self.duration, &timeline);
             site.inject(faults);
-            let ended = timeout(self.duration.saturating_add(MAX_TIME), scenario(site)).await;
+            let scenario = timeout(self.duration.saturating_add(MAX_TIME), scenario(site));
+            let ended = timeline.stuck.run_until_cancelled(scenario).await;
+            let ended = ended.expect("messages go round without a pause, so time stands still");
             assert!(ended.is_ok(), "the scenario has not ended an hour after the faults");
         };
         let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(running)));

@@ -14,10 +14,14 @@ use postrider_core::{Env, Envelope, Escaped, Settlement};
 use postrider_patterns::{Changes, Codec};
 use serde_json::Value;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::{hooks::Call, lock};
 
 const MAX_PAYLOAD_CHARS: usize = 60;
+
+/// Of the entries at one instant.
+const MAX_AT_ONCE: usize = 200_000;
 
 /// Of a short timeline.
 const MAX_LINES: usize = 150;
@@ -30,6 +34,8 @@ pub(super) struct Timeline {
     is_detailed: bool,
     is_closed: AtomicBool,
     entries: Mutex<Vec<Entry>>,
+    /// Cancelled if work goes round in a circle, so that virtual time stands still.
+    pub(super) stuck: CancellationToken,
 }
 
 #[derive(Debug, PartialEq)]
@@ -62,7 +68,13 @@ pub(super) enum Step {
 impl Timeline {
     pub(super) fn new(is_detailed: bool) -> Self {
         let start = Env::system().now();
-        Self { start, is_detailed, is_closed: AtomicBool::new(false), entries: Mutex::default() }
+        Self {
+            start,
+            is_detailed,
+            is_closed: AtomicBool::new(false),
+            entries: Mutex::default(),
+            stuck: CancellationToken::new(),
+        }
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -75,7 +87,11 @@ impl Timeline {
 
     fn push(&self, who: &str, what: What) {
         if !self.is_closed.load(Ordering::Relaxed) {
-            lock(&self.entries).push(Entry { at: self.elapsed(), who: who.to_owned(), what });
+            let (mut entries, at) = (lock(&self.entries), self.elapsed());
+            entries.push(Entry { at, who: who.to_owned(), what });
+            if entries.len().checked_sub(MAX_AT_ONCE).is_some_and(|index| entries[index].at == at) {
+                self.stuck.cancel();
+            }
         }
     }
 
@@ -133,7 +149,10 @@ impl Timeline {
         let times: Vec<_> = entries.iter().filter(is_shown).map(|it| it.at).collect();
         // A log names no message, but one about these comes just before their next step.
         let is_related = |at: &Duration| {
-            times.is_empty() || times.iter().any(|it| (*at..=*at + LOG_TIME).contains(it))
+            times.is_empty()
+                || times
+                    .get(times.partition_point(|it| it < at))
+                    .is_some_and(|next| *next <= *at + LOG_TIME)
         };
         let (mut numbers, mut lines) = (BTreeMap::new(), Vec::new());
         for Entry { at, who, what } in entries.iter() {
