@@ -15,6 +15,7 @@ mod recent_ids;
 mod sent_routes;
 mod shared_queue;
 pub(crate) mod standby;
+mod ttl;
 
 pub use self::publisher_middleware::PublisherMiddleware;
 pub(crate) use self::{
@@ -26,9 +27,10 @@ pub(crate) use self::{
     exchange_watch::{ExchangeWatch, key as connection_key},
     instance_queue::InstanceQueue,
     need::{Need, naming_transport},
-    outbox::{from_outbox, shorten_ttl, to_outbox},
+    outbox::{from_outbox, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
     sent_routes::SentRoutes,
     shared_queue::SharedQueue,
+    ttl::TtlPublisher,
 };

@@ -1,13 +1,8 @@
 //! Messages on their way through an outbox.
 
-use std::time::Duration;
-
 use postrider_core::{Env, Envelope, HeaderValue, Result, Transport};
 
-use crate::{
-    message::headers,
-    store::{Changes, IN_MEMORY_HEADER, Origin, Tenant},
-};
+use crate::store::{Changes, IN_MEMORY_HEADER, Origin, Tenant};
 
 /// When the delay of a stored message ends. A header, so that every store keeps it and older relays ignore it.
 const DUE: &str = "postrider-outbox-due";
@@ -35,27 +30,13 @@ pub(crate) fn to_outbox(
     Ok(Changes::new().publish(key, envelope).for_tenant(tenant))
 }
 
-/// Removes the headers of the outbox, and shortens the delay and the time to live of a task by the time that it has waited.
+/// Removes the headers of the outbox, and shortens the delay by the time that it has waited.
 pub(crate) fn from_outbox(mut envelope: Envelope, env: &Env) -> Envelope {
     envelope.message.headers.remove(IN_MEMORY_HEADER);
     if let Some(HeaderValue::Timestamp(due)) = envelope.message.headers.remove(DUE) {
         // The clock of this process may be behind that of the writer.
         envelope.delay = (due - env.timestamp()).to_std().unwrap_or_default().min(envelope.delay);
     }
-    shorten_ttl(&mut envelope, env);
-    envelope
-}
 
-/// Leaves a task what is left of its time to live after a wait in a store. If that is nothing, the broker or a worker
-/// dead-letters it.
-pub(crate) fn shorten_ttl(envelope: &mut Envelope, env: &Env) {
-    let Envelope { message, delay, .. } = envelope;
-    let end = message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int);
-    let (Some(ttl), Some(end)) = (message.ttl, end) else { return };
-    let rest = u64::try_from(end.saturating_sub(env.timestamp_after(*delay).timestamp_millis()));
-    message.ttl = Some(ttl.min(Duration::from_millis(rest.unwrap_or(0))));
-    if rest.is_err() {
-        // A worker could start a task with the time to live zero at the moment of its arrival.
-        message.headers.set(headers::START_BY, end);
-    }
+    envelope
 }

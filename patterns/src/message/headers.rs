@@ -27,7 +27,9 @@ pub const POSTPONED_UNTIL: &str = "postrider-postponed-until";
 pub const WAITED_MS: &str = "postrider-waited-ms";
 /// When the time to live of a task ends, in milliseconds since 1970. It counts only while the message has a time to live.
 pub const EXPIRES_AT: &str = "postrider-expires-at";
-/// The same for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
+/// In a task with a time to live: an ID of its publisher, and when that has sent it by its monotonic clock.
+pub(crate) const SENT: &str = "postrider-sent";
+/// As [`EXPIRES_AT`], for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
 pub const START_BY: &str = "postrider-start-by";
 /// The host on which a dead letter failed last.
 pub const HOST: &str = "postrider-host";

@@ -4,7 +4,7 @@ use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Publisher, Result
 
 use crate::{
     consumer::Defaults,
-    io::{ExchangeWatch, SentRoutes, from_outbox, ignore_unroutable},
+    io::{ExchangeWatch, SentRoutes, TtlPublisher, from_outbox, ignore_unroutable},
     message::RouteKind,
     store::OutboxMessage,
 };
@@ -21,7 +21,12 @@ pub(super) struct Outlet {
 }
 
 impl Outlet {
-    pub(super) async fn new(transport: &Arc<dyn Transport>, publisher: Arc<dyn Publisher>) -> Self {
+    pub(super) async fn new(
+        transport: &Arc<dyn Transport>,
+        publisher: Arc<dyn Publisher>,
+        clock: &Env,
+    ) -> Self {
+        let publisher = TtlPublisher::around(publisher, transport, clock);
         let defaults = Defaults::of(transport);
         let naming = &defaults.naming;
         let exchanges = [

@@ -135,7 +135,7 @@ impl OutboxRelay {
         let tenants = Tenants::new(&store).with_env(env.clone());
         let lanes = [Lane::new(tenant.clone(), "")];
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());
-        let outlet = Arc::new(Outlet::new(transport, publisher).await);
+        let outlet = Arc::new(Outlet::new(transport, publisher, &env).await);
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let leader = Leader::new(link, tenant.clone(), lease);
         let LoopControl { state, stop, abort } = control.clone();

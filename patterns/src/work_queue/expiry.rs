@@ -1,30 +1,82 @@
 //! When the time to live of a delivered task ends.
 //!
 //! The broker delivers a task only within that time, but does not say how much of it is left. The clock of the submitter
-//! says so, but may be wrong. It therefore counts only where the broker does not contradict it.
+//! says so, but may be wrong. It therefore counts only where the broker does not contradict it, or where the task has also
+//! been on its way for longer than earlier ones of its publisher.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use chrono::{DateTime, TimeDelta};
-use postrider_core::{Delivery, Env, HeaderValue};
+use postrider_core::{Delivery, Env, HeaderValue, Message};
 use tokio::time::Instant;
 
 use crate::message::headers;
 
-/// Returns `None` for a task without a time to live.
-pub(super) fn of(delivery: &Delivery, queue_ttl: Option<Duration>, env: &Env) -> Option<Instant> {
-    let message = delivery.message();
-    let ttl = message.ttl.into_iter().chain(queue_ttl).min()?;
-    let arrival = delivery.arrival().unwrap_or_else(|| env.now());
-    let left_at_arrival = || {
-        let end = message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int)?;
-        let left = DateTime::from_timestamp_millis(end)? - env.timestamp();
-        let waited = TimeDelta::from_std(env.now() - arrival).ok()?;
-        let left = left.checked_add(&waited).filter(|left| *left > -MAX_LATENESS)?;
-        Some(left.to_std().unwrap_or_default())
-    };
-    let left = message.ttl.and_then(|_| left_at_arrival()).map_or(ttl, |left| left.min(ttl));
-    arrival.checked_add(left.max(MIN_TIME_TO_START))
+const MAX_PUBLISHERS: usize = 1_024;
+
+/// The clocks of two machines drift apart by less than one part in this many.
+const DRIFT: u32 = 1_000;
+
+/// The rules of one worker.
+#[derive(Debug, Default)]
+pub(super) struct Expiry {
+    queue_ttl: Option<Duration>,
+    /// The fastest task of each publisher: when it was sent by that clock, and when it arrived.
+    fastest: Mutex<BTreeMap<String, (Duration, Instant)>>,
+}
+
+impl Expiry {
+    pub(super) fn new(queue_ttl: Option<Duration>) -> Self {
+        Self { queue_ttl, ..Self::default() }
+    }
+
+    /// Returns `None` for a task without a time to live.
+    pub(super) fn of(&self, delivery: &Delivery, env: &Env) -> Option<Instant> {
+        let message = delivery.message();
+        let ttl = message.ttl.into_iter().chain(self.queue_ttl).min()?;
+        let arrival = delivery.arrival().unwrap_or_else(|| env.now());
+        let by_clock = || {
+            let end = message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int)?;
+            let left = DateTime::from_timestamp_millis(end)? - env.timestamp();
+            left.checked_add(&TimeDelta::from_std(env.now() - arrival).ok()?)
+        };
+        let left = match message.ttl.zip(by_clock()) {
+            Some((own, left)) => {
+                let by_transit = self.transit(message, arrival).map(|it| own.checked_sub(it));
+                match by_transit {
+                    _ if left > -MAX_LATENESS => left.to_std().unwrap_or_default(),
+                    Some(None) => return Some(arrival),
+                    Some(Some(left)) => left,
+                    None => ttl,
+                }
+            }
+            None => ttl,
+        };
+        arrival.checked_add(left.min(ttl).max(MIN_TIME_TO_START))
+    }
+
+    /// Returns how much longer a task has been on its way than the fastest one of its publisher.
+    fn transit(&self, message: &Message, arrival: Instant) -> Option<Duration> {
+        let (publisher, millis) = message.headers.get(headers::SENT)?.as_text()?.split_once(':')?;
+        let sent = Duration::from_millis(millis.parse().ok()?);
+        let mut all = self.fastest.lock().unwrap_or_else(PoisonError::into_inner);
+        let slower = all.get(publisher).and_then(|&(earlier, arrived)| {
+            let passed = arrival.checked_duration_since(arrived)?;
+            (earlier + passed - passed / DRIFT).checked_sub(sent)
+        });
+        if slower.is_none() && publisher.len() <= 64 {
+            if all.len() >= MAX_PUBLISHERS {
+                all.clear();
+            }
+            all.insert(publisher.to_owned(), (sent, arrival));
+        }
+        // Less could be the usual spread.
+        slower.map(|time| time.saturating_sub(MIN_TIME_TO_START))
+    }
 }
 
 /// The broker starts its timer after the submitter, so it can deliver a task this late although both clocks are right.
@@ -59,8 +111,28 @@ mod tests {
             let envelope = Arc::new(Envelope::new(Address::queue("q"), message));
             let info = DeliveryInfo::first("q".into());
             let delivery = Delivery::new(envelope, info, 0, Arc::new(Nowhere));
-            let left = of(&delivery, None, &env).unwrap() - env.now();
+            let left = Expiry::default().of(&delivery, &env).unwrap() - env.now();
             assert_eq!(left.as_secs(), seconds, "{claimed}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_that_is_slower_than_earlier_ones_of_its_publisher_is_late() {
+        // The clock of the submitter is an hour behind, so each task seems to be late.
+        let (env, expiry) = (Env::simulated(1), Expiry::default());
+        let left = |publisher: &str, sent: u64| {
+            let end = env.timestamp().timestamp_millis() - 3_600_000;
+            let message = Message::new("").with_header(headers::EXPIRES_AT, end);
+            let message =
+                message.with_header(headers::SENT, format!("{publisher}:{}", sent * 1_000));
+            let message = message.with_ttl(Duration::from_secs(10));
+            let envelope = Arc::new(Envelope::new(Address::queue("q"), message));
+            let delivery =
+                Delivery::new(envelope, DeliveryInfo::first("q".into()), 0, Arc::new(Nowhere));
+            (expiry.of(&delivery, &env).unwrap() - env.now()).as_secs()
+        };
+        assert_eq!(left("a", 100), 10);
+        tokio::time::advance(Duration::from_secs(30)).await;
+        assert_eq!([left("a", 101), left("a", 126), left("a", 130), left("b", 0)], [0, 6, 10, 10]);
     }
 }

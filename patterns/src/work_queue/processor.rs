@@ -3,7 +3,6 @@
 use std::{
     pin::pin,
     sync::{Arc, Once},
-    time::Duration,
 };
 
 use chrono::{DateTime, Utc};
@@ -13,6 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     cancellation::CancelledTasks,
+    expiry::Expiry,
     handler::{EncodedResult, Handler, HandlerOptions, Params, Registered},
     limit::Permit,
     listeners::Listeners,
@@ -40,7 +40,7 @@ pub(super) struct TaskProcessor {
     pub(super) handlers: HandlerTable<Registered>,
     pub(super) decoding: Decoding,
     pub(super) shares_queue: bool,
-    pub(super) queue_ttl: Option<Duration>,
+    pub(super) expiry: Expiry,
     pub(super) limits: Limits,
     pub(super) middleware: MiddlewareStack,
     pub(super) handler_runner: HandlerRunner,

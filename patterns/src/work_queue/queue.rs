@@ -1,8 +1,6 @@
 use std::{borrow::Cow, sync::Arc};
 
-use postrider_core::{
-    Address, Env, Envelope, Error, ErrorKind, PublisherOptions, Result, Transport, Verdict,
-};
+use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Result, Transport, Verdict};
 use serde::Serialize;
 
 use super::{
@@ -12,7 +10,7 @@ use super::{
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
-    io::{Need, SentRoutes, naming_transport, to_outbox},
+    io::{Need, SentRoutes, TtlPublisher, naming_transport, to_outbox},
     message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant, with_clock_of},
@@ -374,15 +372,15 @@ impl WorkQueueBuilder {
     pub async fn connect(self) -> Result<WorkQueue> {
         Need::WORK_QUEUE.check(&*self.transport)?;
         let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
-        let options = PublisherOptions::default();
-        let publisher = self.transport.publisher(options).await?;
+        let env = self.transport.env();
+        let clock = self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, env));
+        let publisher = TtlPublisher::open(&self.transport, &clock).await?;
         let publisher = around_publisher(&*self.transport, &self.middleware, publisher);
         let publisher =
             InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
-        let env = self.transport.env();
         Ok(WorkQueue {
             inner: Arc::new(Inner {
-                clock: self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, env)),
+                clock,
                 tenant: Tenant::of(&self.transport),
                 stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
                 sent: SentRoutes::of(&self.transport),

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Task, TaskWithResult,
     cancellation::{self, CancelledTasks},
+    expiry::Expiry,
     handler::{self, Registered},
     limit::{self, Limit, Limited, Limiter, Rules},
     processor::TaskProcessor,
@@ -443,7 +444,7 @@ impl Worker {
             handlers: self.handlers,
             decoding: self.decoding,
             shares_queue: self.shares_queue,
-            queue_ttl,
+            expiry: Expiry::new(queue_ttl),
             limits: *limits,
             middleware: self.middleware.inside(middleware).on(transport),
             handler_runner: HandlerRunner::new(

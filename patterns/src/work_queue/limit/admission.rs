@@ -26,7 +26,7 @@ use crate::{
     consumer::{Disposition, HandlerRunner, MiddlewareStack, Process, Received},
     error::HandlerError,
     store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE, with_clock_of},
-    work_queue::{expiry, processor::TaskProcessor},
+    work_queue::processor::TaskProcessor,
 };
 
 /// The delay of a task if the store refuses its limit or its parking, for example because the disk is full.
@@ -207,7 +207,7 @@ impl Process for Limited {
     }
 
     fn expiry(&self, delivery: &Delivery) -> Option<Instant> {
-        expiry::of(delivery, self.inner.queue_ttl, &self.inner.clock)
+        self.inner.expiry.of(delivery, &self.inner.clock)
     }
 
     async fn dead_lettered(

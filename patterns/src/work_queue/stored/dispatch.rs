@@ -10,8 +10,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use futures_util::{TryFutureExt, future::join_all};
 use postrider_core::{
-    Env, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, PublisherOptions, Result,
-    Transport,
+    Env, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, Result, Transport,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
@@ -21,7 +20,7 @@ use super::{Tasks, record::Record, records::Records};
 use crate::{
     background::renewing,
     error::HandlerError,
-    io::shorten_ttl,
+    io::TtlPublisher,
     store::{
         Changes, Expected, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
         encode_envelope,
@@ -183,8 +182,7 @@ impl<'a> Dispatch<'a> {
                 continue;
             }
             let waited = (records.now() - self.time).to_std().unwrap_or_default();
-            let mut copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
-            shorten_ttl(&mut copy, clock);
+            let copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
             match publisher.publish(copy).await {
                 Ok(()) => tracing::debug!(task = task.id(), "task published from the store"),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -226,7 +224,7 @@ pub(super) async fn resume(
         if due.is_empty() {
             return Ok(());
         }
-        let open = || transport.publisher(PublisherOptions::default());
+        let open = || TtlPublisher::open(transport, clock);
         let publisher = &**publisher.get_or_try_init(open).await?;
         let resumed = due.into_iter().map(|item| async move {
             let messages: Messages = decode(&item.data)?;
