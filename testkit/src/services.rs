@@ -187,10 +187,14 @@ impl Harness {
 
     fn busy_queues(&self) -> String {
         let mut busy = String::new();
-        for (queue, QueueInfo { ready, unsettled, delayed, consumers, .. }) in self.broker.queues()
-        {
+        let queues = self.broker.queues();
+        let has_consumers =
+            |name: &str| queues.iter().any(|it| &*it.0 == name && it.1.consumers > 0);
+        for (queue, QueueInfo { ready, unsettled, delayed, .. }) in &queues {
+            // Messages without a handler become dead letters if their usual queue has a consumer.
+            let consumed = queue.strip_suffix(".postrider.unhandled").unwrap_or(queue);
             let (unsettled, delayed) = (unsettled.unwrap_or(0), delayed.unwrap_or(0));
-            if unsettled + delayed > 0 || (ready > 0 && consumers > 0) {
+            if unsettled + delayed > 0 || (*ready > 0 && has_consumers(consumed)) {
                 let _ = write!(
                     busy,
                     "\nqueue '{queue}': {ready} ready, {unsettled} unsettled, {delayed} delayed"

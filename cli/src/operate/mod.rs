@@ -29,6 +29,7 @@ mod tail;
 mod tasks;
 mod tenants;
 mod topology;
+mod unhandled;
 
 use clap::Subcommand;
 
@@ -57,6 +58,8 @@ pub(crate) enum Command {
     Tasks(tasks::Arguments),
     /// List the tasks that wait for a limit, or drop them
     Parked(parked::Arguments),
+    /// Count the messages that wait for an instance with a handler, or drop them
+    Unhandled(unhandled::Arguments),
     /// List dead letters, redrive or discard them
     DeadLetters(dead_letters::Arguments),
     /// List projections with their lag, skip a failing event, or rebuild one
@@ -97,6 +100,7 @@ impl Command {
             Self::Schedules(arguments) => schedules::run(arguments).await,
             Self::Tasks(arguments) => tasks::run(arguments).await,
             Self::Parked(arguments) => parked::run(arguments).await,
+            Self::Unhandled(arguments) => unhandled::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,

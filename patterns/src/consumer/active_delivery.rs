@@ -33,7 +33,11 @@ impl<P: Process> ActiveDelivery<P> {
         let Some(delivery) = &self.delivery else { return };
         let (mut envelope, mut info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
         let runner = &*self.runner;
-        let mut carried = Carried::take(&mut envelope, runner.env());
+        let mut carried = Carried::take(&mut envelope, &runner.clock);
+        if let Some(room) = runner.unhandled.as_ref().filter(|it| *info.queue == it.name) {
+            // Keys, records, copies and dead letters belong to the usual queue.
+            info.queue = Arc::clone(&room.queue);
+        }
         carried.expires = match stored {
             Some(stored) => stored.expires,
             None => runner.process.expiry(delivery).into_iter().chain(carried.expires).min(),

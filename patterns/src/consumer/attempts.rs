@@ -142,6 +142,7 @@ impl<'a, P: Process> Attempts<'a, P> {
                     abort: &scope.abort,
                     expires: self.carried.expires,
                     stored: self.stored,
+                    was_unhandled: self.carried.unhandled_since.is_some(),
                     last_wait: &last_wait,
                     has_started: AtomicBool::new(false),
                     slot: self.slot,
@@ -151,6 +152,12 @@ impl<'a, P: Process> Attempts<'a, P> {
                     received.expires.filter(|_| !received.has_started.into_inner());
                 disposition
             };
+            if self.carried.unhandled_since.is_some()
+                && !matches!(disposition, Disposition::NoHandler(_))
+            {
+                (self.carried.unhandled_since, self.carried.visits) = (None, None);
+                runner.unhandled.iter().for_each(|room| room.note_handled());
+            }
             match disposition {
                 // The result may be the reaction to the cancellation.
                 _ if scope.revoked_after().is_some() => return Ending::Release,
@@ -196,6 +203,9 @@ impl<'a, P: Process> Attempts<'a, P> {
             // Otherwise each event of a key would wait for the whole time, one after the other.
             if self.rules.is_ordered {
                 self.carried.waited = self.carried.waited.max(lasted);
+                self.runner.lacks_handler.notify_one();
+            } else if self.carried.waited < self.rules.handler_wait && self.set_aside(error).await {
+                return Some(Ending::Ack(outcome));
             }
         }
         let (mut refused, start) = (None::<Refused>, self.runner.env().now());
@@ -247,6 +257,14 @@ impl<'a, P: Process> Attempts<'a, P> {
         }
     }
 
+    /// Returns whether a copy of the message waits for a handler.
+    async fn set_aside(&self, error: &HandlerError) -> bool {
+        let Some(room) = &self.runner.unhandled else { return false };
+        self.slot.into_iter().for_each(Slot::free);
+        let carried = Carried { failures: self.info.failures, ..self.carried };
+        room.admit(self.runner, (self.envelope, self.info), carried, error).await
+    }
+
     /// Returns whether the time counts as a wait for another consumer.
     async fn wait(&mut self, disposition: &Disposition, time: Duration) -> bool {
         if time.is_zero() {
@@ -270,12 +288,15 @@ impl<'a, P: Process> Attempts<'a, P> {
         let mut carried = Carried { failures: self.info.failures, ..self.carried };
         match *disposition {
             Disposition::Retry(_) => carried.failures = carried.failures.saturating_add(1),
-            Disposition::Postpone(time) => carried.early_by = Some(time.saturating_sub(elapsed)),
+            // Only if the broker cannot do the waiting, because a wrong clock would prolong it.
+            Disposition::Postpone(time) => {
+                carried.early_by = Some(time.saturating_sub(elapsed)).filter(|rest| delay < *rest);
+            }
             // A time to live begins after a delay.
             Disposition::NotDue(_) => carried.expires = None,
             _ => carried.waited = carried.waited.saturating_add(delay),
         }
-        let mut headers = carried.to_headers(self.runner.env());
+        let mut headers = carried.to_headers(&self.runner.clock);
         count_pass(disposition, self.envelope, &mut headers);
         // A message that circulates would get a new one in each round.
         let keeps_ttl = matches!(disposition, Disposition::Retry(_));

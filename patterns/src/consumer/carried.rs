@@ -27,6 +27,10 @@ pub(super) struct Carried {
     pub(super) early_by: Option<Duration>,
     /// The end of the time to live of a task that has not started.
     pub(super) expires: Option<Instant>,
+    /// Since when it has waited for a handler, in milliseconds since 1970.
+    pub(super) unhandled_since: Option<i64>,
+    /// Set while it is a [scout](super::unhandled).
+    pub(super) visits: Option<i64>,
 }
 
 impl Carried {
@@ -47,6 +51,8 @@ impl Carried {
             waited: Duration::from_millis(waited.unwrap_or(0)),
             early_by: take(headers::POSTPONED_UNTIL).and_then(time_until),
             expires: take(headers::START_BY).and_then(time_until).map(|it| env.deadline(it)),
+            unhandled_since: take(headers::UNHANDLED_SINCE),
+            visits: take(headers::VISITS),
         }
     }
 
@@ -59,6 +65,8 @@ impl Carried {
             (headers::WAITED_MS, (waited > 0).then_some(waited)),
             (headers::POSTPONED_UNTIL, self.early_by.map(millis_after)),
             (headers::START_BY, ttl.map(millis_after)),
+            (headers::UNHANDLED_SINCE, self.unhandled_since),
+            (headers::VISITS, self.visits),
         ];
         numbers.into_iter().filter_map(|(name, number)| Some((name, number?))).collect()
     }

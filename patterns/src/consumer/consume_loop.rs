@@ -22,6 +22,7 @@ use super::{
     active_delivery::ActiveDelivery,
     awaited,
     handler_pool::{HandlerPool, Job},
+    unhandled,
 };
 
 const CONSUME_BACKOFF: Duration = Duration::from_secs(1);
@@ -90,7 +91,7 @@ impl<P: Process> Runner<P> {
         let transport = Arc::clone(self.dead_letters.broker().0);
         let requests_ended = Arc::<OnceLock<_>>::default();
         let consume_loop = ConsumeLoop {
-            shares_slots: store_source.is_some(),
+            shares_slots: store_source.is_some() || self.unhandled.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: HandlerPool::new(),
             consumer,
@@ -166,7 +167,12 @@ impl<P: Process> ConsumeLoop<P> {
 
     async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>) {
         let mut inlets: JoinSet<()> = from_store.into_iter().collect();
+        let keeping = self.runner.control.stop.child_token();
+        if let Some(room) = self.runner.unhandled.clone() {
+            inlets.spawn(unhandled::keep(self.inlet(), room, keeping.clone()));
+        }
         let error = self.receive().await;
+        keeping.cancel();
         match self.requests_ended.get().filter(|_| self.runner.runs_tasks) {
             Some(ended) => drop(inlets.spawn(awaited::run(self.inlet(), ended.clone()))),
             None => self.runner.process.stop_inlet(),

@@ -105,6 +105,7 @@ mod scope;
 mod settings;
 mod state;
 mod store_wait;
+mod unhandled;
 mod vanished;
 
 pub(crate) use self::{
@@ -145,4 +146,5 @@ pub use self::{
     retry::{Decision, Jitter, Retries, RetryPolicy},
     running::{Running, StopReport},
     state::with_state,
+    unhandled::Unhandled,
 };

@@ -22,6 +22,8 @@ pub(crate) struct Received<'a> {
     /// The end of the time to live of a task that has not started.
     pub(crate) expires: Option<Instant>,
     pub(crate) stored: Option<&'a FromStore>,
+    /// Whether it comes from an instance that had no handler for it.
+    pub(crate) was_unhandled: bool,
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
     pub(super) has_started: AtomicBool,
@@ -44,7 +46,7 @@ impl Received<'_> {
 pub(super) struct Slot(pub(super) Mutex<Option<OwnedSemaphorePermit>>);
 
 impl Slot {
-    fn free(&self) {
+    pub(super) fn free(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }

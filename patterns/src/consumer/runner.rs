@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Delivery, DeliveryInfo, Env, Envelope, Transport};
-use tokio::time::Instant;
+use postrider_core::{Capability, Delivery, DeliveryInfo, Env, Envelope, Transport};
+use tokio::{sync::Notify, time::Instant};
 use tracing::Span;
 
 use super::{
@@ -17,14 +17,16 @@ use super::{
     RetryMode, Scope, Settings,
     carried::{Memos, add_failures, failures_of_copy},
     copies::Copies,
-    disposition::{QueueRules, Requeue},
+    disposition::{MAX_PASS_DELAY, QueueRules, Requeue},
     inlet::StoreSource,
     losses::Losses,
     overruns::Overruns,
     store_wait::LastWait,
+    unhandled::WaitingRoom,
 };
 use crate::{
     error::{HandlerError, codes},
+    message::Naming,
     store::{Identity, Membership, Offer, Store, Work},
     telemetry,
 };
@@ -45,6 +47,12 @@ pub(crate) struct Runner<P> {
     pub(crate) parking_lane: Option<String>,
     /// Whether its messages are tasks, which a request may await.
     pub(crate) runs_tasks: bool,
+    /// The clock of the times in the headers of copies: that of the store, if the pattern has one.
+    pub(crate) clock: Env,
+    /// Where messages wait for a handler, unless they circulate in their queue.
+    pub(super) unhandled: Option<Arc<WaitingRoom>>,
+    /// Notified when an ordered message has no handler.
+    pub(crate) lacks_handler: Notify,
     overruns: Overruns,
     pub(super) copies: Copies,
     pub(super) rules: QueueRules,
@@ -94,6 +102,9 @@ impl<P: Process> Runner<P> {
             stores: Vec::new(),
             parking_lane: None,
             runs_tasks: false,
+            clock: transport.env().clone(),
+            unhandled: None,
+            lacks_handler: Notify::new(),
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),
             counters: Arc::clone(dead_letters.counters()),
@@ -105,6 +116,22 @@ impl<P: Process> Runner<P> {
             control: LoopControl::default(),
             overruns: Overruns::new(settings.has_batches),
             memos: Memos::default(),
+        }
+    }
+
+    /// Lets the messages of `queue` that have no handler wait in a queue of their own, if the broker allows it.
+    pub(crate) fn set_aside_unhandled(
+        &mut self,
+        naming: &Naming,
+        queue: &str,
+        delivery_limit: u32,
+    ) {
+        let Settings { handler_wait, has_standby, is_temporary, .. } = self.settings;
+        let (transport, _) = self.dead_letters.broker();
+        let has_counts = transport.capabilities().has(Capability::QueueCounts);
+        let is_shared = !has_standby && !is_temporary && !self.rules.is_temporary;
+        if has_counts && is_shared && handler_wait > MAX_PASS_DELAY {
+            self.unhandled = Some(WaitingRoom::new(transport, naming, queue, delivery_limit));
         }
     }
 

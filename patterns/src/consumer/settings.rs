@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub(crate) requeue: Requeue,
     /// How long a message of an unknown type waits for another instance.
     pub(crate) handler_wait: Duration,
+    /// Whether that time also applies while another instance has the handler.
+    pub(crate) is_handler_wait_set: bool,
     /// Set for a queue that drops its oldest message when it is full.
     pub(crate) queue_capacity: Option<Capacity>,
     /// True unless the queue is known to have none.
@@ -58,6 +60,7 @@ impl Default for Settings {
             max_failures: None,
             requeue: Requeue::Counted,
             handler_wait: Duration::from_secs(10 * 60),
+            is_handler_wait_set: false,
             queue_capacity: None,
             has_delivery_limit: true,
             has_dead_letter_route: false,

@@ -12,7 +12,7 @@ use crate::{
     codec::{ReadableBody, search},
     deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
-    message::{header_text, headers},
+    message::{UNHANDLED_SUFFIX, header_text, headers},
 };
 
 const BROKER_HEADERS: [&str; 9] = [
@@ -27,7 +27,9 @@ const BROKER_HEADERS: [&str; 9] = [
     "postrider-reason",
 ];
 
-const POSTRIDER_HEADERS: [&str; 17] = [
+const POSTRIDER_HEADERS: [&str; 19] = [
+    headers::UNHANDLED_SINCE,
+    headers::VISITS,
     headers::RETRIES,
     headers::WAITED_MS,
     headers::START_BY,
@@ -240,7 +242,12 @@ impl DeadMessage {
     pub fn deaths(&self) -> Vec<Death> {
         let list = self.message().headers.get("x-death").and_then(HeaderValue::as_list);
         let tables = list.unwrap_or_default().iter().filter_map(HeaderValue::as_map);
-        tables.filter_map(Death::read).collect()
+        let mut deaths: Vec<_> = tables.filter_map(Death::read).collect();
+        // A message that waited for a handler still belongs to its own queue.
+        for Death { queue, .. } in &mut deaths {
+            queue.truncate(queue.strip_suffix(UNHANDLED_SUFFIX).unwrap_or(queue).len());
+        }
+        deaths
     }
 
     fn last_death(&self) -> Option<Death> {

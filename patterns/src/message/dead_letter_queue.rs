@@ -48,6 +48,14 @@ pub(crate) fn status_queue(queue: &str) -> String {
     with_suffix(queue, ".postrider.status")
 }
 
+pub(crate) const UNHANDLED_SUFFIX: &str = ".postrider.unhandled";
+
+/// Returns the name of the queue in which the messages of `queue` wait for an instance with a handler. Permissions for a prefix of
+/// `queue` cover it.
+pub(crate) fn unhandled_queue(queue: &str) -> String {
+    with_suffix(queue, UNHANDLED_SUFFIX)
+}
+
 /// Replaces the end of a name that would be too long by its hash.
 fn with_suffix(queue: &str, suffix: &str) -> String {
     if queue.len() + suffix.len() <= MAX_NAME_BYTES {

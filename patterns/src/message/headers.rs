@@ -25,6 +25,10 @@ pub const RETRIES: &str = "postrider-retries";
 pub const POSTPONED_UNTIL: &str = "postrider-postponed-until";
 /// How long a message has waited for a consumer with a handler, in milliseconds. Consumers remove it.
 pub const WAITED_MS: &str = "postrider-waited-ms";
+/// Since when a message has waited for a handler, in milliseconds since 1970. Consumers remove it.
+pub(crate) const UNHANDLED_SINCE: &str = "postrider-unhandled-since";
+/// How many more consumers such a message visits before it is set aside. Consumers remove it.
+pub(crate) const VISITS: &str = "postrider-visits";
 /// When the time to live of a task ends, in milliseconds since 1970. It counts only while the message has a time to live.
 pub const EXPIRES_AT: &str = "postrider-expires-at";
 /// In a task with a time to live: an ID of its publisher, and when that has sent it by its monotonic clock.

@@ -25,7 +25,9 @@ use postrider_core::{Delivery, Escaped, Message};
 
 pub(crate) use self::{
     abbreviation::abbreviates,
-    dead_letter_queue::{dead_lettering_queue, originals_queue, status_queue},
+    dead_letter_queue::{
+        UNHANDLED_SUFFIX, dead_lettering_queue, originals_queue, status_queue, unhandled_queue,
+    },
     header_text::header_text,
     id::{derived_id, random_id},
     key_hash::key_slot,

@@ -488,8 +488,11 @@ impl Inner {
             // Each partition has its own dead-letter queue.
             dead_letters.stop_watching();
         }
-        let runner = Runner::new(process, dead_letters, settings);
+        let mut runner = Runner::new(process, dead_letters, settings);
         let Some(((source, consumer), losses, partitions)) = ordered else {
+            if !is_ephemeral {
+                runner.set_aside_unhandled(&self.naming, &queue, delivery_limit);
+            }
             return runner.start(&self.transport, &queue).await;
         };
         let with_dead_letters =

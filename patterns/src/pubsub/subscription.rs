@@ -258,10 +258,10 @@ impl Subscription {
     /// Sets how long an event of an unknown type or version waits for an instance that has a handler, as
     /// [`Worker::wait_for_handler`](crate::Worker::wait_for_handler) describes. Default: 10 minutes.
     ///
-    /// In an [ordered](Self::ordered_by_key) subscription, the event stays in this instance, and the later events of its
-    /// key wait with it. They all count toward the prefetch.
+    /// In an [ordered](Self::ordered_by_key) subscription, the event stays in its partition, and the later events of its
+    /// key wait with it. They all count toward the prefetch. The instance offers its partitions to the others meanwhile.
     pub fn wait_for_handler(mut self, time: Duration) -> Self {
-        self.settings.handler_wait = time;
+        (self.settings.handler_wait, self.settings.is_handler_wait_set) = (time, true);
         self
     }
 

@@ -146,13 +146,14 @@ impl Worker {
 
     /// Sets how long a task of an unknown type or version waits for an instance that has a handler, such as the next release
     /// in a rolling deploy. It is then dead-lettered with the code [`UNKNOWN_TASK`](crate::codes::UNKNOWN_TASK) or
-    /// [`UNKNOWN_VERSION`](crate::codes::UNKNOWN_VERSION), and with zero at once. Default: 10 minutes.
+    /// [`UNKNOWN_VERSION`](crate::codes::UNKNOWN_VERSION), and with zero at once. Default: 10 minutes in which no instance takes
+    /// such tasks.
     ///
-    /// The task returns to the end of the queue as a copy, so other tasks go on. The delay doubles each time, from 50
-    /// milliseconds to 30 seconds. No failure is counted. Meanwhile the health of a [`Service`](crate::Service) has a
+    /// The task waits in [a queue of its own](crate::consumer::Unhandled), so other tasks go on. With 30 seconds or less, it
+    /// circulates in its usual queue instead. No failure is counted. Meanwhile the health of a [`Service`](crate::Service) has a
     /// problem that names the type.
     pub fn wait_for_handler(mut self, time: Duration) -> Self {
-        self.settings.handler_wait = time;
+        (self.settings.handler_wait, self.settings.is_handler_wait_set) = (time, true);
         self
     }
 
@@ -467,7 +468,8 @@ impl Worker {
         let process = Limited { inner: process, limiter };
         let mut runner = Runner::new(process, dead_letters, self.settings);
         (runner.stores, runner.parking_lane) = (stores.collect(), Some(self.queue));
-        runner.runs_tasks = true;
+        (runner.runs_tasks, runner.clock) = (true, runner.process.inner.clock.clone());
+        runner.set_aside_unhandled(naming, &queue, self.queue_limits.delivery_limit);
         if let Some(limiting) = limiting {
             runner.store_source =
                 Some(Box::new(|inlet| Box::pin(limit::resume_parked(limiting, inlet))));

@@ -10,7 +10,11 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEvent};
-use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
+use tokio::{
+    sync::Semaphore,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -22,6 +26,12 @@ use crate::consumer::{
     Count, EarlyFlush, EarlyFlushGuard, Outcome, Process, QUIET_TIME, Runner, Running, Scope,
     Scopes, State,
 };
+
+/// Longer than it takes to offer the partitions to all other instances.
+const OFFER_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The loop notices no lost connection meanwhile.
+const MAX_LOOKUP_TIME: Duration = Duration::from_millis(500);
 
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
@@ -55,6 +65,7 @@ pub(crate) fn run_in_order<P: Process>(
         flushing: None,
         scopes: Scopes::default(),
         handlers: JoinSet::new(),
+        next_offer: transport.env().now(),
     };
     Running::spawn(queue, counters, None, &control, consume_loop.run()).on(transport)
 }
@@ -70,6 +81,8 @@ struct OrderedLoop<P> {
     flushing: Option<EarlyFlushGuard>,
     scopes: Scopes,
     handlers: JoinSet<(u64, Outcome)>,
+    /// When it may [make way](Self::make_way) again.
+    next_offer: Instant,
     slots: Arc<Semaphore>,
 }
 
@@ -102,8 +115,24 @@ impl<P: Process> OrderedLoop<P> {
         self.release_all();
     }
 
-    /// Leaves the partitions as at a stop, until an operator resumes the part. Returns `None` at a stop.
-    async fn pause(&mut self) -> Option<()> {
+    /// Lets a standby try a message for which this instance has no handler. If none has one, the partitions come back.
+    async fn make_way(&mut self) -> Option<()> {
+        let (transport, _) = self.runner.dead_letters.broker();
+        let now = transport.env().now();
+        // Before RabbitMQ 4.3, each offer would count as a failure of all prefetched messages.
+        if self.next_offer > now || !transport.capabilities().uncounted_release {
+            return Some(());
+        }
+        self.next_offer = now + OFFER_INTERVAL;
+        let partition = self.order.partitions.keys().next()?;
+        match timeout(MAX_LOOKUP_TIME, transport.queue_info(partition)).await {
+            Ok(Ok(Some(info))) if info.consumers > 1 => self.leave().await,
+            _ => Some(()),
+        }
+    }
+
+    /// Leaves the partitions as at a stop, and queues for them again unless the part is paused. Returns `None` at a stop.
+    async fn leave(&mut self) -> Option<()> {
         let runner = Arc::clone(&self.runner);
         let stop = &runner.control.stop;
         self.halt.cancel();
@@ -130,7 +159,7 @@ impl<P: Process> OrderedLoop<P> {
                 biased;
                 () = runner.control.stop.cancelled() => return None,
                 () = &mut paused => {
-                    self.pause().await?;
+                    self.leave().await?;
                     paused = Box::pin(runner.pause.paused());
                 }
                 Some(event) = self.events.next() => {
@@ -141,6 +170,7 @@ impl<P: Process> OrderedLoop<P> {
                         self.settle(number, outcome);
                     }
                 }
+                () = runner.lacks_handler.notified() => self.make_way().await?,
                 delivery = self.consumer.recv() => match delivery? {
                     Ok(delivery) => self.accept(delivery).await,
                     Err(error) => {

@@ -18,7 +18,7 @@ use super::{
     definition::DEFAULT_LEASE,
     further::{First, Full, Further},
     lines,
-    parked::{Parked, parked_envelope},
+    parked::Parked,
     resumed::{Resumed, is_suspect},
     rules::{Bucket, is_for_others},
     usage::{Bounds, millis},
@@ -61,7 +61,7 @@ enum Round {
     Blocked(Duration, Option<Arc<Notify>>),
     /// A further limit of the next task has no permit.
     Behind(Full),
-    /// Only other workers of a shared queue have handlers for the next tasks.
+    /// Only other workers have handlers for the next tasks.
     ForOthers,
     /// The worker stops or is paused.
     Halted,
@@ -262,8 +262,12 @@ impl Drain {
 
     fn is_for_others(&self, item: &Item) -> bool {
         let processor = &self.inlet.process().inner;
-        processor.shares_queue
-            && parked_envelope(item).is_ok_and(|it| is_for_others(&Arc::new(it), processor))
+        let Ok(task) = decode::<Parked>(&item.data) else { return false };
+        let is_reserved =
+            task.reserved_until.is_some_and(|it| self.limiter.buckets.env.timestamp() < it);
+        (processor.shares_queue || is_reserved)
+            && decode_envelope(&task.envelope)
+                .is_ok_and(|it| is_for_others(&Arc::new(it), processor, is_reserved))
     }
 
     /// Returns up to `max` tasks that are not for other workers. If the line `is_mixed`, it looks further ahead.

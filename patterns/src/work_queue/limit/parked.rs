@@ -33,6 +33,9 @@ use crate::{
 /// After this time, other workers also look at a line with new tasks.
 const HEAD_START: Duration = Duration::from_millis(500);
 
+/// The instance with the handler may be gone by then.
+const RESERVATION: Duration = Duration::from_secs(5 * 60);
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Parked {
     /// Its key while it is parked.
@@ -43,6 +46,9 @@ pub(super) struct Parked {
     /// How often a worker has resumed it, and then stopped renewing its lease.
     pub(super) crashes: u32,
     pub(super) expires: Option<DateTime<Utc>>,
+    /// Until then, workers without its handler leave it. They have sent it away once, and it would return at once again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reserved_until: Option<DateTime<Utc>>,
 }
 
 impl Parked {
@@ -86,6 +92,7 @@ impl Parking {
             failures: info.failures,
             first_failed: info.first_failed,
             crashes: 0,
+            reserved_until: received.was_unhandled.then(|| env.timestamp_after(RESERVATION)),
             expires: ttl.map(|ttl| env.timestamp_after(ttl)),
         })
     }

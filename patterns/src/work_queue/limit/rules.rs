@@ -158,19 +158,18 @@ impl Rules {
     }
 }
 
-/// Whether the processor would leave a task to the other workers of its queue.
-pub(super) fn is_for_others(received: &Arc<Envelope>, processor: &TaskProcessor) -> bool {
-    let task_type = || {
+/// Whether the processor would leave a task to the other workers of its queue. One that `is_reserved` needs a handler for its version.
+pub(super) fn is_for_others(
+    received: &Arc<Envelope>,
+    processor: &TaskProcessor,
+    is_reserved: bool,
+) -> bool {
+    let lacks_handler = || {
         let foreign = processor.decoding.read(received, processor.limits).ok()?;
         let message = &foreign.as_ref().map_or(received, |foreign| &foreign.envelope).message;
-        Some(
-            processor
-                .head(message, foreign.as_ref())
-                .ok()?
-                .task_type
-                .unwrap_or_default()
-                .into_owned(),
-        )
+        let Head { task_type, version, .. } = processor.head(message, foreign.as_ref()).ok()?;
+        let (known, _) = processor.counters.demand.handlers.get()?;
+        Some(!known.has(&task_type.unwrap_or_default(), is_reserved.then_some(version)))
     };
-    processor.shares_queue && task_type().is_some_and(|it| !processor.handlers.contains(&it))
+    lacks_handler() == Some(true)
 }

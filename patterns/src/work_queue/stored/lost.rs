@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     background::Failures,
-    consumer::{MAX_PASS_DELAY, Obstacle, Obstacles},
+    consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
         Changes, ItemChange, ItemQuery, Lane, Tenant, encode,
         kinds::{TASK, TASK_DISPATCH},
@@ -159,6 +159,9 @@ impl Search<'_> {
             sleep(Duration::from_secs(1)).await;
         }
         let Some(QueueInfo { unsettled, consumers, delayed, .. }) = empty else { return again };
+        if self.has_unhandled().await? {
+            return again;
+        }
         let is_idle = unsettled.unwrap_or(consumers.into()) == 0;
         // A worker that holds nothing may have passed a task on through a delay.
         let answers = match consumers {
@@ -171,7 +174,10 @@ impl Search<'_> {
         sleep(RECORDING_TIME).await;
         suspects.clear_stored(records, tenant).await?;
         // A worker that has ended meanwhile has returned its prefetch.
-        if answers == Answers::Busy || self.has_lost_consumers(consumers).await? {
+        if answers == Answers::Busy
+            || self.has_lost_consumers(consumers).await?
+            || self.has_unhandled().await?
+        {
             return again;
         }
         let (is_free, has_delays) = (answers == Answers::Free, delayed != Some(0));
@@ -201,6 +207,14 @@ impl Search<'_> {
             // A submitter needs no permission to read the queue. Its workers search instead.
             Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(None),
             info => Ok(Some(info?.unwrap_or(QueueInfo::new(0, 0))).filter(|it| it.ready == 0)),
+        }
+    }
+
+    /// Whether any suspect may wait for a handler.
+    async fn has_unhandled(&self) -> Result<bool> {
+        match Unhandled::of(self.transport, self.queue).count().await {
+            Err(error) if !error.is_retryable() => Ok(false),
+            count => Ok(count? > 0),
         }
     }
 
