@@ -45,6 +45,8 @@ pub struct SubmitOptions {
     /// ID of the task; see [`with_id`](Self::with_id). Default: a new UUID.
     pub id: Option<String>,
     pub(super) merge: Option<Merge>,
+    /// The oldest name of the task's type, so that its keys survive a rename.
+    pub(super) first_name: Option<&'static str>,
 }
 
 /// How a submission is merged with an earlier task that has its key.
@@ -176,7 +178,8 @@ impl SubmitOptions {
     }
 
     /// Adds what the type of the task states.
-    pub(crate) fn of<T: Task>(self) -> Self {
+    pub(crate) fn of<T: Task>(mut self) -> Self {
+        self.first_name = T::FORMER_NAMES.first().copied();
         if T::IS_STORED && self.retention.is_none() { self.stored() } else { self }
     }
 

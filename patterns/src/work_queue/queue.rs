@@ -220,7 +220,10 @@ impl Inner {
     ) -> Result<Option<MessageId>> {
         // Boxed, because this future is part of that of each submitted task.
         match (&options.merge, options.retention) {
-            (Some(merge), _) => return Box::pin(self.submit_merged(queue, envelope, merge)).await,
+            (Some(merge), _) => {
+                return Box::pin(self.submit_merged(queue, envelope, merge, options.first_name))
+                    .await;
+            }
             (None, Some(_)) => {
                 Box::pin(self.submit_stored::<Error>(queue, [Ok(envelope)].into_iter())).await?;
             }

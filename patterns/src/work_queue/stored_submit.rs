@@ -114,6 +114,7 @@ impl Inner {
         name: &str,
         mut task: Envelope,
         merge: &Merge,
+        first_name: Option<&str>,
     ) -> Result<Option<MessageId>> {
         let (tasks, lane) = (self.stored_tasks()?, self.lane(name));
         task.check("submit", self.transport.capabilities())?;
@@ -125,12 +126,12 @@ impl Inner {
         let id = task.message.message_id.as_deref().unwrap_or_default();
         let mut backoff = CONFLICT_BACKOFF;
         loop {
-            let key = SubmissionKey::read(tasks, &self.tenant, &task, merge).await?;
+            let key = SubmissionKey::read(tasks, &self.tenant, &task, merge, first_name).await?;
             let earlier = match merge {
                 Merge::Debounce { times, .. } => times.submit(tasks, &lane, &key, &task).await,
                 _ if key.holder().is_some() => key.join(&task).await,
                 _ => {
-                    let key = Some(key.take(id, task.delay)?);
+                    let key = Some(key.take(id, task.delay, None)?);
                     self.dispatch(name, slice::from_ref(&task), key).await.map(|()| None)
                 }
             };

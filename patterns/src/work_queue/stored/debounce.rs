@@ -2,19 +2,27 @@
 //!
 //! Each further submission replaces its message. The claim that publishes it changes its version, so a payload either
 //! replaces the waiting one or begins the next task.
+//!
+//! Retries, crashes and limits can bring a task to a worker after the next one. The worker then skips it.
 
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Envelope, Result};
+use postrider_core::{Envelope, ErrorKind, HeaderValue, Message, Result};
 
 use super::{
     SubmissionKey, Tasks,
     dispatch::{Messages, Submission, with_id},
+    records::Records,
+    submission_key::RETENTION,
+    unique_key::Key,
 };
-use crate::store::{
-    Changes, Expected, ItemChange, Lane, decode, encode, encode_envelope, is_ahead,
-    kinds::TASK_DISPATCH,
+use crate::{
+    message::headers,
+    store::{
+        Changes, Expected, ItemChange, Lane, decode, encode, encode_envelope, is_ahead,
+        kinds::{TASK_DISPATCH, TASK_KEY},
+    },
 };
 
 /// The times of [`SubmitOptions::debounce`](crate::SubmitOptions::debounce).
@@ -48,13 +56,16 @@ impl Debounce {
         let (mut task, mut changes) = (task.clone(), Changes::new());
         let (expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
             task = with_id(task, id);
+            task.message.headers.set(headers::DEBOUNCED, key.place(None));
             (Expected::Version(version), latest)
         } else {
+            let sequence = Some(key.next_sequence());
+            task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
             let mut delayed = task.clone().after(self.quiet);
             // The record must not show a payload that may be replaced.
             delayed.message.body.clear();
             changes = changes
-                .item(key.take(Submission(&task).id(), self.max_wait)?)
+                .item(key.take(Submission(&task).id(), self.max_wait, sequence)?)
                 .item(Submission(&delayed).record(&lane.tenant)?);
             (Expected::Absent, now + self.max_wait)
         };
@@ -75,4 +86,34 @@ async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option
     let (Messages { time, latest, .. }, now) = (decode(&item.data)?, tasks.records().now());
     let corrected = |latest| if is_ahead(time, now) { now + (latest - time) } else { latest };
     Ok(latest.map(|latest| Waiting { id, version: item.version, latest: corrected(latest) }))
+}
+
+/// Records that a task starts, if it is debounced. Returns false if a later one with its key has started.
+///
+/// A later task that only waits does not count, or steady submissions would keep all of them from running.
+pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) -> Result<bool> {
+    let place = message.headers.get(headers::DEBOUNCED).and_then(HeaderValue::as_text);
+    let parse =
+        |(key, number): (&str, &str)| Some((format!("{key}.started"), number.parse().ok()?));
+    let Some((key, own)) = place.and_then(|it| it.split_once(':')).and_then(parse) else {
+        return Ok(true);
+    };
+    loop {
+        let item = records.store.item(TASK_KEY, &key).await?;
+        let last: Key = item.as_ref().map(|it| decode(&it.data)).transpose()?.unwrap_or_default();
+        if let Some(started) = last.sequence.filter(|started| *started >= own) {
+            return Ok(started == own);
+        }
+        let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
+        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence: Some(own) })?;
+        let change = ItemChange::put(TASK_KEY, &*key, data).expect(expected);
+        match records
+            .store
+            .commit(Changes::new().item(change.due_at(records.now() + RETENTION)))
+            .await
+        {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            committed => return committed.map(|()| true),
+        }
+    }
 }

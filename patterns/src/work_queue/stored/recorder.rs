@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    Attendee, StoredStatus,
+    Attendee, StoredStatus, debounce,
     keeper::{Keeper, Role},
     marks,
     presence::ActiveRuns,
@@ -141,12 +141,14 @@ impl Recorder {
         let started = async {
             let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };
             let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
-            let Some(key) = key.filter(|_| record.status == StoredStatus::Running) else {
-                return Ok(Some(record));
+            let may_run = || async {
+                match key {
+                    _ if record.status != StoredStatus::Running => Ok(true),
+                    Some(key) => unique_key::take(&self.shared.records, key, id, &record).await,
+                    None => debounce::take_turn(&self.shared.records, message, id).await,
+                }
             };
-            if patiently(&mut wait, || unique_key::take(&self.shared.records, key, id, &record))
-                .await?
-            {
+            if patiently(&mut wait, may_run).await? {
                 return Ok(Some(record));
             }
             run.update(&mut wait, |record, now| record?.end(StoredStatus::Duplicate, now)).await

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// How long a key is kept after its task is due. Deleting it earlier would only let a duplicate run.
-const RETENTION: Duration = Duration::from_secs(49 * 24 * 60 * 60);
+pub(super) const RETENTION: Duration = Duration::from_secs(49 * 24 * 60 * 60);
 
 /// A key as it was read.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
     expected: Expected,
     /// The task that has the key, unless that is free.
     holder: Option<(String, Versioned)>,
+    /// That of the last debounced task, or zero.
+    sequence: i64,
 }
 
 impl<'a> SubmissionKey<'a> {
@@ -37,6 +39,7 @@ impl<'a> SubmissionKey<'a> {
         tenant: &Tenant,
         task: &Envelope,
         merge: &Merge,
+        first_name: Option<&str>,
     ) -> Result<Self> {
         let (rule, key) = match merge {
             Merge::UntilEnded(key) => ("until ended", key),
@@ -44,15 +47,16 @@ impl<'a> SubmissionKey<'a> {
             Merge::Debounce { key, .. } => ("debounce", key),
         };
         // A task of another type would not do the same work. Only `unique` has always had one key for a queue.
-        let task_type = task.message.message_type.as_deref().filter(|_| rule != "until ended");
+        let task_type =
+            first_name.or(task.message.message_type.as_deref()).filter(|_| rule != "until ended");
         let parts =
             [tenant.as_str(), task.address.routing_key(), key, rule, task_type.unwrap_or("")];
         let (key, records) =
             (derived_id(parts.map(str::as_bytes)).simple().to_string(), tasks.records());
         let Some(item) = records.store.item(TASK_KEY, &key).await? else {
-            return Ok(Self { tasks, key, expected: Expected::Absent, holder: None });
+            return Ok(Self { tasks, key, expected: Expected::Absent, holder: None, sequence: 0 });
         };
-        let Key { task: last, .. } = decode(&item.data)?;
+        let Key { task: last, sequence, .. } = decode(&item.data)?;
         let has_key = |record: &Record| match merge {
             _ if record.has_cancellation => false,
             Merge::UntilEnded(_) => !record.status.is_finished(),
@@ -64,6 +68,7 @@ impl<'a> SubmissionKey<'a> {
             key,
             expected: Expected::Version(item.version),
             holder: holder.map(|record| (last, record)),
+            sequence: sequence.unwrap_or(0),
         })
     }
 
@@ -94,9 +99,24 @@ impl<'a> SubmissionKey<'a> {
         Ok(Some(id.clone()))
     }
 
+    /// Returns the header of a debounced task: of the holder, or of a new one with this `sequence`.
+    pub(super) fn place(&self, sequence: Option<i64>) -> String {
+        format!("{}:{}", self.key, sequence.unwrap_or(self.sequence))
+    }
+
+    /// The time keeps it rising if the key was deleted, or written by a process that does not know the field.
+    pub(super) fn next_sequence(&self) -> i64 {
+        self.tasks.records().now().timestamp_millis().max(self.sequence.saturating_add(1))
+    }
+
     /// Returns the change that gives the key to a new task, which is published after `delay`.
-    pub(in crate::work_queue) fn take(&self, id: &str, delay: Duration) -> Result<ItemChange> {
-        let data = encode(&Key { task: id.to_owned(), ..Key::default() })?;
+    pub(in crate::work_queue) fn take(
+        &self,
+        id: &str,
+        delay: Duration,
+        sequence: Option<i64>,
+    ) -> Result<ItemChange> {
+        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence })?;
         let due = self.tasks.records().now() + delay + RETENTION;
         Ok(ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected).due_at(due))
     }

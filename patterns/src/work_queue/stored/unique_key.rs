@@ -24,6 +24,9 @@ pub(super) struct Key {
     pub(super) task: String,
     /// When an earlier task with the key was last completed.
     pub(super) done_at: Option<DateTime<Utc>>,
+    /// Orders the debounced tasks of the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<i64>,
 }
 
 /// Takes a key for a task that is recorded as running. Returns false if the task is a duplicate.
