@@ -35,9 +35,6 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(5);
 /// What was decided when a parked task was resumed: its permit if it has a limit, or why it is dead-lettered.
 pub(super) type Admission = Result<Option<Permit>, HandlerError>;
 
-/// The first bucket of a task, and its further ones.
-type Limits<'a> = (&'a Bucket, &'a [Bucket]);
-
 /// The admission of a resumed task, until its first attempt takes it.
 pub(super) struct Admitted(pub(super) std::sync::Mutex<Option<Admission>>);
 
@@ -91,13 +88,21 @@ impl Limiter {
         Some((Arc::new(limiter), new_lines))
     }
 
-    /// Returns `None` if the task must be parked.
-    async fn try_admit(&self, (bucket, further): Limits<'_>, line: &str) -> Result<Option<Permit>> {
-        let buckets = &self.buckets;
+    /// Whether tasks wait in a line.
+    pub(super) async fn has_line(&self, line: &str) -> Result<bool> {
+        let Buckets { lines, store, .. } = &*self.buckets;
+        Ok(lines.is_active(line) || store.item(LIMIT_LINE, line).await?.is_some())
+    }
+
+    /// Returns `None` if the task must be parked. It has at least one of `limits`.
+    async fn try_admit(&self, limits: &[Bucket], line: &str) -> Result<Option<Permit>> {
+        let (buckets, bucket, further) = (&self.buckets, &limits[0], &limits[1..]);
         // No task overtakes those that wait. A busy bucket also serves a line faster, because it grants many permits at once.
-        if buckets.lines.is_active(line)
-            || buckets.store.item(LIMIT_LINE, line).await?.is_some()
-            || buckets.is_contended(bucket.id)
+        if self.has_line(line).await? || buckets.is_contended(bucket.id) {
+            return Ok(None);
+        }
+        if let Some(branch) = buckets.lines.branch(limits)
+            && self.has_line(&branch).await?
         {
             return Ok(None);
         }
@@ -120,14 +125,14 @@ impl Limiter {
     /// Returns `None` if the task was parked. `parked` keeps its key between attempts.
     async fn admit_or_park(
         &self,
-        limits: Limits<'_>,
+        limits: &[Bucket],
         received: &Received<'_>,
         parked: &mut Option<Parked>,
     ) -> Result<Option<Permit>> {
         let task = match parked {
             Some(task) => task,
             None => {
-                let line = self.buckets.lines.of(limits.0.id);
+                let line = self.buckets.lines.of(limits[0].id);
                 if let Some(permit) = self.try_admit(limits, &line).await? {
                     return Ok(Some(permit));
                 }
@@ -139,7 +144,7 @@ impl Limiter {
 
     async fn admit(
         &self,
-        limits: Limits<'_>,
+        limits: &[Bucket],
         task: &Received<'_>,
         middleware: &MiddlewareStack,
     ) -> Result<Permit, Disposition> {
@@ -171,10 +176,7 @@ impl Limiter {
             None if inner.is_expired(received) => Ok(None),
             None => match self.rules.buckets_of(received.envelope, inner, &self.parking.lane) {
                 Ok(buckets) if !buckets.is_empty() => {
-                    match self
-                        .admit((&buckets[0], &buckets[1..]), received, &inner.middleware)
-                        .await
-                    {
+                    match self.admit(&buckets, received, &inner.middleware).await {
                         Ok(permit) => Ok(Some(permit)),
                         Err(disposition) => return inner.not_started(received, disposition),
                     }

@@ -36,6 +36,9 @@ use crate::{
 /// The most tasks in one commit.
 const MAX_TASKS: usize = 128;
 
+/// Each takes two items of a commit.
+const MAX_MOVED: usize = 96;
+
 /// A worker that frees a slot wakes the line itself. Polling finds the slots of workers that have stopped or crashed.
 const POLL: Duration = Duration::from_secs(1);
 
@@ -224,6 +227,14 @@ impl Drain {
             return Ok(Round::Blocked(POLL, Some(Arc::clone(suspect_settled))));
         };
         let limits = first.buckets().to_vec();
+        let branch = buckets.lines.branch(&limits).filter(|_| !lines::is_branch(&self.line));
+        // It must not overtake the tasks with the same keys.
+        if let Some(branch) = &branch
+            && self.limiter.has_line(branch).await?
+        {
+            drop(slot);
+            return self.branch_off(branch, is_mixed).await;
+        }
         let (turns, share) = match limits.split_first() {
             Some((bucket, further)) => {
                 let turn = buckets.open_for(bucket).await?;
@@ -234,7 +245,15 @@ impl Drain {
                 }
                 let further = match Further::open(buckets, further, is_first).await? {
                     Ok(further) => further,
-                    Err(full) => return Ok(Round::Behind(full)),
+                    Err(full) => {
+                        drop(slot);
+                        let has_key = further.iter().any(|it| it.id == full.bucket && it.has_key());
+                        let Some(branch) = branch.filter(|_| has_key) else {
+                            return self.stand_back(turn).await.map(|()| Round::Behind(full));
+                        };
+                        drop(turn);
+                        return self.branch_off(&branch, is_mixed).await;
+                    }
                 };
                 let share = MAX_TASKS.min(share.min(further.free()) as usize);
                 (Some(Turns { first: (turn, bucket), further }), share)
@@ -329,9 +348,37 @@ impl Drain {
         Ok(())
     }
 
+    /// Moves the next tasks that belong into `branch` there. They keep their rank and their time.
+    async fn branch_off(&self, branch: &str, is_mixed: bool) -> Result<Round> {
+        let Limiter { buckets, parking, .. } = &*self.limiter;
+        let items = self.own_tasks(MAX_MOVED, is_mixed).await?;
+        let mut changes = Changes::new().item(parking.alarm(branch, POLL));
+        for candidate in items.into_iter().filter_map(|item| self.candidate(item).ok()) {
+            if buckets.lines.branch(candidate.buckets()).as_deref() == Some(branch) {
+                let Candidate { item, mut task, .. } = candidate;
+                task.key = format!("{branch}{}", &task.key[task.line().len()..]);
+                let old = ItemChange::delete(PARKED_TASK, item.key)
+                    .expect(Expected::Version(item.version));
+                changes = changes.item(old).item(parking.item(&task)?);
+            }
+        }
+        buckets.store.commit(changes).await?;
+        buckets.lines.touch(branch);
+        Ok(Round::Progress)
+    }
+
+    /// Gives up the place of a branch at its bucket, which would keep a permit from the other tasks of that key.
+    async fn stand_back(&self, mut turn: Turn<'_>) -> Result<()> {
+        if !lines::is_branch(&self.line) || turn.usage.waits_until(&self.line).is_none() {
+            return Ok(());
+        }
+        turn.usage.leave(&self.line);
+        turn.commit(Changes::new()).await
+    }
+
     /// Keeps the place of the line at its bucket.
     async fn wait(&self, mut turn: Turn<'_>, limit: &Arc<Limit>) -> Result<Round> {
-        let is_shared = turn.usage.waiting().any(|line| line != self.line);
+        let is_shared = turn.usage.waiting().any(|line| !self.limiter.buckets.lines.is_own(line));
         let rate = limit.bounds.rate;
         let lacks_only_a_slot = turn.usage.free(Bounds { at_once: None, ..limit.bounds }) > 0;
         let wait = match rate.and_then(|rate| turn.usage.next_start(rate)) {

@@ -1,6 +1,6 @@
 //! The limits of a task after its first one.
 //!
-//! A task is parked only in the line of its first limit. Any number of lines can wait for a further limit that they share, so
+//! A task is parked in a line of its first limit. Any number of lines can wait for a further limit that they share, so
 //! they keep no places in its bucket. They queue in their worker instead, where only the first one reads the bucket.
 
 use std::{

@@ -13,6 +13,7 @@ use tokio::{
 };
 use uuid::Uuid;
 
+use super::rules::Bucket;
 use crate::message::derived_id;
 
 /// Each line is looked at after this time, because a deploy may have changed its limit.
@@ -49,6 +50,10 @@ struct Active {
 /// Returns the bucket for which a line was created.
 pub(super) fn bucket_of(line: &str) -> Uuid {
     line.split('.').next().and_then(|bucket| bucket.parse().ok()).unwrap_or_default()
+}
+
+pub(super) fn is_branch(line: &str) -> bool {
+    line.split('.').count() > 2
 }
 
 /// Returns the end of the keys of a queue's lines.
@@ -90,6 +95,16 @@ impl Lines {
 
     pub(super) fn of(&self, bucket: Uuid) -> String {
         format!("{}{}", bucket.simple(), self.suffix)
+    }
+
+    /// Returns the line of a task that waits for the key of a further limit, if it has such a key. No other task of its first
+    /// key must wait for that.
+    pub(super) fn branch(&self, buckets: &[Bucket]) -> Option<String> {
+        let (first, further) = buckets.split_first()?;
+        let keyed = || further.iter().filter(|it| it.has_key());
+        keyed().next()?;
+        let keys = derived_id(keyed().map(|it| &it.id.as_bytes()[..]));
+        Some(format!("{}.{}{}", first.id.simple(), keys.simple(), self.suffix))
     }
 
     pub(super) fn is_own(&self, line: &str) -> bool {

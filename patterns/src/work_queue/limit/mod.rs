@@ -5,6 +5,7 @@
 //! - Workers [drain] a line straight from the store. In the queue, a task would hold its permit while it waits behind
 //!   others.
 //! - With several limits, the line is that of the first. The [further] ones are asked when it is the task's turn.
+//!   If one of them has no permit for the task's key, the task moves to a *branch*: a line for all of its keys together.
 
 mod admission;
 mod buckets;

@@ -31,6 +31,12 @@ pub(super) struct Bucket {
     pub(super) limit: Arc<Limit>,
 }
 
+impl Bucket {
+    pub(super) fn has_key(&self) -> bool {
+        !self.limit.keys.is_empty()
+    }
+}
+
 /// The limits of a worker, those with keys first. A task is parked at its first limit, so that other keys can pass it.
 #[derive(Debug, Default)]
 pub(in crate::work_queue) struct Rules(Vec<Arc<Limit>>);
