@@ -47,6 +47,7 @@
 
 mod cause;
 mod death;
+mod drain;
 mod edit;
 mod fields;
 mod filter;
@@ -80,11 +81,11 @@ pub use self::{
     redrive::{DeadLetterReport, RedriveOptions},
     search::Coverage,
 };
-use self::{redrive::Redrive, scan::Scan, search::Progress};
 pub(crate) use self::{
-    redrive::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request},
+    drain::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request, listed_keys},
     stored_task::REDRIVE_NOTICE,
 };
+use self::{redrive::Redrive, scan::Scan, search::Progress};
 use crate::{
     consumer::Defaults,
     io::{Need, declare_quietly},

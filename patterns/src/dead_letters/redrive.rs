@@ -5,31 +5,18 @@ use std::{
 };
 
 use postrider_core::{
-    Address, Confirm, Envelope, Error, ErrorKind, Escaped, Headers, Message, Publisher,
-    PublisherExt, PublisherOptions, Result,
+    Address, Confirm, Envelope, Error, ErrorKind, Escaped, Headers, Publisher, PublisherExt,
+    PublisherOptions, Result,
 };
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Coverage, DeadLetterFilter, DeadLetters, DeadMessage,
+    Coverage, DeadLetterFilter, DeadLetters, DeadMessage, is_drain_request,
     scan::{Letter, Scan},
     stored_task,
 };
 
 const MAX_UNCONFIRMED: usize = 64;
-
-/// Failed messages of a partition with more dead letters wait.
-pub(crate) const MAX_BLOCKING_LETTERS: u64 = 1_000;
-
-const DRAIN_TYPE: &str = "postrider.drain_key";
-
-pub(crate) fn drain_request(key: &str) -> Message {
-    Message::new("").with_type(DRAIN_TYPE).with_key(key.to_owned())
-}
-
-pub(crate) fn is_drain_request(message: &Message) -> bool {
-    message.message_type.as_deref() == Some(DRAIN_TYPE)
-}
 
 /// Options of [`DeadLetters::redrive`].
 ///
@@ -133,13 +120,13 @@ pub(super) struct Redrive<'a> {
     edited: Option<DeadMessage>,
 }
 
-struct Pace {
+pub(super) struct Pace {
     next: Instant,
     interval: Duration,
 }
 
 impl Pace {
-    async fn wait(&mut self, dead_letters: &DeadLetters) {
+    pub(super) async fn wait(&mut self, dead_letters: &DeadLetters) {
         sleep_until(self.next).await;
         self.next = self.next.max(dead_letters.now()) + self.interval;
     }
@@ -339,30 +326,5 @@ impl<'a> Redrive<'a> {
         self.report.failed += 1;
         self.report.failure.get_or_insert(error);
         self.scan.keep(letter);
-    }
-}
-
-impl DeadLetters {
-    /// Call this after the scan, because the consumer of the partition reads the same dead letters.
-    async fn drain(
-        &self,
-        publisher: &dyn Publisher,
-        mut pace: Option<Pace>,
-        keys: BTreeSet<String>,
-    ) -> Result<()> {
-        // A full partition receives no messages. Its consumer searches the dead letters for
-        // requests.
-        let is_full = !keys.is_empty() && self.count().await? >= MAX_BLOCKING_LETTERS / 2;
-        let queues = [&self.source_queue, &self.queue];
-        for key in keys {
-            if let Some(pace) = &mut pace {
-                pace.wait(self).await;
-            }
-            for queue in &queues[..1 + usize::from(is_full)] {
-                let address = Address::queue((*queue).clone());
-                publisher.publish(Envelope::new(address, drain_request(&key))).await?;
-            }
-        }
-        Ok(())
     }
 }

@@ -51,6 +51,8 @@ pub const DEAD_LETTERED_AT: &str = "postrider-dead-lettered-at";
 pub const BLOCKED_KEY: &str = "postrider-blocked-key";
 /// The number of a dead letter among those that block the same key, from 0.
 pub const BLOCKED_NUMBER: &str = "postrider-blocked-number";
+/// Identifies the requests of one drain of several keys. The body of the first request lists all of those keys.
+pub(crate) const DRAIN_ID: &str = "postrider-drain-id";
 
 /// The time before a retry in an error reply, in milliseconds.
 pub const RETRY_AFTER_MS: &str = "postrider-retry-after-ms";

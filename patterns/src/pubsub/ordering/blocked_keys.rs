@@ -5,7 +5,7 @@
 //! The consumer of the partition drains its keys. Redriven messages would arrive behind new ones.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -20,7 +20,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::letters::{self, FULL_PAUSE, RETRY_PAUSE, WINDOW};
+use super::{
+    drain_requests::DrainRequests,
+    letters::{self, FULL_PAUSE, RETRY_PAUSE, WINDOW},
+};
 use crate::{
     consumer::{DeadLetterWriter, Obstacles},
     dead_letters::{
@@ -61,6 +64,14 @@ pub(crate) struct BlockedKeys {
     draining: Mutex<()>,
     searching: Mutex<Option<Instant>>,
     removed: Notify,
+    pub(super) requests: DrainRequests,
+}
+
+/// What a drain removes for one key.
+pub(super) struct Handled {
+    pub(super) letters: Vec<DeadMessage>,
+    /// Whether the requests among the dead letters are answered.
+    pub(super) ends_requests: bool,
 }
 
 #[derive(Debug, Default)]
@@ -115,6 +126,7 @@ impl BlockedKeys {
             draining: Mutex::default(),
             searching: Mutex::default(),
             removed: Notify::new(),
+            requests: DrainRequests::default(),
         }
     }
 
@@ -252,21 +264,27 @@ impl BlockedKeys {
         self.draining.lock().await
     }
 
-    /// Returns the dead letters of a key in order, and whether they are complete.
-    pub(super) async fn dead_letters_of(&self, key: &str) -> (Vec<DeadMessage>, bool) {
-        let expected = self.state().await.keys.get(key).map_or(0, |blocked| blocked.stored);
-        let filter = self.filter(key);
-        let mut waited = Duration::ZERO;
+    /// Returns the dead letters of some of the keys, each in order, and whether they are complete. Keys whose dead letters are
+    /// missing are left out, unless that lasts.
+    pub(super) async fn dead_letters_of(
+        &self,
+        keys: &BTreeSet<String>,
+    ) -> BTreeMap<String, (Vec<DeadMessage>, bool)> {
+        let (expected, mut waited) = (self.stored(keys).await, Duration::ZERO);
         loop {
-            let mut letters = self.list(&filter).await;
             let is_late = waited >= MAX_MISSING_TIME;
-            if is_late && letters.len() < expected {
-                letters = self.list_all_of(key).await;
+            let mut letters = self.by_key(keys, is_late).await;
+            let mut found = BTreeMap::new();
+            for (key, expected) in &expected {
+                let mut letters = letters.remove(key).unwrap_or_default();
+                let is_complete = letters.len() >= *expected;
+                if is_complete || is_late {
+                    letters.sort_by_key(number_of);
+                    found.insert(key.clone(), (letters, is_complete));
+                }
             }
-            let is_complete = letters.len() >= expected;
-            if is_complete || is_late {
-                letters.sort_by_key(number_of);
-                return (letters, is_complete);
+            if !found.is_empty() || is_late {
+                return found;
             }
             sleep(RETRY_PAUSE).await;
             waited += RETRY_PAUSE;
@@ -274,40 +292,41 @@ impl BlockedKeys {
     }
 
     /// Returns whether the dead letters were complete. Fails if the transport was closed.
-    pub(super) async fn remove(
-        &self,
-        key: &str,
-        handled: &[DeadMessage],
-        with_requests: bool,
-    ) -> Result<bool> {
+    pub(super) async fn remove(&self, handled: BTreeMap<String, Handled>) -> Result<bool> {
         let id = |letter: &DeadMessage| (number_of(letter), letter.message().message_id.clone());
-        let ids: Arc<HashSet<_>> = Arc::new(handled.iter().map(id).collect());
-        let handled_ids = Arc::clone(&ids);
-        let (own_key, queue) = (key.to_owned(), self.dead_letters.source_queue().to_owned());
+        let ids_of =
+            |it: &Handled| (it.letters.iter().map(id).collect::<HashSet<_>>(), it.ends_requests);
+        let ids: HashMap<_, _> =
+            handled.iter().map(|(key, it)| (key.clone(), ids_of(it))).collect();
+        let (ids, queue) = (Arc::new(ids), self.dead_letters.source_queue().to_owned());
+        let total = handled.values().map(|it| it.letters.len() as u64).sum();
+        let known = Arc::clone(&ids);
+        let is_handled = move |letter: &DeadMessage| {
+            let of_key = letter.blocked_key(&queue).and_then(|key| known.get(key));
+            of_key.is_some_and(|(ids, _)| ids.contains(&id(letter)))
+        };
         let requests = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&requests);
+        let (counter, is_selected) = (Arc::clone(&requests), is_handled.clone());
         let filter = DeadLetterFilter::all().matching(move |letter| {
             let message = letter.message();
             if is_drain_request(message) {
-                let matches = with_requests && message.key.as_deref() == Some(&*own_key);
+                let of_key = message.key.as_deref().and_then(|key| ids.get(key));
+                let matches = of_key.is_some_and(|(_, ends_requests)| *ends_requests);
                 counter.fetch_add(matches.into(), Ordering::Relaxed);
                 return matches;
             }
-            letter.blocked_key(&queue) == Some(&own_key) && ids.contains(&id(letter))
+            is_selected(letter)
         });
         let (mut removed, mut waited) = (0, Duration::ZERO);
         let is_complete = loop {
             match self.dead_letters.discard(&filter).await {
                 Ok(report) => {
                     removed += report.done.saturating_sub(requests.swap(0, Ordering::Relaxed));
-                    if removed >= handled.len() as u64 {
+                    if removed >= total {
                         break true;
                     }
                     // Those that stayed would be handled again after later events.
-                    let is_handled = |letter: &DeadMessage| handled_ids.contains(&id(letter));
-                    if waited >= MAX_MISSING_TIME
-                        && !self.list_all_of(key).await.iter().any(is_handled)
-                    {
+                    if waited >= MAX_MISSING_TIME && self.list_all(&is_handled).await.is_empty() {
                         break false;
                     }
                 }
@@ -325,9 +344,11 @@ impl BlockedKeys {
             waited += RETRY_PAUSE;
         };
         let mut state = self.state().await;
-        state.dead_letters = state.dead_letters.saturating_sub(handled.len() as u64);
-        if let Some(blocked) = state.keys.get_mut(key) {
-            blocked.stored = blocked.stored.saturating_sub(handled.len());
+        state.dead_letters = state.dead_letters.saturating_sub(total);
+        for (key, Handled { letters, .. }) in &handled {
+            if let Some(blocked) = state.keys.get_mut(key) {
+                blocked.stored = blocked.stored.saturating_sub(letters.len());
+            }
         }
         drop(state);
         self.removed.notify_waiters();
@@ -344,18 +365,42 @@ impl BlockedKeys {
         is_free
     }
 
-    pub(super) async fn recount(&self, key: &str) {
-        let expected = self.state().await.keys.get(key).map_or(0, |blocked| blocked.stored);
-        let found = self.list_all_of(key).await.len();
-        if let Some(blocked) = self.state().await.keys.get_mut(key) {
+    pub(super) async fn recount(&self, keys: &BTreeSet<String>) {
+        let (expected, found) = (self.stored(keys).await, self.by_key(keys, true).await);
+        let mut state = self.state().await;
+        for (key, expected) in expected {
+            let missing = expected.saturating_sub(found.get(&key).map_or(0, Vec::len));
             // Others may have been stored since.
-            blocked.stored = blocked.stored.saturating_sub(expected.saturating_sub(found));
+            state.keys.entry(key).and_modify(|it| it.stored = it.stored.saturating_sub(missing));
         }
     }
 
-    fn filter(&self, key: &str) -> DeadLetterFilter {
-        let (key, queue) = (key.to_owned(), self.dead_letters.source_queue().to_owned());
-        DeadLetterFilter::all().matching(move |letter| letter.blocked_key(&queue) == Some(&key))
+    async fn stored(&self, keys: &BTreeSet<String>) -> BTreeMap<String, usize> {
+        let state = self.state().await;
+        keys.iter()
+            .map(|key| (key.clone(), state.keys.get(key).map_or(0, |it| it.stored)))
+            .collect()
+    }
+
+    /// With `waits`, it includes the dead letters that other readers hold now.
+    async fn by_key(
+        &self,
+        keys: &BTreeSet<String>,
+        waits: bool,
+    ) -> HashMap<String, Vec<DeadMessage>> {
+        let letters = match waits {
+            true => self.list_all(|_| true).await,
+            false => self.list(&DeadLetterFilter::all()).await,
+        };
+        let mut by_key = HashMap::<_, Vec<_>>::new();
+        for letter in letters {
+            if let Some(key) =
+                letter.blocked_key(self.dead_letters.source_queue()).and_then(|key| keys.get(key))
+            {
+                by_key.entry(key.clone()).or_default().push(letter);
+            }
+        }
+        by_key
     }
 
     async fn state(&self) -> MappedMutexGuard<'_, State> {
@@ -382,7 +427,7 @@ impl BlockedKeys {
             // If this future is dropped, they have to return, too.
             self.expected.fetch_max(count, Ordering::Relaxed);
         }
-        let letters = letters::list_all(&self.dead_letters, &self.obstacles, |_| true).await;
+        let letters = self.list_all(|_| true).await;
         self.expected.store(0, Ordering::Relaxed);
         let mut state = State { dead_letters: letters.len() as u64, keys: HashMap::new() };
         for letter in &letters {
@@ -395,10 +440,8 @@ impl BlockedKeys {
         state
     }
 
-    async fn list_all_of(&self, key: &str) -> Vec<DeadMessage> {
-        let queue = self.dead_letters.source_queue();
-        let blocks = |letter: &DeadMessage| letter.blocked_key(queue) == Some(key);
-        letters::list_all(&self.dead_letters, &self.obstacles, blocks).await
+    async fn list_all(&self, wanted: impl Fn(&DeadMessage) -> bool) -> Vec<DeadMessage> {
+        letters::list_all(&self.dead_letters, &self.obstacles, wanted).await
     }
 
     async fn list(&self, filter: &DeadLetterFilter) -> Vec<DeadMessage> {

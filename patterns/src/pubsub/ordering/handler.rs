@@ -1,25 +1,19 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use postrider_core::{Address, DeliveryInfo, Envelope, Escaped};
+use postrider_core::{DeliveryInfo, Envelope, Escaped};
 use tokio::{sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
 
 use super::blocked_keys::{BlockedKeys, Reservation};
 use crate::{
-    consumer::{Attempts, Count, EarlyFlush, Ending, Outcome, Process, Runner, Scope},
-    dead_letters::{DeadMessage, is_drain_request},
+    consumer::{Attempts, EarlyFlush, Ending, Outcome, Process, Runner, Scope},
+    dead_letters::{is_drain_request, listed_keys},
     error::{HandlerError, codes},
-    telemetry,
 };
 
 /// The broker redelivers a message at the moment that it notifies the previous instance, which needs time to cancel its
 /// handler.
 const TAKEOVER_PAUSE: Duration = Duration::from_millis(100);
-
-/// A drain is repeated if more dead letters arrive.
-const MAX_DRAIN_ROUNDS: usize = 100;
-const DRAIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Handles one message after the earlier messages of its key are settled.
 ///
@@ -61,8 +55,18 @@ impl<P: Process> OrderedHandler<P> {
             && info.malformed.is_none()
             && is_drain_request(&envelope.message)
         {
-            self.drain(key, &info).await?;
+            let (id, mut keys) = listed_keys(&envelope.message).unzip();
+            let has_list = keys.as_ref().is_some_and(|keys| !keys.is_empty());
+            // The request with the list stays unacknowledged until all of its keys are drained.
+            if !id.is_some_and(|id| self.partition.requests.is_listed(id, has_list)) {
+                keys.get_or_insert_default().insert(key.to_string());
+                self.drain(keys.unwrap_or_default(), &info).await?;
+            }
             return Some(Outcome::Acked);
+        }
+        if let Some(key) = &self.key {
+            // Otherwise a busy key could get dead letters as fast as they are drained.
+            self.unless_stopped(self.partition.requests.drained(key)).await?;
         }
         self.unless_stopped(self.runner.counters.paused.resumed(&info.queue)).await?;
         if let Some(reason) = &info.malformed {
@@ -86,11 +90,11 @@ impl<P: Process> OrderedHandler<P> {
         }
     }
 
-    async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         self.halt.run_until_cancelled(future).await
     }
 
-    async fn attempt(
+    pub(super) async fn attempt(
         &self,
         envelope: &Arc<Envelope>,
         mut info: DeliveryInfo,
@@ -144,93 +148,6 @@ impl<P: Process> OrderedHandler<P> {
     ) -> Option<()> {
         let requests = self.unless_stopped(self.partition.find_drain_requests()).await?;
         let Some((keys, _searching)) = requests else { return self.unless_stopped(removed).await };
-        for key in keys {
-            self.drain(&key, info).await?;
-        }
-        Some(())
+        if keys.is_empty() { Some(()) } else { self.drain(keys, info).await }
     }
-
-    /// Handles the dead letters of a key in order, until one fails again, and unblocks the key.
-    async fn drain(&self, key: &str, info: &DeliveryInfo) -> Option<()> {
-        let _draining = self.unless_stopped(self.partition.lock_drain()).await?;
-        let _flushing = self.batches.as_ref().map(EarlyFlush::begin);
-        for _round in 0..MAX_DRAIN_ROUNDS {
-            if !self.drain_once(key, info).await? {
-                return Some(());
-            }
-            if self.partition.unblock(key).await {
-                tracing::info!(queue = %info.queue, key, "key unblocked");
-                return Some(());
-            }
-            self.unless_stopped(sleep(DRAIN_PAUSE)).await?;
-        }
-        tracing::error!(queue = %info.queue, key, "dead letters arrive faster than the drain");
-        Some(())
-    }
-
-    async fn drain_once(&self, key: &str, info: &DeliveryInfo) -> Option<bool> {
-        let (letters, is_complete) =
-            self.unless_stopped(self.partition.dead_letters_of(key)).await?;
-        let (total, mut handled) = (letters.len(), Vec::<DeadMessage>::new());
-        let mut is_released = false;
-        let mut letters = letters.into_iter();
-        for letter in letters.by_ref() {
-            // The message was redelivered after its dead letter was stored.
-            if !is_copy(&letter, &handled) {
-                let outcome = self.handle_again(key, &letter, info).await;
-                is_released = outcome == Outcome::Released;
-                if outcome != Outcome::Acked {
-                    break;
-                }
-            }
-            handled.push(letter);
-        }
-        // Copies that remained would be handled after newer messages.
-        let copies: Vec<_> = letters.filter(|letter| is_copy(letter, &handled)).collect();
-        handled.extend(copies);
-        let removed = self.partition.remove(key, &handled, !is_released).await.ok()?;
-        if is_released {
-            return None;
-        }
-        if handled.len() < total {
-            return Some(false);
-        }
-        if !is_complete || !removed {
-            tracing::error!(queue = %info.queue, key, "dead letters of the key are missing");
-            self.partition.recount(key).await;
-        }
-        Some(true)
-    }
-
-    async fn handle_again(&self, key: &str, letter: &DeadMessage, info: &DeliveryInfo) -> Outcome {
-        let queue = || Address::queue(info.queue.to_string());
-        let address = letter.origin_address().unwrap_or_else(queue);
-        let envelope = Arc::new(Envelope::new(address, letter.original()));
-        let mut delivery = DeliveryInfo::first(Arc::clone(&info.queue));
-        delivery.redelivered = true;
-        let system = &self.runner.counters.system;
-        let span = telemetry::delivery_span(system, P::SPAN_KIND, &envelope, &delivery);
-        let outcome = match self.attempt(&envelope, delivery).instrument(span.clone()).await {
-            Some(Ok(())) => Outcome::Acked,
-            Some(Err((error, _))) => {
-                span.in_scope(|| {
-                    tracing::error!(
-                        queue = %info.queue, key, error = %Escaped(&error),
-                        "key stays blocked"
-                    );
-                });
-                Outcome::DeadLettered
-            }
-            None => Outcome::Released,
-        };
-        self.runner.counters.add(Count::Received);
-        self.runner.record(&envelope, info, outcome);
-        outcome
-    }
-}
-
-fn is_copy(letter: &DeadMessage, handled: &[DeadMessage]) -> bool {
-    let id = &letter.message().message_id;
-    let has_id = |other: &&DeadMessage| other.message().message_id == *id;
-    id.is_some() && handled.iter().filter(has_id).any(|other| other.original() == letter.original())
 }

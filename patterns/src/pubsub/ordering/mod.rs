@@ -6,6 +6,8 @@
 
 mod blocked_keys;
 mod consume_loop;
+mod drain;
+mod drain_requests;
 mod handler;
 mod key_queues;
 mod letters;

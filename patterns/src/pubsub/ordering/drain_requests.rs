@@ -1,0 +1,91 @@
+//! The keys of a partition that wait for their drain, or are in it.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+};
+
+use tokio::sync::Notify;
+
+const MAX_IDS: usize = 64;
+
+/// The keys of one request that are not drained yet. It ends when its handler drops it.
+pub(super) type Request = Arc<Mutex<BTreeSet<String>>>;
+
+#[derive(Debug, Default)]
+pub(super) struct DrainRequests {
+    open: Mutex<Vec<Weak<Mutex<BTreeSet<String>>>>>,
+    /// The latest drains whose list of keys has arrived.
+    listed: Mutex<VecDeque<String>>,
+    finished: Notify,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Withdraws its request when it is dropped.
+pub(super) struct Ticket<'a>(&'a DrainRequests, Request);
+
+impl Ticket<'_> {
+    pub(super) fn is_done(&self) -> bool {
+        lock(&self.1).is_empty()
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        lock(&self.1).clear();
+        self.0.finished.notify_waiters();
+    }
+}
+
+impl DrainRequests {
+    pub(super) fn add(&self, keys: BTreeSet<String>) -> Ticket<'_> {
+        let request = Arc::new(Mutex::new(keys));
+        lock(&self.open).push(Arc::downgrade(&request));
+        Ticket(self, request)
+    }
+
+    /// Notes a request of the drain `id`. Returns whether an earlier one has listed its key.
+    pub(super) fn is_listed(&self, id: &str, has_list: bool) -> bool {
+        let mut listed = lock(&self.listed);
+        if has_list {
+            listed.push_front(id.to_owned());
+            listed.truncate(MAX_IDS);
+        }
+        !has_list && listed.iter().any(|it| it == id)
+    }
+
+    /// Returns the open requests, and their keys.
+    pub(super) fn open(&self) -> (Vec<Request>, BTreeSet<String>) {
+        let requests = self.requests();
+        let keys = requests.iter().flat_map(|it| lock(it).clone()).collect();
+        (requests, keys)
+    }
+
+    fn requests(&self) -> Vec<Request> {
+        let mut open = lock(&self.open);
+        open.retain(|it| it.strong_count() > 0);
+        open.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// A request that has come later stays open, because its dead letters may not have been read.
+    pub(super) fn finish(&self, requests: &[Request], key: &str) {
+        for request in requests {
+            lock(request).remove(key);
+        }
+        self.finished.notify_waiters();
+    }
+
+    /// Waits until no request has the key. Cancellation safe.
+    pub(super) async fn drained(&self, key: &str) {
+        loop {
+            let finished = self.finished.notified();
+            if !self.requests().iter().any(|it| lock(it).contains(key)) {
+                return;
+            }
+            finished.await;
+        }
+    }
+}
