@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     telemetry::{System, metrics},
-    version::Tolerance,
+    version::{Known, Tolerance},
 };
 
 /// The results of a server, subscription or worker since its start.
@@ -184,6 +184,8 @@ pub(crate) struct Demand {
     pub(crate) stored: CancellationToken,
     /// Cancelled when its queue has parked tasks.
     pub(crate) parked: CancellationToken,
+    /// What it handles, and whether it leaves other types to the other consumers of its queue.
+    pub(crate) handlers: OnceLock<(Known, bool)>,
 }
 
 /// A queue that a loop consumes.

@@ -49,7 +49,6 @@ mod slot;
 mod tick;
 mod timing;
 
-pub(crate) use self::entry::{Trouble, Troubles};
 pub use self::{
     builder::Schedule,
     client::Schedules,
@@ -57,4 +56,8 @@ pub use self::{
     policy::{Missed, Overlap},
     scheduler::{RunningScheduler, Scheduler},
     tick::Tick,
+};
+pub(crate) use self::{
+    entry::{Trouble, Troubles},
+    run_time::visit_schedules,
 };

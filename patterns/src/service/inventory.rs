@@ -56,6 +56,7 @@ pub(super) struct StoreEntry {
     absent_tenants: Sample<()>,
     clock: Sample<()>,
     jobs: Sample<()>,
+    handlers: Sample<()>,
 }
 
 impl Inventory {
@@ -82,6 +83,7 @@ impl Inventory {
                 absent_tenants: sampler.absent_tenants(store),
                 clock: sampler.clock(store),
                 jobs: sampler.jobs(store, users.clone().flat_map(loops_of).collect()),
+                handlers: sampler.handlers(store, users.clone().flat_map(loops_of).collect()),
                 parts: users.map(|part| part.plan.part.clone()).collect(),
                 probe: sampler.probe(service, store),
             }
@@ -144,6 +146,7 @@ impl StoreEntry {
         problems.extend(self.absent_tenants.problems());
         problems.extend(self.clock.problems());
         problems.extend(self.jobs.problems());
+        problems.extend(self.handlers.problems());
         problems
     }
 }

@@ -44,6 +44,7 @@ mod lease;
 mod members;
 mod message;
 pub(crate) mod nulls;
+mod pages;
 mod saga_group;
 mod stranded;
 mod takeover;
@@ -76,6 +77,7 @@ pub(crate) use self::{
     due::{delete_due, delete_due_with},
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
+    pages::visit_slowly,
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},

@@ -24,3 +24,8 @@ pub(crate) fn read(headers: &Headers) -> Result<Option<u32>, CodecError> {
     };
     version.map(Some).ok_or(CodecError::InvalidVersion)
 }
+
+/// Returns the version of a task that a client of this crate has encoded.
+pub(crate) fn of_own_task(headers: &Headers) -> Option<u32> {
+    read(headers).ok().map(|version| version.unwrap_or(1))
+}

@@ -44,7 +44,7 @@ mod versions;
 
 pub(crate) use self::{
     choice::{Accepts, Choice, Labelled},
-    table::HandlerTable,
+    table::{HandlerTable, Known},
     tolerance::Tolerance,
 };
 pub use self::{earlier::Earlier, versions::Versions};

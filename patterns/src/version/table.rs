@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Accepts, Choice, Labelled, Tolerance};
 use crate::codec::CodecError;
@@ -39,6 +39,15 @@ impl<H> HandlerTable<H> {
         self.by_name.contains_key(name)
     }
 
+    pub(crate) fn known(&self, is_strict: bool) -> Known {
+        let versions = |name: &str| {
+            let all: BTreeSet<_> =
+                self.named(name).flat_map(|(it, _)| &it.known).copied().collect();
+            (name.to_owned(), (is_strict || all.len() > 1).then_some(all))
+        };
+        Known(self.names().map(versions).collect())
+    }
+
     pub(crate) fn entries(&self) -> &[(Accepts, H)] {
         &self.entries
     }
@@ -64,5 +73,23 @@ impl<H> HandlerTable<H> {
         let mut named = self.named(message.name);
         let choice = Choice::among(named.clone().map(|(it, _)| it), message, tolerance)?;
         Ok(named.find(|(it, _)| choice.includes(it, message.name)))
+    }
+}
+
+/// The names that a table handles, each with its versions. `None` stands for any version that can be decoded.
+#[derive(Debug)]
+pub(crate) struct Known(BTreeMap<String, Option<BTreeSet<u32>>>);
+
+impl Known {
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// An unknown `version` counts as one that it has.
+    pub(crate) fn has(&self, name: &str, version: Option<u32>) -> bool {
+        let has_version = |known: &Option<BTreeSet<u32>>| {
+            known.as_ref().zip(version).is_none_or(|(known, it)| known.contains(&it))
+        };
+        self.0.get(name).is_some_and(has_version)
     }
 }

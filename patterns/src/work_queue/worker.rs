@@ -287,9 +287,11 @@ impl Worker {
     }
 
     /// Starts the work in the store that is known to be needed.
-    fn state_demand(&self, counters: &Counters) {
+    fn state_demand(&self, counters: &Counters, defaults: &Defaults) {
         let Some(store) = &self.store else { return };
         counters.demand.lane.get_or_init(|| self.queue.clone());
+        let known = self.handlers.known(defaults.has_strict_versions() == Some(true));
+        counters.demand.handlers.get_or_init(|| (known, self.shares_queue));
         let is_watched = self.is_store_default && store.supports(StoreFeature::Tenants);
         if !is_watched || self.stored_type.is_some() {
             counters.demand.stored.cancel();
@@ -402,7 +404,7 @@ impl Worker {
         let cancelled_tasks = Arc::new(CancelledTasks::default());
         let background = BackgroundPublisher::start(transport).await?;
         let ended = CancellationToken::new();
-        self.state_demand(&counters);
+        self.state_demand(&counters, &defaults);
         let recorder = match &self.store {
             Some(store) => {
                 let (load, max_bytes) =

@@ -12,9 +12,14 @@ use crate::{
     schedule::{
         Missed, Overlap, Tick,
         action::{Action, Clients, NOT_STORED, check_options},
+        record::Record,
     },
-    store::{Changes, decode_envelope, encode_envelope},
-    work_queue::SubmitOptions,
+    store::{
+        Changes, Item, ItemQuery, Store, Tenant, decode_envelope, encode_envelope,
+        kinds::RUN_TIME_SCHEDULE, visit_slowly,
+    },
+    version,
+    work_queue::{Form, SubmitOptions},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +76,35 @@ impl StoredTask {
             envelope: BASE64_STANDARD.encode(encode_envelope(template)?),
         })
     }
+
+    fn template(&self) -> Result<Envelope> {
+        let data = BASE64_STANDARD.decode(&self.envelope).map_err(|error| {
+            Error::new(ErrorKind::Invalid, "decode", "the task of the schedule is damaged")
+                .with_source(error)
+        })?;
+        decode_envelope(&data)
+    }
+}
+
+/// Visits the schedules of a tenant that were set at run time, each with the queue of its task, without a prefix.
+pub(crate) async fn visit_schedules(
+    store: &dyn Store,
+    tenant: &Tenant,
+    mut visit: impl FnMut(&str, Form<'_>) + Send,
+) -> Result<()> {
+    let query = ItemQuery::new(RUN_TIME_SCHEDULE, 200).with_prefix(tenant.item_key(""));
+    let schedule = |item: &Item| {
+        // The scheduler reports a damaged one.
+        let Ok(Record { stored: Some(Stored { task, .. }), .. }) = Record::decode(Some(item))
+        else {
+            return;
+        };
+        let version =
+            task.template().ok().and_then(|it| version::header::of_own_task(&it.message.headers));
+        let name = Tenant::split_item_key(&item.key).1;
+        visit(&task.queue, Form { name, task_type: &task.task_type, version });
+    };
+    visit_slowly(store, query, schedule).await
 }
 
 #[async_trait]
@@ -92,11 +126,7 @@ impl Action for StoredTask {
     }
 
     async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
-        let data = BASE64_STANDARD.decode(&self.envelope).map_err(|error| {
-            Error::new(ErrorKind::Invalid, "decode", "the task of the schedule is damaged")
-                .with_source(error)
-        })?;
-        let (queue, template) = (clients.queue().await?, decode_envelope(&data)?);
+        let (template, queue) = (self.template()?, clients.queue().await?);
         queue.outbox_of_template(&self.queue, &template, tick.id.to_string(), tick.time)
     }
 

@@ -25,7 +25,7 @@ mod wrong_clock;
 pub(super) use self::{
     admission::{Limited, Limiter},
     due::resume_parked,
-    parked::parked_envelope,
+    parked::{parked_envelope, visit_parked},
     permit::Permit,
     rules::Rules,
 };

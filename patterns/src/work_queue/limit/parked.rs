@@ -15,23 +15,26 @@ use std::{
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Envelope, Result};
+use postrider_core::{Envelope, Message, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::buckets::Buckets;
+use super::{buckets::Buckets, lines::suffix_of};
 use crate::{
     consumer::Received,
     store::{
-        Changes, Item, ItemChange, ItemQuery, Lane, decode, decode_envelope, encode,
+        Changes, Item, ItemChange, ItemQuery, Lane, Store, decode, decode_envelope, encode,
         encode_envelope,
         kinds::{LIMIT_LINE, PARKED_TASK},
+        visit_slowly,
     },
     work_queue::DEFAULT_PRIORITY,
 };
 
 /// After this time, other workers also look at a line with new tasks.
 const HEAD_START: Duration = Duration::from_millis(500);
+
+const PAGE: usize = 200;
 
 /// The instance with the handler may be gone by then.
 const RESERVATION: Duration = Duration::from_secs(5 * 60);
@@ -60,6 +63,25 @@ impl Parked {
 /// Returns the message in the item of a parked or resumed task.
 pub(in crate::work_queue) fn parked_envelope(item: &Item) -> Result<Envelope> {
     decode_envelope(&decode::<Parked>(&item.data)?.envelope)
+}
+
+/// Visits the messages of the parked tasks of a queue.
+pub(in crate::work_queue) async fn visit_parked(
+    store: &dyn Store,
+    lane: &Lane,
+    mut visit: impl FnMut(&Message) + Send,
+) -> Result<()> {
+    let (suffix, mut lines) = (suffix_of(&lane.name), Vec::new());
+    let line = |item: &Item| lines.extend(item.key.ends_with(&suffix).then(|| item.key.clone()));
+    visit_slowly(store, ItemQuery::new(LIMIT_LINE, PAGE), line).await?;
+    for line in lines {
+        if store.lane(LIMIT_LINE, &line).await? == *lane {
+            let query = ItemQuery::new(PARKED_TASK, PAGE).with_prefix(format!("{line}/"));
+            let task = |item: &Item| parked_envelope(item).iter().for_each(|it| visit(&it.message));
+            visit_slowly(store, query, task).await?;
+        }
+    }
+    Ok(())
 }
 
 type Pending = (String, ItemChange, oneshot::Sender<()>);

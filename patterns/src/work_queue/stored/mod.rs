@@ -6,6 +6,7 @@ mod alarms;
 mod debounce;
 mod dispatch;
 mod excerpt;
+mod forms;
 mod info;
 mod keeper;
 mod lost;
@@ -24,6 +25,7 @@ mod tasks;
 mod unique_key;
 mod waiters;
 
+pub(crate) use self::forms::{Form, visit_waiting};
 pub(super) use self::{
     debounce::Debounce,
     dispatch::{Dispatch, Submission},

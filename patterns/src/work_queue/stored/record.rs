@@ -14,6 +14,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes, shorten},
     message::derived_id,
     store::{Expected, ItemChange, Tenant, encode, kinds::TASK},
+    version,
 };
 
 /// A record is never finished in version 1, so a worker can start a task without reading it.
@@ -24,6 +25,9 @@ pub(super) struct Record {
     pub(super) queue: String,
     #[serde(rename = "type")]
     pub(super) task_type: String,
+    /// The version of the type. `None` if a process has written the record that does not know this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) type_version: Option<u32>,
     pub(super) attempt: u32,
     /// The header of the current message. It orders the notices of failures and redrives.
     pub(super) redrives: u64,
@@ -108,6 +112,7 @@ impl Record {
             tenant: tenant.clone(),
             queue: queue.to_owned(),
             task_type: message.message_type.as_deref().unwrap_or_default().to_owned(),
+            type_version: version::header::of_own_task(&message.headers),
             attempt: 0,
             redrives: marks::redrives(message),
             retention_seconds: marks::retention(message).as_secs(),
