@@ -28,6 +28,8 @@ pub(crate) fn expand(item: &DeriveInput) -> Result<TokenStream> {
                     names
                 };
 
+                const LISTS_FORMER_NAMES: bool = true;
+
                 fn decode(event: &__pubsub::RawEvent) -> Result<Option<Self>, ::postrider::codec::CodecError> {
                     let name = event.event_type();
                     let variants = [#((

@@ -40,6 +40,7 @@ pub(crate) mod notation;
 mod opaque;
 mod outline;
 mod payload;
+pub(crate) mod placeholder;
 mod protobuf;
 mod readable;
 mod scalar;

@@ -7,8 +7,12 @@ use bytes::Bytes;
 use postrider_core::Envelope;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::wire::{self, EventHead};
+use super::{
+    former_names::Found,
+    wire::{self, EventHead},
+};
 use crate::{
+    codec::placeholder::placeholder,
     codec::{self, Codec, CodecError, Limits, Payload, read_or_default},
     decoder::{Foreign, Received, cloud_events},
     store::EventRecord,
@@ -87,6 +91,8 @@ pub struct RawEvent {
     pub(super) tolerance: Option<Arc<Tolerance>>,
     /// Records the version that the `decode` of a variant has produced, while its set is checked.
     pub(super) decoded_as: Option<Arc<OnceLock<u32>>>,
+    /// Set if it has no data, and only asks a set for its [former names](super::former_names).
+    pub(super) probe: Option<Found>,
 }
 
 #[derive(Debug, Clone)]
@@ -134,7 +140,7 @@ impl RawEvent {
             Some(data) => Body::Decoded { data, limits },
             None => Body::Message { envelope: Arc::clone(envelope), limits },
         };
-        Ok(Self { head, body, tolerance: None, decoded_as: None })
+        Ok(Self { head, body, tolerance: None, decoded_as: None, probe: None })
     }
 
     pub(super) fn decoded(foreign: &Foreign, data: codec::Body, limits: Limits) -> Self {
@@ -145,7 +151,13 @@ impl RawEvent {
             aggregate_id: message.key.as_deref().map(str::to_owned),
             version: foreign.version,
         };
-        Self { head, body: Body::Decoded { data, limits }, tolerance: None, decoded_as: None }
+        Self {
+            head,
+            body: Body::Decoded { data, limits },
+            tolerance: None,
+            decoded_as: None,
+            probe: None,
+        }
     }
 
     /// Creates an event from its JSON data, to test [`EventSet::decode`](super::EventSet::decode) with data of earlier
@@ -153,7 +165,24 @@ impl RawEvent {
     pub fn from_json(event_type: impl Into<String>, version: u32, data: impl Into<Bytes>) -> Self {
         let (event_type, version) = (Some(event_type.into()), Some(version));
         let head = EventHead { event_id: None, event_type, aggregate_id: None, version };
-        Self { head, body: Body::Stored(data.into()), tolerance: None, decoded_as: None }
+        Self {
+            head,
+            body: Body::Stored(data.into()),
+            tolerance: None,
+            decoded_as: None,
+            probe: None,
+        }
+    }
+
+    pub(super) fn probe(event_type: &str, version: u32, found: &Found) -> Self {
+        let mut event = Self::from_json(event_type, version, "{}");
+        (event.head.event_id, event.head.aggregate_id) =
+            (Some("1".to_owned()), Some("1".to_owned()));
+        Self { probe: Some(Arc::clone(found)), ..event }
+    }
+
+    pub(super) fn rename(&mut self, event_type: &str) {
+        self.head.event_type = Some(event_type.to_owned());
     }
 
     pub(crate) fn stored(record: &EventRecord) -> Self {
@@ -195,7 +224,10 @@ impl RawEvent {
     ///
     /// [`CodecError`] if the data cannot be decoded as `T`.
     pub fn data<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
-        self.labelled().data.read()
+        self.probe
+            .as_ref()
+            .and_then(|_| placeholder())
+            .map_or_else(|| self.labelled().data.read(), Ok)
     }
 
     pub(super) fn labelled(&self) -> Labelled<'_> {

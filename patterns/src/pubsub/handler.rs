@@ -8,7 +8,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 
-use super::{EventSet, RawEvent, pattern};
+use super::{EventSet, RawEvent, former_names::aliases, pattern};
 use crate::{
     codec::CodecError,
     consumer::Context,
@@ -45,7 +45,8 @@ impl RegisteredHandler {
             Some(versions) => (Takes::Event(Accepts::of(versions)), versions.names().collect()),
             None => {
                 let trial: Trial = |event, tolerance| event.into_set::<S>(tolerance).err();
-                (Takes::Set(trial), S::TYPES.iter().copied().collect())
+                let unlisted = aliases::<S>().unwrap_or_default();
+                (Takes::Set(trial), S::TYPES.iter().chain(unlisted.keys()).copied().collect())
             }
         };
         let register = |key: &str| Self {

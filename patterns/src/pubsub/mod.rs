@@ -50,6 +50,7 @@ mod batch;
 mod bus;
 mod cloud_events;
 mod event;
+mod former_names;
 mod gap;
 mod handler;
 mod migration;

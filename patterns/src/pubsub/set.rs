@@ -6,6 +6,7 @@ use postrider_core::Envelope;
 use super::{
     Event, RawEvent,
     bus::{Identity, Inner},
+    former_names::aliases,
 };
 use crate::{
     codec::{Codec, CodecError},
@@ -90,13 +91,20 @@ use crate::{
     note = "add `#[derive(Serialize, Deserialize, Event)]` and `#[event(\"name\")]` to it"
 )]
 pub trait EventSet: Sized + Send + Sync + 'static {
-    /// Event types of the variants. List and decode their [former names](Event::FORMER_NAMES) too, as the derive does:
-    /// projections skip all other types. With strict versions, and in entities, a variant with an unlisted name fails to decode.
+    /// Event types of the variants. Their [former names](Event::FORMER_NAMES) need not be listed: such an event reaches
+    /// [`decode`](Self::decode) under the current name.
+    ///
+    /// To find those names, `decode` is called once with made-up data for each type. If that gives no variant, or in a build
+    /// with `panic = "abort"`, you must list and decode them, as the derive does. Projections skip all other types.
     const TYPES: &'static [&'static str];
 
     /// Set if the set is a single [`Event`].
     #[doc(hidden)]
     const SINGLE_EVENT: Option<Versions<Self>> = None;
+
+    /// Set by the derive.
+    #[doc(hidden)]
+    const LISTS_FORMER_NAMES: bool = false;
 
     /// Decodes an event. Returns `None` if no variant has its type. An event whose type is in
     /// [`TYPES`](Self::TYPES) is then dead-lettered.
@@ -120,6 +128,9 @@ impl<E: Event> EventSet for E {
         if !has_type::<E>(name) {
             return Ok(None);
         }
+        if let Some(found) = &event.probe {
+            found.get_or_init(|| E::FORMER_NAMES);
+        }
         if let Some(decoded_as) = &event.decoded_as {
             decoded_as.get_or_init(|| E::VERSION);
         }
@@ -142,7 +153,9 @@ impl<E: Event> EventSet for E {
 }
 
 pub(crate) fn has_type<S: EventSet>(name: &str) -> bool {
-    S::TYPES.contains(&name) || S::SINGLE_EVENT.is_some_and(|it| it.former_names.contains(&name))
+    S::TYPES.contains(&name)
+        || S::SINGLE_EVENT.is_some_and(|it| it.former_names.contains(&name))
+        || aliases::<S>().is_some_and(|it| it.contains_key(name))
 }
 
 impl RawEvent {
@@ -157,14 +170,18 @@ impl RawEvent {
 
     /// A hand-written set may read the data itself, and so bypass the versions and former names of its variants.
     pub(super) fn checked_set<S: EventSet>(&mut self) -> Result<Option<S>, CodecError> {
-        let is_checked = |it: &&Arc<Tolerance>| S::SINGLE_EVENT.is_none() && it.checks_sets;
+        let unlisted = (!S::TYPES.contains(&self.event_type())).then(aliases::<S>).flatten();
+        let alias = unlisted.and_then(|it| it.get(self.event_type()).copied());
+        alias.into_iter().for_each(|name| self.rename(name));
+        let is_checked =
+            |it: &&Arc<Tolerance>| S::SINGLE_EVENT.is_none() && (it.checks_sets || alias.is_some());
         let Some(tolerance) = self.tolerance.as_ref().filter(is_checked) else {
             return S::decode(self);
         };
         let decoded_as = Arc::clone(self.decoded_as.insert(Arc::default()));
         let Some(decoded) = S::decode(self)? else { return Ok(None) };
         let variant = decoded.variant();
-        if let Some(name) = variant.0.former_names().iter().find(|it| !S::TYPES.contains(it)) {
+        if let Some(name) = variant.0.former_names().iter().find(|it| !has_type::<S>(it)) {
             let why = format!("the set lacks the former name '{name}', so it skips those events");
             return Err(faulty_set(&why));
         }
@@ -202,6 +219,10 @@ impl<'a> EventVariant<'a> {
 
     pub(crate) fn version(self) -> u32 {
         self.0.version()
+    }
+
+    pub(super) fn former_names(self) -> &'static [&'static str] {
+        self.0.former_names()
     }
 
     /// Encodes the data alone.
