@@ -26,7 +26,7 @@ use crate::{
     consumer::Defaults,
     dead_letters::is_drain_request,
     io::{Need, declare},
-    message::{NameTemplate, Naming, dead_lettering_queue, headers},
+    message::{NameTemplate, Naming, dead_lettering_queue, headers, unhandled_queue},
 };
 
 const WINDOW: u16 = 256;
@@ -298,11 +298,16 @@ impl Mover<'_> {
         declare(self.transport, self.naming, &topology).await?;
 
         let retries_due = env.deadline(wait);
-        let mut sources = Vec::new();
+        let (mut sources, mut moved) = (Vec::new(), 0);
         for queue in queues {
+            // First, because the events that wait for a handler are the older ones.
+            let unhandled = unhandled_queue(queue);
+            if new.is_some() && exists(self.transport, &unhandled).await? {
+                moved += self.empty(&unhandled, new).await?;
+                self.transport.remove(&Topology::new().queue(Queue::durable(unhandled))).await?;
+            }
             sources.push((queue, self.consume(queue).await?));
         }
-        let mut moved = 0;
         // The second round takes what has arrived during the first.
         for round in 0.. {
             let drained = sources.iter_mut().map(|(queue, it)| self.drain(queue, it, new));

@@ -6,18 +6,19 @@ use postrider_core::{
     Address, Binding, ErrorKind, Exchange, Headers, Message, PublisherExt, PublisherOptions, Queue,
     Topology,
 };
-use postrider_patterns::{Context, Event, Subscription, pubsub::Migration};
+use postrider_patterns::{Context, Event, Subscription, consumer::Unhandled, pubsub::Migration};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::support::{
-    HOUR, Log, Patterns, SECOND, TestTransport, World, declare_queue, eventually, eventually_async,
-    publish, ready, tests,
+    Created, HOUR, Log, Patterns, SECOND, TestTransport, World, declare_queue, eventually,
+    eventually_async, publish, ready, tests,
 };
 
 tests! {
     any_broker:
-        keeps_events_and_their_order_over_each_change;
+        keeps_events_and_their_order_over_each_change,
+        moves_the_events_that_wait_for_a_handler;
     in_memory:
         keeps_events_that_are_published_meanwhile,
         waits_for_delayed_retries,
@@ -112,6 +113,23 @@ async fn keeps_events_that_are_published_meanwhile(world: &World) {
     let _running = bus.subscribe(ledger(2, &log)).await.unwrap();
     let distinct = || std::collections::BTreeSet::from_iter(log.items()).len();
     eventually(distinct, |count| *count == 3_000).await;
+}
+
+async fn moves_the_events_that_wait_for_a_handler(world: &World) {
+    let (transport, log) = (world.transport().await, Log::default());
+    let bus = world.bus(&transport).await;
+    bus.subscribe(ledger(0, &log)).await.unwrap().stop(30 * SECOND).await;
+    let other = Subscription::durable("ledger", "accounts").on(async |_: Created, _| Ok(()));
+    let running = bus.subscribe(other).await.unwrap();
+    bus.publish_all(&events(0..20)).await.unwrap();
+    let unhandled = Unhandled::of(&transport, queue(world));
+    eventually_async(async || unhandled.count().await.unwrap(), |it| *it >= 19).await;
+    running.stop(30 * SECOND).await;
+    let info = async || transport.queue_info(&queue(world)).await.unwrap().unwrap();
+    eventually_async(info, |info| info.consumers == 0).await;
+    migration(world, 1).wait_for_retries(2 * SECOND).run(&transport).await.unwrap();
+    let _running = bus.subscribe(ledger(1, &log)).await.unwrap();
+    eventually(|| std::collections::BTreeSet::from_iter(log.items()), |it| it.len() == 20).await;
 }
 
 async fn waits_for_delayed_retries(world: &World) {
