@@ -449,8 +449,6 @@ impl LoopMonitor {
 mod tests {
     use std::sync::Arc;
 
-    use tokio::sync::watch;
-
     use super::*;
     use crate::consumer::{Count, Counters};
 

@@ -24,6 +24,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_se
 /// A search reads all that waits, so the pause is at least this multiple of its time.
 const PAUSE_FACTOR: u32 = 10;
 
+/// Unless a repair is awaited, the pause is at least this for each schedule and task, so many cost no more than few.
+const PAUSE_PER_ITEM: Duration = Duration::from_secs(1);
+
 /// Of the types and queues that are problems.
 const MAX_CASES: usize = 20;
 
@@ -35,6 +38,8 @@ struct Search {
     parts: Vec<(String, Gauge)>,
     /// The queues of schedules that had no consumer at the last search.
     deserted: Vec<String>,
+    /// How many schedules and tasks the last search has read.
+    items: u32,
 }
 
 /// How many there are of each kind, with the name of the first.
@@ -55,8 +60,14 @@ impl Sampler {
         parts: Vec<(String, Gauge)>,
     ) -> Sample<()> {
         let (transport, tenant) = (Arc::clone(&self.transport), Tenant::of(&self.transport));
-        let mut search =
-            Search { transport, store: Arc::clone(store), tenant, parts, deserted: Vec::new() };
+        let mut search = Search {
+            transport,
+            store: Arc::clone(store),
+            tenant,
+            parts,
+            deserted: Vec::new(),
+            items: 0,
+        };
         self.add(|output| async move {
             let mut backoff = BACKOFF;
             let is_scheduler = |(part, _): &(String, Gauge)| part == "scheduler";
@@ -68,10 +79,14 @@ impl Sampler {
                     // A repair should show soon.
                     backoff = BACKOFF;
                 }
+                let mut pause = backoff.next_delay().max(start.elapsed() * PAUSE_FACTOR);
                 if let Ok(problems) = found {
+                    if problems.iter().all(|it| it.severity == Severity::Notice) {
+                        pause = pause.max(PAUSE_PER_ITEM * search.items);
+                    }
                     output.send_replace(Reading::new((), problems));
                 }
-                sleep(backoff.next_delay().max(start.elapsed() * PAUSE_FACTOR)).await;
+                sleep(pause).await;
             }
         })
     }
@@ -98,16 +113,24 @@ impl Search {
                 lacking.add((kind, part.clone(), worker.queue.to_string(), form), task.name);
             }
         };
-        let schedule = |queue: &str, task: Form<'_>| match self.workers().find(|it| it.2 == queue) {
-            Some((part, worker, _)) => add(ProblemKind::Schedule, (part, worker), task),
-            None => elsewhere.add(queue.to_owned(), task.name),
+        let mut items = 0_u32;
+        let schedule = |queue: &str, task: Form<'_>| {
+            items = items.saturating_add(1);
+            match self.workers().find(|it| it.2 == queue) {
+                Some((part, worker, _)) => add(ProblemKind::Schedule, (part, worker), task),
+                None => elsewhere.add(queue.to_owned(), task.name),
+            }
         };
         visit_schedules(&*self.store, &self.tenant, schedule).await?;
         for (part, worker, lane) in self.workers().collect::<Vec<_>>() {
             let lane = Lane::new(self.tenant.clone(), &**lane);
-            let task = |task: Form<'_>| add(ProblemKind::Backlog, (part, worker), task);
+            let task = |task: Form<'_>| {
+                items = items.saturating_add(1);
+                add(ProblemKind::Backlog, (part, worker), task);
+            };
             visit_waiting(&*self.store, (&lane, &worker.queue), task).await?;
         }
+        self.items = items;
         let mut problems = self.without_worker(elsewhere).await;
         for ((kind, part, queue, (task_type, version)), (count, first)) in lacking.0 {
             let version = version.map_or_else(String::new, |it| format!("version {it} of "));

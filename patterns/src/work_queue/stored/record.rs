@@ -334,6 +334,7 @@ mod tests {
             "status": "queued", "tenant": "/", "queue": "jobs", "type": "job", "attempt": 0, "redrives": 0,
             "retention_seconds": 604_800, "submitted_at": NOW, "updated_at": NOW, "later": true,
         });
-        assert_eq!(decode::<Record>(&encode(&stored).unwrap()).unwrap(), queued());
+        let expected = Record { type_version: None, ..queued() };
+        assert_eq!(decode::<Record>(&encode(&stored).unwrap()).unwrap(), expected);
     }
 }
