@@ -6,6 +6,7 @@ use postrider::{
     Context, HandlerError, OutboxRelay, RpcServer, Running, RunningService, Sagas, Store,
     Transport, app::Postrider, core::Env, saga::RunningSagas,
 };
+use postrider_testkit::hooks::HookedStore;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::Command,
@@ -14,7 +15,7 @@ use tokio::{
 };
 
 use crate::crash::{
-    crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingStore, CrashingTransport},
+    crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingCommits, CrashingTransport},
     points::describe,
     program::{PROGRAM, Program},
     retry,
@@ -51,7 +52,7 @@ pub(crate) async fn run_child() -> bool {
     let inner = retry(async || postrider::connect(&broker).await).await;
     let transport: Arc<dyn Transport> = Arc::new(CrashingTransport { inner, crash: crash.clone() });
     let inner = retry(async || postrider::store(&store).await).await;
-    let store: Arc<dyn Store> = Arc::new(CrashingStore { inner, crash, describe });
+    let store: Arc<dyn Store> = HookedStore::new(&inner, CrashingCommits { crash, describe });
     if service == Service::Checkout {
         let _running = retry(async || start_checkout(&transport, &store).await).await;
         parent_ended().await;

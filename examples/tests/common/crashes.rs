@@ -10,22 +10,16 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use postrider::{
-    Changes, Result, Store, Transport,
+    Changes, Result, Transport,
     core::{
         Capabilities, Confirm, Consumer, ConsumerOptions, Env, Envelope, Health, Plan, Publisher,
         PublisherOptions, QueueInfo, Replies, ReplyOptions, Topology, TransportEvent,
     },
-    store::{
-        Backlog, EventQuery, Item, ItemQuery, Lane, OutboxMessage, OutboxQuery, QueuedMessage,
-        StoreFeature, StoredEvent, Tenant,
-    },
 };
+use postrider_testkit::hooks::{Call, Hooks};
 use rustix::process::{Signal, getpid, kill_process};
-use tokio::sync::watch;
-use uuid::Uuid;
 
 /// Variables of child processes: a point such as `after order`, and how often the process reaches it.
 pub(crate) const CRASH_AT: &str = "POSTRIDER_CRASH_AT";
@@ -68,95 +62,30 @@ impl Crash {
     }
 }
 
+/// The hooks of a [`HookedStore`](postrider_testkit::hooks::HookedStore).
 #[derive(Debug)]
-pub(crate) struct CrashingStore {
-    pub(crate) inner: Arc<dyn Store>,
+pub(crate) struct CrashingCommits {
     pub(crate) crash: Crash,
     /// Names the changes of a commit. An error prevents the commit.
     pub(crate) describe: fn(&Changes) -> Result<&'static str>,
 }
 
-#[async_trait]
-impl Store for CrashingStore {
-    async fn commit(&self, changes: Changes) -> Result<()> {
-        let what = (self.describe)(&changes)?;
-        self.crash.reach("before", what);
-        self.inner.commit(changes).await?;
-        self.crash.reach("after", what);
+impl CrashingCommits {
+    fn reach(&self, when: &str, call: Call<'_>) -> Result<()> {
+        if let Some(changes) = call.changes {
+            self.crash.reach(when, (self.describe)(changes)?);
+        }
         Ok(())
     }
+}
 
-    async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        self.inner.events(query).await
+impl Hooks for CrashingCommits {
+    async fn before(&self, call: Call<'_>) -> Result<()> {
+        self.reach("before", call)
     }
 
-    async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
-        self.inner.journal(name, from, max).await
-    }
-
-    async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        self.inner.items(query).await
-    }
-
-    async fn count_items(&self, kind: &str) -> Result<u64> {
-        self.inner.count_items(kind).await
-    }
-
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        self.inner.claim(kind, owner, lease, max).await
-    }
-
-    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        self.inner.renew(kind, owner, lease).await
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.inner.messages(after, max).await
-    }
-
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.inner.subscribe()
-    }
-
-    fn backend(&self) -> Option<&dyn std::any::Any> {
-        self.inner.backend()
-    }
-
-    fn supports(&self, feature: StoreFeature) -> bool {
-        self.inner.supports(feature)
-    }
-
-    async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
-        self.inner.outbox(query).await
-    }
-
-    async fn claim_in(
-        &self,
-        kind: &str,
-        lanes: &[Lane],
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        self.inner.claim_in(kind, lanes, owner, lease, max).await
-    }
-
-    async fn lane(&self, kind: &str, key: &str) -> Result<Lane> {
-        self.inner.lane(kind, key).await
-    }
-
-    async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
-        self.inner.backlog(kind).await
-    }
-
-    async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
-        self.inner.reassign(from, to).await
+    async fn after(&self, call: Call<'_>, _: usize) -> Result<()> {
+        self.reach("after", call)
     }
 }
 

@@ -17,12 +17,13 @@ use std::{
     time::Duration,
 };
 
-use crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingStore, CrashingTransport};
+use crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingCommits, CrashingTransport};
 use outbox::OrderCreated;
 use postrider::{
     Changes, EventBus, Result, Store, Subscription, Transport, app::Postrider, core::Env,
     pubsub::RawEvent, store::ItemQuery,
 };
+use postrider_testkit::hooks::HookedStore;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
@@ -88,7 +89,7 @@ async fn run_child() -> bool {
     let inner = postrider::connect(&broker).await.expect("a connection");
     let transport: Arc<dyn Transport> = Arc::new(CrashingTransport { inner, crash: crash.clone() });
     let inner = postrider::store(&store).await.expect("a database");
-    let store: Arc<dyn Store> = Arc::new(CrashingStore { inner, crash, describe });
+    let store: Arc<dyn Store> = HookedStore::new(&inner, CrashingCommits { crash, describe });
     let post = Postrider::new(&transport).with_store(&store);
     let shop = outbox::service(&post).expect("a store");
     let shop = shop.outbox(|relay| relay.lease(Duration::from_secs(1)));

@@ -20,7 +20,7 @@ use postrider_transport_inmemory::{Broker, InMemory};
 use tokio::time::sleep;
 
 use crate::schedules::{
-    HOUR, MINUTE, Report, SECOND, Schedule, Site, every, report, server_store::ServerStore,
+    HOUR, MINUTE, Report, SECOND, Schedule, Site, every, report, server_store::Server,
 };
 
 const DAY: i64 = 24 * 60 * 60;
@@ -126,7 +126,7 @@ async fn a_jump_back_and_forward_makes_up_for_nothing_that_has_run() {
 async fn a_jump_stops_no_schedule_that_was_set_at_run_time() {
     let clocks = Clocks::of_one_machine().await;
     let site = &clocks.site;
-    let store = Arc::new(ServerStore::without_clock(&site.store)) as _;
+    let store = Server::without_clock(&site.store) as _;
     let running = Scheduler::new(&store).run_time_schedules().start(&site.transport).await.unwrap();
     let (queue, options) =
         (WorkQueue::new(&site.transport).await.unwrap(), SubmitOptions::default());
@@ -163,7 +163,7 @@ async fn the_clock_of_the_database_decides_and_a_wrong_instance_says_so() {
     for (seconds, text) in [(DAY, "86400 seconds ahead of"), (-DAY, "86400 seconds behind")] {
         let site = Site::without_worker();
         let memory = Arc::new(InMemoryStore::new(site.env.clone())) as _;
-        let store = Arc::new(ServerStore::new(&memory)) as _;
+        let store = Server::with_clock(&memory) as _;
         let (scheduler, transport) =
             (Scheduler::new(&store).schedule(every(MINUTE)), wrong_by(&site, seconds));
         let service =

@@ -11,7 +11,7 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use crate::schedules::{HOUR, MINUTE, Report, SECOND, Site, every, server_store::ServerStore};
+use crate::schedules::{HOUR, MINUTE, Report, SECOND, Site, every, server_store::Server};
 
 impl Site {
     async fn run_time_scheduler(&self) -> RunningScheduler {
@@ -117,10 +117,13 @@ async fn an_idle_service_works_no_more_for_many_than_for_few() {
         for number in 0..count {
             site.set(&format!("customer {number:04}"), 24 * HOUR, "").await;
         }
-        let server = Arc::new(ServerStore::new(&site.store));
+        let server = Server::with_clock(&site.store);
         let scheduler = Scheduler::new(&(Arc::clone(&server) as _)).run_time_schedules();
         let _running =
             Service::new("shop", &site.transport).scheduler(scheduler).start().await.unwrap();
+        // The start checks the versions of all schedules.
+        sleep(SECOND).await;
+        server.take_work();
         site.until(1).await;
         work.push(server.take_work());
 
@@ -138,7 +141,7 @@ async fn workers_without_stored_tasks_or_limits_leave_the_store_and_the_broker_a
     let mut work = Vec::new();
     for has_worker in [false, true] {
         let site = Site::without_worker();
-        let server = Arc::new(ServerStore::new(&site.store));
+        let server = Server::with_clock(&site.store);
         let store: Arc<dyn Store> = server.clone();
         let service = Service::new("shop", &site.transport).store(&store);
         let service = if has_worker { service.worker(site.worker()) } else { service };

@@ -41,7 +41,7 @@ impl Database {
         // Named brokers are shared by all tests of the process.
         let url = format!("memory://{}", Env::system().new_id());
         let transport = Arc::new(InMemory::connect_with(&url, clock.clone()).unwrap());
-        let client = Client::new(&self.store);
+        let client = Client::new(&self.store, client::Cable::default());
         Program { transport, store: client.clone(), client }
     }
 }

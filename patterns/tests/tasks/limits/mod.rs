@@ -157,7 +157,7 @@ impl Billing {
     }
 
     async fn start(&self, worker: Worker) -> (Running, Arc<Link>) {
-        let link = Link::new(&self.store, self.transport.env());
+        let link = link::connect(&self.store, self.transport.env());
         let worker = worker.store(&(Arc::clone(&link) as Arc<dyn Store>));
         (worker.start(&self.transport).await.unwrap(), link)
     }
