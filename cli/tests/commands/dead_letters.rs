@@ -11,6 +11,7 @@ use postrider::{
     dead_letters::DeadMessage,
     message::dead_letter_topology,
 };
+use postrider_testkit::wait::eventually;
 use serde_json::{Value, json};
 
 use crate::{fail, output, run};
@@ -178,5 +179,35 @@ async fn saves_an_original_that_the_broker_cannot_keep() {
     let file = fs::read_dir(&folder).unwrap().next().expect("a file").unwrap().path();
     let saved: DeadMessage = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
     assert_eq!(saved.message().body, letter("", INVOICE).body);
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn requeues_and_drops_only_the_messages_without_a_handler() {
+    let world = World::start([letter("BAD", "1")]).await;
+    let name = format!("{}.postrider.unhandled", world.queue);
+    let topology = Topology::new().queue(Queue::durable(name.clone()));
+    world.transport.declare(&topology).await.unwrap();
+    let publisher = world.transport.publisher(PublisherOptions::default()).await.unwrap();
+    let command = |arguments: &[&str]| {
+        output(&[&["unhandled", "--broker", &world.broker], arguments].concat())
+    };
+    let print = |arguments: &[&str]| String::from_utf8(command(arguments).stdout).unwrap();
+    for (arguments, result) in [
+        (&["requeue", &world.queue][..], "1 requeued\n"),
+        (&["drop", &world.queue, "--all"], "1 dropped\n"),
+    ] {
+        let envelope = Envelope::new(Address::queue(name.clone()), Message::new("2"));
+        publisher.publish(envelope).await.unwrap();
+        assert!(!command(&["drop", &world.queue]).status.success());
+        eventually(|| print(&["count", &world.queue]), |it| it == "1 waiting\n").await;
+        assert_eq!(print(arguments), result);
+    }
+    for queue in [world.queue.clone(), format!("dead_letter_{}", world.queue)] {
+        assert_eq!(world.transport.queue_info(&queue).await.unwrap().unwrap().ready, 1);
+    }
+    assert!(!command(&["count", "no such queue"]).status.success());
+    world.transport.remove(&topology).await.unwrap();
     world.remove().await;
 }

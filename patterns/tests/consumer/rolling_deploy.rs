@@ -4,20 +4,27 @@ use std::{sync::Arc, time::Duration};
 
 use postrider_core::Transport;
 use postrider_patterns::{
-    Context, KeyFailure, Service, Subscription, Task, Worker, codes, message::headers,
+    Context, KeyFailure, Running, Service, Store, StoredStatus, SubmitOptions, Subscription, Task,
+    WorkQueue, Worker, codes, consumer::Unhandled, message::headers, store::InMemoryStore,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::support::{
-    Created, Job, Log, Patterns, SECOND, World, eventually, sorted, tests, wait_for_dead_letters,
+    Created, Job, Log, Patterns, SECOND, World, eventually, eventually_async, sorted, tests,
+    wait_for_dead_letters,
 };
 
 tests! {
     any_broker:
         a_new_task_waits_for_the_next_release,
-        a_new_event_waits_for_the_next_release;
+        a_new_event_waits_for_the_next_release,
+        a_canary_gets_all_of_its_tasks,
+        a_canary_gets_the_partition_with_its_event,
+        an_operator_counts_returns_and_drops_waiting_tasks;
     in_memory:
+        a_slow_canary_keeps_its_tasks_unless_the_wait_is_set,
+        waiting_tasks_stay_out_of_their_queue_and_are_not_lost,
         a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter,
         an_ordered_key_waits_with_its_new_event,
         ordered_events_that_no_release_knows_share_one_wait;
@@ -82,6 +89,93 @@ async fn a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter(world:
     assert!(!problems().iter().any(|it| it.message.contains("this instance")), "{:?}", problems());
 }
 
+fn new_worker(world: &World, handled: &Log<u32>, time: Duration) -> Worker {
+    let log = handled.clone();
+    old_worker(world).on(move |Novelty(number), _| {
+        log.push(number);
+        async move {
+            sleep(time).await;
+            Ok(())
+        }
+    })
+}
+
+async fn start_many(
+    count: usize,
+    worker: impl Fn() -> Worker,
+    on: &Arc<dyn Transport>,
+) -> Vec<Running> {
+    let mut all = Vec::new();
+    for _ in 0..count {
+        all.push(worker().start(on).await.unwrap());
+    }
+    all
+}
+
+fn novelties(count: u32) -> Vec<Novelty> {
+    (0..count).map(Novelty).collect()
+}
+
+async fn a_canary_gets_all_of_its_tasks(world: &World) {
+    let (transport, handled) = (world.transport().await, Log::default());
+    let _canary = new_worker(world, &handled, Duration::ZERO).start(&transport).await.unwrap();
+    let _old = start_many(9, || old_worker(world), &transport).await;
+    world.work_queue(&transport).await.submit_all(&novelties(200)).await.unwrap();
+    let all = eventually(|| handled.items(), |it| it.len() >= 200).await;
+    assert_eq!(sorted(all), Vec::from_iter(0..200));
+}
+
+async fn a_slow_canary_keeps_its_tasks_unless_the_wait_is_set(world: &World) {
+    let transport = world.transport().await;
+    for is_set in [false, true] {
+        let handled = Log::default();
+        let with_wait =
+            |worker: Worker| if is_set { worker.wait_for_handler(600 * SECOND) } else { worker };
+        let canary =
+            with_wait(new_worker(world, &handled, 300 * SECOND)).start(&transport).await.unwrap();
+        let old = start_many(3, || with_wait(old_worker(world)), &transport).await;
+        world.work_queue(&transport).await.submit_all(&novelties(8)).await.unwrap();
+        sleep(2_700 * SECOND).await;
+        let dead: u64 = old.iter().map(|it| it.stats().dead_lettered).sum();
+        assert_eq!((dead > 0, handled.len() + dead as usize), (is_set, 8));
+        canary.stop(SECOND).await;
+    }
+}
+
+async fn waiting_tasks_stay_out_of_their_queue_and_are_not_lost(world: &World) {
+    let transport = world.transport().await;
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let old = old_worker(world).store(&store).start(&transport).await.unwrap();
+    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    let ids =
+        queue.submit_all_with(&novelties(500), SubmitOptions::default().stored()).await.unwrap();
+    sleep(300 * SECOND).await;
+    // Each has been delivered once, and the rest are the visits of scouts.
+    assert!(old.stats().postponed < 1_200, "{:?}", old.stats());
+    let task = queue.tasks().unwrap().get(&ids[499]).await.unwrap().unwrap();
+    assert_eq!(task.status, StoredStatus::Queued);
+    sleep(400 * SECOND).await;
+    assert_eq!(old.stats().dead_lettered, 500);
+}
+
+async fn an_operator_counts_returns_and_drops_waiting_tasks(world: &World) {
+    let transport = world.transport().await;
+    let unhandled = Unhandled::of(&transport, world.job_queue());
+    assert_eq!((unhandled.count().await.unwrap(), unhandled.remove_all().await.unwrap()), (0, 0));
+    world.work_queue(&transport).await.submit_all(&novelties(20)).await.unwrap();
+    let set_aside = async || {
+        let old = old_worker(world).start(&transport).await.unwrap();
+        // One may be a scout.
+        eventually_async(async || unhandled.count().await.unwrap(), |it| *it >= 19).await;
+        old.stop(30 * SECOND).await;
+    };
+    set_aside().await;
+    assert!(unhandled.requeue().await.unwrap() >= 18);
+    eventually_async(async || unhandled.count().await.unwrap(), |it| *it == 0).await;
+    set_aside().await;
+    assert!(unhandled.remove_all().await.unwrap() >= 18);
+}
+
 type Events = Log<(&'static str, u64)>;
 
 fn old_release(subscription: Subscription, log: &Events) -> Subscription {
@@ -130,6 +224,20 @@ async fn an_ordered_key_waits_with_its_new_event(world: &World) {
     let subscription = || Subscription::durable("billing", "orders").ordered_by_key(1);
     let events = deploy((world, &world.transport().await), subscription, 1).await;
     assert_eq!(events, [("created", 2), ("refunded", 1), ("created", 1)]);
+}
+
+async fn a_canary_gets_the_partition_with_its_event(world: &World) {
+    let (log, mut instances) = (Events::default(), Vec::new());
+    for release in [old_release, old_release, old_release, new_release] {
+        let subscription = Subscription::durable("billing", "orders").ordered_by_key(1);
+        let bus = world.bus(&world.transport().await).await;
+        instances.push(bus.subscribe(release(subscription, &log)).await.unwrap());
+    }
+    let bus = world.bus(&world.transport().await).await;
+    bus.publish(&Refunded { order: 1 }).await.unwrap();
+    bus.publish(&Created { order: 1 }).await.unwrap();
+    let events = eventually(|| log.items(), |events| events.len() == 2).await;
+    assert_eq!(events, [("refunded", 1), ("created", 1)]);
 }
 
 async fn ordered_events_that_no_release_knows_share_one_wait(world: &World) {

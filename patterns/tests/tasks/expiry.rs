@@ -7,6 +7,7 @@ use postrider_patterns::{
     Batch, BatchLimits, DeadReason, OutboxRelay, Store, StoredStatus, SubmitOptions, Task,
     WorkQueue, Worker, codes, store::InMemoryStore,
 };
+use postrider_testkit::proxy::Direction;
 use tokio::time::sleep;
 
 use crate::support::{
@@ -17,7 +18,10 @@ use crate::support::{
 tests! {
     any_broker:
         a_stored_task_expires_in_the_prefetch;
+    on_servers:
+        a_task_expires_while_its_submitter_is_cut_off;
     in_memory:
+        a_task_expires_while_the_broker_blocks_its_submitter,
         the_queue_and_the_prefetch_share_the_time_of_a_task,
         the_time_of_a_worker_applies_in_its_prefetch,
         a_task_expires_in_an_open_batch,
@@ -133,4 +137,36 @@ async fn a_task_expires_while_it_waits_for_a_handler(world: &World) {
     let _new = gate.handle(world.worker()).start(&transport).await.unwrap();
     assert_expired(world, &transport, 1).await;
     assert_eq!(gate.wait_for(1).await, [2]);
+}
+
+/// Submits tasks during 3 seconds of a fault. Only the one with a long time to live may run.
+async fn submit_during(world: &World, queue: &WorkQueue, begin: impl FnOnce(), end: impl FnOnce()) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let _running = gate.handle(world.worker()).start(&transport).await.unwrap();
+    gate.open(9);
+    queue.submit(&Job { number: 0 }).await.unwrap();
+    gate.wait_for(1).await;
+    begin();
+    let submit = async |number, ttl| {
+        queue.submit_with(&Job { number }, within(ttl)).await.unwrap();
+    };
+    let repair = async {
+        sleep(3 * SECOND).await;
+        end();
+    };
+    tokio::join!(submit(1, SECOND), submit(2, 600 * SECOND), repair);
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(2).await, [0, 2]);
+}
+
+async fn a_task_expires_while_its_submitter_is_cut_off(world: &World) {
+    let (proxy, transport) = world.connect_through_proxy().await;
+    let queue = world.work_queue(&transport).await;
+    submit_during(world, &queue, || proxy.stall(Direction::ToServer), || proxy.heal()).await;
+}
+
+async fn a_task_expires_while_the_broker_blocks_its_submitter(world: &World) {
+    let (memory, transport) = (world.memory_transport(), world.transport().await);
+    let (queue, broker) = (world.work_queue(&transport).await, memory.broker());
+    submit_during(world, &queue, || broker.raise_alarm("disk"), || broker.clear_alarm()).await;
 }

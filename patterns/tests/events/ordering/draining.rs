@@ -26,7 +26,8 @@ tests! {
         drained_key_resumes_after_its_dead_letters_are_deleted,
         drains_different_events_with_the_same_id,
         interrupted_drain_removes_copies_of_handled_events,
-        redriving_one_dead_letter_drains_one_key;
+        redriving_one_dead_letter_drains_one_key,
+        other_keys_go_on_while_many_are_drained_together;
     in_memory:
         redriving_drains_a_full_partition;
 }
@@ -213,4 +214,38 @@ async fn redriving_one_dead_letter_drains_one_key(world: &World) {
     handled.wait_for(10).await;
     handled.assert_in_order();
     stop(running).await;
+}
+
+async fn other_keys_go_on_while_many_are_drained_together(world: &World) {
+    const KEYS: usize = 600;
+    let ((connection, bus), handled) = (connect(world).await, Handled::default());
+    let (is_failing, gate) = (Arc::new(AtomicBool::new(true)), Arc::new(Semaphore::new(0)));
+    let state = (handled.clone(), Arc::clone(&is_failing), Arc::clone(&gate));
+    let subscription = ledger(move |event, _| {
+        let (handled, is_failing, gate) = state.clone();
+        async move {
+            if is_failing.load(Ordering::SeqCst) {
+                return Err(HandlerError::invalid("not now"));
+            }
+            if event.account != "free" {
+                gate.acquire().await.unwrap().forget();
+            }
+            handled.push(event);
+            Ok(())
+        }
+    });
+    let running = bus.subscribe(subscription.ordered_by_key(1)).await.unwrap();
+    bus.publish_all(&super::bookings(KEYS as u32, 1)).await.unwrap();
+    let dead_letters = &dead_letters(world, &connection.transport)[..1];
+    wait_for_all(dead_letters, KEYS as u64).await;
+    is_failing.store(false, Ordering::SeqCst);
+    let report = dead_letters[0].redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+    assert_eq!(report.unwrap().draining, KEYS as u64);
+    bus.publish_all(&[booked("account-599", 1), booked("free", 0)]).await.unwrap();
+    handled.wait_for_account("free", &[0]).await;
+    gate.add_permits(KEYS + 1);
+    handled.wait_for(KEYS + 2).await;
+    handled.assert_in_order();
+    stop(running).await;
+    wait_for_all(dead_letters, 0).await;
 }

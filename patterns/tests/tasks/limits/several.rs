@@ -5,14 +5,15 @@ use std::{sync::Arc, time::Duration};
 use postrider_patterns::{Limit, Worker};
 use tokio::time::sleep;
 
-use super::{Billing, MILLI, Runs, by_customer};
-use crate::support::{SECOND, World, tests};
+use super::{Billing, Invoice, MILLI, Runs, by_customer};
+use crate::support::{SECOND, World, sorted, tests};
 
 tests! {
     in_memory:
         a_limit_for_each_key_and_a_total_both_hold_and_are_used,
         many_keys_take_turns_at_a_total,
         two_rates_of_one_key_count_apart,
+        tasks_that_wait_for_one_host_hold_up_no_others,
         keys_have_their_own_numbers;
 }
 
@@ -97,4 +98,20 @@ async fn keys_have_their_own_numbers(world: &World) {
         (billing.runs.most_within(customer, SECOND), billing.runs.most_at_once(customer))
     };
     assert_eq!([most("small"), most("large")], [(2, 1), (9, 3)]);
+}
+
+async fn tasks_that_wait_for_one_host_hold_up_no_others(world: &World) {
+    let billing = Billing::new(world).await;
+    let by_host = || Limit::per(1, 10 * SECOND).by(|task: &Invoice| task.number / 1_000);
+    let _instances =
+        start_three(&billing, || [by_customer(Limit::at_once(1)), by_host()], MILLI).await;
+    for number in 0..200 {
+        billing.submit("a", [number]).await;
+        sleep(20 * MILLI).await;
+    }
+    billing.submit("a", [1_000, 2_000]).await;
+    sleep(SECOND).await;
+    assert_eq!(sorted(billing.runs.numbers("a")), [0, 1_000, 2_000]);
+    sleep(30 * SECOND).await;
+    assert_eq!((&billing.runs.numbers("a")[3..], billing.parked().await), (&[1, 2, 3][..], 196));
 }

@@ -2,7 +2,9 @@
 
 use futures_util::future::join_all;
 use postrider_core::ErrorKind;
-use postrider_patterns::{MessageId, PublishError, StoredStatus, SubmitOptions, WorkQueue};
+use postrider_patterns::{
+    Context, HandlerError, MessageId, PublishError, StoredStatus, SubmitOptions, WorkQueue,
+};
 use tokio::time::sleep;
 
 use super::{DAY, Setup};
@@ -16,6 +18,7 @@ tests! {
     in_memory:
         the_last_payload_runs_after_the_quiet_time,
         the_maximum_wait_ends_a_steady_stream,
+        a_payload_is_skipped_after_a_later_one_has_started,
         a_worker_publishes_the_debounced_task_of_an_ended_submitter,
         a_cancelled_or_lost_task_frees_its_key,
         contradicting_options_are_refused;
@@ -152,4 +155,24 @@ async fn contradicting_options_are_refused(world: &World) {
     assert!(is_invalid(setup.queue.submit_all_with([&job], debounced()).await.unwrap_err()));
     assert!(is_invalid(setup.queue.submit_tracked(&job, until_started()).await.unwrap_err()));
     assert_eq!(setup.store.count_items("postrider.task").await.unwrap(), 0);
+}
+
+async fn a_payload_is_skipped_after_a_later_one_has_started(world: &World) {
+    let setup = Setup::new(world).await;
+    let worker = setup.worker().on(|job: Job, context: Context| async move {
+        let delay = Some(job.number * SECOND).filter(|_| context.attempt() == 1 && job.number > 0);
+        delay.map_or(Ok(()), |delay| Err(HandlerError::throttled("busy", delay)))
+    });
+    let _running = setup.start(worker).await;
+    // The second payload starts after 11 seconds, and the first is retried after 5 and its number.
+    for (number, status) in [(20, StoredStatus::Duplicate), (3, StoredStatus::Done)] {
+        let first = setup.submit_with(number, debounced()).await;
+        sleep(6 * SECOND).await;
+        let second = setup.submit_with(0, debounced()).await;
+        sleep(30 * SECOND).await;
+        assert_eq!(
+            (setup.get(&first).await.status, setup.get(&second).await.status),
+            (status, StoredStatus::Done)
+        );
+    }
 }
