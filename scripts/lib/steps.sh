@@ -4,7 +4,7 @@
 declare -A tiers=(
     [ci]="checks build workspace servers cluster"
     [full]="patterns load faults programs campaigns kills other-servers newest-postgres timed failover features packages"
-    [soak]="sizes rabbitmq-4-0 long-campaigns other-builds rivals"
+    [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals"
 )
 
 list_step() {
@@ -126,12 +126,17 @@ step_packages() {
 # soak
 
 step_sizes() {
-    export POSTRIDER_{FUZZ,HOSTILE}_SECONDS=60 POSTRIDER_{FUZZ,JOBS,COPIES}_SEED=new POSTRIDER_SAGA_RUNS=10000 \
-        POSTRIDER_STREAM_MIB=1024 POSTRIDER_DELAYED_TASKS=100000 POSTRIDER_SHARED_TASKS=10000 POSTRIDER_JOBS_SECONDS=120 \
+    export POSTRIDER_{FUZZ,HOSTILE}_SECONDS=60 POSTRIDER_{FUZZ,COPIES}_SEED=new POSTRIDER_SAGA_RUNS=10000 \
+        POSTRIDER_STREAM_MIB=1024 POSTRIDER_DELAYED_TASKS=100000 POSTRIDER_SHARED_TASKS=10000 \
         POSTRIDER_EVENTS=1000000
     cargo test --workspace --locked --no-fail-fast -- --quiet
     start 4.3 postgres nats
     run sizes
+}
+
+step_simulation() {
+    POSTRIDER_SIMULATION_SEEDS=50000 POSTRIDER_SIMULATION_REPEATS=1000 \
+        cargo test --quiet --locked --profile simulation --package postrider-simulation -- --nocapture --test-threads=1
 }
 
 step_rabbitmq-4-0() {

@@ -1,14 +1,14 @@
-//! Purges queues, shifts clocks and rolls back to the last release. No work may then stop [in silence](crate::jobs::silence).
+//! Runs the last release with a wrong clock, and rolls back to it. No work may then stop [in silence](crate::jobs::silence).
 
 use std::{env, sync::Arc, time::Duration};
 
 use postrider::{
-    MessageId, Store, StoredStatus, SubmitOptions, Task, Tasks, Transport, WorkQueue, codes,
+    MessageId, Store, StoredStatus, SubmitOptions, Tasks, Transport, WorkQueue,
     work_queue::ParkedTasks,
 };
 use postrider_compat_jobs::{
     instance::Version,
-    service::{BEAT, Deployment, Order, Orders},
+    service::{Deployment, Order, Orders},
 };
 use postrider_testkit::wait::eventually_async;
 use tokio::{
@@ -31,43 +31,17 @@ pub(crate) fn of_this_process() -> Option<Deployment> {
 }
 
 pub(crate) async fn run_all(protocol: Protocol) {
-    tokio::join!(
-        Site::with(protocol, purge),
-        Site::with(protocol, wrong_clocks),
-        Site::with(protocol, rollback)
-    );
+    tokio::join!(Site::with(protocol, wrong_clock), Site::with(protocol, rollback));
 }
 
-async fn purge(site: &Site) {
-    let _scheduler = site.deploy(Version::Today, Orders::Ignored, None).await;
-    let purged = site.submit(50).await;
-    for queue in [Order::QUEUE, BEAT] {
-        eventually_async(
-            async || site.transport.purge(queue).await.ok(),
-            |it| matches!(it, Some(1..)),
-        )
-        .await;
-    }
-    let later = site.submit(50).await;
-    let _worker = site.deploy(Version::Today, Orders::Paced, None).await;
-    site.observer.check("a purge", Expected::Ended).await;
-    site.assert_ended(&purged, StoredStatus::Failed, Some(codes::MESSAGE_LOST)).await;
-    site.assert_ended(&later, StoredStatus::Done, None).await;
-}
-
-async fn wrong_clocks(site: &Site) {
-    for (version, shift) in
-        [(Version::Today, "+1d"), (Version::Today, "-1d"), (Version::Released, "+1d")]
-    {
-        let mut wrong = site.deploy(version, Orders::Paced, Some(shift)).await;
-        let orders = site.submit(100).await;
-        sleep(Duration::from_secs(2)).await;
-        kill(&mut wrong).await;
-        let mut right = site.deploy(Version::Today, Orders::Paced, None).await;
-        site.observer.check(&format!("{version:?} at {shift}"), Expected::Ended).await;
-        site.assert_ended(&orders, StoredStatus::Done, None).await;
-        kill(&mut right).await;
-    }
+async fn wrong_clock(site: &Site) {
+    let mut wrong = site.deploy(Version::Released, Orders::Paced, Some("+1d")).await;
+    let orders = site.submit(100).await;
+    sleep(Duration::from_secs(2)).await;
+    kill(&mut wrong).await;
+    let _right = site.deploy(Version::Today, Orders::Paced, None).await;
+    site.observer.check("a clock that was a day ahead", Expected::Ended).await;
+    site.assert_done(&orders).await;
 }
 
 async fn rollback(site: &Site) {
@@ -81,7 +55,7 @@ async fn rollback(site: &Site) {
     kill(&mut released).await;
     let _repaired = site.deploy(Version::Today, Orders::Paced, None).await;
     site.observer.check("the deploy after a rollback", Expected::Ended).await;
-    site.assert_ended(&orders, StoredStatus::Done, None).await;
+    site.assert_done(&orders).await;
 }
 
 /// A broker and a store of their own.
@@ -144,14 +118,10 @@ impl Site {
             .expect("a submission")
     }
 
-    async fn assert_ended(&self, ids: &[MessageId], status: StoredStatus, code: Option<&str>) {
+    async fn assert_done(&self, ids: &[MessageId]) {
         for id in ids {
             let task = Tasks::new(&self.store).get(id).await.expect("a store").expect("a record");
-            assert_eq!(
-                (task.status, task.error.as_ref().map(|it| it.code())),
-                (status, code),
-                "{task:?}"
-            );
+            assert_eq!(task.status, StoredStatus::Done, "{task:?}");
         }
     }
 }

@@ -1,0 +1,156 @@
+//! The promises that something happens.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use postrider::{
+    StoredStatus, codes,
+    reexports::chrono::TimeDelta,
+    service::{ProblemKind, Severity},
+};
+
+use postrider_testkit::simulation::Fault;
+
+use super::Case;
+use crate::{
+    history::Role,
+    plan::{Feature, Item, Kind, SECOND, TICK_INTERVAL},
+    reports::{is_redriven, queue_of},
+};
+
+/// The time in which a message reaches an idle instance with its handler.
+const SOON: Duration = Duration::from_secs(5);
+
+/// Whether some work may need a handler that only the new release had.
+fn lacks_handler(case: &Case<'_>) -> bool {
+    !case.facts.has_new_release() && case.facts.submissions.values().any(|it| it.is_new)
+}
+
+fn is_named(case: &Case<'_>, role: Role) -> bool {
+    case.reports.problems.iter().any(|it| {
+        it.kind == ProblemKind::Part
+            && it.subject.as_ref().is_some_and(|it| it.starts_with(queue_of(role)))
+    })
+}
+
+fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
+    let (facts, submission) = (case.facts, &case.facts.submissions[&item.number]);
+    if let Some(letter) = case.reports.dead_letter(item.number, role) {
+        return case.plan.repair_at.is_none() || !is_redriven(role, letter);
+    }
+    if item.has(Feature::Stored) {
+        return case.record(item).map_or(submission.id().is_none(), |it| it.status.is_finished());
+    }
+    let has_twin = || {
+        let twins = case.sent(Kind::Task).filter(|(it, _)| {
+            it.has(Feature::Unique) && !it.has(Feature::Stored) && it.customer == item.customer
+        });
+        let mut runs = twins.flat_map(|(it, _)| facts.runs_of(it.number, role));
+        // A task has succeeded when that is recorded, which a fault can delay.
+        let is_open = |end: Duration| {
+            end.saturating_add(SECOND) >= submission.began || !case.is_calm(end..submission.began)
+        };
+        runs.any(|run| run.number != item.number && is_open(run.end))
+    };
+    let has_worked = match role {
+        Role::Audit => !case.effects(item.number, role).is_empty(),
+        _ => facts.runs_of(item.number, role).any(|run| run.has_worked()),
+    };
+    has_worked
+        || case.was_purged(role, submission.began)
+        || (item.has(Feature::Unique) && has_twin())
+}
+
+/// Being named counts only for work without a handler, because nothing else keeps work from going on after the faults.
+pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
+    let may_wait = |role| lacks_handler(case) && is_named(case, role);
+    for (item, submission) in case.sent(Kind::Task).chain(case.sent(Kind::Event)) {
+        for role in case.roles(item).into_iter().filter(|_| case.is_accepted(item)) {
+            let needs_new = submission.is_new || item.is_merged() || role == Role::Ledger;
+            let holds = has_ended(case, item, role) || (needs_new && may_wait(role));
+            case.require(holds, &format!("{role:?} has neither ended nor named"), &[item])?;
+        }
+    }
+    for (item, submission) in case.sent(Kind::Saga) {
+        let status = case.reports.sagas.get(&item.number);
+        let holds = status.map_or(!submission.is_accepted(), |it| it.is_final());
+        case.require(holds, &format!("a saga is {status:?}"), &[item])?;
+    }
+    for (item, submission) in case.sent(Kind::Call) {
+        case.require(submission.ended.is_some(), "a call has not returned", &[item])?;
+    }
+    let mut tasks = case.reports.tasks.values();
+    let end = case.start + case.faults_ended;
+    match tasks.find(|it| !it.status.is_finished() && it.submitted_at < end) {
+        Some(task) if !may_wait(Role::Worker) => Err(format!("a stored task is open: {task:?}")),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn handler_reached(case: &Case<'_>) -> Result<(), String> {
+    // A busy worker or a limit may hold a message for longer.
+    if !case.facts.has_new_release() || !case.plan.limits.is_empty() || case.plan.concurrency < 16 {
+        return Ok(());
+    }
+    for (item, submission) in case.sent(Kind::Task).chain(case.sent(Kind::Event)) {
+        let is_direct = submission.is_accepted() && !item.is_merged() && !item.has(Feature::Outbox);
+        for role in case.roles(item).into_iter().filter(|_| submission.is_new && is_direct) {
+            let holds = case.facts.runs_of(item.number, role).next().is_some()
+                || has_ended(case, item, role)
+                || case.reports.dead_letter(item.number, role).is_some()
+                || case.was_purged(role, submission.began);
+            case.require(holds, &format!("{role:?} of the new release has not received"), &[item])?;
+            // An ordered event also waits for those in front of it.
+            let (due, first) =
+                (submission.began + item.delay, case.facts.runs_of(item.number, role).next());
+            let is_soon = first.is_none_or(|run| run.start < due + SOON || role == Role::Ledger);
+            let holds = is_soon
+                || !case.is_calm(submission.began..due + SOON)
+                || case.has_fault(&[Fault::Rollback], Duration::ZERO..due);
+            case.require(
+                holds,
+                &format!("{role:?} of the new release has waited long for"),
+                &[item],
+            )?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn every_tick(case: &Case<'_>) -> Result<(), String> {
+    let Some(first) = case.facts.first_start.filter(|_| case.plan.has(Feature::Scheduled)) else {
+        return Ok(());
+    };
+    let interval = TICK_INTERVAL.as_secs();
+    for number in first.as_secs() / interval + 1..=case.faults_ended.as_secs() / interval {
+        let time = case.start + TimeDelta::seconds((number * interval).cast_signed());
+        for at_run_time in [false, true] {
+            let runs = case.facts.ticks.iter().filter(|it| (it.0, it.1) == (at_run_time, time));
+            let ids: BTreeSet<_> = runs.map(|it| &it.2).collect();
+            let has_failed = || {
+                case.reports.tasks.values().any(|it| {
+                    let code = it.error.as_ref().map(|it| it.code());
+                    (it.task_type.as_str(), it.status) == ("beat", StoredStatus::Failed)
+                        && code == Some(codes::MESSAGE_LOST)
+                        && it.submitted_at >= time
+                })
+            };
+            if ids.len() > 1 || (ids.is_empty() && !has_failed()) {
+                return Err(format!(
+                    "the tick {time} has the runs {ids:?}; at run time: {at_run_time}"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn true_health(case: &Case<'_>) -> Result<(), String> {
+    if case.facts.instances.len() < case.plan.instances {
+        return Err("an instance has not started".to_owned());
+    }
+    let mut problems = case.reports.problems.iter().filter(|it| it.severity != Severity::Notice);
+    match problems.find(|it| !lacks_handler(case) || it.severity == Severity::Down) {
+        Some(problem) => Err(format!("a problem remains: {}", problem.message)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,72 @@
+//! The promises of unique and debounced tasks.
+
+use std::time::Duration;
+
+use postrider::StoredStatus;
+use postrider_testkit::simulation::Fault;
+
+use super::Case;
+use crate::{
+    history::{Role, Submission},
+    plan::{Feature, Item, Kind},
+};
+
+type Sent<'a> = (&'a Item, &'a Submission);
+
+/// Returns the pairs of different tasks with this option and the same key, in both orders.
+fn pairs<'a>(case: &Case<'a>, option: Feature) -> Vec<(Sent<'a>, Sent<'a>)> {
+    let tasks = case.sent(Kind::Task).filter(|(item, _)| item.has(option));
+    let pairs = tasks.clone().flat_map(|a| tasks.clone().map(move |b| (a, b)));
+    let shares_key = |a: &Item, b: &Item| {
+        a.customer == b.customer && a.has(Feature::Stored) == b.has(Feature::Stored)
+    };
+    pairs.filter(|((a, _), (b, _))| a.number != b.number && shares_key(a, b)).collect()
+}
+
+pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
+    let success = |item: &Item| match item.commits() {
+        true => case.effects(item.number, Role::Worker).pop(),
+        false => case.facts.runs_of(item.number, Role::Worker).find(|run| run.has_worked()),
+    };
+    for ((first, _), (second, sent)) in pairs(case, Feature::Unique) {
+        let (Some(done), Some(again)) = (success(first), success(second)) else { continue };
+        let is_repeated =
+            done.index < again.index && sent.ended.is_some_and(|ended| ended < done.end);
+        // Only a stored task commits its key with its effect.
+        let may_repeat =
+            !first.commits() && case.has_fault(Fault::ALL, sent.began.min(done.start)..again.end);
+        case.require(!is_repeated || may_repeat, "a duplicate has run", &[first, second])?;
+    }
+    for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::UntilStarted)) {
+        let Some(task) = case.record(item).filter(|it| it.status == StoredStatus::Done) else {
+            continue;
+        };
+        let is_seen =
+            case.facts.runs.iter().any(|run| run.id == task.id.as_str() && run.start >= sent.began);
+        case.require(is_seen, "a submission has joined a task that had started", &[item])?;
+    }
+    Ok(())
+}
+
+pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {
+    let runs = |item: &Item| case.facts.runs_of(item.number, Role::Worker);
+    let pairs = pairs(case, Feature::Debounced);
+    for ((earlier, _), (later, _)) in pairs.iter().filter(|((_, a), (_, b))| a.precedes(b)) {
+        // Runs that start together are the business of a limit.
+        let is_stale = runs(later).any(|new| {
+            let is_settled = |start| new.end.saturating_add(Duration::from_millis(200)) < start;
+            new.has_worked() && runs(earlier).any(|old| is_settled(old.start))
+        });
+        case.require(!is_stale, "an earlier payload has run after a later one", &[earlier, later])?;
+    }
+    for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::Debounced)) {
+        let mut others = pairs.iter().filter(|((it, _), _)| it.number == item.number);
+        let is_last = sent.is_accepted()
+            && others.all(|(_, (_, other))| other.is_accepted() && other.precedes(sent));
+        let status = case.record(item).map(|task| task.status);
+        let is_over = matches!(status, Some(StoredStatus::Done | StoredStatus::Duplicate));
+        let holds = !is_last || !is_over || runs(item).any(|run| run.has_worked());
+        case.require(holds, "the last payload has not run", &[item])?;
+    }
+    Ok(())
+}

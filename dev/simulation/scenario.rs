@@ -1,0 +1,83 @@
+//! One run: the processes, an operator, and the checks after the faults.
+
+use std::{sync::Arc, time::Duration};
+
+use postrider::{prelude::*, schedule::Missed};
+use postrider_testkit::simulation::Site;
+use tokio::time::sleep;
+
+use crate::{
+    coverage::Coverage,
+    history::History,
+    messages::Beat,
+    plan::{Feature, Plan, SECOND, SENDERS, TICK_INTERVAL},
+    promises::{ALWAYS, Case, IN_TIME},
+    reports::{Reports, redrive},
+    sender, shop,
+};
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) async fn run(site: Site, coverage: &Coverage) {
+    let start = site.store().timestamp();
+    let history = History::new(Plan::new(site.seed()), site.transport().env().now());
+    let plan = &history.plan;
+    if plan.has(Feature::Scheduled) {
+        let post = Postrider::new(site.transport()).with_store(site.store());
+        let schedule = Schedule::every("at run time", TICK_INTERVAL).missed(Missed::RunUpTo(100));
+        post.set_schedule(schedule, &Beat(None)).await.expect("a schedule");
+    }
+    let known = Arc::clone(&history);
+    site.processes("shop", plan.instances, move |it| shop::main(Arc::clone(&known), it));
+    let known = Arc::clone(&history);
+    site.processes("web", SENDERS, move |it| sender::main(Arc::clone(&known), it));
+    let operator = async {
+        if let Some(at) = plan.repair_at {
+            sleep(at).await;
+            redrive(&site, plan).await;
+        }
+    };
+    tokio::join!(site.end_faults(), operator);
+
+    let faults_ended = site.elapsed();
+    loop {
+        sleep(LOOK_INTERVAL).await;
+        let reports = Reports::read(&site, &history).await;
+        let waited = site.elapsed() - faults_ended;
+        {
+            let facts = history.facts();
+            let case = Case { plan, facts: &facts, reports: &reports, start, faults_ended };
+            if is_settled(&case, waited) {
+                return coverage.add(plan, &facts, &reports.incidents);
+            }
+        }
+        // More often, and the operator would repeat a redrive whose tasks still wait.
+        if plan.repair_at.is_some() && waited.as_secs() % 20 < 5 {
+            redrive(&site, plan).await;
+        }
+    }
+}
+
+/// Panics if a promise is broken.
+fn is_settled(case: &Case<'_>, waited: Duration) -> bool {
+    let fail = |promise: &str, why: String| -> ! {
+        let Plan { instances, concurrency, features, .. } = case.plan;
+        let problems: Vec<_> = case.reports.problems.iter().map(|it| &it.message).collect();
+        panic!(
+            "the promise '{promise}' is broken: {why}\n\
+             {instances} instances with {concurrency} handlers, {features:?}, problems: {problems:?}"
+        )
+    };
+    for (promise, check) in ALWAYS {
+        check(case).unwrap_or_else(|why| fail(promise, why));
+    }
+    let mut is_settled = true;
+    for (promise, seconds, check) in IN_TIME {
+        match check(case) {
+            Ok(()) => {}
+            Err(why) if waited >= SECOND * seconds as u32 => fail(promise, why),
+            Err(_) => is_settled = false,
+        }
+    }
+    is_settled
+}
