@@ -227,6 +227,10 @@ async fn an_ordered_key_waits_with_its_new_event(world: &World) {
 }
 
 async fn a_canary_gets_the_partition_with_its_event(world: &World) {
+    // Otherwise instances keep their partitions.
+    if !world.transport().await.capabilities().uncounted_release {
+        return;
+    }
     let (log, mut instances) = (Events::default(), Vec::new());
     for release in [old_release, old_release, old_release, new_release] {
         let subscription = Subscription::durable("billing", "orders").ordered_by_key(1);

@@ -30,9 +30,6 @@ use crate::consumer::{
 /// Longer than it takes to offer the partitions to all other instances.
 const OFFER_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The loop notices no lost connection meanwhile.
-const MAX_LOOKUP_TIME: Duration = Duration::from_millis(500);
-
 type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
 pub(crate) struct Order {
@@ -124,11 +121,8 @@ impl<P: Process> OrderedLoop<P> {
             return Some(());
         }
         self.next_offer = now + OFFER_INTERVAL;
-        let partition = self.order.partitions.keys().next()?;
-        match timeout(MAX_LOOKUP_TIME, transport.queue_info(partition)).await {
-            Ok(Ok(Some(info))) if info.consumers > 1 => self.leave().await,
-            _ => Some(()),
-        }
+        // Also if it seems to be alone, because RabbitMQ does not count the consumers on standby.
+        self.leave().await
     }
 
     /// Leaves the partitions as at a stop, and queues for them again unless the part is paused. Returns `None` at a stop.
