@@ -5,6 +5,8 @@ use postrider_core::{
     Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, MAX_DELAY, Result,
 };
 
+use tokio::time::Instant;
+
 use super::{
     Task,
     stored::{DEFAULT_RETENTION, Debounce, MAX_RETENTION, MIN_RETENTION},
@@ -47,6 +49,8 @@ pub struct SubmitOptions {
     pub(super) merge: Option<Merge>,
     /// The oldest name of the task's type, so that its keys survive a rename.
     pub(super) first_name: Option<&'static str>,
+    /// When the submission was requested, if it has waited for the broker since.
+    pub(super) since: Option<Instant>,
 }
 
 /// How a submission is merged with an earlier task that has its key.
@@ -221,6 +225,14 @@ impl SubmitOptions {
         let left = (at - now()).to_std().unwrap_or_default();
         let millis = left.as_nanos().div_ceil(1_000_000);
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+    }
+
+    /// Counts the time to live from `time`. For a client that connects at its first submission.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn requested_at(mut self, time: Instant) -> Self {
+        self.since.get_or_insert(time);
+        self
     }
 
     fn merge_problem(&self) -> Option<&'static str> {

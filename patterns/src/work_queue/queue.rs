@@ -1,4 +1,4 @@
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Result, Transport, Verdict};
 use serde::Serialize;
@@ -190,7 +190,7 @@ impl WorkQueue {
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
         options: SubmitOptions,
     ) -> Result<Vec<MessageId>, PublishError> {
-        let options = options.of::<T>();
+        let options = options.of::<T>().requested_at(self.inner.clock.now());
         options.refuse_single()?;
         // The queue may have been deleted.
         self.inner.queues.forget(T::QUEUE);
@@ -313,9 +313,14 @@ impl Inner {
             .with_timestamp(now)
             .with_priority(priority);
         message.headers = options.headers.clone();
-        let delay = options.delay_from(|| self.transport.env().timestamp());
+        let mut delay = options.delay_from(|| self.transport.env().timestamp());
         if let Some(ttl) = options.ttl {
-            let end = env.timestamp_after(delay.saturating_add(ttl));
+            let waited = options.since.map_or(Duration::ZERO, |since| env.now() - since);
+            // The delay until a time is shorter already.
+            let waited =
+                if options.at.is_some() && !delay.is_zero() { Duration::ZERO } else { waited };
+            let end = env.timestamp_after(delay.saturating_add(ttl)) - waited;
+            delay = delay.saturating_sub(Duration::from_millis(waited.as_millis() as u64));
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
             message.ttl = Some(ttl);
         }

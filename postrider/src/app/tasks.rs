@@ -30,7 +30,8 @@ impl Postrider {
         task: &T,
         options: SubmitOptions,
     ) -> Result<TaskId<T>, PublishError> {
-        Ok(self.work_queue().await?.submit_with(task, self.caused(options)).await?.into())
+        let options = self.caused(options);
+        Ok(self.work_queue().await?.submit_with(task, options).await?.into())
     }
 
     /// As [`submit_with`](Self::submit_with), for a task with a unique key. Returns whether it is a duplicate, with the ID of
@@ -44,12 +45,8 @@ impl Postrider {
         task: &T,
         options: SubmitOptions,
     ) -> Result<Submitted<TaskId<T>>, PublishError> {
-        Ok(self
-            .work_queue()
-            .await?
-            .submit_unique(task, self.caused(options))
-            .await?
-            .map(TaskId::from))
+        let options = self.caused(options);
+        Ok(self.work_queue().await?.submit_unique(task, options).await?.map(TaskId::from))
     }
 
     /// Returns changes that submit a task if they are [committed](Self::commit). A running [service](Self::service) with the same
@@ -63,7 +60,8 @@ impl Postrider {
         task: &T,
         options: SubmitOptions,
     ) -> Result<(TaskId<T>, Changes), PublishError> {
-        let (id, changes) = self.work_queue().await?.outbox_with_id(task, &self.caused(options))?;
+        let options = self.caused(options);
+        let (id, changes) = self.work_queue().await?.outbox_with_id(task, &options)?;
         Ok((id.into(), changes))
     }
 
@@ -129,9 +127,13 @@ impl Postrider {
         self.tasks().await?.cancel(id).await
     }
 
+    /// Call it before the work queue is opened, which can wait for the broker.
     fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
         options.cause = options.cause.or_else(|| self.cause.clone());
-        options
+        match options.ttl {
+            Some(_) => options.requested_at(self.transport().env().now()),
+            None => options,
+        }
     }
 }
 

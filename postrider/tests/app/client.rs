@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use postrider::{
     CancelOutcome, Defaults, ErrorKind, Transport,
@@ -8,7 +8,10 @@ use postrider::{
     store::InMemoryStore,
 };
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::{
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+    time::sleep,
+};
 
 use crate::connect;
 
@@ -206,5 +209,27 @@ async fn a_backlog_reaches_both_services_if_only_the_last_relays_it() -> Handled
     let _second = service("second").start().await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(seen.len(), 2);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_to_live_of_a_first_task_includes_the_wait_for_the_broker() -> Handled {
+    let (broker, second) = (Broker::new(Env::simulated(1)), Duration::from_secs(1));
+    let connect = || Postrider::new(&(Arc::new(InMemory::connect_to(&broker).unwrap()) as _));
+    let (post, (log, mut runs)) = (connect(), unbounded_channel::<String>());
+    let run = async |_: ByHand, context: Context, log: State<Log>| -> Handled {
+        Ok(log.send(context.message_id().unwrap().to_owned())?)
+    };
+    let _service = connect().service("math").state(log).task(run).start().await?;
+    broker.stop();
+    let submit = |ttl| post.submit_with(&ByHand, SubmitOptions::default().with_ttl(ttl));
+    let restart = async {
+        sleep(6 * second).await;
+        broker.start();
+    };
+    let (late, in_time, ()) = tokio::join!(submit(second), submit(60 * second), restart);
+    late?;
+    sleep(60 * second).await;
+    assert_eq!((runs.try_recv()?, runs.len()), (in_time?.to_string(), 0));
     Ok(())
 }
