@@ -13,7 +13,7 @@ use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEven
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -114,13 +114,7 @@ impl<P: Process> OrderedLoop<P> {
 
     /// Lets a standby try a message for which this instance has no handler. If none has one, the partitions come back.
     async fn make_way(&mut self) -> Option<()> {
-        let (transport, _) = self.runner.dead_letters.broker();
-        let now = transport.env().now();
-        // Before RabbitMQ 4.3, each offer would count as a failure of all prefetched messages.
-        if self.next_offer > now || !transport.capabilities().uncounted_release {
-            return Some(());
-        }
-        self.next_offer = now + OFFER_INTERVAL;
+        self.next_offer = self.runner.env().deadline(OFFER_INTERVAL);
         // Also if it seems to be alone, because RabbitMQ does not count the consumers on standby.
         self.leave().await
     }
@@ -147,6 +141,9 @@ impl<P: Process> OrderedLoop<P> {
     async fn receive(&mut self) -> Option<Arc<Error>> {
         let runner = Arc::clone(&self.runner);
         let mut paused = Box::pin(runner.pause.paused());
+        // Before RabbitMQ 4.3, each offer would count as a failure of all prefetched messages.
+        let may_offer = runner.dead_letters.broker().0.capabilities().uncounted_release;
+        let mut wants_offer = false;
         loop {
             self.flush_batches_early();
             tokio::select! {
@@ -164,7 +161,11 @@ impl<P: Process> OrderedLoop<P> {
                         self.settle(number, outcome);
                     }
                 }
-                () = runner.lacks_handler.notified() => self.make_way().await?,
+                () = runner.lacks_handler.notified() => wants_offer = may_offer,
+                () = sleep_until(self.next_offer), if wants_offer => {
+                    wants_offer = false;
+                    self.make_way().await?;
+                }
                 delivery = self.consumer.recv() => match delivery? {
                     Ok(delivery) => self.accept(delivery).await,
                     Err(error) => {
