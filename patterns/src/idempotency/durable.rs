@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, time::Instant};
 use super::{
     Claim, ClaimStatus, IdempotencyKey, IdempotencyStore, KeyState, StoredKey, StoredReply,
     Withdrawal,
-    stored_key::{RETENTION, storable},
+    stored_key::{RETENTION, since_epoch, storable},
 };
 use crate::{
     error::HandlerError,
@@ -178,8 +178,11 @@ impl DurableIdempotencyStore {
 impl IdempotencyStore for DurableIdempotencyStore {
     async fn claim(&self, claim: &Claim, lease: Duration) -> Result<ClaimStatus, HandlerError> {
         // Most requests arrive once, so their keys need not be read.
-        let unknown = self.unknown(claim.key);
+        let (unknown, start) = (self.unknown(claim.key), self.env.now());
         let change = |key: &mut Option<KeyState>, now| {
+            // A result grows older while it is read.
+            let max_age = claim.max_age.map(|age| age.saturating_add(self.env.now() - start));
+            let claim = &Claim { max_age, ..*claim };
             key.iter_mut().for_each(|state| state.distrust_future(claim, now));
             KeyState::claim(key, claim, lease, now)
         };
@@ -206,9 +209,9 @@ impl IdempotencyStore for DurableIdempotencyStore {
     }
 
     fn release(&self, claim: &Claim, has_run: bool) {
-        let claim = *claim;
+        let (claim, requested) = (*claim, since_epoch(self.env.timestamp()));
         self.update_in_background(claim.key, move |key, now| {
-            KeyState::release(key, &claim, has_run, now);
+            KeyState::release_late(key, &claim, has_run, (requested, now));
         });
     }
 

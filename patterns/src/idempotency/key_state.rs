@@ -112,6 +112,24 @@ impl KeyState {
         }
     }
 
+    /// As [`release`](Self::release), for one that was `requested` earlier. A retry of the message has the same owner, and
+    /// keeps the lease that it has taken since.
+    pub(super) fn release_late(
+        state: &mut Option<Self>,
+        claim: &Claim,
+        has_run: bool,
+        (requested, now): (Duration, Duration),
+    ) {
+        match state {
+            Some(newer) if newer.owner == claim.owner && newer.leased_at > Some(requested) => {
+                if has_run {
+                    newer.result.get_or_insert((KeyResult::Failed, now));
+                }
+            }
+            _ => Self::release(state, claim, has_run, now),
+        }
+    }
+
     /// As [`IdempotencyStore::forget`](super::IdempotencyStore::forget).
     pub(crate) fn forget(state: &mut Option<Self>, claim: &Claim) {
         state.take_if(|state| state.owner == claim.owner);
@@ -244,5 +262,16 @@ mod tests {
         assert_eq!(KeyState::claim(&mut state, &claim(3), LEASE, now), ClaimStatus::InProgress);
         let status = KeyState::claim(&mut state, &claim(3), LEASE, expired);
         assert!(matches!(status, ClaimStatus::Completed(_)));
+    }
+
+    #[test]
+    fn a_late_release_leaves_the_lease_of_a_retry() {
+        for (requested, status) in [(NOW / 2, ClaimStatus::InProgress), (NOW, ClaimStatus::Claimed)]
+        {
+            let mut state = None;
+            KeyState::claim(&mut state, &claim(1), LEASE, NOW);
+            KeyState::release_late(&mut state, &claim(1), true, (requested, NOW));
+            assert_eq!(KeyState::claim(&mut state, &claim(2), LEASE, NOW), status);
+        }
     }
 }

@@ -184,6 +184,6 @@ pub(super) fn storable(mut reply: StoredReply) -> Result<StoredReply, HandlerErr
     Ok(reply)
 }
 
-fn since_epoch(time: DateTime<Utc>) -> Duration {
+pub(super) fn since_epoch(time: DateTime<Utc>) -> Duration {
     (time - DateTime::UNIX_EPOCH).to_std().unwrap_or_default()
 }

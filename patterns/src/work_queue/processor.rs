@@ -7,7 +7,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -151,9 +151,12 @@ impl TaskProcessor {
                 }
                 None
             }
-            None => match self.claim(message, info, submitted).await {
+            None => match self.claim(message, info, (submitted, received.expires)).await {
                 Ok(claim) => claim,
                 Err(Some(why)) => return Err(listeners.skipped(why).await),
+                Err(None) if self.is_expired(received) => {
+                    return Err(Disposition::DeadLetter(HandlerError::expired()));
+                }
                 Err(None) => return Err(Disposition::Release),
             },
         };
@@ -252,12 +255,13 @@ impl TaskProcessor {
         self.recorder.as_ref()
     }
 
-    /// Claims the unique key of a task that is not stored. The error is `None` if the store of keys is unavailable.
+    /// Claims the unique key of a task that is not stored. The error is `None` if the store of keys is unavailable, or
+    /// if the task expires first.
     async fn claim(
         &self,
         message: &Message,
         info: &DeliveryInfo,
-        submitted: Option<DateTime<Utc>>,
+        (submitted, expires): (Option<DateTime<Utc>>, Option<Instant>),
     ) -> Result<Option<ClaimGuard<'_>>, Option<Skipped>> {
         let Some(id) = message.message_id.as_deref() else { return Ok(None) };
         let unless_cancelled = |claim| match self.cancelled_tasks.contains(id) {
@@ -270,7 +274,13 @@ impl TaskProcessor {
         let age = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
         let (store, wait) = (&*self.idempotency_store, self.middleware.store_wait());
         let claiming = unique::claim(store, &info.queue, key, id, age.unwrap_or_default(), wait);
-        match Box::pin(claiming).await {
+        let claiming = Box::pin(claiming);
+        let claimed = match expires {
+            // With the key, an expired task would have its duplicates skipped.
+            Some(time) => timeout_at(time, claiming).await.map_err(|_| None)?,
+            None => claiming.await,
+        };
+        match claimed {
             // Again, because the claim may have waited for the store.
             Ok(claim) => unless_cancelled(Some(claim)),
             Err(Refusal::Unavailable) => Err(None),

@@ -5,11 +5,12 @@ use postrider_patterns::{
     HandlerError, Store, SubmitOptions, TaskError, TaskHandle, TaskStatus, WorkQueue,
     store::InMemoryStore,
 };
+use postrider_testkit::hooks::{Call, HookedStore, Hooks};
 use tokio::time::sleep;
 
 use crate::{
     support::{
-        Gate, Job, Log, Patterns, World, eventually, in_time, tests, wait_for_dead_letters,
+        Gate, Job, Log, Patterns, SECOND, World, eventually, in_time, tests, wait_for_dead_letters,
         wait_for_ready,
     },
     tasks::{single_worker, wait_for_status},
@@ -24,7 +25,9 @@ tests! {
         rejects_duplicates_while_a_task_runs,
         workers_with_a_store_share_their_keys;
     in_memory:
-        completed_task_sends_its_result_after_a_connection_loss;
+        completed_task_sends_its_result_after_a_connection_loss,
+        a_slow_store_lets_no_duplicate_pass,
+        a_task_that_expires_in_an_outage_takes_no_key;
 }
 
 async fn completed_task_sends_its_result_after_a_connection_loss(world: &World) {
@@ -142,4 +145,47 @@ async fn workers_with_a_store_share_their_keys(world: &World) {
     submit_untracked(&queue, 2).await;
     eventually(|| other.stats(), |stats| stats.duplicates == 1).await;
     assert_eq!(gate.started(), [1]);
+}
+
+/// Each operation of the store takes this time.
+#[derive(Debug)]
+struct Slow(Duration);
+
+impl Hooks for Slow {
+    async fn before(&self, _: Call<'_>) -> postrider_core::Result<()> {
+        sleep(self.0).await;
+        Ok(())
+    }
+}
+
+async fn start_with_slow_store(
+    world: &World,
+    gate: &Gate,
+) -> (postrider_patterns::Running, WorkQueue) {
+    let transport = world.transport().await;
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let store: Arc<dyn Store> = HookedStore::new(&store, Slow(2 * SECOND));
+    let worker = gate.handle(world.worker().store(&store).concurrency(2));
+    (worker.start(&transport).await.unwrap(), world.work_queue(&transport).await)
+}
+
+async fn a_slow_store_lets_no_duplicate_pass(world: &World) {
+    let gate = Gate::default();
+    let (_running, queue) = start_with_slow_store(world, &gate).await;
+    submit_untracked(&queue, 1).await;
+    gate.wait_for(1).await;
+    let later = SubmitOptions::default().unique("key").with_delay(30 * SECOND);
+    queue.submit_with(&Job { number: 2 }, later).await.unwrap();
+    gate.open(2);
+    sleep(60 * SECOND).await;
+    assert_eq!(gate.started(), [1]);
+}
+
+async fn a_task_that_expires_in_an_outage_takes_no_key(world: &World) {
+    let gate = Gate::default();
+    let (_running, queue) = start_with_slow_store(world, &gate).await;
+    let brief = SubmitOptions::default().unique("key").with_ttl(SECOND);
+    queue.submit_with(&Job { number: 1 }, brief).await.unwrap();
+    submit_untracked(&queue, 2).await;
+    assert_eq!(gate.wait_for(1).await, [2]);
 }
