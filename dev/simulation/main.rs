@@ -22,7 +22,7 @@ use postrider_testkit::{Simulation, simulation::Fault};
 
 use self::coverage::Coverage;
 
-const FIXED_SEEDS: Range<u64> = 0..150;
+const FIXED_SEEDS: Range<u64> = 0..300;
 const REPEATED_SEEDS: Range<u64> = 1_000..1_008;
 
 fn simulation() -> Simulation {

@@ -11,7 +11,7 @@ use crate::{
     history::History,
     messages::Beat,
     plan::{Feature, Plan, SECOND, SENDERS, TICK_INTERVAL},
-    promises::{ALWAYS, Case, IN_TIME},
+    promises::{ALWAYS, After, Case, IN_TIME},
     reports::{Reports, redrive},
     sender, shop,
 };
@@ -72,7 +72,12 @@ fn is_settled(case: &Case<'_>, waited: Duration) -> bool {
         check(case).unwrap_or_else(|why| fail(promise, why));
     }
     let mut is_settled = true;
-    for (promise, seconds, check) in IN_TIME {
+    let last_run = case.facts.runs.iter().map(|run| run.start).max().unwrap_or_default();
+    for (promise, seconds, after, check) in IN_TIME {
+        let waited = match after {
+            After::Faults => waited,
+            After::Work => waited.saturating_sub(last_run.saturating_sub(case.faults_ended)),
+        };
         match check(case) {
             Ok(()) => {}
             Err(why) if waited >= SECOND * seconds as u32 => fail(promise, why),

@@ -49,7 +49,9 @@ fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
         let is_open = |end: Duration| {
             end.saturating_add(SECOND) >= submission.began || !case.is_calm(end..submission.began)
         };
-        runs.any(|run| run.number != item.number && is_open(run.end))
+        let has_own_time = item.lacks_store
+            && case.has_fault(&[Fault::WrongClock], submission.began..submission.began);
+        runs.any(|run| run.number != item.number && (is_open(run.end) || has_own_time))
     };
     let has_worked = match role {
         Role::Audit => !case.effects(item.number, role).is_empty(),
@@ -60,7 +62,7 @@ fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
         || (item.has(Feature::Unique) && has_twin())
 }
 
-/// Being named counts only for work without a handler, because nothing else keeps work from going on after the faults.
+/// Being named counts only for sagas and for work without a handler, because nothing else keeps work from going on after the faults.
 pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
     let may_wait = |role| lacks_handler(case) && is_named(case, role);
     for (item, submission) in case.sent(Kind::Task).chain(case.sent(Kind::Event)) {
@@ -72,7 +74,10 @@ pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
     }
     for (item, submission) in case.sent(Kind::Saga) {
         let status = case.reports.sagas.get(&item.number);
-        let holds = status.map_or(!submission.is_accepted(), |it| it.is_final());
+        // Its pauses between retries grow to a minute.
+        let name = format!("saga '{}' ", item.number);
+        let is_named = case.reports.problems.iter().any(|it| it.message.starts_with(&name));
+        let holds = status.map_or(!submission.is_accepted(), |it| it.is_final() || is_named);
         case.require(holds, &format!("a saga is {status:?}"), &[item])?;
     }
     for (item, submission) in case.sent(Kind::Call) {

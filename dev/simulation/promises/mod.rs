@@ -36,12 +36,20 @@ pub(crate) const ALWAYS: [(&str, Check); 9] = [
     ("true status", statuses::true_status),
 ];
 
-/// They hold after the faults, within these seconds.
-pub(crate) const IN_TIME: [(&str, u64, Check); 4] = [
-    ("handler reached", 45, endings::handler_reached),
-    ("work ends", 120, endings::work_ends),
-    ("every tick", 120, endings::every_tick),
-    ("true health", 120, endings::true_health),
+/// The time that a promise counts from.
+#[derive(Clone, Copy)]
+pub(crate) enum After {
+    Faults,
+    /// The last run of a handler, if that is later. It may have renewed the cause of a problem.
+    Work,
+}
+
+/// They hold within these seconds.
+pub(crate) const IN_TIME: [(&str, u64, After, Check); 4] = [
+    ("handler reached", 45, After::Faults, endings::handler_reached),
+    ("work ends", 120, After::Faults, endings::work_ends),
+    ("every tick", 120, After::Faults, endings::every_tick),
+    ("true health", 120, After::Work, endings::true_health),
 ];
 
 pub(crate) struct Case<'a> {
