@@ -10,7 +10,7 @@ const FIRST_FAULT: Duration = Duration::from_secs(2);
 /// In milliseconds. Some are longer than the leases and timeouts of the patterns.
 const LENGTHS: [u64; 8] = [0, 100, 500, 1_500, 3_000, 6_000, 12_000, 40_000];
 
-/// A kind of fault. Faults overlap, and last from an instant to 40 seconds.
+/// A kind of fault. Faults overlap. All but deploys last from an instant to 40 seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Fault {

@@ -145,7 +145,7 @@ impl Simulation {
         for seed in seeds {
             let outcome = self.check(seed, is_selected, &scenario);
             if outcome.failure.is_some() {
-                let again = |faults: &[Planned]| self.once(seed, faults, is_selected, &scenario);
+                let again = |faults: &[Planned]| self.once(seed, faults, true, &scenario);
                 panic!("{}", report::of_failure(seed, outcome, is_selected, again));
             }
         }

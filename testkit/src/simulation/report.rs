@@ -10,7 +10,7 @@ pub(super) struct Outcome {
     pub(super) timeline: Arc<Timeline>,
 }
 
-/// `again` runs the seed with the given faults.
+/// `again` runs the seed with the given faults, and also records its commits.
 pub(super) fn of_failure(
     seed: u64,
     first: Outcome,
@@ -18,8 +18,9 @@ pub(super) fn of_failure(
     again: impl Fn(&[Planned]) -> Outcome,
 ) -> String {
     let planned = first.faults.len();
-    let repeats = again(&first.faults).failure == first.failure;
-    let Outcome { failure, faults, timeline } = if repeats { shrink(first, again) } else { first };
+    let second = again(&first.faults);
+    let repeats = second.failure == first.failure;
+    let Outcome { failure, faults, timeline } = if repeats { shrink(second, again) } else { first };
     let failure = failure.unwrap_or_default();
     let list: String = faults.iter().map(|fault| format!("\n  {fault}")).collect();
     let advice = match (repeats, is_whole) {

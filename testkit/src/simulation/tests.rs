@@ -1,7 +1,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use postrider_core::Error;
-use postrider_patterns::{Changes, RunningService, store::ItemChange};
+use postrider_patterns::{
+    Changes, RunningService, Service, Task, WorkQueue, Worker, store::ItemChange,
+};
 use tokio::time::sleep;
 
 use super::*;
@@ -24,6 +26,38 @@ fn a_report_has_only_the_fault_that_matters() {
     {
         assert!(text.contains(part), "{text}");
     }
+}
+
+#[test]
+fn a_report_shows_the_commits_of_the_message_that_met_the_fault() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Stock(u32);
+
+    impl Task for Stock {
+        const TYPE: &'static str = "stock";
+    }
+
+    let text = report(&Simulation::new().faults(&[Fault::UnknownCommit]), async |site| {
+        site.services("depot", 1, |process| {
+            let store = Arc::clone(process.store());
+            let worker = Worker::new("stock").on(move |Stock(lot), _| {
+                let (store, change) =
+                    (Arc::clone(&store), ItemChange::put("lot", lot.to_string(), ""));
+                async move { Ok(store.commit(Changes::new().item(change)).await?) }
+            });
+            Service::new("depot", process.transport()).worker(worker).start()
+        })
+        .await;
+        let queue = WorkQueue::new(site.transport()).await.unwrap();
+        for lot in 0..30 {
+            queue.submit(&Stock(lot)).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            let item = site.store().item("lot", &lot.to_string()).await.unwrap();
+            assert!(item.is_none_or(|it| it.version == 1), "{lot}");
+        }
+    });
+    let lot = text.lines().next().and_then(|line| line.rsplit(' ').next()).unwrap();
+    assert!(text.matches(&format!("commits +lot/{lot}\n")).count() >= 2, "{text}");
 }
 
 #[test]

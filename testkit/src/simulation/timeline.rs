@@ -25,6 +25,7 @@ const MAX_AT_ONCE: usize = 200_000;
 
 /// Of a short timeline.
 const MAX_LINES: usize = 150;
+const MAX_REPEATS: usize = 3;
 const LOG_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
@@ -155,7 +156,9 @@ impl Timeline {
                     .is_some_and(|next| *next <= *at + LOG_TIME)
         };
         let (mut numbers, mut lines) = (BTreeMap::new(), Vec::new());
-        for Entry { at, who, what } in entries.iter() {
+        let (mut held, mut repeats) = (Held::default(), BTreeMap::new());
+        for entry @ Entry { at, who, what } in entries.iter() {
+            held.follow(entry);
             let text = match what {
                 What::Fault(text) => format!("{text}   <- fault"),
                 What::Log(_) if !is_whole && !is_related(at) => continue,
@@ -167,10 +170,20 @@ impl Timeline {
                     }
                     describe(step, envelope, *numbers.entry(id).or_insert(next))
                 }
-                What::Commit(changes) if is_whole => describe_commit(changes),
+                What::Commit(changes)
+                    if is_whole
+                        || (is_of_user(changes) && held.by(who).any(|id| shown.contains(id))) =>
+                {
+                    describe_commit(changes)
+                }
                 What::Commit(_) | What::Call(..) => continue,
             };
-            lines.push(format!("{:8.3}  {who:<10} {text}", at.as_secs_f64()));
+            let count = repeats.entry((who, text.clone())).or_insert(0);
+            *count += usize::from(!is_whole && !matches!(what, What::Fault(_) | What::Note(_)));
+            if *count <= MAX_REPEATS {
+                let more = if *count == MAX_REPEATS { " (not shown again)" } else { "" };
+                lines.push(format!("{:8.3}  {who:<10} {text}{more}", at.as_secs_f64()));
+            }
         }
         if !is_whole && lines.len() > MAX_LINES {
             let more = lines.split_off(MAX_LINES).len();
@@ -192,9 +205,40 @@ fn messages(entries: &[Entry]) -> impl Iterator<Item = (&str, &Step)> {
     })
 }
 
-/// Returns the messages that were lost, or that a queue has delivered twice or without an acknowledgement.
+/// The messages that each process has received and not settled.
+#[derive(Default)]
+struct Held<'a>(BTreeMap<&'a str, BTreeSet<&'a str>>);
+
+impl<'a> Held<'a> {
+    fn follow(&mut self, entry: &'a Entry) {
+        let What::Message(step, envelope) = &entry.what else { return };
+        let ids = self.0.entry(&entry.who).or_default();
+        match step {
+            Step::Receives { .. } => ids.extend(Some(id_of(envelope)).filter(|id| !id.is_empty())),
+            Step::Settles(_) => drop(ids.remove(id_of(envelope))),
+            Step::Sends | Step::Loses => {}
+        }
+    }
+
+    fn by(&self, who: &str) -> impl Iterator<Item = &'a str> {
+        self.0.get(who).into_iter().flatten().copied()
+    }
+}
+
+fn is_of_user(changes: &Changes) -> bool {
+    !changes.events.is_empty() || changes.items.iter().any(|it| !it.kind.starts_with("postrider."))
+}
+
+/// Returns the messages that were lost, that a process held at its fault, or that a queue has delivered twice or without an
+/// acknowledgement.
 fn unusual(entries: &[Entry]) -> BTreeSet<&str> {
-    let (mut unusual, mut received) = (BTreeSet::new(), BTreeSet::new());
+    let (mut unusual, mut received, mut held) = (BTreeSet::new(), BTreeSet::new(), Held::default());
+    for entry in entries {
+        held.follow(entry);
+        if matches!(entry.what, What::Fault(_)) {
+            unusual.extend(held.by(&entry.who));
+        }
+    }
     for (id, step) in messages(entries) {
         let is_usual = match step {
             Step::Sends | Step::Settles(Settlement::Ack) => true,
