@@ -26,7 +26,9 @@ const FIXED_SEEDS: Range<u64> = 0..300;
 const REPEATED_SEEDS: Range<u64> = 1_000..1_008;
 
 fn simulation() -> Simulation {
-    Simulation::new().faults(Fault::ALL).duration(plan::DURATION)
+    // Most purges find no message in a queue.
+    let faults = [Fault::ALL, &[Fault::Purge; 3]].concat();
+    Simulation::new().faults(&faults).duration(plan::DURATION)
 }
 
 /// Reads `from..to`, or a number of new seeds.

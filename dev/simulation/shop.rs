@@ -195,7 +195,8 @@ async fn step(
 async fn order(saga: Saga, number: usize) -> Result<(), HandlerError> {
     for (action, undo) in [(Role::Reserve, Role::Release), (Role::Pay, Role::Refund)] {
         let step = saga.request(&Step(number, action)).undo(&Step(number, undo));
-        step.timeout(10 * SECOND).await?;
+        // With the short timeout, slow steps commit after the saga has given up.
+        step.timeout(if number.is_multiple_of(3) { SECOND / 2 } else { 10 * SECOND }).await?;
         saga.sleep(SECOND).await;
     }
     Ok(())

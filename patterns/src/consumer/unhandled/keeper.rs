@@ -149,7 +149,7 @@ impl<P: Process> Keeper<P> {
                 let (backoff, due, was_overdue) =
                     scouting.get_or_insert((SCOUT_BACKOFF, now + QUIET_TIME, false));
                 let is_overdue = stuck >= handler_wait;
-                if now >= *due || is_overdue > *was_overdue {
+                if now >= *due || (is_overdue && !*was_overdue) {
                     (*due, *was_overdue) = (now + backoff.next_delay(), is_overdue);
                     self.send_back(is_overdue).await?;
                 }
