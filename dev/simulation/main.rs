@@ -54,11 +54,10 @@ fn check(simulation: &Simulation, seeds: Range<u64>) -> Coverage {
     println!("seeds {seeds:?}");
     let work = || {
         let own = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        let failures = own
-            .take_while(|seed| *seed < seeds.end)
-            .flat_map(|seed| only(seed).failures(&scenario));
+        let failures =
+            own.take_while(|seed| *seed < seeds.end).flat_map(|seed| only(seed).failures(scenario));
         let list = |(seed, why): &(u64, String)| {
-            println!("seed {seed}: {}", why.lines().next().unwrap_or(""))
+            println!("seed {seed}: {}", why.lines().next().unwrap_or(""));
         };
         failures.inspect(list).min()
     };

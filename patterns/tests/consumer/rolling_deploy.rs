@@ -122,7 +122,7 @@ async fn a_canary_gets_all_of_its_tasks(world: &World) {
     let _old = start_many(9, || old_worker(world), &transport).await;
     world.work_queue(&transport).await.submit_all(&novelties(200)).await.unwrap();
     let all = eventually(|| handled.items(), |it| it.len() >= 200).await;
-    assert_eq!(sorted(all), Vec::from_iter(0..200));
+    assert_eq!(sorted(all), (0..200).collect::<Vec<_>>());
 }
 
 async fn a_slow_canary_keeps_its_tasks_unless_the_wait_is_set(world: &World) {

@@ -154,7 +154,7 @@ async fn a_release_names_the_stored_work_that_it_cannot_handle(world: &World) {
         Service::new("shop", &transport).store(&store).worker(worker).scheduler(scheduler);
     let service = service.start().await.unwrap();
     let problems =
-        || Vec::from_iter(service.monitor().health().problems.into_iter().map(|it| it.message));
+        || service.monitor().health().problems.into_iter().map(|it| it.message).collect::<Vec<_>>();
     sleep(SECOND).await;
     let found = problems().join("\n");
     assert!(found.contains("1 schedule submits version 1 of 'price', such as 'rent'"), "{found}");

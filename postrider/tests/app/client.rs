@@ -205,9 +205,9 @@ async fn a_backlog_reaches_both_services_if_only_the_last_relays_it() -> Handled
     let note = async |log: State<Log>, it: Square| log.send(it.0.to_string());
     let service = |name| post.service(name).state(log.clone()).event(note);
     let _first = service("first").without_outbox().start().await?;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     let _second = service("second").start().await?;
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     assert_eq!(seen.len(), 2);
     Ok(())
 }
