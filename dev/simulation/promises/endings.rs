@@ -131,15 +131,22 @@ pub(super) fn every_tick(case: &Case<'_>) -> Result<(), String> {
         for at_run_time in [false, true] {
             let runs = case.facts.ticks.iter().filter(|it| (it.0, it.1) == (at_run_time, time));
             let ids: BTreeSet<_> = runs.map(|it| &it.2).collect();
-            let has_failed = || {
+            // A purged task ends as lost, but not while tasks of its queue wait for a handler.
+            let may_be_open = lacks_handler(case)
+                && is_named(case, Role::Worker)
+                && case.was_purged(Role::Worker, Duration::from_secs(number * interval));
+            let is_lost = || {
                 case.reports.tasks.values().any(|it| {
-                    let code = it.error.as_ref().map(|it| it.code());
-                    (it.task_type.as_str(), it.status) == ("beat", StoredStatus::Failed)
-                        && code == Some(codes::MESSAGE_LOST)
+                    let has_ended =
+                        it.error.as_ref().is_some_and(|it| it.code() == codes::MESSAGE_LOST);
+                    let is_open =
+                        it.status == StoredStatus::Queued && it.submitted_at < time + TICK_INTERVAL;
+                    it.task_type == "beat"
                         && it.submitted_at >= time
+                        && (has_ended || (is_open && may_be_open))
                 })
             };
-            if ids.len() > 1 || (ids.is_empty() && !has_failed()) {
+            if ids.len() > 1 || (ids.is_empty() && !is_lost()) {
                 return Err(format!(
                     "the tick {time} has the runs {ids:?}; at run time: {at_run_time}"
                 ));
