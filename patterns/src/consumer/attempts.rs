@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Count, Disposition, FromStore, Obstacle, Outcome, Process, Received, Runner, Scope, brief,
-    carried::{Carried, Memo, add_failures, count_pass},
+    carried::{Carried, Memo, add_failures, count_pass, mark_delayed},
     copies::Refused,
     disposition::{Action, History, MAX_PASS_DELAY, QueueRules, Requeue, choose, outage_delay},
     received::Slot,
@@ -288,15 +288,15 @@ impl<'a, P: Process> Attempts<'a, P> {
         let mut carried = Carried { failures: self.info.failures, ..self.carried };
         match *disposition {
             Disposition::Retry(_) => carried.failures = carried.failures.saturating_add(1),
-            // Only if the broker cannot do the waiting, because a wrong clock would prolong it.
-            Disposition::Postpone(time) => {
-                carried.early_by = Some(time.saturating_sub(elapsed)).filter(|rest| delay < *rest);
-            }
+            Disposition::Postpone(time) => carried.early_by = Some(time.saturating_sub(elapsed)),
             // A time to live begins after a delay.
             Disposition::NotDue(_) => carried.expires = None,
             _ => carried.waited = carried.waited.saturating_add(delay),
         }
         let mut headers = carried.to_headers(&self.runner.clock);
+        if carried.early_by.is_some_and(|rest| delay >= rest) {
+            mark_delayed(&mut headers);
+        }
         count_pass(disposition, self.envelope, &mut headers);
         // A message that circulates would get a new one in each round.
         let keeps_ttl = matches!(disposition, Disposition::Retry(_));

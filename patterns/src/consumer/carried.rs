@@ -45,11 +45,12 @@ impl Carried {
             let time = DateTime::from_timestamp_millis(millis)?;
             Some((time - env.timestamp()).to_std().unwrap_or_default())
         };
+        let (until, delayed) = (take(headers::POSTPONED_UNTIL), take(headers::DELAYED_UNTIL));
         let waited = take(headers::WAITED_MS).and_then(|it| u64::try_from(it).ok());
         Self {
             failures: take(headers::RETRIES).and_then(|it| u32::try_from(it).ok()).unwrap_or(0),
             waited: Duration::from_millis(waited.unwrap_or(0)),
-            early_by: take(headers::POSTPONED_UNTIL).and_then(time_until),
+            early_by: until.filter(|_| until != delayed).and_then(time_until),
             expires: take(headers::START_BY).and_then(time_until).map(|it| env.deadline(it)),
             unhandled_since: take(headers::UNHANDLED_SINCE),
             visits: take(headers::VISITS),
@@ -69,6 +70,14 @@ impl Carried {
             (headers::VISITS, self.visits),
         ];
         numbers.into_iter().filter_map(|(name, number)| Some((name, number?))).collect()
+    }
+}
+
+/// Notes that the broker delays a postponed copy for its whole time, which a wrong clock must then not prolong. The mark repeats
+/// that time, because a consumer that does not know it passes it on to later copies.
+pub(super) fn mark_delayed(headers: &mut Headers) {
+    if let Some(until) = headers.get(headers::POSTPONED_UNTIL).and_then(HeaderValue::as_int) {
+        headers.set(headers::DELAYED_UNTIL, until);
     }
 }
 

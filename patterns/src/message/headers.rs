@@ -23,6 +23,9 @@ pub const ATTEMPTS: &str = "postrider-attempts";
 pub const RETRIES: &str = "postrider-retries";
 /// When a postponed message is due, in milliseconds since 1970. Consumers remove it.
 pub const POSTPONED_UNTIL: &str = "postrider-postponed-until";
+
+/// Equals [`POSTPONED_UNTIL`] if the broker delays the copy until then. Consumers remove it.
+pub(crate) const DELAYED_UNTIL: &str = "postrider-delayed-until";
 /// How long a message has waited for a consumer with a handler, in milliseconds. Consumers remove it.
 pub const WAITED_MS: &str = "postrider-waited-ms";
 /// Since when a message has waited for a handler, in milliseconds since 1970. Consumers remove it.
