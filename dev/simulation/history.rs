@@ -19,7 +19,7 @@ use crate::plan::{Item, Plan, SECOND};
 pub(crate) const REFUSED: &str = "REFUSED";
 pub(crate) const FLAKY: &str = "FLAKY";
 
-/// Who handles an item. An event has two handlers, and a saga four.
+/// The handler of an item. An event has two, and a saga four.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Role {
     Worker,

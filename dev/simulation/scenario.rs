@@ -51,7 +51,7 @@ pub(crate) async fn run(site: Site, coverage: &Coverage) {
                 return coverage.add(plan, &facts, &reports.incidents);
             }
         }
-        // More often, and the operator would repeat a redrive whose tasks still wait.
+        // A shorter interval would repeat a redrive while its tasks still wait.
         if plan.repair_at.is_some() && waited.as_secs() % 20 < 5 {
             redrive(&site, plan).await;
         }

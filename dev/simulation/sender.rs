@@ -1,4 +1,4 @@
-//! Sends the items of the plan. An item whose time passes while its sender is down is left out.
+//! Sends the items of the plan. A sender skips those that were due while it was down.
 
 use std::{future::pending, sync::Arc};
 

@@ -1,7 +1,7 @@
 //! Counts the time that a task waits for the broker toward its time to live.
 //!
 //! The broker starts its timer when the task arrives. A worker sees from the clock of the submitter that the task is late,
-//! but cannot tell that from a wrong clock. So the publisher, which can, shortens the time to live.
+//! but a wrong clock has the same effect. The publisher therefore measures its wait, and shortens the time to live.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -126,7 +126,7 @@ impl TtlPublisher {
     }
 }
 
-// Without `async_trait`, whose box would cost each other message an allocation.
+// `async_trait` would add an allocation to messages without a time to live.
 impl Publisher for TtlPublisher {
     fn send<'s: 'f, 'f>(&'s self, envelope: Envelope) -> BoxFuture<'f, Result<Confirm>>
     where

@@ -36,10 +36,10 @@ const SCOUT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::fr
 /// A scout is back in the room after this time.
 const SCOUT_TIME: Duration = Duration::from_secs(10);
 
-/// A consumer that is there at so many looks in a row takes a turn. Others only fetch a scout.
+/// If this many polls in a row find a consumer, it is handling messages. Fetching a scout takes less time.
 const TURN_LOOKS: u32 = 4;
 
-/// Scouts do not reach a loop whose prefetch stays full, so it looks by itself after this time.
+/// Scouts do not reach a loop whose prefetch stays full, so it polls the room after this time.
 const BUSY_TIME: Duration = Duration::from_secs(60);
 
 struct Keeper<P> {
