@@ -47,6 +47,7 @@ nats_start() {
             options+=(--cluster_name postrider --cluster "nats://127.0.0.1:$((port + 1000))" --routes "${routes#,}")
         setsid "$(nats_program)" "${options[@]}" </dev/null >>"$(log_of "$1")" 2>&1 9>&- &
         process+=" $!"
+        [[ $1 != nats ]] || raise_priority "$!"
     done
     save_state "$1"
     local tries=50

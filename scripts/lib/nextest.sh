@@ -66,6 +66,11 @@ provide() {
     export "$1=$value"
 }
 
+# All tests share one session, and with it the share of one connection of PostgreSQL. They get that of a broker.
+raise_priority() { { read -r _ _ usual_priority </proc/self/autogroup && echo -10 >/proc/self/autogroup; } 2>/dev/null || true; }
+
+restore_priority() { { [[ ! ${usual_priority:-} ]] || echo "$usual_priority" >/proc/self/autogroup; } 2>/dev/null || true; }
+
 # start SERVER... builds the tests, and starts servers until the step ends. Those that already run are used and kept.
 start() {
     local server exports needed=()
@@ -79,9 +84,9 @@ start() {
         scripts/brokers env "--version=$server" >/dev/null 2>&1 || started+=("--version=$server")
     done
     build
-    trap '((${#started[@]} == 0)) || scripts/brokers down "${started[@]}"' EXIT
+    trap 'restore_priority; ((${#started[@]} == 0)) || scripts/brokers down "${started[@]}"' EXIT
     # With more schedulers, the brokers would take the cores from the tests.
-    if (($(nproc) <= 2)); then export POSTRIDER_BROKER_THREADS=1; fi
+    if (($(nproc) <= 2)); then export POSTRIDER_BROKER_THREADS=1 && raise_priority; fi
     scripts/brokers up "${needed[@]}" >/dev/null
     exports=$(scripts/brokers env "${needed[@]}")
     eval "$exports"

@@ -122,13 +122,7 @@ packages_start() {
     while ((tries-- > 0)) && ! packages_is_running "$version" && [[ -e /proc/$process ]]; do
         sleep 0.1
     done
-}
-
-# Linux divides the cores between sessions, and each connection of PostgreSQL is one. Beside dozens of them, RabbitMQ
-# would miss its own timeouts and refuse new queues. The limit of its schedulers leaves time for the other processes.
-packages_raise_priority() {
-    [[ -n $schedulers && $1 != cluster ]] || return 0
-    { echo -10 >"/proc/$process/autogroup"; } 2>/dev/null || true
+    [[ $version == cluster ]] || raise_priority "$process"
 }
 
 packages_certificates() { echo "$(root_of "$1")/etc/rabbitmq/tls"; }
