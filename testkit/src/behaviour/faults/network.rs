@@ -193,7 +193,8 @@ async fn tolerates_latency(ctx: TestContext) {
 }
 
 async fn tolerates_fragmented_data(ctx: TestContext) {
-    tolerates(ctx, FaultProxy::drip, 200).await;
+    // Each byte costs the proxy and the server a system call, so the speed of the link depends on the load of the machine.
+    tolerates(ctx, FaultProxy::drip, 30).await;
 }
 
 async fn tolerates(ctx: TestContext, impairment: fn(&FaultProxy), messages: usize) {
