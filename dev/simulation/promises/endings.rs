@@ -12,7 +12,7 @@ use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
-    history::Role,
+    history::{Role, Run},
     plan::{Feature, Item, Kind, SECOND, TICK_INTERVAL},
     reports::{is_redriven, queue_of},
 };
@@ -29,6 +29,16 @@ fn is_named(case: &Case<'_>, role: Role) -> bool {
     case.reports.problems.iter().any(|it| {
         it.kind == ProblemKind::Part
             && it.subject.as_ref().is_some_and(|it| it.starts_with(queue_of(role)))
+    })
+}
+
+/// Whether another task may have been in the queue at the end of a run.
+fn may_have_backlog(case: &Case<'_>, run: &Run) -> bool {
+    case.sent(Kind::Task).any(|(other, sent)| {
+        let is_done = |it: &Run| it.has_worked() && it.end.saturating_add(SECOND) < run.end;
+        other.number != run.number
+            && sent.began <= run.end.saturating_add(SECOND)
+            && !case.facts.runs_of(other.number, Role::Worker).any(is_done)
     })
 }
 
@@ -51,7 +61,17 @@ fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
         };
         let has_own_time = item.lacks_store
             && case.has_fault(&[Fault::WrongClock], submission.began..submission.began);
-        runs.any(|run| run.number != item.number && (is_open(run.end) || has_own_time))
+        let is_misdated = |run: &Run| {
+            let has_detour = !item.delay.is_zero()
+                || item.has(Feature::Outbox)
+                || facts.runs_of(item.number, role).next().is_some()
+                || !case.plan.limits.is_empty();
+            has_own_time
+                && (has_detour
+                    || may_have_backlog(case, run)
+                    || !case.is_calm(submission.began..Duration::MAX))
+        };
+        runs.any(|run| run.number != item.number && (is_open(run.end) || is_misdated(run)))
     };
     let has_worked = match role {
         Role::Audit => !case.effects(item.number, role).is_empty(),

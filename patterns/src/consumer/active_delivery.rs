@@ -42,6 +42,8 @@ impl<P: Process> ActiveDelivery<P> {
             Some(stored) => stored.expires,
             None => runner.process.expiry(delivery).into_iter().chain(carried.expires).min(),
         };
+        carried.direct_arrival =
+            carried.direct_arrival.and(delivery.arrival()).filter(|_| !info.redelivered);
         // Requests are never postponed.
         carried.early_by.take_if(|_| runner.process.handler_runner().is_none());
         let ending = {

@@ -143,6 +143,7 @@ impl<'a, P: Process> Attempts<'a, P> {
                     expires: self.carried.expires,
                     stored: self.stored,
                     was_unhandled: self.carried.unhandled_since.is_some(),
+                    direct_arrival: self.carried.direct_arrival,
                     last_wait: &last_wait,
                     has_started: AtomicBool::new(false),
                     slot: self.slot,

@@ -31,6 +31,8 @@ pub(super) struct Carried {
     pub(super) unhandled_since: Option<i64>,
     /// Set while it is a [scout](super::unhandled).
     pub(super) visits: Option<i64>,
+    /// See [`Received::direct_arrival`](super::Received::direct_arrival).
+    pub(super) direct_arrival: Option<Instant>,
 }
 
 impl Carried {
@@ -54,6 +56,7 @@ impl Carried {
             expires: take(headers::START_BY).and_then(time_until).map(|it| env.deadline(it)),
             unhandled_since: take(headers::UNHANDLED_SINCE),
             visits: take(headers::VISITS),
+            direct_arrival: take(headers::OWN_CLOCK).map(|_| env.now()),
         }
     }
 

@@ -36,6 +36,8 @@ pub(crate) const VISITS: &str = "postrider-visits";
 pub const EXPIRES_AT: &str = "postrider-expires-at";
 /// In a task with a time to live: an ID of its publisher, and when that has sent it by its monotonic clock.
 pub(crate) const SENT: &str = "postrider-sent";
+/// In a unique task that a submitter without a store has sent straight to its queue. Consumers remove it, so no copy has it.
+pub(crate) const OWN_CLOCK: &str = "postrider-own-clock";
 /// As [`EXPIRES_AT`], for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
 pub const START_BY: &str = "postrider-start-by";
 /// The host on which a dead letter failed last.

@@ -7,7 +7,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -19,7 +19,7 @@ use super::{
     report::{Skipped, TaskEvent},
     reporter::{Reporter, Reports},
     stored::{Begun, Recorder},
-    unique::{self, Refusal},
+    unique::{self, Age, QueueWatch, Refusal},
     wire::{self, Head},
 };
 use crate::{
@@ -52,6 +52,7 @@ pub(super) struct TaskProcessor {
     pub(super) cancelled_tasks: Arc<CancelledTasks>,
     pub(super) recorder: Option<Recorder>,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
+    pub(super) queue_watch: QueueWatch,
     pub(super) lacks_store: Once,
     pub(super) _listening: DropGuard,
 }
@@ -106,7 +107,9 @@ impl TaskProcessor {
             }
         };
         match listeners.ended(disposition, || running_task.is_cancelled()).await {
-            Ok(()) => self.complete(&envelope.message, &listeners, claim, result).await,
+            Ok(()) => {
+                self.complete(&envelope.message, received.info, &listeners, claim, result).await
+            }
             Err(disposition) => disposition,
         }
     }
@@ -151,7 +154,7 @@ impl TaskProcessor {
                 }
                 None
             }
-            None => match self.claim(message, info, (submitted, received.expires)).await {
+            None => match self.claim(message, received, submitted).await {
                 Ok(claim) => claim,
                 Err(Some(why)) => return Err(listeners.skipped(why).await),
                 Err(None) if self.is_expired(received) => {
@@ -260,8 +263,8 @@ impl TaskProcessor {
     async fn claim(
         &self,
         message: &Message,
-        info: &DeliveryInfo,
-        (submitted, expires): (Option<DateTime<Utc>>, Option<Instant>),
+        received: &Received<'_>,
+        submitted: Option<DateTime<Utc>>,
     ) -> Result<Option<ClaimGuard<'_>>, Option<Skipped>> {
         let Some(id) = message.message_id.as_deref() else { return Ok(None) };
         let unless_cancelled = |claim| match self.cancelled_tasks.contains(id) {
@@ -271,9 +274,15 @@ impl TaskProcessor {
         unless_cancelled(None)?;
         let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
         let Some(key) = key else { return Ok(None) };
-        let age = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
+        let Received { info, expires, direct_arrival, .. } = *received;
+
+        let claimed = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
+        let age = Age {
+            claimed: claimed.unwrap_or_default(),
+            since_arrival: direct_arrival.map(|time| self.env.now() - time),
+        };
         let (store, wait) = (&*self.idempotency_store, self.middleware.store_wait());
-        let claiming = unique::claim(store, &info.queue, key, id, age.unwrap_or_default(), wait);
+        let claiming = unique::claim(store, &info.queue, key, id, age, wait);
         let claiming = Box::pin(claiming);
         let claimed = match expires {
             // With the key, an expired task would have its duplicates skipped.
@@ -292,6 +301,7 @@ impl TaskProcessor {
     async fn complete(
         &self,
         message: &Message,
+        info: &DeliveryInfo,
         listeners: &Listeners<'_>,
         mut claim: Option<ClaimGuard<'_>>,
         result: EncodedResult,
@@ -301,7 +311,8 @@ impl TaskProcessor {
         if let Some(claim) = &mut claim {
             let body = report.as_ref().and_then(|report| report.as_ref().ok().cloned());
             let id = message.message_id.as_deref();
-            let completion = id.zip(body).map(|(id, body)| unique::completion(id, body));
+            let is_queue_empty = Box::pin(self.queue_watch.is_empty(&info.queue)).await;
+            let completion = unique::completion(id.zip(body), is_queue_empty);
             let completing =
                 Box::pin(complete_key(claim, completion, self.middleware.store_wait()));
             if let Err(error) = completing.await {

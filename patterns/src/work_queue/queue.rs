@@ -235,6 +235,7 @@ impl Inner {
     /// Returns the changes that submit a task, and record it if it is stored.
     pub(super) fn to_outbox(&self, mut envelope: Envelope) -> Result<Changes> {
         telemetry::write_current(&mut envelope.message);
+        envelope.message.headers.remove(headers::OWN_CLOCK);
         let record = self.record(&envelope)?;
         let key = envelope.message.message_id.clone().unwrap_or_default();
         Ok(to_outbox(&*self.transport, &self.clock, &self.tenant, key, envelope)?.and(record))
@@ -326,6 +327,9 @@ impl Inner {
         }
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());
+            if self.stored.is_none() && delay.is_zero() {
+                message.headers.set(headers::OWN_CLOCK, 1);
+            }
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);

@@ -1,7 +1,11 @@
-use std::time::Duration;
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use postrider_core::{Env, Escaped, HeaderValue, Headers};
+use postrider_core::{Env, Escaped, HeaderValue, Headers, Transport};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     consumer::StoreWait,
@@ -11,6 +15,15 @@ use crate::{
 
 /// Header of a stored report.
 const TASK_ID: &str = "task_id";
+
+/// Header of a completed key: no task was waiting in the queue.
+const EMPTY_QUEUE: &str = "empty_queue";
+
+/// A task that was in no queue reaches its worker within this time.
+const MAX_TRANSIT: Duration = Duration::from_secs(1);
+
+/// For this time, a queue that had tasks is not asked again.
+const BACKLOG_TIME: Duration = Duration::from_millis(100);
 
 /// If the order is unclear, the task is handled.
 const PRECISION: Duration = Duration::from_millis(1);
@@ -26,22 +39,67 @@ pub(super) enum Refusal {
     Unavailable,
 }
 
-/// Claims the key of a task that was submitted `age` ago.
+/// How long ago a task was submitted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Age {
+    /// By the time that its submitter has written.
+    pub(super) claimed: Duration,
+    /// Set if that time may be wrong, and the task cannot have waited anywhere but in its queue.
+    pub(super) since_arrival: Option<Duration>,
+}
+
+/// Finds out whether a queue is empty when a task succeeds. Each task that arrives later is then no duplicate of that one, whatever
+/// the clock of its submitter says.
+#[derive(Debug)]
+pub(super) struct QueueWatch {
+    transport: Arc<dyn Transport>,
+    next_look: Mutex<Instant>,
+}
+
+impl QueueWatch {
+    pub(super) fn new(transport: &Arc<dyn Transport>) -> Self {
+        Self { transport: Arc::clone(transport), next_look: Mutex::new(transport.env().now()) }
+    }
+
+    /// Returns false if that is unknown.
+    pub(super) async fn is_empty(&self, queue: &str) -> bool {
+        let env = self.transport.env();
+        let next_look = || self.next_look.lock().unwrap_or_else(PoisonError::into_inner);
+        if env.now() < *next_look() {
+            return false;
+        }
+        let info = timeout(MAX_TRANSIT, self.transport.queue_info(queue)).await;
+        let is_empty = matches!(info, Ok(Ok(Some(info))) if info.ready == 0);
+        if !is_empty {
+            *next_look() = env.deadline(BACKLOG_TIME);
+        }
+        is_empty
+    }
+}
+
+/// Claims the key of a task.
 pub(super) async fn claim<'a>(
     store: &'a dyn IdempotencyStore,
     queue: &str,
     key: &str,
     task_id: &str,
-    age: Duration,
+    age: Age,
     mut wait: StoreWait,
 ) -> Result<ClaimGuard<'a>, Refusal> {
     // A redelivered task is no duplicate of itself.
     let owner = derived_id([task_id.as_bytes()]);
     let claim = Claim::new(IdempotencyKey::new(["task", queue, key]), owner);
     let (mut guard, started) = (ClaimGuard::new(store, claim), Env::system().now());
+    let mut corrected = age.since_arrival.filter(|it| *it + MAX_TRANSIT < age.claimed);
+    let mut age = age.claimed;
     let status = loop {
         guard.set_max_age((age + (Env::system().now() - started)).saturating_sub(PRECISION));
         match guard.try_acquire().await {
+            Ok(ClaimStatus::Completed(Some(reply)))
+                if corrected.is_some() && reply.headers.get(EMPTY_QUEUE).is_some() =>
+            {
+                age = corrected.take().unwrap_or(age);
+            }
             Ok(status) => break Ok(status),
             Err(error) => {
                 if let Err(error) = wait.after(error).await {
@@ -71,10 +129,19 @@ pub(super) async fn claim<'a>(
 
 /// Returns the data to store with the key of a completed task. If the connection is lost before its final report is
 /// published, the task is delivered again, and sends the report then.
-pub(super) fn completion(task_id: &str, report: Bytes) -> StoredReply {
+pub(super) fn completion(
+    report: Option<(&str, Bytes)>,
+    is_queue_empty: bool,
+) -> Option<StoredReply> {
     let mut headers = Headers::new();
+    if is_queue_empty {
+        headers.set(EMPTY_QUEUE, true);
+    }
+    let Some((task_id, report)) = report else {
+        return is_queue_empty.then(|| StoredReply::new("", Bytes::new(), headers));
+    };
     headers.set(TASK_ID, task_id.to_owned());
-    StoredReply::new("", report, headers)
+    Some(StoredReply::new("", report, headers))
 }
 
 #[cfg(test)]
@@ -93,6 +160,7 @@ mod tests {
         age: Duration,
     ) -> Result<ClaimGuard<'a>, Refusal> {
         let wait = MiddlewareStack::default().store_wait();
+        let age = Age { claimed: age, since_arrival: None };
         super::claim(store, "queue", key, task_id, age, wait).await
     }
 

@@ -21,6 +21,7 @@ use super::{
     reporter::Reports,
     stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
     topology::{QueueLimits, task_topology},
+    unique::QueueWatch,
 };
 use crate::{
     consumer::{
@@ -463,6 +464,7 @@ impl Worker {
             cancelled_tasks,
             recorder,
             idempotency_store,
+            queue_watch: QueueWatch::new(transport),
             lacks_store: Once::new(),
             _listening: ended.drop_guard(),
         };

@@ -22,6 +22,7 @@ pub(crate) const FORGED_FAILURES: &str = "test-forged-failures";
 pub(crate) struct TestTransport {
     inner: Arc<dyn Transport>,
     capabilities: Capabilities,
+    env: Env,
     declared: Mutex<Topology>,
     events: EventSender,
     missing: Mutex<Vec<MissingResource>>,
@@ -52,10 +53,21 @@ impl TestTransport {
         transport
     }
 
+    pub(crate) fn with_clock_behind(
+        inner: Arc<dyn Transport>,
+        time: std::time::Duration,
+    ) -> Arc<dyn Transport> {
+        let (right, mut transport) = (inner.env().clone(), Self::new(inner));
+        let env = right.clone().with_clock(move || Some(right.timestamp() - time));
+        Arc::get_mut(&mut transport).unwrap().env = env;
+        transport
+    }
+
     fn create(inner: Arc<dyn Transport>, has_fixed_timeout: bool) -> Arc<Self> {
         let (declared, missing) = (Mutex::default(), Mutex::default());
         Arc::new(Self {
             capabilities: inner.capabilities().clone(),
+            env: inner.env().clone(),
             inner,
             declared,
             events: EventSender::default(),
@@ -171,7 +183,7 @@ impl Transport for TestTransport {
     }
 
     fn env(&self) -> &Env {
-        self.inner.env()
+        &self.env
     }
 
     fn capabilities(&self) -> &Capabilities {

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use crate::{
     support::{
-        Gate, Job, Log, Patterns, SECOND, World, eventually, in_time, tests, wait_for_dead_letters,
-        wait_for_ready,
+        Gate, Job, Log, Patterns, SECOND, TestTransport, World, eventually, in_time, tests,
+        wait_for_dead_letters, wait_for_ready,
     },
     tasks::{single_worker, wait_for_status},
 };
@@ -20,6 +20,7 @@ tests! {
     any_broker:
         runs_one_of_several_waiting_tasks_with_the_same_key,
         runs_the_next_task_after_the_first_has_finished,
+        a_clock_that_is_behind_makes_no_task_a_duplicate,
         failed_task_releases_its_key,
         does_not_submit_a_task_whose_key_is_queued,
         rejects_duplicates_while_a_task_runs,
@@ -88,6 +89,22 @@ async fn runs_the_next_task_after_the_first_has_finished(world: &World) {
         assert_eq!(in_time(handle.result()).await.unwrap(), number);
     }
     assert_eq!(running.stats().duplicates, 0);
+}
+
+async fn a_clock_that_is_behind_makes_no_task_a_duplicate(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let running = gate.handle(world.worker().concurrency(2)).start(&transport).await.unwrap();
+    let behind = TestTransport::with_clock_behind(world.transport().await, 3_600 * SECOND);
+    let queue = world.work_queue(&behind).await;
+    submit_untracked(&queue, 1).await;
+    gate.wait_for(1).await;
+    submit_untracked(&queue, 2).await;
+    eventually(|| running.stats(), |stats| stats.duplicates == 1).await;
+    gate.open(2);
+    eventually(|| running.stats(), |stats| stats.acked == 2).await;
+    // If the order is unclear to a millisecond, the task runs in any case.
+    sleep(Duration::from_millis(20)).await;
+    assert_eq!(in_time(submit(&queue, 3).await.result()).await.unwrap(), 3);
 }
 
 async fn failed_task_releases_its_key(world: &World) {
