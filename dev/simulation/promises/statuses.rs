@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use postrider::{
-    CancelOutcome, StoredStatus, TaskInfo, codes, dead_letters::DeadReason, saga::SagaStatus,
+    CancelOutcome, StoredStatus, TaskInfo, codes,
+    dead_letters::DeadReason,
+    reexports::chrono::{DateTime, Utc},
+    saga::SagaStatus,
 };
 use postrider_testkit::simulation::Fault;
 
@@ -50,8 +53,12 @@ pub(super) fn true_status(case: &Case<'_>) -> Result<(), String> {
     for (role, number, letter) in &case.reports.dead_letters {
         let Some(item) = number.map(|number| &case.plan.items[number]) else { continue };
         let expired = (letter.reason() == DeadReason::Expired).then_some(codes::EXPIRED);
-        let code = letter.code().or(expired).unwrap_or_default();
-        case.require(has_cause(case, item, *role, code), "a dead letter has no cause", &[item])?;
+        let (code, at) = (letter.code().or(expired).unwrap_or_default(), letter.dead_lettered_at());
+        case.require(
+            has_cause(case, item, *role, code, at),
+            "a dead letter has no cause",
+            &[item],
+        )?;
     }
     for (item, _) in case.sent(Kind::Saga) {
         let counts = case.roles(item).into_iter().map(|role| case.effects(item.number, role).len());
@@ -83,16 +90,24 @@ fn is_true(case: &Case<'_>, item: &Item, task: &TaskInfo) -> bool {
         }
         StoredStatus::Failed if item.is_merged() => {
             let mut peers = case.sent(Kind::Task).filter(|it| it.0.customer == item.customer);
-            peers.any(|(peer, _)| peer.is_merged() && has_cause(case, peer, Role::Worker, code))
+            peers.any(|(peer, _)| {
+                peer.is_merged() && has_cause(case, peer, Role::Worker, code, task.finished_at)
+            })
         }
-        StoredStatus::Failed => has_cause(case, item, Role::Worker, code),
+        StoredStatus::Failed => has_cause(case, item, Role::Worker, code, task.finished_at),
         StoredStatus::Cancelled => item.has(Feature::Cancelled),
         StoredStatus::Duplicate => item.has(Feature::Unique) || item.has(Feature::Debounced),
         _ => true,
     }
 }
 
-fn has_cause(case: &Case<'_>, item: &Item, role: Role, code: &str) -> bool {
+fn has_cause(
+    case: &Case<'_>,
+    item: &Item,
+    role: Role,
+    code: &str,
+    at: Option<DateTime<Utc>>,
+) -> bool {
     let has_run = |ending| case.facts.runs_of(item.number, role).any(|run| run.ending == ending);
     let submission = &case.facts.submissions[&item.number];
     match code {
@@ -106,10 +121,9 @@ fn has_cause(case: &Case<'_>, item: &Item, role: Role, code: &str) -> bool {
         }),
         codes::EXPIRED => item.ttl.is_some_and(|ttl| {
             let end = submission.began + item.delay + ttl;
-            let found =
-                case.reports.dead_letter(item.number, role).and_then(|it| it.dead_lettered_at());
+
             // Without a store, the clock of the submitter decides. That of the worker dates the dead letter.
-            found.is_none_or(|found| found + ttl / 10 >= case.start + end)
+            at.is_none_or(|found| found + ttl / 10 >= case.start + end)
                 || case.has_fault(&[Fault::WrongClock], submission.began..Duration::MAX)
         }),
         _ => false,
