@@ -24,6 +24,7 @@ tests! {
         an_operator_counts_returns_and_drops_waiting_tasks;
     in_memory:
         a_slow_canary_keeps_its_tasks_unless_the_wait_is_set,
+        an_instance_that_takes_turns_in_vain_calls_the_canary,
         waiting_tasks_stay_out_of_their_queue_and_are_not_lost,
         a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter,
         an_ordered_key_waits_with_its_new_event,
@@ -114,6 +115,28 @@ async fn start_many(
 
 fn novelties(count: u32) -> Vec<Novelty> {
     (0..count).map(Novelty).collect()
+}
+
+async fn an_instance_that_takes_turns_in_vain_calls_the_canary(world: &World) {
+    let (transport, handled) = (world.transport().await, Log::default());
+    let queue = world.work_queue(&transport).await;
+    // The old instance takes turns, because it has handled a task that had waited.
+    let other =
+        world.worker().on(|_: Novelty, _| async { Ok(()) }).start(&transport).await.unwrap();
+    world.submit(&transport, 0..1).await;
+    sleep(3 * SECOND).await;
+    other.stop(SECOND).await;
+    let old = old_worker(world).start(&transport).await.unwrap();
+    eventually(|| old.stats(), |it| it.acked == 1).await;
+    // It has sent the first scout for this type, before the canary runs.
+    queue.submit(&Novelty(0)).await.unwrap();
+    let room = Unhandled::of(&transport, world.job_queue());
+    eventually_async(async || room.remove_all().await.unwrap(), |removed| *removed == 1).await;
+    let _canary = new_worker(world, &handled, Duration::ZERO).start(&transport).await.unwrap();
+    sleep(3 * SECOND).await;
+    queue.submit_all(&novelties(4)).await.unwrap();
+    sleep(10 * SECOND).await;
+    assert_eq!(sorted(handled.items()), [0, 1, 2, 3]);
 }
 
 async fn a_canary_gets_all_of_its_tasks(world: &World) {

@@ -141,11 +141,15 @@ impl<P: Process> Keeper<P> {
             let stuck = stuck_since.filter(|_| ready > 0).map(|since| now - since);
             _listed = stuck.filter(|it| *it > QUIET_TIME).map(|_| self.report(ready));
             scouting = scouting.filter(|_| stuck_since.is_some());
+            let mut needs_other = true;
             if ready > 0 && (wants_turn || (last_handled.is_some() && now >= next_turn)) {
                 self.take_turn(ready).await?;
-                let was_in_vain = room.state().last_handled.is_none_or(|at| at < now);
-                next_turn = self.now() + (self.now() - now) * PAUSE_FACTOR * was_in_vain.into();
-            } else if let Some(stuck) = stuck.filter(|_| consumers == 0 || is_handler_wait_set) {
+                needs_other = room.state().last_handled.is_none_or(|at| at < now);
+                next_turn = self.now() + (self.now() - now) * PAUSE_FACTOR * needs_other.into();
+            }
+            if let Some(stuck) =
+                stuck.filter(|_| needs_other && (consumers == 0 || is_handler_wait_set))
+            {
                 let (backoff, due, was_overdue) =
                     scouting.get_or_insert((SCOUT_BACKOFF, now + QUIET_TIME, false));
                 let is_overdue = stuck >= handler_wait;
