@@ -16,6 +16,8 @@ pub(crate) enum Kind {
     Request,
     Command,
     Query,
+    Saga,
+    Signal,
 }
 
 impl Kind {
@@ -26,6 +28,8 @@ impl Kind {
             Self::Request => "request",
             Self::Command => "command",
             Self::Query => "query",
+            Self::Saga => "saga",
+            Self::Signal => "signal",
         }
     }
 
@@ -36,6 +40,8 @@ impl Kind {
             Self::Request => &["service", "reply", "idempotent"],
             Self::Command => &["reply", "idempotent"],
             Self::Query => &["reply"],
+            Self::Saga => return vec!["output"],
+            Self::Signal => return vec!["reply"],
         };
         [own, &["version", "earlier", "formerly", "encoding"]].concat()
     }

@@ -22,16 +22,37 @@ impl Declaration {
             Kind::Request | Kind::Command | Kind::Query => {
                 implement(quote!(Request), self.request())
             }
+            Kind::Saga => {
+                return implement(quote!(saga::SagaInput), self.named(&quote!(Output), "output"));
+            }
+            Kind::Signal => {
+                return implement(quote!(saga::Signal), self.named(&quote!(Reply), "reply"));
+            }
         };
         let result =
             self.output().map(|it| implement(quote!(TaskWithResult), quote!(type Output = #it;)));
+        let output = self.type_or_unit("output");
+        let step = (self.kind == Kind::Task)
+            .then(|| implement(quote!(saga::TaskStep), quote!(type Value = #output;)));
         let encoding = self.option("encoding");
-        quote! { #own #result #(::postrider::encoded!(#encoding: #message);)* }
+        quote! { #own #result #step #(::postrider::encoded!(#encoding: #message);)* }
     }
 
     /// Has at most one item, for a repetition in `quote!`.
     fn option(&self, name: &str) -> impl Iterator<Item = &TokenStream> {
         self.options.get(name).into_iter()
+    }
+
+    fn type_or_unit(&self, option: &str) -> TokenStream {
+        self.options.get(option).cloned().unwrap_or_else(|| quote!(()))
+    }
+
+    fn named(&self, associated: &TokenStream, option: &str) -> TokenStream {
+        let (name, value) = (&self.name, self.type_or_unit(option));
+        quote! {
+            const NAME: &'static str = #name;
+            type #associated = #value;
+        }
     }
 
     fn output(&self) -> Option<&TokenStream> {
@@ -77,7 +98,7 @@ impl Declaration {
     fn request(&self) -> TokenStream {
         let (name, service, idempotent) =
             (&self.name, self.option("service"), self.option("idempotent"));
-        let reply = self.options.get("reply").cloned().unwrap_or_else(|| quote!(()));
+        let reply = self.type_or_unit("reply");
         let history = self.history(&quote!(PARAMS_VERSION), &quote!(request));
         let receiver = match self.kind {
             Kind::Command => quote!(CommandBus),

@@ -58,6 +58,18 @@ pub fn query(item: TokenStream) -> TokenStream {
     derive(Kind::Query, item)
 }
 
+/// Declares the input of a saga: `#[saga("take_order", output = Parcel)]`. The default output is `()`.
+#[proc_macro_derive(Saga, attributes(saga))]
+pub fn saga(item: TokenStream) -> TokenStream {
+    derive(Kind::Saga, item)
+}
+
+/// Declares a signal to a saga: `#[signal("add_item", reply = usize)]`. The default reply is `()`.
+#[proc_macro_derive(Signal, attributes(signal))]
+pub fn signal(item: TokenStream) -> TokenStream {
+    derive(Kind::Signal, item)
+}
+
 /// Declares an enum whose variants each contain one event. It reads their earlier forms and former names too.
 #[proc_macro_derive(EventSet)]
 pub fn event_set(item: TokenStream) -> TokenStream {

@@ -6,11 +6,12 @@
 #[doc(no_inline)]
 pub use std::time::Duration;
 
-pub use postrider_macros::{Command, Event, EventSet, Query, Request, Task};
+pub use postrider_macros::{Command, Event, EventSet, Query, Request, Saga, Signal, Task};
 
 #[doc(no_inline)]
 pub use crate::{
     Batch, BatchLimits, CallOptions, Changes, Context, Event, HandlerError, Limit, Request,
     RetryPolicy, Saga, Schedule, StoredStatus, SubmitOptions, Task, View,
-    app::{Postrider, ServiceBuilder, State, TaskId},
+    app::{LocalStep as _, LocalUndo as _, Postrider, ServiceBuilder, State, StepKey, TaskId},
+    saga::SagaId,
 };

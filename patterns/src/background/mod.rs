@@ -6,6 +6,7 @@
 mod backoff;
 mod conflicts;
 pub(crate) mod stalls;
+pub(crate) mod turn;
 
 use std::{
     convert::Infallible,

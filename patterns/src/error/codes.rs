@@ -68,3 +68,5 @@ pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 
 #[doc(hidden)]
 pub use crate::deprecated::paths::codes::*;
+/// The saga has ended without reading the signal.
+pub const SIGNAL_UNREAD: &str = "SIGNAL_UNREAD";

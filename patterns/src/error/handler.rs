@@ -436,7 +436,7 @@ impl HandlerError {
             let failed = new(error.class()).with_code(error.code().to_owned());
             return Some(failed.blaming(Fault::of_stream(error)));
         }
-        if let Some(SagaError::Failed(error)) = error.downcast_ref() {
+        if let Some(SagaError::Failed(error) | SagaError::Refused(error)) = error.downcast_ref() {
             // The saga has failed for good, even if its step asked to wait.
             return Some(Self { is_postponed: false, is_outage: false, ..error.clone() });
         }

@@ -18,6 +18,18 @@ pub enum PublishError {
 }
 
 impl PublishError {
+    /// For work in the background, whose errors have one type.
+    pub(crate) fn flatten(self) -> postrider_core::Error {
+        match self {
+            Self::Transport(error) => error,
+            Self::Codec(error) => postrider_core::Error::new(
+                postrider_core::ErrorKind::Invalid,
+                "encode",
+                error.to_string(),
+            ),
+        }
+    }
+
     /// The class of the error.
     #[must_use]
     pub fn class(&self) -> ErrorClass {

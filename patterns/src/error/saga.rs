@@ -17,6 +17,9 @@ pub enum SagaError {
     /// The saga could not be started, or its result is not available. It may be running.
     #[error(transparent)]
     Other(#[from] postrider_core::Error),
+    /// The saga has refused a signal, or has not answered it.
+    #[error("{0}")]
+    Refused(HandlerError),
 }
 
 impl SagaError {
@@ -24,7 +27,7 @@ impl SagaError {
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
-            Self::Failed(error) => error.class(),
+            Self::Failed(error) | Self::Refused(error) => error.class(),
             Self::Stuck(_) => ErrorClass::Unknown,
             Self::Other(error) => class_of(error),
         }

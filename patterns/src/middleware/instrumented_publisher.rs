@@ -8,6 +8,7 @@ use tracing::Instrument;
 use super::{Defaults, PublisherMiddleware};
 use crate::{
     background::stalls::mark_call,
+    background::turn::allow_effect,
     error::class_of,
     telemetry::{Operation, System},
 };
@@ -104,6 +105,7 @@ impl InstrumentedPublisher {
     }
 
     async fn send(&self, mut envelope: Envelope) -> Result<(Operation, Confirm)> {
+        allow_effect("publish")?;
         let Envelope { address, message, .. } = &mut envelope;
         let operation = Operation::send(&self.env, &self.system, address, message);
         let _call = mark_call();

@@ -1,11 +1,14 @@
 //! Compares a replayed turn with its journal entry.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{
     journal::{Action, JournalEntry, StepRequest},
     shape::{Match, Shape, fingerprint, hash},
 };
+
+/// Precedes the number in the key of an equal step.
+const NUMBER_MARK: &str = "#postrider-number=";
 
 /// The shapes of the values in a turn that has just run.
 #[derive(Default)]
@@ -24,13 +27,14 @@ pub(super) fn match_turns(
     recorded: &JournalEntry,
 ) -> Option<Vec<usize>> {
     let is_same_end = match (&turn.end, &recorded.end) {
-        (Some(Ok(now)), Some(Ok(earlier))) => shapes.result.matches(now, earlier, Match::Reordered),
+        (Some(Ok(now)), Some(Ok(earlier))) => shapes.result.matches(now, earlier, Match::Loose),
         (Some(Err(_)), Some(Err(_))) | (None, None) => true,
         _ => false,
     };
     let is_same = turn.cause == recorded.cause
         && turn.dropped == recorded.dropped
         && turn.pivot == recorded.pivot
+        && turn.continues_with.is_some() == recorded.continues_with.is_some()
         && is_same_end;
     if is_same { match_steps(&turn.steps, &shapes.steps, &recorded.steps) } else { None }
 }
@@ -56,9 +60,17 @@ fn match_steps(
             }
         }
     }
+    let mut unmatched: BTreeSet<_> = unmatched.into_values().flatten().collect();
+    // Only their order tells apart steps that differ in nothing but their random parts.
+    for ((step, shape), position) in steps.iter().zip(shapes).zip(&mut positions) {
+        if position.is_none() && shape.has_random() {
+            let is_match = |other: &usize| is_same(step, shape, &recorded[*other], Match::Loose);
+            *position = Some(unmatched.take(&unmatched.iter().copied().find(is_match)?)?);
+        }
+    }
     let mut missing = steps.iter().zip(&mut positions).filter(|(_, position)| position.is_none());
     if let Some((step, position)) = missing.next() {
-        let other = unmatched.into_values().flatten().next()?;
+        let other = unmatched.pop_first()?;
         // A sleep keeps its recorded deadline when its duration is changed in the code.
         let is_sleep = |step: &StepRequest| matches!(step.action, Action::Sleep(_));
         let is_same_sleep =
@@ -78,36 +90,45 @@ fn take_only(positions: &mut Vec<usize>, is_match: impl Fn(usize) -> bool) -> Op
     Some(positions.swap_remove(index))
 }
 
-/// Returns a step that a replay could not tell from an earlier one.
-pub(super) fn repeated_step<'a>(
-    steps: &'a [StepRequest],
-    shapes: &[Shape],
-) -> Option<&'a StepRequest> {
+/// Gives a key to each step that a replay could not tell from an earlier one.
+pub(super) fn number_equal_steps(steps: &mut [StepRequest], shapes: &[Shape]) {
     if steps.len() < 2 {
-        return None;
+        return;
     }
-    let mut seen = HashMap::<_, Vec<(&StepRequest, &Shape)>>::new();
-    for (step, shape) in steps.iter().zip(shapes) {
-        let similar = seen.entry(step_fingerprint(step)).or_default();
-        if similar.iter().any(|(other, other_shape)| {
-            is_same(step, shape, other, Match::Exact)
-                || is_same(other, other_shape, step, Match::Exact)
-        }) {
-            return Some(step);
+    // The first step of each kind, and the number of its equals.
+    let mut seen = HashMap::<_, Vec<(usize, usize)>>::new();
+    for position in 0..steps.len() {
+        let is_equal = |a: usize, b: usize| is_same(&steps[a], &shapes[a], &steps[b], Match::Exact);
+        let similar = seen.entry(step_fingerprint(&steps[position])).or_default();
+        match similar
+            .iter_mut()
+            .find(|(first, _)| is_equal(position, *first) || is_equal(*first, position))
+        {
+            Some((_, count)) => {
+                *count += 1;
+                let key = &mut steps[position].key;
+                *key = Some(format!("{}{NUMBER_MARK}{count}", key.as_deref().unwrap_or_default()));
+            }
+            None => similar.push((position, 1)),
         }
-        similar.push((step, shape));
     }
-    None
 }
 
 /// The undo, retries and timeout may change while a saga is running. The recorded ones remain in use.
 fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -> bool {
-    step.key == other.key
+    (&step.key, step.is_detached) == (&other.key, other.is_detached)
         && match (&step.action, &other.action) {
             (Action::Call(call), Action::Call(other)) => {
                 (&call.service, call.version) == (&other.service, other.version)
                     && (call.method == other.method || call.former_names.contains(&&*other.method))
                     && shape.matches(&call.params, &other.params, how)
+            }
+            (Action::Child(sent), Action::Child(other))
+            | (Action::Task(sent), Action::Task(other))
+            | (Action::Publish(sent), Action::Publish(other)) => {
+                sent.version == other.version
+                    && (sent.name == other.name || sent.former_names.contains(&&*other.name))
+                    && shape.matches(&sent.data, &other.data, how)
             }
             (action, other) => action == other,
         }
@@ -118,6 +139,10 @@ fn step_fingerprint(step: &StepRequest) -> u64 {
         Action::Call(call) => hash(&(&step.key, &call.service, fingerprint(&call.params))),
         Action::Run(name) | Action::Signal(name) => hash(&(&step.key, name)),
         Action::Sleep(until) => hash(&(&step.key, until)),
+        Action::Child(sent) | Action::Task(sent) | Action::Publish(sent) => {
+            hash(&(&step.key, fingerprint(&sent.data)))
+        }
+        Action::Event { name, key } => hash(&(&step.key, name, key)),
     }
 }
 

@@ -9,15 +9,18 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::{
-    comparison::{Shapes, match_turns, repeated_step},
-    function::{SagaFunction, StepClosure},
+    comparison::{Shapes, match_turns, number_equal_steps},
+    function::{SagaFunction, StepClosure, UndoClosure},
     handle::Saga,
     journal::{Action, Cause, JournalEntry, Outcome, StepId},
     progress::{Progress, StepStatus},
-    state::{Shared, Turn},
+    state::{Shared, Told, Turn},
     stuck::StuckReason,
 };
-use crate::error::HandlerError;
+use crate::{
+    background::turn::without_effects,
+    error::{ErrorClass, HandlerError},
+};
 
 /// The maximum number of polls in one turn.
 const MAX_POLLS: usize = 100_000;
@@ -73,7 +76,17 @@ impl Execution {
     /// Creates a saga that has no journal yet.
     #[must_use]
     pub fn new(function: &SagaFunction, saga_id: &str, input: Value) -> Self {
+        Self::of_run(function, saga_id, input, 0)
+    }
+
+    pub(super) fn of_run(
+        function: &SagaFunction,
+        saga_id: &str,
+        input: Value,
+        earlier_runs: u64,
+    ) -> Self {
         let mut execution = Self::without_function(saga_id, &[]);
+        execution.shared.state().earlier_runs = earlier_runs;
         let saga = Saga::new(Arc::clone(&execution.shared), None);
         execution.function = Some(function.start(saga, input.clone()));
         execution.input = Some(input);
@@ -87,7 +100,7 @@ impl Execution {
         Self { shared, function: None, input: None, progress }
     }
 
-    /// Restores a saga from its journal. The function runs only if it has not returned yet.
+    /// Restores a saga from its journal. The function runs only if it has not returned yet, or has closures that undo steps.
     ///
     /// # Errors
     ///
@@ -98,9 +111,25 @@ impl Execution {
         journal: &[JournalEntry],
     ) -> Result<Self, StuckReason> {
         if journal.iter().any(|entry| entry.end.is_some()) {
-            return Ok(Self::without_function(saga_id, journal));
+            return Ok(Self::for_undos(function, saga_id, journal));
         }
         Self::replay(function, saga_id, journal)
+    }
+
+    /// As [`without_function`](Self::without_function), with the undos of the turns that the function still repeats.
+    pub(super) fn for_undos(
+        function: &SagaFunction,
+        saga_id: &str,
+        journal: &[JournalEntry],
+    ) -> Self {
+        let execution = Self::without_function(saga_id, journal);
+        if execution.progress.steps.iter().any(|step| step.request.has_local_undo)
+            && let Ok(mut replayed) = Self::at_start(function, saga_id, journal)
+        {
+            let _changed = replayed.repeat(journal);
+            execution.shared.state().undos = mem::take(&mut replayed.shared.state().undos);
+        }
+        execution
     }
 
     /// Runs the function again with the results from the journal, and compares its decisions.
@@ -114,24 +143,50 @@ impl Execution {
         saga_id: &str,
         journal: &[JournalEntry],
     ) -> Result<Self, StuckReason> {
-        let Some(Cause::Started(input)) = journal.first().map(|entry| &entry.cause) else {
-            return Err(StuckReason::InvalidJournal);
-        };
-        let mut execution = Self::new(function, saga_id, input.clone());
-        for entry in journal {
-            if let Cause::Replied(step, outcome) = &entry.cause {
-                execution.shared.state().reply(*step, outcome.clone(), None);
-            }
-            if matches!(entry.cause, Cause::Started(_) | Cause::Replied(..))
-                && let Err(reason) = execution.run(entry.at, Some(entry))
-            {
-                return Err(execution.shared.state().unknown_patch().unwrap_or(reason));
-            }
-            execution.apply(entry);
+        if let [JournalEntry { end: Some(Err(error)), .. }] = journal
+            && error.class() == ErrorClass::Cancelled
+        {
+            // It was cancelled before its first turn.
+            return Ok(Self::without_function(saga_id, journal));
         }
+        let mut execution = Self::at_start(function, saga_id, journal)?;
+        execution.repeat(journal)?;
         // The decisions have matched so far, but the next ones may depend on the patch.
         let unknown = execution.shared.state().unknown_patch();
         unknown.filter(|_| execution.progress.end.is_none()).map_or(Ok(execution), Err)
+    }
+
+    fn at_start(
+        function: &SagaFunction,
+        saga_id: &str,
+        journal: &[JournalEntry],
+    ) -> Result<Self, StuckReason> {
+        let Some(JournalEntry { cause: Cause::Started(input), earlier_runs, .. }) = journal.first()
+        else {
+            return Err(StuckReason::InvalidJournal);
+        };
+        Ok(Self::of_run(function, saga_id, input.clone(), *earlier_runs))
+    }
+
+    fn repeat(&mut self, journal: &[JournalEntry]) -> Result<(), StuckReason> {
+        for entry in journal {
+            if let Cause::Replied(step, outcome) = &entry.cause {
+                self.shared.state().reply(*step, outcome.clone(), None);
+            }
+            if matches!(entry.cause, Cause::Started(_) | Cause::Replied(..))
+                && let Err(reason) = self.run(entry.at, Some(entry))
+            {
+                return Err(self.shared.state().unknown_patch().unwrap_or(reason));
+            }
+            self.apply(entry);
+        }
+        self.shared.state().told = Told::default();
+        Ok(())
+    }
+
+    /// Takes the replies and the status of the last turn.
+    pub(super) fn take_told(&self) -> Told {
+        mem::take(&mut self.shared.state().told)
     }
 
     /// Whether the saga has ended because the function cannot decode its input.
@@ -157,6 +212,12 @@ impl Execution {
         self.shared.state().take_closure(step)
     }
 
+    /// Returns the closure that [undoes](super::Step::undo_run) a step. `None` if the function has not created it.
+    #[must_use]
+    pub fn undo_closure(&self, step: StepId) -> Option<StepClosure> {
+        self.shared.state().undos.get(&step).cloned().map(UndoClosure::into_closure)
+    }
+
     /// Waits until something other than a step wakes the function. The next [turn](Self::turn) then returns
     /// [`StuckReason::ForeignWait`]. Cancellation safe.
     pub fn woken(&self) -> impl Future<Output = ()> + Send + use<> {
@@ -179,6 +240,11 @@ impl Execution {
         }
     }
 
+    /// As [`reply`](Self::reply), but sleeps that have ended until `at` come first, and later ones after it.
+    pub(super) fn reply_at(&self, step: StepId, outcome: Outcome, at: DateTime<Utc>) {
+        self.shared.state().reply(step, outcome, at.checked_add_signed(TimeDelta::nanoseconds(1)));
+    }
+
     /// Adds a signal. It waits until a step receives it.
     ///
     /// The signal is consumed when the entry with the result of that step is stored. Until then, it must be added again
@@ -199,10 +265,19 @@ impl Execution {
     ///
     /// # Errors
     ///
-    /// - [`StuckReason::ForeignWait`], [`StuckReason::EqualSteps`] and [`StuckReason::NeverWaits`] if the function
+    /// - [`StuckReason::ForeignWait`], [`StuckReason::EffectOutsideStep`] and [`StuckReason::NeverWaits`] if the function
     ///   breaks a rule
     /// - [`StuckReason::FailedAfterPivot`] and [`StuckReason::NotFinite`]
     pub fn turn(&mut self, at: DateTime<Utc>) -> Result<Option<JournalEntry>, StuckReason> {
+        self.checked_turn(at, |_| Ok(()))
+    }
+
+    /// As [`turn`](Self::turn). An entry that `check` refuses does not change the progress.
+    pub(super) fn checked_turn(
+        &mut self,
+        at: DateTime<Utc>,
+        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+    ) -> Result<Option<JournalEntry>, StuckReason> {
         let is_ready = self.input.is_some()
             || self.shared.waker.has_foreign_wait()
             || self.shared.state().has_results();
@@ -210,6 +285,7 @@ impl Execution {
             return Ok(None);
         }
         let entry = self.run(at, None)?;
+        entry.iter().try_for_each(check)?;
         Ok(entry.inspect(|entry| self.apply(entry)))
     }
 
@@ -222,6 +298,18 @@ impl Execution {
         is_due.then_some(entry).inspect(|entry| self.apply(entry))
     }
 
+    /// Records the end of a child or task that the saga has [recalled](Progress::recalls). Returns the entry to append to the
+    /// journal, or `None` for any other step.
+    pub fn stopped(
+        &mut self,
+        step: StepId,
+        is_undone: bool,
+        at: DateTime<Utc>,
+    ) -> Option<JournalEntry> {
+        let entry = JournalEntry::new(at, Cause::Stopped(step, is_undone));
+        self.progress.is_recalled(step).then_some(entry).inspect(|entry| self.apply(entry))
+    }
+
     /// Ends the saga with an error, so that its steps are undone. Returns the entry to append to the journal, or `None`
     /// if the saga has not started, has ended, or has passed its pivot.
     pub fn cancel(&mut self, reason: HandlerError, at: DateTime<Utc>) -> Option<JournalEntry> {
@@ -229,10 +317,30 @@ impl Execution {
         if progress.entries == 0 || progress.pivot.is_some() || progress.end.is_some() {
             return None;
         }
-        let mut entry = JournalEntry::new(at, Cause::Cancelled);
+        Some(self.end_with(JournalEntry::new(at, Cause::Cancelled), reason))
+    }
+
+    /// As [`cancel`](Self::cancel), also after the saga has succeeded.
+    pub(super) fn revoke(
+        &mut self,
+        reason: HandlerError,
+        at: DateTime<Utc>,
+    ) -> Option<JournalEntry> {
+        let Progress { pivot, end, continues_with, .. } = &self.progress;
+        let is_possible =
+            pivot.is_none() && continues_with.is_none() && !matches!(end, Some(Err(_)));
+        is_possible.then(|| self.end_with(JournalEntry::new(at, Cause::Cancelled), reason))
+    }
+
+    /// Adds an entry that ends the saga with an error.
+    pub(super) fn end_with(
+        &mut self,
+        mut entry: JournalEntry,
+        reason: HandlerError,
+    ) -> JournalEntry {
         entry.end = Some(Err(reason));
         self.apply(&entry);
-        Some(entry)
+        entry
     }
 
     fn apply(&mut self, entry: &JournalEntry) {
@@ -249,12 +357,16 @@ impl Execution {
         recorded: Option<&JournalEntry>,
     ) -> Result<Option<JournalEntry>, StuckReason> {
         let started = self.input.take().map(Cause::Started);
+        let is_first = started.is_some();
         self.shared.state().start_turn(at, started, recorded);
         let end = self.poll()?;
         let has_foreign_wait = self.shared.waker.has_foreign_wait();
         let mut state = self.shared.state();
-        let Turn { cause, dropped, patches, pivot, result, .. } = mem::take(&mut state.turn);
-        let (steps, shapes) = state.take_new_requests();
+        let Turn { cause, dropped, patches, pivot, result, continues_with, .. } =
+            mem::take(&mut state.turn);
+        let end = end.or_else(|| continues_with.is_some().then_some(Ok(Value::Null)));
+        let (mut steps, shapes) = state.take_new_requests();
+        number_equal_steps(&mut steps, &shapes);
         let shapes = Shapes { steps: shapes, result };
         let Some(cause) = cause else {
             let is_idle = steps.is_empty() && dropped.is_empty() && !pivot && end.is_none();
@@ -264,16 +376,22 @@ impl Execution {
                 None => Err(StuckReason::ForeignWait),
             };
         };
-        let entry = JournalEntry { at: state.now, cause, steps, dropped, patches, pivot, end };
+        let (at, earlier_runs) = (state.now, if is_first { state.earlier_runs } else { 0 });
+        let entry = JournalEntry {
+            at,
+            cause,
+            steps,
+            dropped,
+            patches,
+            pivot,
+            end,
+            continues_with,
+            earlier_runs,
+        };
         let positions = match recorded {
             Some(recorded) => match_turns(&entry, &shapes, recorded)
                 .ok_or_else(|| StuckReason::changed(recorded, Some(&entry)))?,
-            None => match repeated_step(&entry.steps, &shapes.steps) {
-                Some(step) => {
-                    return Err(StuckReason::EqualSteps { step: step.action.to_string() });
-                }
-                None => (0..entry.steps.len()).collect(),
-            },
+            None => (0..entry.steps.len()).collect(),
         };
         state.number_steps(&positions);
         if has_foreign_wait || entry.end.is_none() && !state.has_running_steps() {
@@ -298,7 +416,10 @@ impl Execution {
         for _ in 0..MAX_POLLS {
             // This poll covers all earlier wake-ups.
             saga_waker.take_woken();
-            let poll = function.as_mut().poll(&mut context);
+            let (poll, refused) = without_effects(|| function.as_mut().poll(&mut context));
+            if let Some(operation) = refused {
+                return Err(StuckReason::EffectOutsideStep { operation });
+            }
             if let Some(reason) = self.shared.state().turn.stuck.take() {
                 return Err(reason);
             }

@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{any::Any, fmt::Display, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use serde::{Serialize, de::DeserializeOwned};
@@ -6,9 +6,11 @@ use uuid::Uuid;
 
 use super::{
     handle::Saga,
+    inbox::SignalReply,
     step::{Step, decode_required},
+    typed::{SagaInput, Signal, TaskStep},
 };
-use crate::{error::HandlerError, rpc::Request};
+use crate::{error::HandlerError, pubsub::Event, rpc::Request};
 
 /// The handle of a saga after its [pivot](Saga::pivot).
 ///
@@ -22,6 +24,66 @@ pub struct Forward(Saga);
 impl Forward {
     pub(super) const fn new(saga: Saga) -> Self {
         Self(saga)
+    }
+
+    /// The ID of the saga.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        self.0.id()
+    }
+
+    /// For the crate `postrider`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extension(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.0.extension()
+    }
+
+    /// Runs a [child](Saga::child). If that fails, this saga is stuck.
+    pub fn child<I: SagaInput>(&self, input: &I) -> Step<'_, I::Output> {
+        self.0.child(input).with_decoder(decode_required)
+    }
+
+    /// Waits for a [task](Saga::task). If that fails, the saga is stuck until a redrive of the task succeeds.
+    pub fn task<T: TaskStep>(&self, task: &T) -> Step<'_, T::Value> {
+        self.0.task(task).with_decoder(decode_required)
+    }
+
+    /// Publishes an event, as [`Saga::publish`].
+    pub fn publish<E: Event>(&self, event: &E) -> Step<'_, ()> {
+        self.0.publish(event).with_decoder(decode_required)
+    }
+
+    /// Waits for an event, as [`Saga::event`]. If that cannot be decoded, the saga is stuck.
+    pub fn event<E: Event>(&self, key: impl Display) -> Step<'_, E> {
+        self.0.event::<E>(key).with_decoder(decode_required)
+    }
+
+    /// Waits for a signal, as [`Saga::receive`].
+    pub fn receive<S: Signal>(&self) -> impl Future<Output = (S, SignalReply<S>)> + Send {
+        self.0.receive()
+    }
+
+    /// Waits until a time, as [`Saga::sleep_until`].
+    pub fn sleep_until(&self, time: DateTime<Utc>) -> Step<'_, ()> {
+        self.0.sleep_until(time)
+    }
+
+    /// Sets the status, as [`Saga::set_status`].
+    pub fn set_status(&self, status: &impl Serialize) {
+        self.0.set_status(status);
+    }
+
+    /// Starts a new run, as [`Saga::continue_as`]. That run begins before its pivot.
+    ///
+    /// # Errors
+    ///
+    /// None.
+    pub fn continue_as<T, I: Serialize>(
+        self,
+        input: &I,
+    ) -> impl Future<Output = Result<T, HandlerError>> + Send + use<T, I> {
+        self.0.continue_as(input)
     }
 
     /// Calls a service until it succeeds.

@@ -1,4 +1,7 @@
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
@@ -8,12 +11,26 @@ use super::{
     encoded::Encoded,
     handle::Saga,
     journal::{Outcome, short},
-    shape::{Match, Shape},
+    shape::Shape,
 };
 use crate::{consumer::catch_panic, error::HandlerError};
 
 /// The work of a [`Saga::run`] step. It receives the idempotency key of the step. Panics become errors.
 pub type StepClosure = Box<dyn Fn(String) -> BoxFuture<'static, Outcome> + Send>;
+
+/// The closure of an undo, which can be needed several times.
+#[derive(Clone)]
+pub(super) struct UndoClosure(Arc<Mutex<StepClosure>>);
+
+impl UndoClosure {
+    pub(super) fn new(closure: StepClosure) -> Self {
+        Self(Arc::new(Mutex::new(closure)))
+    }
+
+    pub(super) fn into_closure(self) -> StepClosure {
+        Box::new(move |key| self.0.lock().unwrap_or_else(PoisonError::into_inner)(key))
+    }
+}
 
 /// A saga function without its types.
 #[derive(Clone)]
@@ -42,7 +59,8 @@ impl SagaFunction {
                     HandlerError::invalid(format!("cannot decode the input of the saga: {error}"))
                 })?;
                 let result = function(saga, input).await?;
-                let (Encoded { value, is_lossy }, shape) = (encode(&result)?, Shape::of(&result));
+                let Encoded { value, is_lossy } = encode(&result)?;
+                let shape = shared.shape(&result, Some(&value));
                 let mut state = shared.state();
                 state.turn.result = shape;
                 if is_lossy {
@@ -59,7 +77,7 @@ impl SagaFunction {
         input == earlier || {
             let mut shape = shape.clone();
             (self.read_input)(&mut shape, input);
-            shape.matches(input, earlier, Match::Exact)
+            shape.matches_input(input, earlier)
         }
     }
 

@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc, time::Duration};
+use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use serde::{Serialize, de::DeserializeOwned};
@@ -9,7 +9,6 @@ use super::{
     forward::Forward,
     function::step_closure,
     journal::{Action, Call, CommandParams, Method, whole_millis},
-    shape::Shape,
     state::Shared,
     step::{Step, decode},
 };
@@ -17,8 +16,8 @@ use crate::{error::HandlerError, rpc::Request};
 
 /// The handle of a saga function, which creates its steps.
 ///
-/// All waiting must happen in steps: [`call`](Self::call), [`command`](Self::command), [`run`](Self::run),
-/// [`sleep`](Self::sleep) and [`signal`](Self::signal). Steps can be combined with `join!`, `try_join!`, `select!`,
+/// All waiting must happen in steps, such as [`request`](Self::request), [`run`](Self::run), [`task`](Self::task),
+/// [`child`](Self::child), [`sleep`](Self::sleep) and [`receive`](Self::receive). Steps can be combined with `join!`, `try_join!`, `select!`,
 /// `join_all` and `FuturesUnordered`. A saga that waits for anything else is [stuck](super::StuckReason::ForeignWait).
 ///
 /// After a restart, the function runs again, and its finished steps return their recorded results. Everything else in
@@ -50,7 +49,7 @@ impl Saga {
         service: &str,
         request: &R,
     ) -> Step<'_, Result<R::Reply, HandlerError>> {
-        Step::call(self, Call::new(service, Method::of::<R>(), request), Shape::of(request), decode)
+        Step::call(self, Call::new(service, Method::of::<R>(), request), request, decode)
     }
 
     /// [Calls](Self::call) the service that the type of the request [names](Request::SENT_TO).
@@ -65,12 +64,7 @@ impl Saga {
         method: &str,
         params: &impl Serialize,
     ) -> Step<'_, Result<R, HandlerError>> {
-        Step::call(
-            self,
-            Call::new(service, Method::named(method), params),
-            Shape::of(params),
-            decode,
-        )
+        Step::call(self, Call::new(service, Method::named(method), params), params, decode)
     }
 
     /// Sends a command to an aggregate, as [`CommandBus::send`](crate::cqrs::CommandBus::send) does.
@@ -82,7 +76,7 @@ impl Saga {
         command: &C,
     ) -> Step<'_, Result<C::Reply, HandlerError>> {
         let params = CommandParams { aggregate_id, data: command };
-        Step::call(self, Call::command(Method::of::<C>(), &params), Shape::of(&params), decode)
+        Step::call(self, Call::command(Method::of::<C>(), &params), &params, decode)
     }
 
     /// Runs other work, such as an HTTP request, and records its result.
@@ -103,7 +97,12 @@ impl Saga {
     pub fn sleep(&self, duration: Duration) -> Step<'_, ()> {
         let duration = TimeDelta::from_std(duration).unwrap_or(TimeDelta::MAX);
         let until = self.now().checked_add_signed(duration).unwrap_or(DateTime::<Utc>::MAX_UTC);
-        Step::new(self, Ok(Action::Sleep(whole_millis(until))), |_| Some(()))
+        self.sleep_until(until)
+    }
+
+    /// Waits until a time. One that has passed still comes before the signals that were sent after it.
+    pub fn sleep_until(&self, time: DateTime<Utc>) -> Step<'_, ()> {
+        Step::new(self, Ok(Action::Sleep(whole_millis(time))), |_| Some(()))
     }
 
     /// Waits for a signal, which may have arrived before. Each signal is received once, in the order of arrival.
@@ -119,19 +118,25 @@ impl Saga {
         self.shared.state().now
     }
 
-    /// Returns an ID derived from the ID of the saga and a name. The same name always returns the same ID.
+    /// Returns an ID derived from the ID of the saga and a name. Within a run, the same name always returns the same ID.
     #[must_use]
     pub fn uuid(&self, name: &str) -> Uuid {
         let mut hash = blake3::Hasher::new();
         // The length separates the ID from the name.
         hash.update(&(self.id().len() as u64).to_le_bytes());
         hash.update(self.id().as_bytes()).update(name.as_bytes());
+        let earlier_runs = self.shared.state().earlier_runs;
+        if earlier_runs > 0 {
+            // No name has this byte.
+            hash.update(&[0xff]).update(&earlier_runs.to_le_bytes());
+        }
         let mut bytes = [0; 16];
         hash.finalize_xof().fill(&mut bytes);
         Builder::from_custom_bytes(bytes).into_uuid()
     }
 
-    /// Returns a random number derived from the ID of the saga and a name. The same name always returns the same number.
+    /// Returns a random number derived from the ID of the saga and a name. Within a run, the same name always returns the
+    /// same number.
     #[must_use]
     pub fn random(&self, name: &str) -> u64 {
         let (high, low) = self.uuid(name).as_u64_pair();
@@ -167,6 +172,18 @@ impl Saga {
     /// [`Sagas::verify`](super::Sagas::verify) lists them.
     pub fn retire_patch(&self, name: &str) {
         self.shared.state().retire_patch(name);
+    }
+
+    /// For the crate `postrider`, whose local steps find the state of their service here.
+    #[doc(hidden)]
+    pub fn set_extension(&self, extension: Arc<dyn Any + Send + Sync>) {
+        self.shared.state().extension = Some(extension);
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extension(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.shared.state().extension.clone()
     }
 
     /// Starts a part of the saga that is undone at once if it is dropped before [`Attempt::keep`].

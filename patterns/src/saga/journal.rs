@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, fmt, ops::Not, time::Duration};
 
 use chrono::{DateTime, Utc, serde::ts_milliseconds};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::encoded::Encoded;
+use super::{encoded::Encoded, payload::Payload};
 use crate::{
     error::{HandlerError, truncate},
     rpc::Request,
@@ -61,12 +61,37 @@ pub struct JournalEntry {
     /// The result of the function, if it returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end: Option<Outcome>,
+    /// The input of the next run, if the saga [continues as one](super::Saga::continue_as). The result is then null.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub continues_with: Option<Value>,
+    /// In the first entry, the number of earlier runs.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub earlier_runs: u64,
+}
+
+/// Keeps null apart from a missing field.
+pub(super) fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(from).map(Some)
+}
+
+pub(super) const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl JournalEntry {
     pub(super) fn new(at: DateTime<Utc>, cause: Cause) -> Self {
         let (steps, dropped, patches) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        Self { at: whole_millis(at), cause, steps, dropped, patches, pivot: false, end: None }
+        Self {
+            at: whole_millis(at),
+            cause,
+            steps,
+            dropped,
+            patches,
+            pivot: false,
+            end: None,
+            continues_with: None,
+            earlier_runs: 0,
+        }
     }
 }
 
@@ -88,6 +113,8 @@ pub enum Cause {
     Undone(StepId),
     /// The saga was cancelled.
     Cancelled,
+    /// A child or task that the saga has [recalled](super::Progress::recalls) has ended. False if it has succeeded for good.
+    Stopped(StepId, bool),
 }
 
 /// A step as the function requested it.
@@ -109,11 +136,38 @@ pub struct StepRequest {
     /// The timeout of each attempt. `None`: the default of the runner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Duration>,
+    /// Whether a [closure](super::Step::undo_run) of the function undoes the step.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub has_local_undo: bool,
+    /// Whether the saga only [starts](super::Step::detached) the child or task.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_detached: bool,
 }
 
 impl StepRequest {
     pub(super) const fn new(action: Action) -> Self {
-        Self { action, key: None, undo: None, retries: None, timeout: None }
+        Self {
+            action,
+            key: None,
+            undo: None,
+            retries: None,
+            timeout: None,
+            has_local_undo: false,
+            is_detached: false,
+        }
+    }
+
+    /// Whether a call or a closure undoes the step.
+    #[must_use]
+    pub const fn has_undo(&self) -> bool {
+        self.undo.is_some() || self.has_local_undo
+    }
+
+    /// Whether the step waits for a child, a task or an event. It is then no [effect](super::Progress::effects).
+    #[must_use]
+    pub const fn is_awaited(&self) -> bool {
+        !self.is_detached
+            && matches!(self.action, Action::Child(_) | Action::Task(_) | Action::Event { .. })
     }
 }
 
@@ -130,6 +184,31 @@ pub enum Action {
     Sleep(#[serde(with = "ts_milliseconds")] DateTime<Utc>),
     /// Waits for a signal with this name.
     Signal(String),
+    /// Runs another saga.
+    Child(Payload),
+    /// Submits a stored task.
+    Task(Payload),
+    /// Publishes an event.
+    Publish(Payload),
+    /// Waits for an event.
+    #[non_exhaustive]
+    Event {
+        /// The first name that its type has had.
+        name: String,
+        /// Its key.
+        key: String,
+    },
+}
+
+impl Action {
+    /// Returns what a step sends that is no call.
+    #[must_use]
+    pub const fn payload(&self) -> Option<&Payload> {
+        match self {
+            Self::Child(payload) | Self::Task(payload) | Self::Publish(payload) => Some(payload),
+            _ => None,
+        }
+    }
 }
 
 /// A call to a method of a service.
@@ -262,6 +341,10 @@ impl fmt::Display for Action {
             Self::Run(name) => write!(f, "run '{name}'"),
             Self::Sleep(until) => write!(f, "sleep until {until}"),
             Self::Signal(name) => write!(f, "signal '{name}'"),
+            Self::Child(it) => write!(f, "child {} {}", it.name, short(&it.data)),
+            Self::Task(it) => write!(f, "task {} {}", it.name, short(&it.data)),
+            Self::Publish(it) => write!(f, "publish {} {}", it.name, short(&it.data)),
+            Self::Event { name, key } => write!(f, "event {name} of '{key}'"),
         }
     }
 }

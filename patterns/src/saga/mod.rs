@@ -80,8 +80,11 @@ mod execution;
 mod forward;
 mod function;
 mod handle;
+mod inbox;
 mod journal;
+mod linked;
 mod patches;
+mod payload;
 mod progress;
 mod runner;
 mod shape;
@@ -89,22 +92,28 @@ mod state;
 mod step;
 pub mod steps;
 mod stuck;
+mod typed;
 mod waker;
 
 pub(crate) use self::runner::SagaWatch;
+#[doc(hidden)]
+pub use self::runner::within_handler;
 pub use self::{
     attempt::Attempt,
     execution::Execution,
     forward::Forward,
     function::{SagaFunction, StepClosure},
     handle::Saga,
+    inbox::SignalReply,
     journal::{Action, Call, Cause, JournalEntry, Outcome, StepId, StepRequest},
+    payload::Payload,
     progress::{Effect, Progress, StepProgress, StepStatus},
     runner::{
         FailedAttempts, RunningSagas, SagaClient, SagaCompensated, SagaCompleted, SagaCounts,
-        SagaDetails, SagaFilter, SagaInfo, SagaPage, SagaQuery, SagaStarted, SagaStatus, SagaStuck,
-        SagaTrouble, Sagas, SagasHandle,
+        SagaDetails, SagaFilter, SagaInfo, SagaPage, SagaQuery, SagaRef, SagaStarted, SagaStatus,
+        SagaStuck, SagaTrouble, Sagas, SagasHandle,
     },
     step::Step,
     stuck::StuckReason,
+    typed::{SagaId, SagaInput, Signal, TaskStep},
 };

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest};
 use crate::error::ErrorClass;
@@ -30,8 +31,16 @@ pub struct Progress {
     pub pivot: Option<StepId>,
     /// The result of the function, or the reason of the cancellation.
     pub end: Option<Outcome>,
+    /// The input of the next run, if the function has asked for one.
+    pub continues_with: Option<Value>,
     running: BTreeSet<StepId>,
+    /// The running steps that wait for a child, a task or an event. They are not in `running`, because they can be many.
+    awaited: BTreeSet<StepId>,
     compensating: BTreeSet<StepId>,
+    /// The compensating children and tasks that were running, and have not ended yet.
+    stopping: BTreeSet<StepId>,
+    /// The compensating children that had succeeded, and have not undone their own steps yet.
+    revoking: BTreeSet<StepId>,
 }
 
 /// A step and its status.
@@ -44,6 +53,8 @@ pub struct StepProgress {
     pub status: StepStatus,
     /// Whether the step has returned a result, so that it was certainly done.
     pub has_succeeded: bool,
+    /// The number of the entry that has started it.
+    turn: u64,
 }
 
 /// The status of a step.
@@ -85,21 +96,26 @@ impl Progress {
                 self.stop(*step, is_done_maybe, StepStatus::Failed);
             }
             Cause::Undone(step) => self.set_status(*step, StepStatus::Compensated),
+            Cause::Stopped(step, is_undone) => self.set_stopped(*step, *is_undone),
             Cause::Started(_) | Cause::Cancelled => {}
         }
         if entry.pivot {
             self.pivot = Some(self.steps.len());
         }
-        self.running.extend(self.steps.len()..self.steps.len() + entry.steps.len());
-        let running = |request: &StepRequest| StepProgress {
-            request: request.clone(),
-            status: StepStatus::Running,
-            has_succeeded: false,
-        };
-        self.steps.extend(entry.steps.iter().map(running));
+        for request in &entry.steps {
+            let running = if request.is_awaited() { &mut self.awaited } else { &mut self.running };
+            running.insert(self.steps.len());
+            self.steps.push(StepProgress {
+                request: request.clone(),
+                status: StepStatus::Running,
+                has_succeeded: false,
+                turn: self.entries,
+            });
+        }
         entry.dropped.iter().for_each(|step| self.discard(*step));
         if let Some(end) = &entry.end {
             self.finish(end);
+            self.continues_with.clone_from(&entry.continues_with);
         }
     }
 
@@ -113,15 +129,36 @@ impl Progress {
     }
 
     fn discard(&mut self, step: StepId) {
-        let status = self.steps.get(step).map(|step| step.status);
-        if matches!(status, Some(StepStatus::Running | StepStatus::Completed)) {
-            self.stop(step, true, StepStatus::Discarded);
+        let Some(StepProgress { request, status, .. }) = self.steps.get(step) else { return };
+        let is_child = request.is_awaited() && matches!(request.action, Action::Child(_));
+        let is_task = request.is_awaited() && matches!(request.action, Action::Task(_));
+        match status {
+            StepStatus::Running if is_child || is_task => {
+                self.set_status(step, StepStatus::Compensating);
+                self.stopping.insert(step);
+            }
+            StepStatus::Completed if is_child && !request.has_undo() => {
+                self.set_status(step, StepStatus::Compensating);
+                self.revoking.insert(step);
+            }
+            StepStatus::Running | StepStatus::Completed => {
+                self.stop(step, true, StepStatus::Discarded);
+            }
+            _ => {}
         }
+    }
+
+    fn set_stopped(&mut self, step: StepId, is_undone: bool) {
+        self.stop(
+            step,
+            true,
+            if is_undone { StepStatus::Compensated } else { StepStatus::Discarded },
+        );
     }
 
     /// Undoes the step if it may have been done and has an undo. Otherwise sets its final status.
     fn stop(&mut self, step: StepId, is_done_maybe: bool, otherwise: StepStatus) {
-        let has_undo = self.steps.get(step).is_some_and(|step| step.request.undo.is_some());
+        let has_undo = self.steps.get(step).is_some_and(|step| step.request.has_undo());
         let status = if is_done_maybe && has_undo { StepStatus::Compensating } else { otherwise };
         self.set_status(step, status);
     }
@@ -130,7 +167,10 @@ impl Progress {
         let Some(step) = self.steps.get_mut(id) else { return };
         step.status = status;
         step.has_succeeded |= status == StepStatus::Completed;
-        self.running.remove(&id);
+        for steps in [&mut self.running, &mut self.awaited, &mut self.stopping, &mut self.revoking]
+        {
+            steps.remove(&id);
+        }
         if status == StepStatus::Compensating {
             self.compensating.insert(id);
         } else {
@@ -138,7 +178,8 @@ impl Progress {
         }
     }
 
-    /// Returns the work that must be in progress now: all running steps except signals, and one undo, the latest first.
+    /// Returns the work that must be in progress now: all running steps except signals and [awaited](StepRequest::is_awaited)
+    /// ones, and one undo, the latest first.
     ///
     /// Start it only after all entries are stored. If the journal is resumed, start it again with the same keys.
     #[must_use]
@@ -146,10 +187,34 @@ impl Progress {
         let is_signal =
             |step: &StepId| matches!(self.steps[*step].request.action, Action::Signal(_));
         let steps = self.running.iter().copied().filter(|step| !is_signal(step));
-        steps
-            .map(Effect::Execute)
-            .chain(self.compensating.last().copied().map(Effect::Undo))
+        let undo = self.compensating.last().copied().filter(|step| !self.is_recalled(*step));
+        steps.map(Effect::Execute).chain(undo.map(Effect::Undo)).collect()
+    }
+
+    /// Returns the children and tasks that must be cancelled now. Pass the end of each to
+    /// [`Execution::stopped`](super::Execution::stopped).
+    ///
+    /// Running ones are cancelled at once. Children that have succeeded wait for the undos of later steps, and those of one
+    /// turn are undone together.
+    #[must_use]
+    pub fn recalls(&self) -> Vec<StepId> {
+        let turn = self.compensating.last().map(|step| self.steps[*step].turn);
+        let latest = self.compensating.iter().rev();
+        let latest = latest
+            .take_while(|step| Some(self.steps[**step].turn) == turn && self.is_recalled(**step));
+        self.stopping
+            .iter()
+            .chain(latest.filter(|step| self.revoking.contains(step)))
+            .copied()
             .collect()
+    }
+
+    pub(super) fn is_recalled(&self, step: StepId) -> bool {
+        self.stopping.contains(&step) || self.revoking.contains(&step)
+    }
+
+    pub(super) fn has_awaited_steps(&self) -> bool {
+        !self.awaited.is_empty()
     }
 
     /// Whether the step comes after the pivot. Such a step is retried until it succeeds.

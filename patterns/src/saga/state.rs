@@ -1,15 +1,20 @@
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     task::Waker,
 };
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
+use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    function::StepClosure,
+    function::{StepClosure, UndoClosure},
     journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest, whole_millis},
     patches::Patches,
     shape::Shape,
@@ -25,11 +30,28 @@ pub(super) struct Shared {
     pub(super) saga_id: String,
     pub(super) waker: Arc<SagaWaker>,
     state: Mutex<State>,
+    /// The number of steps that were created.
+    created: AtomicU64,
 }
 
 impl Shared {
     pub(super) fn new(saga_id: &str) -> Self {
-        Self { saga_id: saga_id.to_owned(), waker: Arc::default(), state: Mutex::default() }
+        Self {
+            saga_id: saga_id.to_owned(),
+            waker: Arc::default(),
+            state: Mutex::default(),
+            created: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn new_step(&self) -> NewStep {
+        NewStep { created: self.created.fetch_add(1, Relaxed), ..NewStep::default() }
+    }
+
+    /// Returns the shape of a value with this JSON. Only a replay needs to know its random parts.
+    pub(super) fn shape(&self, value: &impl Serialize, json: Option<&Value>) -> Shape {
+        let json = json.filter(|_| self.state().is_replay);
+        json.map_or_else(|| Shape::of(value), |json| Shape::with_random(value, json))
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -59,6 +81,28 @@ pub(super) struct Turn {
     pub(super) stuck: Option<StuckReason>,
     /// The shape of the result, if the function has returned one.
     pub(super) result: Shape,
+    pub(super) continues_with: Option<Value>,
+}
+
+/// What a new turn tells clients. It is not part of the journal.
+#[derive(Default)]
+pub(super) struct Told {
+    pub(super) status: Option<Value>,
+    /// By the step that has received the signal. `None`: the signal was read, and has no reply.
+    pub(super) replies: Vec<(StepId, Option<Outcome>)>,
+}
+
+/// What a step has beside its request.
+#[derive(Default)]
+pub(super) struct NewStep {
+    /// Unlike the order of polling, that of creation does not depend on the random choices of `select!`.
+    created: u64,
+    /// The shape of what it sends.
+    pub(super) shape: Shape,
+    pub(super) closure: Option<StepClosure>,
+    pub(super) undo: Option<UndoClosure>,
+    /// Set for a typed signal. The step passes over the values that its type cannot decode.
+    pub(super) accepts: Option<fn(&Value) -> bool>,
 }
 
 /// Slots count the steps that the function has polled. After a restart, the steps of a turn may have other slots.
@@ -68,7 +112,13 @@ pub(super) struct State {
     pub(super) turn: Turn,
     /// Whether the function never ran, because it cannot decode its input.
     pub(super) has_invalid_input: bool,
-    is_replay: bool,
+    pub(super) is_replay: bool,
+    pub(super) earlier_runs: u64,
+    pub(super) told: Told,
+    /// The closures that undo steps.
+    pub(super) undos: BTreeMap<StepId, UndoClosure>,
+    /// What the service gives to local steps.
+    pub(super) extension: Option<Arc<dyn Any + Send + Sync>>,
     running: BTreeMap<usize, RunningStep>,
     /// The step of each slot. `None`: it started in the current turn, or was dropped.
     step_of: Vec<Option<StepId>>,
@@ -77,7 +127,7 @@ pub(super) struct State {
     first_new_slot: usize,
     /// Running steps that have a result without a time.
     replied: BTreeSet<usize>,
-    /// Running sleeps that have ended, by their deadlines.
+    /// Running steps that have a result with a time, such as sleeps that have ended.
     elapsed: BTreeSet<(DateTime<Utc>, usize)>,
     /// Sleeps and signals after this time are held back in the current turn. It advances only while the function takes
     /// no earlier one, so that their times decide a race, not the order in which `select!` polls.
@@ -94,18 +144,17 @@ pub(super) struct State {
 struct Signal {
     name: String,
     value: Value,
-    /// `None`, if the time is unknown, sorts before all others.
-    at: Option<DateTime<Utc>>,
+    at: DateTime<Utc>,
 }
 
 struct RunningStep {
     /// Taken at the end of the turn in which the step started.
-    request: Option<(StepRequest, Shape)>,
-    closure: Option<StepClosure>,
+    request: Option<StepRequest>,
+    parts: NewStep,
     /// The name, for a signal step.
     signal: Option<String>,
     result: Option<Outcome>,
-    /// The deadline, for a sleep that has ended.
+    /// The deadline of a sleep that has ended, or the time of a result from elsewhere.
     ended_at: Option<DateTime<Utc>>,
     waker: Option<Waker>,
 }
@@ -118,6 +167,7 @@ impl State {
         recorded: Option<&JournalEntry>,
     ) {
         self.turn = Turn { cause, ..Turn::default() };
+        self.told = Told::default();
         self.is_replay = recorded.is_some();
         // Another instance may have a clock that is behind.
         self.now = recorded.map_or_else(|| self.now.max(whole_millis(at)), |entry| entry.at);
@@ -135,23 +185,36 @@ impl State {
         }
     }
 
-    /// Returns the requests of the steps that started in this turn. A step that was also dropped in it never existed.
+    /// Returns the slots of the steps that started in this turn, in the order of their creation. A step that was also
+    /// dropped in it never existed.
+    fn new_slots(&self) -> Vec<usize> {
+        let mut slots: Vec<_> =
+            self.running.range(self.first_new_slot..).map(|(slot, _)| *slot).collect();
+        slots.sort_by_key(|slot| self.running[slot].parts.created);
+        slots
+    }
+
     pub(super) fn take_new_requests(&mut self) -> (Vec<StepRequest>, Vec<Shape>) {
-        let new = self.running.range_mut(self.first_new_slot..);
-        new.filter_map(|(_, step)| step.request.take()).unzip()
+        let slots = self.new_slots().into_iter();
+        let take = |slot| {
+            let step = self.running.get_mut(&slot)?;
+            Some((step.request.take()?, mem::take(&mut step.parts.shape)))
+        };
+        slots.filter_map(take).unzip()
     }
 
     /// Numbers the steps that started in this turn, by their positions in the journal entry.
     pub(super) fn number_steps(&mut self, positions: &[usize]) {
         let first_step = self.slot_of.len();
         self.slot_of.resize(first_step + positions.len(), 0);
-        for ((slot, running), position) in self.running.range(self.first_new_slot..).zip(positions)
-        {
+        for (slot, position) in self.new_slots().into_iter().zip(positions) {
+            let Some(running) = self.running.get_mut(&slot) else { continue };
             let step = first_step + position;
-            self.slot_of[step] = *slot;
-            self.step_of[*slot] = Some(step);
+            self.slot_of[step] = slot;
+            self.step_of[slot] = Some(step);
+            self.undos.extend(running.parts.undo.take().map(|undo| (step, undo)));
             if running.signal.is_some() {
-                self.signal_waits.insert(*slot);
+                self.signal_waits.insert(slot);
             }
         }
     }
@@ -177,15 +240,29 @@ impl State {
         replied.chain(self.signalled()).chain(elapsed)
     }
 
+    /// Returns the steps that have a signal. Their times follow the order of arrival, whatever the clocks of the senders say.
     fn signalled(&self) -> impl Iterator<Item = (Option<DateTime<Utc>>, usize)> {
-        let signalled = |slot: &usize| Some((self.signals[self.signal_for(*slot)?].at, *slot));
-        self.signal_waits.iter().filter_map(signalled)
+        let signalled = |slot: &usize| Some((self.signal_for(*slot)?, *slot));
+        let mut steps: Vec<_> = self.signal_waits.iter().filter_map(signalled).collect();
+        steps.sort_unstable();
+        let mut last: Option<(usize, DateTime<Utc>)> = None;
+        steps.into_iter().map(move |(position, slot)| {
+            let earliest = last.and_then(|(earlier, at)| {
+                at.checked_add_signed(TimeDelta::nanoseconds((earlier < position).into()))
+            });
+            let at = earliest.max(Some(self.signals[position].at));
+            last = at.map(|at| (position, at));
+            (at, slot)
+        })
     }
 
     /// Returns the position of the oldest signal for a step.
     fn signal_for(&self, slot: usize) -> Option<usize> {
-        let name = self.running.get(&slot)?.signal.as_ref()?;
-        self.signals.iter().position(|signal| signal.name == *name)
+        let step = self.running.get(&slot)?;
+        let (name, accepts) = (step.signal.as_ref()?, step.parts.accepts);
+        self.signals
+            .iter()
+            .position(|it| it.name == *name && accepts.is_none_or(|accepts| accepts(&it.value)))
     }
 
     fn take_wakers(&mut self) -> Vec<Waker> {
@@ -210,7 +287,7 @@ impl State {
 
     /// Stores the result of a step until the function polls it. Repeated results and those of dropped steps are ignored.
     ///
-    /// `ended_at` is the deadline of a sleep.
+    /// `ended_at` decides races with sleeps and signals.
     pub(super) fn reply(
         &mut self,
         step: StepId,
@@ -230,6 +307,7 @@ impl State {
     }
 
     pub(super) fn signal(&mut self, name: &str, value: Value, at: Option<DateTime<Utc>>) {
+        let at = at.unwrap_or(DateTime::<Utc>::MIN_UTC);
         self.signals.push(Signal { name: name.to_owned(), value, at });
     }
 
@@ -238,15 +316,14 @@ impl State {
     }
 
     pub(super) fn take_closure(&mut self, step: StepId) -> Option<StepClosure> {
-        self.running.get_mut(self.slot_of.get(step)?)?.closure.take()
+        self.running.get_mut(self.slot_of.get(step)?)?.parts.closure.take()
     }
 
     /// Adds a step, and returns its slot.
     pub(super) fn start_step(
         &mut self,
         request: StepRequest,
-        shape: Shape,
-        closure: Option<StepClosure>,
+        parts: NewStep,
         attempt: Option<usize>,
         waker: &Waker,
     ) -> usize {
@@ -254,9 +331,9 @@ impl State {
             Action::Signal(name) => Some(name.clone()),
             _ => None,
         };
-        let (request, waker) = (Some((request, shape)), Some(waker.clone()));
+        let (request, waker) = (Some(request), Some(waker.clone()));
         let slot = self.step_of.len();
-        let step = RunningStep { request, closure, signal, result: None, ended_at: None, waker };
+        let step = RunningStep { request, parts, signal, result: None, ended_at: None, waker };
         self.running.insert(slot, step);
         self.step_of.push(None);
         if let Some(attempt) = attempt {
@@ -271,6 +348,11 @@ impl State {
             && let Some(step) = self.step_of[slot]
             && let Some(outcome) = self.find_result(slot)
         {
+            let has_no_reply = self
+                .running
+                .get(&slot)
+                .is_some_and(|it| it.signal.is_some() && it.parts.accepts.is_none());
+            self.told.replies.extend(has_no_reply.then_some((step, None)));
             self.stop_step(slot);
             return Some((step, outcome));
         }
@@ -283,8 +365,9 @@ impl State {
         if let Some(result) = step.result.take_if(|_| step.ended_at <= self.horizon) {
             return Some(result);
         }
-        let oldest = self.signal_for(slot).filter(|it| self.signals[*it].at <= self.horizon)?;
-        Some(Ok(self.signals.remove(oldest).value))
+        let oldest = self.signal_for(slot)?;
+        let is_due = self.signalled().any(|(at, other)| other == slot && at <= self.horizon);
+        is_due.then(|| Ok(self.signals.remove(oldest).value))
     }
 
     /// Drops a running or finished step. If it started in an earlier turn, it is undone.

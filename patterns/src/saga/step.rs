@@ -1,23 +1,26 @@
 use std::{
+    any::Any,
     fmt, mem,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, Wake},
     time::Duration,
 };
 
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 
 use super::{
     encoded::Encoded,
-    function::StepClosure,
+    function::{StepClosure, UndoClosure, step_closure},
     handle::Saga,
     journal::{Action, Call, Cause, CommandParams, Method, Outcome, StepId, StepRequest},
-    shape::Shape,
-    state::Turn,
+    payload::Payload,
+    state::{NewStep, Turn},
     stuck::StuckReason,
 };
 use crate::{
-    error::{HandlerError, codes},
+    error::{ErrorClass, HandlerError, codes},
     rpc::{Request, SentTo},
 };
 
@@ -35,13 +38,13 @@ pub struct Step<'a, T> {
     saga: &'a Saga,
     /// `None` after the step has started. An error is returned instead of starting the step.
     request: Option<Result<StepRequest, HandlerError>>,
-    closure: Option<StepClosure>,
-    /// The shape of the parameters of a call.
-    shape: Shape,
+    parts: NewStep,
     /// Describes the call or undo, if it has infinity or NaN.
     lossy: Option<String>,
     /// `Some` while the step is running.
     slot: Option<usize>,
+    /// Its number, after it has finished.
+    pub(super) finished_as: Option<StepId>,
     decode: Decoder<T>,
 }
 
@@ -52,42 +55,114 @@ impl<'a, T> Step<'a, T> {
         decode: Decoder<T>,
     ) -> Self {
         let request = Some(action.map(StepRequest::new));
-        let shape = Shape::default();
-        Self { saga, request, closure: None, shape, lossy: None, slot: None, decode }
+        let parts = saga.shared.new_step();
+        Self { saga, request, parts, lossy: None, slot: None, finished_as: None, decode }
     }
 
     pub(super) fn call(
         saga: &'a Saga,
         call: Result<Encoded<Call>, HandlerError>,
-        shape: Shape,
+        params: &impl Serialize,
         decode: Decoder<T>,
     ) -> Self {
         let lossy = call.as_ref().ok().and_then(describe_lossy);
+        let shape = saga.shared.shape(params, call.as_ref().ok().map(|call| &call.value.params));
         let mut step = Self::new(saga, call.map(|call| Action::Call(call.value)), decode);
-        (step.shape, step.lossy) = (shape, lossy);
+        (step.parts.shape, step.lossy) = (shape, lossy);
+        step
+    }
+
+    /// Creates a step that sends `value`, which `payload` has encoded.
+    pub(super) fn send(
+        saga: &'a Saga,
+        action: fn(Payload) -> Action,
+        payload: Result<Encoded<Payload>, HandlerError>,
+        value: &impl Serialize,
+        decode: Decoder<T>,
+    ) -> Self {
+        let is_lossy = payload.as_ref().is_ok_and(|it| it.is_lossy);
+        let shape = saga.shared.shape(value, payload.as_ref().ok().map(|it| &it.value.data));
+        let action = payload.map(|it| action(it.value));
+        let lossy = action.as_ref().ok().filter(|_| is_lossy).map(|it| format!("the step {it}"));
+        let mut step = Self::new(saga, action, decode);
+        (step.parts.shape, step.lossy) = (shape, lossy);
         step
     }
 
     pub(super) fn with_closure(mut self, closure: StepClosure) -> Self {
-        self.closure = Some(closure);
+        self.parts.closure = Some(closure);
         self
+    }
+
+    pub(super) fn accepting(mut self, accepts: fn(&Value) -> bool) -> Self {
+        self.parts.accepts = Some(accepts);
+        self
+    }
+
+    pub(super) fn with_decoder<U>(mut self, decode: Decoder<U>) -> Step<'a, U> {
+        let (request, parts, lossy) =
+            (self.request.take(), mem::take(&mut self.parts), self.lossy.take());
+        Step { saga: self.saga, request, parts, lossy, slot: None, finished_as: None, decode }
+    }
+
+    /// For the crate `postrider`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn extension(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.saga.extension()
+    }
+
+    /// Only starts the [child](Saga::child) or [task](Saga::task), and returns its ID. The saga does not wait for it, and
+    /// neither a cancellation nor a failure of the saga reaches it.
+    ///
+    /// On any other kind of step, the saga is stuck.
+    pub fn detached(self) -> Step<'a, String> {
+        let is_possible = matches!(
+            &self.request,
+            Some(Ok(StepRequest { action: Action::Child(_) | Action::Task(_), .. }) | Err(_))
+        );
+        let step = self.unless(!is_possible, "only a child or a task can be detached");
+        step.with(|request| request.is_detached = true).with_decoder(decode_required)
+    }
+
+    /// Makes the step return an error instead of starting.
+    fn unless(mut self, is_wrong: bool, why: &'static str) -> Self {
+        if is_wrong && self.request.is_some() {
+            self.request = Some(Err(HandlerError::unsupported(why)));
+        }
+        self
+    }
+
+    fn action(&self) -> Option<&Action> {
+        Some(&self.request.as_ref()?.as_ref().ok()?.action)
+    }
+
+    /// Whether the saga makes no attempts of its own for this step.
+    fn has_no_attempts(&self) -> bool {
+        matches!(
+            self.action(),
+            Some(Action::Child(_) | Action::Task(_) | Action::Publish(_) | Action::Event { .. })
+        )
     }
 
     /// Distinguishes the step from an equal one that starts at the same time.
     ///
-    /// Steps are equal if they have the same service, method and parameters, or the same name or end time.
+    /// Without keys, the order of their creation tells equal steps apart. They need keys only if that order is random.
     pub fn key(self, key: impl fmt::Display) -> Self {
         self.with(|request| request.key = Some(key.to_string()))
     }
 
-    /// Sets the timeout of each attempt, at most a day for a call. Default: 5 minutes. A signal has no timeout: race it with
-    /// [`Saga::sleep`] in `select!`.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        if let Some(Ok(StepRequest { action: Action::Signal(_), .. })) = &self.request {
-            let why = "a signal has no timeout; race it with `saga.sleep` in `select!`";
-            self.request = Some(Err(HandlerError::unsupported(why)));
-        }
-        self.with(|request| request.timeout = Some(timeout))
+    /// Sets the timeout of each attempt, at most a day for a call. Default: 5 minutes. A signal, child, task or event has no
+    /// timeout: race it with [`Saga::sleep`] in `select!`.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        let (is_signal, waits) =
+            (matches!(self.action(), Some(Action::Signal(_))), self.has_no_attempts());
+        self.unless(is_signal, "a signal has no timeout; race it with `saga.sleep` in `select!`")
+            .unless(
+                waits,
+                "a child, task or event has no timeout; race it with `saga.sleep` in `select!`",
+            )
+            .with(|request| request.timeout = Some(timeout))
     }
 
     fn with(mut self, change: impl FnOnce(&mut StepRequest)) -> Self {
@@ -98,13 +173,7 @@ impl<'a, T> Step<'a, T> {
     }
 }
 
-impl<'a, T> Step<'a, Result<T, HandlerError>> {
-    pub(super) fn with_decoder<U>(mut self, decode: Decoder<U>) -> Step<'a, U> {
-        let (request, closure) = (self.request.take(), self.closure.take());
-        let (shape, lossy) = (mem::take(&mut self.shape), self.lossy.take());
-        Step { saga: self.saga, request, closure, shape, lossy, slot: None, decode }
-    }
-
+impl<T> Step<'_, Result<T, HandlerError>> {
     /// Sets the request that undoes this call, to the same service unless its type [names](Request::SENT_TO) one. A
     /// command is undone by a command to the same aggregate.
     pub fn undo<U: Request>(self, request: &U) -> Self {
@@ -121,7 +190,7 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
 
     fn undo_with(self, method: Method<'_>, params: &impl Serialize) -> Self {
         let Some(Ok(StepRequest { action: Action::Call(call), .. })) = &self.request else {
-            let error = "this step calls no service; use `undo_at` with the service of the undo";
+            let error = "this step calls no service; use `undo_at` with the service of the undo, or `undo_run`";
             return self.with_undo(Err(HandlerError::unsupported(error)));
         };
         let undo = match call.as_command() {
@@ -146,11 +215,22 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
         ))
     }
 
+    /// Sets a closure that undoes this step. It receives the idempotency key of the step, and may run again, also if the step
+    /// has never run. After a restart, the saga needs its function to get the closure.
+    pub fn undo_run<W, F>(mut self, work: W) -> Self
+    where
+        W: FnOnce(String) -> F + Clone + Send + 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.parts.undo = Some(UndoClosure::new(step_closure(work)));
+        self.with(|request| (request.undo, request.has_local_undo) = (None, true))
+    }
+
     pub(super) fn with_undo(mut self, undo: Result<Encoded<Call>, HandlerError>) -> Self {
         match (&mut self.request, undo) {
             (Some(Ok(request)), Ok(undo)) => {
                 self.lossy = self.lossy.take().or_else(|| describe_lossy(&undo));
-                request.undo = Some(undo.value);
+                (request.undo, request.has_local_undo) = (Some(undo.value), false);
             }
             (Some(request @ Ok(_)), Err(error)) => *request = Err(error),
             _ => {}
@@ -161,7 +241,9 @@ impl<'a, T> Step<'a, Result<T, HandlerError>> {
     /// Sets the maximum number of retries before the function receives the error. Default: 3; on RabbitMQ they begin
     /// after up to a minute if the service has a queue but no server, as during the restart of a node.
     pub fn retries(self, retries: u32) -> Self {
-        self.with(|request| request.retries = Some(retries))
+        let waits = self.has_no_attempts();
+        self.unless(waits, "set the retries on the worker of a task, or on the steps of a child")
+            .with(|request| request.retries = Some(retries))
     }
 }
 
@@ -195,7 +277,13 @@ impl<T> Step<'_, T> {
     fn finish(&self, turn: &mut Turn, step: Option<StepId>, mut outcome: Outcome) -> Poll<T> {
         let value = (self.decode)(&mut outcome);
         if let (None, Err(error)) = (&value, &outcome) {
-            turn.stuck = Some(StuckReason::FailedAfterPivot { step, error: error.clone() });
+            turn.stuck = Some(match step {
+                None if error.class() == ErrorClass::Unsupported => StuckReason::Unsendable {
+                    call: "a step".to_owned(),
+                    reason: error.message().to_owned(),
+                },
+                _ => StuckReason::FailedAfterPivot { step, error: error.clone() },
+            });
         }
         if let Some(step) = step {
             turn.cause = Some(Cause::Replied(step, outcome));
@@ -223,9 +311,8 @@ impl<T> Future for Step<'_, T> {
                 if let Some(value) = this.lossy.take() {
                     state.refuse_lossy(value);
                 }
-                let (closure, attempt) = (this.closure.take(), this.saga.attempt);
-                let (shape, waker) = (mem::take(&mut this.shape), context.waker());
-                this.slot = Some(state.start_step(request, shape, closure, attempt, waker));
+                let (parts, attempt) = (mem::take(&mut this.parts), this.saga.attempt);
+                this.slot = Some(state.start_step(request, parts, attempt, context.waker()));
                 return Poll::Pending;
             }
             Some(Err(error)) => return this.finish(&mut state.turn, None, Err(error)),
@@ -235,7 +322,7 @@ impl<T> Future for Step<'_, T> {
         let Some((step, outcome)) = state.take_result(slot, context.waker()) else {
             return Poll::Pending;
         };
-        this.slot = None;
+        (this.slot, this.finished_as) = (None, Some(step));
         this.finish(&mut state.turn, Some(step), outcome)
     }
 }

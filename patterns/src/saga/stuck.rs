@@ -24,7 +24,7 @@ pub enum StuckReason {
         /// The decisions of the function.
         now: String,
     },
-    /// Two equal steps started in the same turn.
+    /// Not returned: equal steps of a turn are told apart by the order of their creation.
     #[error(
         "two equal steps start at the same time: {step}. After a restart, their results could be swapped. Give each \
          step its own `.key(..)`"
@@ -101,6 +101,33 @@ pub enum StuckReason {
         /// Why no broker or service would accept it.
         reason: String,
     },
+    /// The function has committed, published or called outside of a step. That had no effect.
+    #[error(
+        "the saga function tries to {operation} outside of its steps, which each restart would repeat. It was refused. \
+         Do this in `saga.run`, or use a step such as `saga.task` or `saga.publish`"
+    )]
+    #[non_exhaustive]
+    EffectOutsideStep {
+        /// What it has tried.
+        operation: &'static str,
+    },
+    /// The function cannot decode an input that was stored without it.
+    #[error("{error}. Deploy a function that accepts it, or cancel the saga")]
+    #[non_exhaustive]
+    InvalidInput {
+        /// The error of the decoder.
+        error: String,
+    },
+    /// The function waits for a type of event that its service does not receive.
+    #[error(
+        "the saga would wait for ever for the event '{name}'. Add `.saga_event::<Type>(..)` to its service, or cancel \
+         the saga"
+    )]
+    #[non_exhaustive]
+    UnexpectedEvent {
+        /// The type of the event.
+        name: String,
+    },
 }
 
 impl StuckReason {
@@ -125,6 +152,7 @@ fn decisions(turn: &JournalEntry) -> String {
     parts.extend(turn.dropped.iter().map(|step| format!("drop step {step}")));
     parts.extend(turn.pivot.then(|| "pivot".to_owned()));
     parts.extend(turn.end.iter().map(|end| match end {
+        Ok(_) if turn.continues_with.is_some() => "continue as a new run".to_owned(),
         Ok(value) => format!("return {}", short(value)),
         Err(error) => format!("fail with {error}"),
     }));

@@ -133,7 +133,7 @@ impl<T: Task> Action for Submit<T> {
 
     async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
         let (queue, task) = (clients.queue().await?, (self.task)(tick));
-        queue.outbox_as(tick.id.to_string(), &task, &self.options).map_err(flatten)
+        queue.outbox_as(tick.id.to_string(), &task, &self.options).map_err(PublishError::flatten)
     }
 
     async fn is_unfinished(&self, clients: &Clients, id: Uuid) -> Result<bool> {
@@ -167,7 +167,7 @@ impl<E: Event> Action for Publish<E> {
         let identity = Identity { id: tick.id, time, aggregate_id: None };
         let envelope = bus.identified_envelope(EventVariant::of(&event), identity, None);
         let key = event.aggregate_id().unwrap_or_else(|| tick.id.to_string().into());
-        bus.to_outbox(&key, envelope.map_err(flatten)?)
+        bus.to_outbox(&key, envelope.map_err(PublishError::flatten)?)
     }
 }
 
@@ -227,11 +227,4 @@ pub(super) fn check_options(options: &SubmitOptions) -> Result<()> {
 
 fn invalid(reason: &'static str) -> Error {
     Error::new(ErrorKind::Invalid, "start", reason)
-}
-
-pub(super) fn flatten(error: PublishError) -> Error {
-    match error {
-        PublishError::Transport(error) => error,
-        PublishError::Codec(error) => Error::new(ErrorKind::Invalid, "encode", error.to_string()),
-    }
 }

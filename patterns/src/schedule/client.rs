@@ -7,7 +7,6 @@ use uuid::Uuid;
 
 use super::{
     Schedule,
-    action::flatten,
     describe::Runners,
     info::{ScheduleInfo, SchedulePage},
     policy::MAX_LATENESS,
@@ -16,6 +15,7 @@ use super::{
     slot::qualified,
 };
 use crate::{
+    error::PublishError,
     message::random_id,
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, MAX_KEY_BYTES, Store, StoreFeature, Tenant,
@@ -140,7 +140,7 @@ impl Schedules {
         options: SubmitOptions,
     ) -> Result<()> {
         let options = options.of::<T>();
-        let template = queue.template(task, &options).map_err(flatten)?;
+        let template = queue.template(task, &options).map_err(PublishError::flatten)?;
         self.store_schedule(&schedule, StoredTask::new(T::QUEUE, &template, &options)?).await
     }
 
@@ -157,8 +157,9 @@ impl Schedules {
         params: &P,
         options: SubmitOptions,
     ) -> Result<()> {
-        let template =
-            queue.named_template((task_queue, task_type), params, &options).map_err(flatten)?;
+        let template = queue
+            .named_template((task_queue, task_type), params, &options)
+            .map_err(PublishError::flatten)?;
         self.store_schedule(&schedule, StoredTask::new(task_queue, &template, &options)?).await
     }
 

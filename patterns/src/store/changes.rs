@@ -4,6 +4,7 @@ use postrider_core::{Envelope, Error, ErrorKind, MAX_DELAY, Result};
 use uuid::Uuid;
 
 use super::{EventRecord, Lane, Tenant};
+use crate::background::turn::allow_effect;
 
 /// The maximum size of a key, of a kind, and of the name of a journal. An index row of PostgreSQL has at most 2,704 bytes.
 pub const MAX_KEY_BYTES: usize = 1_024;
@@ -281,8 +282,9 @@ impl Changes {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if a key, a kind, an event type, or the name of a stream or journal exceeds [`MAX_KEY_BYTES`] or contains a NUL
-    /// character, or if an address, a message or a delay is invalid.
+    /// character, or if an address, a message or a delay is invalid. Also if a saga function commits outside of its steps.
     pub fn check(&self) -> Result<()> {
+        allow_effect("commit")?;
         let streams = self.expected_streams.iter().map(|(stream, _)| stream);
         let events = self.events.iter().flat_map(|event| [&event.stream, &event.event_type]);
         let journals = self.appends.iter().map(|append| &append.journal);

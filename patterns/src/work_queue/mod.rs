@@ -77,7 +77,7 @@ pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
-pub(crate) use stored::{Form, visit_waiting};
+pub(crate) use stored::{Form, step_task, visit_waiting};
 pub use stored_submit::Submitted;
 pub use task::{Task, TaskWithResult};
 pub use worker::Worker;

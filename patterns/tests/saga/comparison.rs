@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use postrider_patterns::saga::{Execution, SagaFunction, StuckReason};
+use postrider_patterns::saga::{Execution, SagaFunction};
 use serde::Serialize;
 use serde_json::json;
 
@@ -108,6 +108,5 @@ fn a_reordered_list_is_accepted_only_if_one_step_is_left_for_it() {
 #[test]
 fn equal_sets_are_equal_steps() {
     let set = || (0..50).collect::<HashSet<_>>();
-    let end = run(&asking_both(set(), set())).1;
-    assert!(matches!(end, Err(StuckReason::EqualSteps { .. })), "{end:?}");
+    assert!(replays(&asking_both(set(), set()), &asking_both(set(), set())));
 }

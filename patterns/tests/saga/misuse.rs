@@ -122,16 +122,23 @@ async fn the_cooperative_budget_of_tokio_does_not_interrupt_a_turn() {
 }
 
 #[test]
-fn equal_steps_need_a_key() {
+fn equal_steps_keep_their_results_in_a_replay() {
     let asks_twice = function(|saga| async move {
-        let (a, b) = tokio::join!(ask(&saga, 1), ask(&saga, 1));
-        Ok(a? + b?)
+        let step = || saga.call_named::<u64>("shop", "ask", &1);
+        let first = tokio::select! {
+            a = step() => 10 + a?,
+            b = step() => 20 + b?,
+        };
+        ask(&saga, first).await
     });
-    let error = run(&asks_twice).1.unwrap_err();
-    assert!(
-        error.to_string().contains("two equal steps start at the same time: shop.ask 1"),
-        "{error}"
+    let (journal, result) = run(&asks_twice);
+    assert_eq!(
+        (result, journal[1].steps[0].action.to_string()),
+        (Ok(()), "shop.ask 10".to_owned())
     );
+    for _ in 0..20 {
+        Execution::replay(&asks_twice, "saga", &journal).unwrap();
+    }
 
     let asks_with_keys = function(|saga| async move {
         let ask = |key| saga.call_named::<u64>("shop", "ask", &1).key(key);

@@ -56,7 +56,7 @@ impl Scope for Context {
 #[diagnostic::on_unimplemented(
     message = "this kind of handler cannot take `{Self}`",
     note = "a batch has a context for each message: use `batch.contexts()`",
-    note = "a saga function takes a `Saga` instead of a `Context`, and is added with `.saga(name, function)`"
+    note = "a saga function takes a `Saga` instead of a `Context`, and is added with `.saga_fn(function)`"
 )]
 pub trait Extract<S, C> {
     fn extract(post: &Postrider, state: &S, scope: &mut C) -> Self;

@@ -12,7 +12,9 @@ use tokio::net::TcpListener;
 use super::{
     Postrider, ServiceBuilder, State,
     arguments::{Argument, Extract, IsState},
+    local_steps::{Scope, StepArguments},
 };
+use crate::HandlerError;
 
 impl<S> ServiceBuilder<S> {
     /// Serves routes of axum as the [background part](crate::Service::background) `http`. It starts after all handlers, and
@@ -49,5 +51,11 @@ impl<T> Argument for extract::State<T> {}
 impl<T, S: IsState<T>, C> Extract<S, C> for extract::State<T> {
     fn extract(_: &Postrider, state: &S, _: &mut C) -> Self {
         Self(state.cloned())
+    }
+}
+
+impl<T: Clone + 'static> StepArguments for extract::State<T> {
+    fn extract(scope: &Scope) -> Result<Self, HandlerError> {
+        scope.state().map(Self)
     }
 }

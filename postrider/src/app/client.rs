@@ -1,6 +1,6 @@
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use futures_util::FutureExt;
@@ -9,7 +9,7 @@ use tokio::{sync::OnceCell, task::unconstrained};
 use crate::{
     CommandBus, Context, Defaults, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store,
     Tasks, Transport, WorkQueue,
-    saga::{RunningSagas, SagasHandle},
+    saga::{RunningSagas, SagaClient, SagaId, SagaInput, SagaRef, SagasHandle},
     service::connect_until_signal,
 };
 
@@ -57,6 +57,7 @@ struct Clients {
     query_bus: OnceCell<QueryBus>,
     /// Not that of the work queue, so that results can be read while the broker is down.
     tasks: OnceCell<Tasks>,
+    saga_client: OnceLock<SagaClient>,
     /// By the names of their functions, the latest last.
     sagas: Arc<Mutex<HashMap<String, Vec<SagasHandle>>>>,
 }
@@ -102,6 +103,7 @@ impl Postrider {
             command_bus,
             query_bus,
             tasks,
+            saga_client: OnceLock::new(),
             sagas,
         };
         Self { clients: Arc::new(clients), cause: None }
@@ -112,7 +114,8 @@ impl Postrider {
     pub fn with_store(mut self, store: &Arc<dyn Store>) -> Self {
         let clients = Arc::make_mut(&mut self.clients);
         clients.store = Some(Arc::clone(store));
-        (clients.work_queue, clients.tasks, clients.sagas) = Default::default();
+        (clients.work_queue, clients.tasks, clients.saga_client, clients.sagas) =
+            Default::default();
         self
     }
 
@@ -228,6 +231,25 @@ impl Postrider {
         .await
     }
 
+    /// Returns the saga with this ID, to start, signal, await or cancel it. That needs the store, but not its function.
+    pub fn saga<I: SagaInput>(&self, id: impl Into<SagaId<I>>) -> SagaRef<I> {
+        let local = self.saga_handles().get(I::NAME).and_then(|handles| running(handles));
+        let client = self
+            .saga_client()
+            .map(|client| local.iter().fold(client.clone(), |client, it| client.beside(it)));
+        SagaRef::new(client, id.into(), self.cause.clone())
+    }
+
+    /// Returns the client for sagas of all types, to search and repair them.
+    ///
+    /// # Errors
+    ///
+    /// As [`store`](Self::store).
+    pub fn saga_client(&self) -> Result<&SagaClient> {
+        let store = self.store()?;
+        Ok(self.clients.saga_client.get_or_init(|| SagaClient::new(store).on(self.transport())))
+    }
+
     /// Returns the sagas that have the function `name`, to signal, cancel or inspect them. Waits while their service starts.
     /// Cancellation safe.
     ///
@@ -236,10 +258,7 @@ impl Postrider {
     /// [`ErrorKind::Unavailable`] if no service of this client has the function, or if it has not started.
     pub async fn sagas(&self, name: &str) -> Result<RunningSagas> {
         let handles = self.saga_handles().get(name).cloned().unwrap_or_default();
-        // A service that was only built for its plan must not hide one that runs.
-        if let Some(sagas) =
-            handles.iter().rev().find_map(|it| unconstrained(it.get()).now_or_never()?.ok())
-        {
+        if let Some(sagas) = running(&handles) {
             return Ok(sagas);
         }
         let latest = handles.last().ok_or_else(|| {
@@ -257,6 +276,11 @@ impl Postrider {
     fn saga_handles(&self) -> MutexGuard<'_, HashMap<String, Vec<SagasHandle>>> {
         self.clients.sagas.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// A service that was only built for its plan must not hide one that runs.
+fn running(handles: &[SagasHandle]) -> Option<RunningSagas> {
+    handles.iter().rev().find_map(|it| unconstrained(it.get()).now_or_never()?.ok())
 }
 
 /// Concurrent first uses wait for one creation.

@@ -14,6 +14,7 @@ use super::arguments::Argument;
 /// | [`Postrider`](super::Postrider) | the client, [within](super::Postrider::within) this message |
 /// | [`Context`](crate::Context) | the attempt, headers and cancellation. A [`Batch`](crate::Batch) has one for each message instead |
 /// | [`Saga`](crate::Saga) | the steps of a saga function |
+/// | [`StepKey`](super::StepKey) | the idempotency key of a [local step](super::LocalStep::step) |
 ///
 /// It returns a `Result` whose error converts into a [`HandlerError`](crate::HandlerError): that of `anyhow`, or any other
 /// error. A closure states the types of its arguments and of its result.

@@ -6,6 +6,7 @@ use super::Postrider;
 use crate::{
     CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
     RpcError, error::SagaError, message::MessageId, pubsub::EventSet, rpc::SentTo,
+    saga::within_handler,
 };
 
 impl Postrider {
@@ -147,9 +148,12 @@ impl Postrider {
         id: &str,
         input: &impl Serialize,
     ) -> Result<T, SagaError> {
-        self.sagas(name).await?.run(name, id, input).await.map_err(|error| match error {
-            SagaError::Other(error) => SagaError::Other(taken_id(error)),
-            other => other,
+        let sagas = self.sagas(name).await?;
+        within_handler(self.cause.as_ref(), sagas.run(name, id, input)).await.map_err(|error| {
+            match error {
+                SagaError::Other(error) => SagaError::Other(taken_id(error)),
+                other => other,
+            }
         })
     }
 

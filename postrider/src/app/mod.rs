@@ -7,6 +7,7 @@ mod arguments;
 mod axum08;
 mod client;
 mod handler;
+mod local_steps;
 mod messages;
 mod returns;
 mod schedules;
@@ -15,5 +16,10 @@ mod task_id;
 mod tasks;
 
 pub use self::{
-    arguments::State, client::Postrider, handler::Handler, service::ServiceBuilder, task_id::TaskId,
+    arguments::State,
+    client::Postrider,
+    handler::Handler,
+    local_steps::{LocalStep, LocalUndo, StepKey},
+    service::ServiceBuilder,
+    task_id::TaskId,
 };

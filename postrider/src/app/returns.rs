@@ -136,3 +136,17 @@ pub(super) const fn assert_output<T: Task>(is_returned: bool) {
         "the task declares an `output`; return it from the handler"
     );
 }
+
+#[diagnostic::on_unimplemented(
+    message = "the saga function returns `{Self}`, but must return `{R}`",
+    note = "return the type that its input declares with `#[saga(…, output = Type)]`, or `Ok(())` if it has none"
+)]
+pub trait SagaOutput<R>: 'static {
+    fn into_output(self) -> R;
+}
+
+impl<R: 'static> SagaOutput<R> for R {
+    fn into_output(self) -> R {
+        self
+    }
+}

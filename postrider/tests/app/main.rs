@@ -8,6 +8,7 @@ mod hooks;
 #[cfg(feature = "axum08")]
 mod http;
 mod mistakes;
+mod sagas;
 
 async fn connect() -> postrider::Postrider {
     postrider::Postrider::connect_with_store("memory://", "memory:").await.unwrap()

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     background::Backoff,
+    background::turn::allow_effect,
     codec::{Body, Codec, CodecError, Limits},
     consumer::Context,
     error::CALL_REJECTED,
@@ -276,6 +277,7 @@ impl Inner {
         pending: &PendingGuard,
         mut envelope: Envelope,
     ) -> Result<Confirm, RpcError> {
+        allow_effect("call")?;
         if let Some(results) = &self.results {
             results.ready_for(envelope.address.exchange_name()).await;
         }

@@ -34,6 +34,10 @@ impl Attendance {
         Ok(Self(recent.map(|presence| presence.lane).collect()))
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the presences that can run work of this tenant.
     fn of<'a>(&'a self, tenant: &'a Tenant) -> impl Iterator<Item = &'a Lane> {
         self.0.iter().filter(move |presence| tenant.is_none() || presence.tenant == *tenant)

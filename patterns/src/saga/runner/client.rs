@@ -1,19 +1,20 @@
 use std::{
     borrow::Cow,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::AtomicU64},
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result, Transport};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    info::{Command, SagaInfo, SagaStatus},
+    commands::Command,
+    info::{SagaInfo, SagaStatus},
     instance::Instance,
-    lanes::function_lane,
+    mail::SignalLetter,
     reply_address::ReplyAddress,
-    storage::{FINISHED, PAGE, UNFINISHED, commit, read_journal},
+    storage::{FINISHED, PAGE, UNFINISHED, journal_name, read_journal},
 };
 use crate::{
     codec::to_json_value,
@@ -23,7 +24,7 @@ use crate::{
         journal::whole_millis,
         steps::{self, Report, Status, StepSaga},
     },
-    store::{Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store},
+    store::{Changes, Item, ItemQuery, Lane, Origin, Store, Tenant, with_clock_of},
 };
 
 /// Observes and controls sagas through their store, from any process.
@@ -43,13 +44,40 @@ pub struct SagaClient {
     pub(super) store: Arc<dyn Store>,
     /// The instance in this process, whose sagas receive commands at once.
     pub(super) instance: Weak<Instance>,
+    /// That of the sagas that it starts. With none, any tenant runs them.
+    pub(super) tenant: Tenant,
+    pub(super) env: Option<Env>,
+    /// Orders the signals that it prepares at the same time.
+    pub(super) prepared: Arc<AtomicU64>,
+    /// The postman serves all tenants, and brings only what the store has accepted before.
+    pub(super) is_postman: bool,
 }
 
 impl SagaClient {
     /// Creates a client.
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        Self { store: Arc::clone(store), instance: Weak::new() }
+        let (instance, tenant, env, prepared, is_postman) = Default::default();
+        Self { store: Arc::clone(store), instance, tenant, env, prepared, is_postman }
+    }
+
+    /// Uses the tenant and the clock of a transport, for the sagas that the client starts or changes. The tenant of an in-memory
+    /// broker is not used, because no other process has it.
+    #[must_use]
+    pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
+        if Origin::of(&**transport) != Origin::Memory {
+            self.tenant = Tenant::of(transport);
+        }
+        self.env = Some(with_clock_of(&self.store, transport.env()));
+        self
+    }
+
+    /// Lets the sagas of an instance in this process start and receive commands at once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn beside(mut self, local: &Self) -> Self {
+        self.instance.clone_from(&local.instance);
+        self
     }
 
     /// Returns the state of a saga. `None` if it never started, or was deleted after its retention time.
@@ -112,13 +140,19 @@ impl SagaClient {
         Ok(Some(report))
     }
 
-    /// Returns the journal of a saga. It is empty if there is no such saga.
+    /// Returns the journal of the current run of a saga. It is empty if there is no such saga, or before its first turn.
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn history(&self, saga_id: &str) -> Result<Vec<JournalEntry>> {
-        read_journal(&*self.store, saga_id).await
+        let info = self.find(saga_id).await?.and_then(|item| SagaInfo::from_item(&item).ok());
+        let name = info.map_or_else(|| journal_name(saga_id), |info| info.journal());
+        read_journal(&*self.store, saga_id, &name).await
+    }
+
+    pub(super) async fn progress_of(&self, info: &SagaInfo) -> Result<Progress> {
+        Ok(read_journal(&*self.store, &info.id, &info.journal()).await?.iter().collect())
     }
 
     /// Returns sagas with this status, or all unfinished ones, in the order of their IDs. To read the next ones, pass the
@@ -159,27 +193,41 @@ impl SagaClient {
 
     /// Sends a signal, which [`Saga::signal`](crate::saga::Saga::signal) receives. It waits until the saga asks for it.
     ///
-    /// The clock of this process decides whether it comes before a deadline of the saga.
+    /// The clock of this process decides whether it comes before a deadline of the saga. If the saga ends without reading it,
+    /// it remains among the [unread signals](SagaInfo::unread_signals). To learn of that, use [`SagaRef::ask`](super::SagaRef::ask).
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn signal(&self, saga_id: &str, name: &str, value: &impl Serialize) -> Result<()> {
-        let value = to_value(value)?;
-        let add = |info: &mut SagaInfo| {
-            let sent_at = Some(whole_millis(self.now()));
-            info.add_command(Command::Signal {
-                name: name.to_owned(),
-                value: value.clone(),
-                sent_at,
-            })
-        };
-        // It does not solve the problem of a stuck saga.
-        self.change(saga_id, None, add).await
+        let letter = self.letter(saga_id, name, value)?;
+        self.deliver_signals(saga_id, Some(&letter)).await.map(drop)
     }
 
-    fn now(&self) -> DateTime<Utc> {
-        self.instance.upgrade().map_or_else(|| self.store.timestamp(), |it| it.env.timestamp())
+    pub(super) fn letter(
+        &self,
+        saga_id: &str,
+        name: &str,
+        value: &impl Serialize,
+    ) -> Result<SignalLetter> {
+        let (saga, name, value) = (saga_id.to_owned(), name.to_owned(), to_value(value)?);
+        Ok(SignalLetter {
+            saga,
+            function: None,
+            start: None,
+            name,
+            value,
+            sent_at: whole_millis(self.now()),
+            key: None,
+        })
+    }
+
+    pub(super) fn env(&self) -> Env {
+        self.env.clone().unwrap_or_else(|| with_clock_of(&self.store, &self.store.env()))
+    }
+
+    pub(super) fn now(&self) -> DateTime<Utc> {
+        self.env.as_ref().map_or_else(|| self.store.timestamp(), Env::timestamp)
     }
 
     /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already.
@@ -189,7 +237,8 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaClient`].
     pub async fn cancel(&self, saga_id: &str, reason: &str) -> Result<()> {
         let progress = self.progress(saga_id).await?;
-        if progress.pivot.is_some() || matches!(progress.end, Some(Ok(_))) {
+        let is_final = progress.pivot.is_some() || matches!(progress.end, Some(Ok(_)));
+        if is_final && progress.continues_with.is_none() {
             return Err(refused(
                 saga_id,
                 "the saga has succeeded or passed its pivot, so it cannot be undone",
@@ -303,52 +352,14 @@ impl SagaClient {
         progress: Option<&Progress>,
         change: impl Fn(&mut SagaInfo) -> Result<()>,
     ) -> Result<()> {
-        let store = &*self.store;
-        let Some(mut item) = store.item(UNFINISHED, saga_id).await? else {
+        let Some(mut open) = self.open(saga_id).await? else {
             let reason = "the saga has ended, or never started";
             let error = Error::new(ErrorKind::NotFound, "command", reason);
             return Err(error.with_context("saga", saga_id));
         };
-        // After the item, so that a change of the lane in between causes a conflict.
-        let mut lane = store.lane(UNFINISHED, saga_id).await?;
-        let instance = self.instance.upgrade();
-        if let Some(instance) = &instance {
-            lane = instance.membership.wait_for_saga(saga_id, lane).await?;
-            instance.lanes.check_tenant("command", saga_id, &lane)?;
-        }
-        let mut info = SagaInfo::from_item(&item)?;
-        change(&mut info)?;
-        if info.status == SagaStatus::Stuck
-            && let Some(progress) = progress
-        {
-            info.set_progressing(progress);
-        }
-        item.data = info.encode();
-        let mut put = ItemChange::put(UNFINISHED, saga_id, item.data.clone());
-        // Instances that lack the function or a patch can still cancel the saga.
-        if progress.is_some() && !lane.name.is_empty() && lane.name != function_lane(&info.name) {
-            lane.name = function_lane(&info.name);
-            put = put.in_lane(lane.clone());
-        }
-        let mut slot = None;
-        // A stop must wait for the commit, or it could not hand the saga over.
-        let running = instance.as_ref().filter(|instance| !instance.stop.is_cancelled());
-        let _taking = running.map(|instance| instance.tasks.token());
-        if item.owner.is_none() && info.status != SagaStatus::Stuck {
-            item.due = Some(DateTime::UNIX_EPOCH);
-            slot = instance.as_ref().and_then(|instance| instance.take(&mut item, &lane));
-        }
-        let expected = Expected::Version(item.version);
-        let put = ItemChange { due: item.due, owner: item.owner, expected, ..put };
-        let committed = commit(store, Changes::new().item(put)).await;
-        item.version += 1;
-        match (instance, slot) {
-            // The task finds out whether the commit has succeeded.
-            (Some(instance), Some(slot)) => instance.spawn(slot, None),
-            (Some(instance), None) if committed.is_ok() => drop(instance.slots.update(&item)),
-            _ => {}
-        }
-        committed
+        change(&mut open.info)?;
+        progress.into_iter().for_each(|progress| open.set_progressing(progress));
+        self.save(open, Changes::new()).await
     }
 }
 

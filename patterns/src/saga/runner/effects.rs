@@ -55,7 +55,7 @@ impl Effects {
                 Effect::Execute(step) => {
                     matches!(saga.step(*step).request.action, Action::Run(_))
                 }
-                Effect::Undo(_) => false,
+                Effect::Undo(step) => saga.step(*step).request.has_local_undo,
             };
             self.started.insert(*effect, Started { cancellation, is_closure, has_ended: false });
         }

@@ -129,6 +129,18 @@ fn encode(
 /// Logs and counts a new status.
 pub(super) fn record(status: SagaStatus, info: &SagaInfo) {
     let SagaInfo { id: saga, name, .. } = info;
+    if status.is_final()
+        && let Some((signal, _)) = info.unread_signals().next()
+    {
+        let signals = info.unread_signals().count();
+        tracing::warn!(
+            saga,
+            name,
+            signal,
+            signals,
+            "saga ended with unread signals; they remain in its status"
+        );
+    }
     let status = match status {
         SagaStatus::Stuck => {
             let problem = info.problem.as_deref();

@@ -54,7 +54,7 @@ impl Record {
         if self.run_id != info.run_id() || info.has_outcome() {
             return Ok(None);
         }
-        let progress: Progress = match read_journal(store, &info.id).await {
+        let progress: Progress = match read_journal(store, &info.id, &info.journal()).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
             journal => journal?.iter().collect(),
         };

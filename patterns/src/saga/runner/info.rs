@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, mem};
+use std::{collections::BTreeMap, mem, ops::Not};
 
 use bytes::Bytes;
 use chrono::{
@@ -11,21 +11,29 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    commands::{Command, End, Seen, StepAddress},
     failed_attempts::FailedAttempts,
     reply_address::ReplyAddress,
-    storage::{decode, encode},
+    storage::{decode, encode, journal_name, run_journal_name},
 };
 use crate::{
-    error::HandlerError,
-    saga::{Action, Effect, Outcome, Progress, StepId, journal::short},
+    message::derived_id,
+    saga::{
+        Action, Effect, Outcome, Progress, StepId, StepStatus,
+        journal::{is_zero, present},
+    },
     store::{Item, SagaGroup},
+    work_queue::step_task,
 };
 
-const MAX_COMMANDS: usize = 100;
+pub(super) const MAX_COMMANDS: usize = 100;
 const MAX_COMMAND_BYTES: usize = 256 * 1024;
 
 /// A client that repeats its request after each restart has a new address each time.
 const MAX_REPLIES: usize = 10;
+
+/// With a longer ID of its parent, that of a child could become too long.
+const MAX_PARENT_ID_BYTES: usize = 900;
 
 /// The state of a saga.
 ///
@@ -74,6 +82,30 @@ pub struct SagaInfo {
     /// Clients that receive a report at the end. Only requests change them, not the saga.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     replies: Vec<ReplyAddress>,
+    /// What the function has last [set](crate::saga::Saga::set_status) as its status.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub own_status: Option<Value>,
+    /// How often the saga has [continued](crate::saga::Saga::continue_as) as a new run.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub earlier_runs: u64,
+    /// The input of the run, until its first turn.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub(super) input: Option<Value>,
+    /// See [`run_journal_name`].
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) has_run_journal: bool,
+    /// The step that has started it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) parent: Option<Box<StepAddress>>,
+    /// Whether the parent does not wait for it.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) is_detached: bool,
+    /// The receipts of the signals that the function has received and not answered, by their steps.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) open_receipts: BTreeMap<StepId, Uuid>,
+    /// By topic.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) seen_events: BTreeMap<Uuid, Seen>,
     #[serde(skip)]
     is_unreadable: bool,
 }
@@ -112,30 +144,14 @@ impl SagaStatus {
 
     fn of(progress: &Progress) -> Self {
         match &progress.end {
-            Some(Ok(_)) if progress.is_finished() => Self::Completed,
+            Some(Ok(_)) if progress.is_finished() && progress.continues_with.is_none() => {
+                Self::Completed
+            }
             Some(Err(_)) if progress.is_finished() => Self::Compensated,
             Some(Err(_)) => Self::Compensating,
             _ => Self::Running,
         }
     }
-}
-
-/// A request to a running saga, which any process can store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Command {
-    Signal {
-        name: String,
-        value: Value,
-        /// Earlier releases ignore this field, and drop it when they write the state.
-        #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
-        sent_at: Option<DateTime<Utc>>,
-    },
-    Cancel(HandlerError),
-    /// A step was undone by hand.
-    Skip(StepId),
-    /// The result of a step was found out by hand.
-    Answer(StepId, Value),
 }
 
 impl SagaInfo {
@@ -148,13 +164,72 @@ impl SagaInfo {
     /// Describes the signals and other commands that the saga has not received yet, the oldest first.
     #[must_use]
     pub fn waiting_commands(&self) -> Vec<String> {
-        let describe = |command: &Command| match command {
-            Command::Signal { name, value, .. } => format!("signal '{name}' {}", short(value)),
-            Command::Cancel(reason) => format!("cancel: {}", reason.message()),
-            Command::Skip(step) => format!("skip the undo of step {step}"),
-            Command::Answer(step, value) => format!("answer step {step} with {}", short(value)),
-        };
-        self.commands.iter().map(describe).collect()
+        self.commands.iter().map(Command::describe).collect()
+    }
+
+    /// Returns the name and the value of each signal that the saga has not read, the oldest first. They remain after its end.
+    pub fn unread_signals(&self) -> impl Iterator<Item = (&str, &Value)> {
+        self.commands.iter().filter_map(Command::as_signal)
+    }
+
+    /// Describes the signals that the saga has not read, if it has ended with any.
+    #[must_use]
+    pub fn missed_signals(&self) -> Option<String> {
+        let (name, _) = self.unread_signals().next().filter(|_| self.status.is_final())?;
+        Some(match self.unread_signals().count() {
+            1 => format!("it has ended without reading the signal '{name}'"),
+            count => {
+                format!("it has ended without reading {count} signals, the first of them '{name}'")
+            }
+        })
+    }
+
+    /// Returns the ID of the saga that has started this one as a [child](crate::saga::Saga::child).
+    #[must_use]
+    pub fn parent_id(&self) -> Option<&str> {
+        Some(&self.parent.as_ref()?.saga)
+    }
+
+    /// Returns the ID of the child or the task of a step of this run. `None` for other kinds of step.
+    #[must_use]
+    pub fn started_id(&self, step: StepId, action: &Action) -> Option<String> {
+        match action {
+            Action::Child(_) if self.id.len() > MAX_PARENT_ID_BYTES => {
+                Some(format!("{}-{step}", self.run_id))
+            }
+            // The ID of the parent can be used again, also by its next run.
+            Action::Child(_) => {
+                Some(format!("{}/{:08x}-{step}", self.id, self.run_id.as_u128() as u32))
+            }
+            Action::Task(_) => Some(step_task::id(self.run_id, step)),
+            _ => None,
+        }
+    }
+
+    pub(super) fn address(&self, step: StepId) -> StepAddress {
+        StepAddress { saga: self.id.clone(), run_id: self.run_id, step }
+    }
+
+    /// Returns the name of the journal of this run.
+    pub(super) fn journal(&self) -> String {
+        if self.has_run_journal { run_journal_name(self.run_id) } else { journal_name(&self.id) }
+    }
+
+    /// Keeps the commands, the status of the function, and the events that it has seen.
+    pub(super) fn begin_next_run(&mut self, input: Value) {
+        self.run_id = derived_id([self.run_id.as_bytes().as_slice()]);
+        (self.input, self.has_run_journal) = (Some(input), true);
+        self.earlier_runs += 1;
+        self.refusals.clear();
+        self.commands.retain(|it| {
+            !matches!(it, Command::Skip(_) | Command::Answer(..) | Command::Ended(..))
+        });
+    }
+
+    /// Lets a saga that has succeeded run again, to undo its steps.
+    pub(super) fn reopen(&mut self) {
+        (self.status, self.ended_at, self.result) = (SagaStatus::Running, None, None);
+        self.commands.push(Command::Recall);
     }
 
     /// Whether a skip of this step waits for the saga.
@@ -177,6 +252,14 @@ impl SagaInfo {
             commands: Vec::new(),
             refusals: BTreeMap::new(),
             replies: Vec::new(),
+            own_status: None,
+            earlier_runs: 0,
+            input: None,
+            has_run_journal: false,
+            parent: None,
+            is_detached: false,
+            open_receipts: BTreeMap::new(),
+            seen_events: BTreeMap::new(),
             is_unreadable: false,
         }
     }
@@ -223,16 +306,20 @@ impl SagaInfo {
     /// [`ErrorKind::Rejected`] if too many signals are waiting. Other commands are always accepted, because they may be the
     /// only way to end the saga.
     pub(super) fn add_command(&mut self, command: Command) -> Result<()> {
-        let is_signal = matches!(command, Command::Signal { .. });
-        if !is_signal && self.commands.contains(&command) {
+        if command.as_signal().is_none() {
+            if !self.commands.contains(&command) {
+                if let Command::Answer(step, _) = command {
+                    self.remove_results(|of| of == step);
+                }
+                self.commands.push(command);
+            }
             return Ok(());
         }
-        if let Command::Answer(step, _) = command {
-            self.commands.retain(|other| !matches!(other, Command::Answer(of, _) if *of == step));
-        }
-        self.commands.push(command);
-        let (count, bytes) = (self.commands.len(), encode(&self.commands).len());
-        if !is_signal || (count <= MAX_COMMANDS && bytes <= MAX_COMMAND_BYTES) {
+        let signals: Vec<_> =
+            self.commands.iter().chain([&command]).filter(|it| it.as_signal().is_some()).collect();
+        let (count, bytes) = (signals.len(), encode(&signals).len());
+        if count <= MAX_COMMANDS && bytes <= MAX_COMMAND_BYTES {
+            self.commands.push(command);
             return Ok(());
         }
         let reason = format!(
@@ -240,6 +327,42 @@ impl SagaInfo {
              {MAX_COMMANDS} with {MAX_COMMAND_BYTES} bytes. Retry when the saga has received some of them"
         );
         Err(Error::new(ErrorKind::Rejected, "command", reason).with_context("saga", &self.id))
+    }
+
+    /// Adds the end of a step. Returns whether it replaces an earlier one.
+    pub(super) fn add_end(&mut self, step: StepId, end: End) -> bool {
+        let earlier =
+            self.commands.iter().position(|it| matches!(it, Command::Ended(of, _) if *of == step));
+        let (is_settled, command) = (end.is_settled, Command::Ended(step, Box::new(end)));
+        match earlier {
+            // The success of a child can arrive after the end of its recall.
+            Some(earlier) if !is_settled || self.commands[earlier] == command => return false,
+            Some(earlier) => drop(self.commands.remove(earlier)),
+            None => {}
+        }
+        self.commands.push(command);
+        earlier.is_some()
+    }
+
+    fn remove_results(&mut self, of: impl Fn(StepId) -> bool) {
+        self.commands.retain(
+            |it| !matches!(it, Command::Answer(step, _) | Command::Ended(step, _) if of(*step)),
+        );
+    }
+
+    /// Removes the results that no step waits for any more.
+    pub(super) fn remove_unwanted(&mut self, progress: &Progress) {
+        self.remove_results(|step| {
+            progress.steps.get(step).is_none_or(|it| it.status != StepStatus::Running)
+        });
+    }
+
+    /// Returns the receipts of the signals that the saga has not read.
+    pub(super) fn unread_receipts(&self) -> impl Iterator<Item = Uuid> {
+        self.commands.iter().filter_map(|command| match command {
+            Command::Request { receipt, .. } => Some(*receipt),
+            _ => None,
+        })
     }
 
     pub(super) fn replies(&self) -> &[ReplyAddress] {
@@ -278,14 +401,29 @@ impl SagaInfo {
     }
 
     /// Removes a command after the function has received its value as the result of a step.
-    pub(super) fn remove_received(&mut self, step: StepId, action: &Action) {
-        let is_received = |command: &Command| match command {
-            Command::Signal { name, .. } => matches!(action, Action::Signal(it) if it == name),
-            Command::Answer(answered, _) => *answered == step,
+    pub(super) fn remove_received(&mut self, step: StepId, action: &Action, outcome: &Outcome) {
+        let is_received = |command: &Command| match (command, command.as_signal()) {
+            // A typed step passes over the signals that it cannot decode.
+            (_, Some((name, value))) => {
+                matches!(action, Action::Signal(it) if it == name)
+                    && outcome.iter().all(|it| it == value)
+            }
+            (Command::Answer(of, _) | Command::Ended(of, _), _) => *of == step,
             _ => false,
         };
-        if let Some(oldest) = self.commands.iter().position(is_received) {
-            self.commands.remove(oldest);
+        match self.commands.iter().position(is_received).map(|oldest| self.commands.remove(oldest))
+        {
+            Some(Command::Request { receipt, .. }) => {
+                self.open_receipts.insert(step, receipt);
+            }
+            Some(Command::Ended(_, end)) => {
+                if let Some((topic, seen)) = end.seen {
+                    // An earlier event may be kept longer.
+                    let last = self.seen_events.entry(topic).or_insert(seen);
+                    *last = Seen { until: last.until.max(seen.until), ..seen };
+                }
+            }
+            _ => {}
         }
     }
 
@@ -294,7 +432,10 @@ impl SagaInfo {
         if self.status.is_final() {
             self.ended_at = Some(now);
             self.result.clone_from(&progress.end);
-            self.commands.clear();
+            self.commands.retain(|command| command.as_signal().is_some());
+            self.seen_events.clear();
+        } else {
+            (self.ended_at, self.result) = (None, None);
         }
     }
 

@@ -5,8 +5,9 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, Escaped, Result, watch};
-use tokio::time::sleep;
+use postrider_core::{Env, ErrorKind, Escaped, Result, Transport, watch};
+use serde_json::Value;
+use tokio::{sync::OnceCell, time::sleep};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
 
@@ -14,9 +15,11 @@ use super::{
     active_saga::{ActiveSaga, Terms},
     alarms::Alarms,
     events, failures,
+    info::SagaInfo,
     lanes::{self, Lanes, function_lane},
     outcomes::Outcomes,
     sagas::Options,
+    sending::task_queues,
     slots::{Slot, Slots},
     steps::StepRunner,
     storage::{FINISHED, PAGE, UNFINISHED, commit, journal_name, read_journal},
@@ -28,7 +31,11 @@ use crate::{
     consumer::{Count, Counters},
     pubsub::EventBus,
     saga::{JournalEntry, SagaFunction, patches, steps::Report},
-    store::{Changes, Item, ItemQuery, Lane, Membership, Store, delete_due_with},
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Store, delete_due,
+        delete_due_with, kinds::SAGA_RECEIPT,
+    },
+    work_queue::WorkQueue,
 };
 
 /// How often an instance with active sagas looks for changes by other processes.
@@ -36,7 +43,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum time before a claim. Without it, each event of a saga would cause one. It is random, so that each instance
 /// has the same chance.
-const MAX_CLAIM_DELAY: Duration = Duration::from_millis(40);
+pub(super) const MAX_CLAIM_DELAY: Duration = Duration::from_millis(40);
 
 const MAX_CLAIMS: usize = 100;
 
@@ -46,6 +53,9 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// With this number of entries, a replay for each signal or sleep would cost more than a free slot is worth.
 const LONG_JOURNAL: u64 = 32;
+
+/// A parent with so many steps stays in memory between the ends of its children, also if these need all places.
+const MANY_STEPS: usize = 256;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -62,6 +72,10 @@ pub(super) struct Instance {
     pub(super) options: Options,
     pub(super) steps: StepRunner,
     pub(super) bus: EventBus,
+    /// With the codec JSON, in which steps are stored.
+    pub(super) transport: Arc<dyn Transport>,
+    /// Opened for the first task.
+    pub(super) work_queue: OnceCell<WorkQueue>,
     pub(super) slots: Arc<Slots>,
     pub(super) alarms: Alarms,
     pub(super) outcomes: Arc<Outcomes>,
@@ -126,7 +140,10 @@ impl Instance {
     ) {
         let has_room = self.slots.count() <= self.options.max_active / 2;
         let is_kept = until <= now + if has_room { SHORT_WAIT } else { MIN_RELEASE }
-            || (has_room && saga.stored_entries() >= LONG_JOURNAL);
+            || (has_room && saga.stored_entries() >= LONG_JOURNAL)
+            || (saga.progress().has_awaited_steps()
+                && saga.progress().steps.len() >= MANY_STEPS
+                && self.slots.all().lent <= self.options.max_active / 10);
         if !is_kept && !saga.is_at_rest() {
             saga.release(until, now);
         }
@@ -135,6 +152,7 @@ impl Instance {
     /// Stores the changes of a saga, and the events about its status.
     pub(super) async fn commit(&self, saga: &mut ActiveSaga) -> Result<()> {
         let statuses: Vec<_> = saga.new_statuses().collect();
+        self.prepare_tasks(task_queues(saga)).await?;
         let mut changes = self.changes(saga)?;
         if saga.info().status.is_final() && !saga.info().replies().is_empty() {
             let new_entries = saga.unstored_entries().to_vec();
@@ -176,12 +194,34 @@ impl Instance {
             let lane = self.lanes.own(function_lane(&info.name));
             changes = changes.and(saga.failure_changes(lane, self.options.retention, &self.env));
         }
+        changes = changes.and(self.sent_changes(saga)?);
         if self.options.publishes_events {
             for status in saga.new_statuses() {
                 changes = changes.and(events::publish(&self.bus, status, info)?);
             }
         }
         Ok(changes.for_tenant(&self.lanes.tenant))
+    }
+
+    /// Replaces a run that has ended by the next one, unless that has happened already.
+    pub(super) async fn begin_next_run(&self, ended: &SagaInfo, input: &Value) -> Result<()> {
+        while let Some(item) = self.find_own_item(&ended.id).await? {
+            let mut info = SagaInfo::from_item(&item)?;
+            if info.run_id() != ended.run_id() {
+                break;
+            }
+            let mut changes = Changes::new();
+            changes.deleted_journals.extend(info.has_run_journal.then(|| info.journal()));
+            info.begin_next_run(input.clone());
+            let put = ItemChange::put(UNFINISHED, item.key, info.encode())
+                .expect(Expected::Version(item.version));
+            let put = put.owned_by(self.owner).due_at(self.env.timestamp_after(self.options.lease));
+            match self.store.commit(changes.item(put)).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed,
+            }
+        }
+        Ok(())
     }
 
     /// Notes that a function knows the patches in these entries.
@@ -191,7 +231,7 @@ impl Instance {
     }
 
     async fn report(&self, saga_id: String, new_entries: Vec<JournalEntry>) -> Result<Report> {
-        let mut journal = read_journal(&*self.store, &saga_id).await?;
+        let mut journal = read_journal(&*self.store, &saga_id, &journal_name(&saga_id)).await?;
         journal.extend(new_entries);
         Ok(Report::new(&saga_id, &journal))
     }
@@ -201,6 +241,7 @@ impl Instance {
         tokio::join!(
             self.attend(),
             self.claim_sagas(),
+            self.deliver_mail(),
             self.renew_leases(),
             self.watch_items(),
             self.delete_finished_sagas()
@@ -263,7 +304,7 @@ impl Instance {
             sleep(self.options.lease / 3).await;
             // A stop waits for this token, because a late renewal would undo the handover.
             let _renewing = self.tasks.token();
-            if self.slots.count() > 0 {
+            if self.slots.all().active > 0 {
                 let renewed = self.store.renew(UNFINISHED, self.owner, self.options.lease).await;
                 failures.check("leases of sagas not renewed", renewed);
             }
@@ -272,7 +313,7 @@ impl Instance {
 
     async fn wait_for_sagas(&self) {
         let mut count = self.slots.watch_count();
-        let _any = count.wait_for(|count| *count > 0).await;
+        let _any = count.wait_for(|count| count.active > 0).await;
     }
 
     async fn watch_items(self: &Arc<Self>) {
@@ -317,8 +358,22 @@ impl Instance {
 
     async fn delete_due_sagas(&self) -> Result<()> {
         let with_journal = |saga: Item| async move {
-            Ok(Some(Changes::new().delete_journal(journal_name(&saga.key))))
+            let changes = Changes::new().delete_journal(journal_name(&saga.key));
+            let Ok(info) = SagaInfo::from_item(&saga) else { return Ok(Some(changes)) };
+            // Its parent may still undo it.
+            if let Some(parent) = info.parent.as_ref().filter(|_| !info.is_detached)
+                && let Some(item) = self.store.item(UNFINISHED, &parent.saga).await?
+                && SagaInfo::from_item(&item).is_ok_and(|it| it.run_id() == parent.run_id)
+            {
+                return Ok(None);
+            }
+            Ok(Some(if info.has_run_journal {
+                changes.delete_journal(info.journal())
+            } else {
+                changes
+            }))
         };
+        delete_due(&*self.store, SAGA_RECEIPT, self.owner, CLEANUP_INTERVAL).await?;
         delete_due_with(&*self.store, FINISHED, self.owner, CLEANUP_INTERVAL, with_journal).await?;
         trace::delete_unused(&*self.store, self.owner).await
     }

@@ -69,6 +69,27 @@ pub(super) fn function_of(lane: &Lane) -> String {
     patched_function(&lane).unwrap_or(&lane.name).to_owned()
 }
 
+/// # Errors
+///
+/// [`ErrorKind::Mismatch`] if the saga in this lane belongs to another tenant.
+pub(super) fn check_tenant(
+    own: &Tenant,
+    operation: &'static str,
+    id: &str,
+    lane: &Lane,
+) -> Result<()> {
+    if lane.tenant.is_none() || lane.tenant == *own {
+        return Ok(());
+    }
+    let other = &lane.tenant;
+    let reason = format!(
+        "the saga with this ID belongs to the tenant '{other}', not to '{own}'. Use another ID, or give each \
+         program its own tables, on PostgreSQL with `?schema=`. If this program has moved, run \
+         `postrider tenants reassign '{other}' '{own}'`"
+    );
+    Err(Error::new(ErrorKind::Mismatch, operation, reason).with_context("saga", id))
+}
+
 /// The lanes of one instance.
 #[derive(Debug)]
 pub(super) struct Lanes {
@@ -113,27 +134,6 @@ impl Lanes {
         }
         // No instance can run a parked saga, so all report it.
         is_parked(lane) || self.functions.contains(patched_function(lane).unwrap_or(&lane.name))
-    }
-
-    /// # Errors
-    ///
-    /// [`ErrorKind::Mismatch`] if the saga in this lane belongs to another tenant.
-    pub(super) fn check_tenant(
-        &self,
-        operation: &'static str,
-        id: &str,
-        lane: &Lane,
-    ) -> Result<()> {
-        if !self.is_foreign(lane) {
-            return Ok(());
-        }
-        let (other, own) = (&lane.tenant, &self.tenant);
-        let reason = format!(
-            "the saga with this ID belongs to the tenant '{other}', not to '{own}'. Use another ID, or give each \
-             program its own tables, on PostgreSQL with `?schema=`. If this program has moved, run \
-             `postrider tenants reassign '{other}' '{own}'`"
-        );
-        Err(Error::new(ErrorKind::Mismatch, operation, reason).with_context("saga", id))
     }
 
     /// Watches the lanes in which this instance claims sagas.

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use chrono::DateTime;
-use postrider_core::{ErrorKind, Escaped, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 
 use super::{
     active_saga::ActiveSaga,
+    client::SagaClient,
     failures::Failures,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
@@ -65,12 +66,20 @@ impl Instance {
     async fn read(&self, item: &Item) -> Result<Option<ActiveSaga>> {
         let info = SagaInfo::from_item(item)?;
         let (store, id) = (&*self.store, &item.key);
+        let name = info.journal();
         let (found_in, journal) =
-            tokio::try_join!(store.lane(UNFINISHED, id), read_journal(store, id))?;
+            tokio::try_join!(store.lane(UNFINISHED, id), read_journal(store, id, &name))?;
         let (name, was_stuck) = (info.name.clone(), info.status == SagaStatus::Stuck);
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
         let (mut saga, unknown_patch) =
             ActiveSaga::resume(info, item.version, function, &journal, now);
+        // A signal that was committed before a deadline wins, also if no instance ran since.
+        if saga.may_miss_signal(now) {
+            let postman = SagaClient { is_postman: true, ..SagaClient::new(&self.store) };
+            if !Box::pin(postman.deliver_signals(id, None)).await?.moved.is_empty() {
+                return Err(Error::new(ErrorKind::Conflict, "read", "signals have arrived"));
+            }
+        }
         if saga.may_have_failures() {
             saga.restore_failures(Failures::read(store, saga.info()).await?);
         }

@@ -7,7 +7,9 @@ mod active_saga;
 mod alarms;
 mod attendance;
 mod client;
+mod commands;
 mod effects;
+mod event_waits;
 mod events;
 mod failed_attempts;
 mod failures;
@@ -15,13 +17,20 @@ mod info;
 mod instance;
 mod lanes;
 mod load;
+mod mail;
+mod open_saga;
 mod outcomes;
+mod pending;
+mod postman;
+mod reference;
 mod reply_address;
 mod requests;
 mod running;
 mod sagas;
 mod sagas_handle;
 mod search;
+mod sending;
+mod signals;
 mod slots;
 mod start;
 mod steps;
@@ -30,6 +39,7 @@ mod task;
 mod trace;
 mod trouble;
 mod verify;
+mod waiting;
 
 pub(crate) use self::trouble::SagaWatch;
 pub use self::{
@@ -37,9 +47,11 @@ pub use self::{
     events::{SagaCompensated, SagaCompleted, SagaStarted, SagaStuck},
     failed_attempts::FailedAttempts,
     info::{SagaInfo, SagaStatus},
+    reference::SagaRef,
     running::RunningSagas,
     sagas::Sagas,
     sagas_handle::SagasHandle,
     search::{SagaDetails, SagaFilter, SagaPage, SagaQuery},
+    slots::within_handler,
     trouble::{SagaCounts, SagaTrouble},
 };

@@ -11,11 +11,9 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    client::SagaClient, info::SagaInfo, instance::Instance, outcomes::OutcomeReceiver,
-    start::Start, storage::UNFINISHED,
+    client::SagaClient, instance::Instance, start::Start, storage::UNFINISHED, waiting::result_of,
 };
 use crate::{
-    background::Backoff,
     consumer::{Flush, Gauge, Running, State, StopReport},
     error::SagaError,
     outbox::{Hold, HoldExtension},
@@ -27,13 +25,6 @@ const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// It can follow the deadline of a stop, so it must fit into the rest of a grace period.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The delays between queries for the result of a saga that runs in another instance.
-const MIN_DELAY: Duration = Duration::from_millis(10);
-const MAX_DELAY: Duration = Duration::from_secs(10);
-
-/// For so long, the store is not asked for the outcome of a saga that has a task here. Most sagas end earlier.
-const MAX_TRUST: Duration = Duration::from_secs(1);
 
 /// Starts and executes sagas. It dereferences to [`SagaClient`], which observes and controls them.
 ///
@@ -114,16 +105,7 @@ impl RunningSagas {
         let start = Start::new(name, saga_id, input)?;
         let outcome = self.instance.outcomes.subscribe(saga_id);
         let is_new = self.instance.start_once(&start, None).await?;
-        let info = self.outcome(saga_id, outcome, is_new).await?;
-        match info.result {
-            Some(Ok(result)) => T::deserialize(result).map_err(|error| {
-                let reason = "cannot decode the result of the saga";
-                let error = Error::new(ErrorKind::Invalid, "run", reason).with_source(error);
-                SagaError::Other(error.with_context("saga", saga_id))
-            }),
-            Some(Err(error)) => Err(SagaError::Failed(error)),
-            None => Err(SagaError::Stuck(info.problem.unwrap_or_default())),
-        }
+        result_of(self.outcome(saga_id, Some(outcome), is_new).await?)
     }
 
     /// Starts a saga. When it returns, the saga is stored. Does nothing if the saga was started before.
@@ -167,45 +149,6 @@ impl RunningSagas {
         input: &impl Serialize,
     ) -> Result<Changes> {
         self.instance.prepare_start(&Start::new(name, saga_id, input)?).await
-    }
-
-    /// Waits until a saga has ended or is stuck.
-    async fn outcome(
-        &self,
-        saga_id: &str,
-        mut outcome: OutcomeReceiver,
-        is_new: bool,
-    ) -> Result<SagaInfo> {
-        let stop = &self.instance.stop;
-        let was_stopped = stop.is_cancelled();
-        let mut backoff = Backoff::new(MIN_DELAY, MAX_DELAY);
-        let mut is_known = is_new;
-        let Instance { env, slots, .. } = &*self.instance;
-        let trusted_until = env.deadline(MAX_TRUST);
-        loop {
-            if !is_known {
-                let Some(info) = self.status(saga_id).await? else {
-                    let reason = "the saga has ended, and was deleted after its retention time";
-                    let error = Error::new(ErrorKind::NotFound, "run", reason);
-                    return Err(error.with_context("saga", saga_id));
-                };
-                if info.has_outcome() {
-                    return Ok(info);
-                }
-            }
-            tokio::select! {
-                biased;
-                Some(info) = outcome.recv() => return Ok(info),
-                // Another instance may run the saga.
-                () = backoff.wait() => is_known = env.now() < trusted_until && slots.contains(saga_id),
-                // A handler that waits for a saga must not delay the end of its process.
-                () = stop.cancelled(), if !was_stopped => {
-                    let reason = "this instance was stopped; another one continues the saga";
-                    let error = Error::new(ErrorKind::Unknown, "run", reason);
-                    return Err(error.with_context("saga", saga_id));
-                }
-            }
-        }
     }
 
     /// Hands all sagas over to other instances, after their running closures have finished. After `deadline`, closures are

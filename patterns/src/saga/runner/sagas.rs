@@ -1,7 +1,13 @@
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use postrider_core::{Error, ErrorKind, Exchange, Result, Topology, Transport, watch};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::OnceCell;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
@@ -12,6 +18,7 @@ use super::{
     requests,
     running::RunningSagas,
     sagas_handle::SagasHandle,
+    slots::CLIENT_NAME,
     steps::StepRunner,
     verify::verify,
 };
@@ -22,14 +29,11 @@ use crate::{
     io::Need,
     middleware::Defaults,
     outbox::{Hold, OutboxRelay},
-    pubsub::EventBus,
+    pubsub::{Event, EventBus},
     rpc::RpcClient,
-    saga::{Saga, SagaFunction, steps::StepSaga},
+    saga::{Saga, SagaFunction, SagaInput, payload::first_name, steps::StepSaga},
     store::{Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
-
-/// The scope of the idempotency keys. It must be the same in all instances.
-const CLIENT_NAME: &str = "saga";
 
 /// The saga functions of a program.
 ///
@@ -42,6 +46,7 @@ pub struct Sagas {
     store: Arc<dyn Store>,
     functions: BTreeMap<String, SagaFunction>,
     duplicate: Option<String>,
+    events: BTreeSet<&'static str>,
     options: Options,
     outbox_grace: Duration,
     started: watch::Sender<Option<RunningSagas>>,
@@ -67,6 +72,7 @@ impl Sagas {
                 SagaFunction::new(StepSaga::run),
             )]),
             duplicate: None,
+            events: BTreeSet::new(),
             outbox_grace: Duration::from_secs(10),
             started: watch::Sender::default(),
             options: Options {
@@ -94,6 +100,23 @@ impl Sagas {
         self
     }
 
+    /// Adds the function of a typed saga, under the name of its input.
+    pub fn function<I, F, Fut>(self, function: F) -> Self
+    where
+        I: SagaInput,
+        F: Fn(Saga, I) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<I::Output, HandlerError>> + Send + 'static,
+    {
+        self.on(I::NAME, function)
+    }
+
+    /// States that a subscription [offers](super::SagaClient::offer_event) the events of this type. A saga that
+    /// [waits](Saga::event) for any other type is stuck, instead of waiting for ever.
+    pub fn expect_event<E: Event>(mut self) -> Self {
+        self.events.insert(first_name::<E>());
+        self
+    }
+
     /// Sets the time after a crash until other instances continue its sagas. Default: 10 seconds.
     ///
     /// A shorter lease needs more writes. If an instance cannot reach the store for this time, other instances may repeat
@@ -104,7 +127,9 @@ impl Sagas {
     }
 
     /// Sets the maximum number of sagas that this instance executes at once. Others wait in the store. Sagas that only
-    /// sleep, wait for a signal, or wait for a retry after their pivot leave their room to others. Default: 1,000.
+    /// sleep, or wait for a signal, child, task, event or a retry after their pivot, leave their room to others.
+    ///
+    /// Default: 1,000.
     pub const fn max_active(mut self, sagas: usize) -> Self {
         self.options.max_active = sagas;
         self
@@ -180,7 +205,8 @@ impl Sagas {
 
     /// Starts to execute sagas, including those of instances that have crashed and of absent in-memory
     /// [tenants](Tenant). Also starts an [`OutboxRelay`], unless
-    /// [no events](Self::publish_events) are published and no [requests](Self::accept_requests) are accepted.
+    /// [no events](Self::publish_events) are published and no [requests](Self::accept_requests) are accepted. Tasks and
+    /// events of steps then need another relay.
     ///
     /// Cancellation safe.
     ///
@@ -190,7 +216,7 @@ impl Sagas {
     /// - the errors of [`RpcClient::new`] and [`EventBus::new`], and of [`Transport::declare`] if requests are accepted
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
-        let Self { transport, store, functions, options, outbox_grace, started, .. } = self;
+        let Self { transport, store, functions, options, outbox_grace, started, events, .. } = self;
         Need::SAGAS.check(&*transport)?;
         if options.accepts_requests {
             Need::SAGA_REQUESTS.check(&*transport)?;
@@ -219,9 +245,11 @@ impl Sagas {
             membership,
             functions,
             options,
-            steps: StepRunner::new(client, transport.env().clone(), &counters),
+            steps: StepRunner::new(client, transport.env().clone(), &counters, events),
             env,
             bus,
+            transport: json,
+            work_queue: OnceCell::new(),
             slots: Arc::default(),
             alarms: Alarms::default(),
             outcomes: Arc::default(),

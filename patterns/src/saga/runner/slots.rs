@@ -6,14 +6,61 @@ use std::{
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::store::Item;
+use crate::{consumer::Context, message::headers, store::Item};
+
+/// The scope of the idempotency keys of steps. It must be the same in all instances.
+pub(super) const CLIENT_NAME: &str = "saga";
+
+tokio::task_local! {
+    /// Set while a saga waits for the running code.
+    static WITHIN_STEP: bool;
+}
+
+pub(super) fn within_step<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    WITHIN_STEP.scope(true, work)
+}
+
+/// For the crate `postrider`: runs `work` of a handler, which may answer the call of a saga.
+pub fn within_handler<F: Future>(
+    context: Option<&Context>,
+    work: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    let caller = context.and_then(|it| it.message().headers.get(headers::CALLER)?.as_text());
+    WITHIN_STEP.scope(caller == Some(CLIENT_NAME) || is_within_step(), work)
+}
+
+pub(super) fn is_within_step() -> bool {
+    WITHIN_STEP.try_get().unwrap_or(false)
+}
 
 /// The sagas that have a task in this process, or are being started. Each of them has one slot.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     updates: Mutex<BTreeMap<String, watch::Sender<Update>>>,
-    /// The number of active slots.
-    count: watch::Sender<usize>,
+    count: watch::Sender<Count>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Count {
+    pub(super) active: usize,
+    /// Places that do not count, because their sagas wait for others, which need places too.
+    pub(super) lent: usize,
+}
+
+impl Count {
+    const fn used(self) -> usize {
+        self.active.saturating_sub(self.lent)
+    }
+}
+
+/// Leaves a place to other sagas until it is dropped.
+#[derive(Debug)]
+pub(super) struct Loan(Arc<Slots>);
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.0.count.send_modify(|count| count.lent -= 1);
+    }
 }
 
 /// The slot of a saga, until it is dropped.
@@ -91,12 +138,22 @@ impl Slots {
     }
 
     /// Watches the number of active slots.
-    pub(super) fn watch_count(&self) -> watch::Receiver<usize> {
+    pub(super) fn watch_count(&self) -> watch::Receiver<Count> {
         self.count.subscribe()
     }
 
+    /// Returns the number of places that count for the limit.
     pub(super) fn count(&self) -> usize {
+        self.count.borrow().used()
+    }
+
+    pub(super) fn all(&self) -> Count {
         *self.count.borrow()
+    }
+
+    pub(super) fn lend(self: &Arc<Self>) -> Loan {
+        self.count.send_modify(|count| count.lent += 1);
+        Loan(Arc::clone(self))
     }
 }
 
@@ -105,8 +162,8 @@ impl Slot {
     pub(super) fn activate(&mut self, max: usize) -> bool {
         self.is_active = self.is_active
             || self.slots.count.send_if_modified(|count| {
-                let has_room = *count < max;
-                *count += usize::from(has_room);
+                let has_room = count.used() < max;
+                count.active += usize::from(has_room);
                 has_room
             });
         self.is_active
@@ -135,7 +192,7 @@ impl Drop for Slot {
             self.slots.updates().remove(&self.saga_id);
         }
         if self.is_active {
-            self.slots.count.send_modify(|count| *count -= 1);
+            self.slots.count.send_modify(|count| count.active -= 1);
         }
     }
 }

@@ -11,7 +11,9 @@ use super::{
     client::{SagaClient, to_value},
     info::SagaInfo,
     instance::Instance,
+    pending,
     reply_address::ReplyAddress,
+    sending::task_queues,
     storage::{self, MAX_ID_BYTES, decode, journal_name},
 };
 use crate::{
@@ -28,7 +30,7 @@ const MAX_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Start<'a> {
     name: &'a str,
     saga_id: &'a str,
-    input: Value,
+    pub(super) input: Value,
     shape: Shape,
 }
 
@@ -44,11 +46,12 @@ impl<'a> Start<'a> {
             }
             _ if saga_id.contains('\0') => "the ID of the saga contains NUL".to_owned(),
             _ => {
+                let json = to_value(input)?;
                 return Ok(Self {
                     name,
                     saga_id,
-                    input: to_value(input)?,
-                    shape: Shape::of(input),
+                    shape: Shape::with_random(input, &json),
+                    input: json,
                 });
             }
         };
@@ -63,7 +66,10 @@ impl<'a> Start<'a> {
 
 impl Instance {
     pub(super) fn client(self: &Arc<Self>) -> SagaClient {
-        SagaClient { store: Arc::clone(&self.store), instance: Arc::downgrade(self) }
+        SagaClient {
+            instance: Arc::downgrade(self),
+            ..SagaClient::new(&self.store).on(&self.transport)
+        }
     }
 
     /// Starts a saga, unless it was started before. Returns whether it is new. `reply` is ignored otherwise.
@@ -94,6 +100,7 @@ impl Instance {
         if !saga.is_at_rest() {
             saga.release(saga.sleeps_until().unwrap_or(now), now);
         }
+        self.prepare_tasks(task_queues(&saga)).await?;
         let changes = self.changes(&saga)?;
         storage::check(&changes)?;
         changes.check()?;
@@ -161,18 +168,38 @@ impl Instance {
 
     /// Returns false if the saga does not exist.
     async fn check_existing(self: &Arc<Self>, start: &Start<'_>) -> Result<bool> {
-        let (function, Start { name, saga_id, input, shape }) = (self.function(start)?, start);
-        let Some((item, lane)) = self.client().find_with_lane(saga_id).await? else {
-            return Ok(false);
-        };
-        let lane = self.membership.wait_for_saga(saga_id, lane).await?;
-        self.lanes.check_tenant("start", saga_id, &lane)?;
+        self.client().is_started(start, Some(self.function(start)?)).await
+    }
+}
+
+impl SagaClient {
+    /// Returns the changes that start a saga without its function. They are empty if it was started before.
+    pub(super) async fn prepare_pending(&self, start: &Start<'_>) -> Result<Changes> {
+        if self.is_started(start, None).await? {
+            return Ok(Changes::new());
+        }
+        let info = pending::of_client(start.saga_id, start.name, start.input.clone(), &self.env());
+        let changes = pending::changes(&info, &self.tenant, self.now());
+        storage::check(&changes)?;
+        changes.check()?;
+        Ok(changes)
+    }
+
+    async fn is_started(&self, start: &Start<'_>, function: Option<&SagaFunction>) -> Result<bool> {
+        let Start { name, saga_id, input, shape } = start;
+        let Some((item, lane)) = self.find_with_lane(saga_id).await? else { return Ok(false) };
+        self.own_lane("start", saga_id, lane).await?;
         let info = SagaInfo::from_item(&item)?;
         let first = self.store.journal(&journal_name(saga_id), 1, 1).await?;
         let first =
             first.first().map(|entry| decode::<JournalEntry>(saga_id, entry)).transpose()?;
-        let is_same_input = first.is_some_and(|entry| {
-            matches!(entry.cause, Cause::Started(it) if function.is_same_input(input, shape, &it))
+        let earlier = match first.map(|entry| entry.cause) {
+            Some(Cause::Started(input)) => Some(input),
+            _ => info.input,
+        };
+        let is_same_input = earlier.is_some_and(|earlier| match function {
+            Some(function) => function.is_same_input(input, shape, &earlier),
+            None => shape.matches_input(input, &earlier),
         });
         if info.name == *name && is_same_input {
             return Ok(true);

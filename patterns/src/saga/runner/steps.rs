@@ -1,5 +1,6 @@
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
+    future::ready,
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -16,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{active_saga::ActiveSaga, info::SagaStatus};
+use super::{active_saga::ActiveSaga, info::SagaStatus, slots::within_step};
 use crate::{
     background::{Backoff, stalls::handler_timeout},
     codec::{AnyEncoding, Either, FiniteJson},
@@ -59,6 +60,8 @@ pub(super) struct StepRunner {
     obstacles: Obstacles,
     /// Set when the exchange of commands is declared. Programs without commands may lack the permission.
     command_exchange: Arc<OnceCell<()>>,
+    /// The types of event that reach the sagas.
+    events: Arc<BTreeSet<&'static str>>,
 }
 
 /// What the effects of a saga report before they end.
@@ -86,16 +89,32 @@ pub(super) struct Done {
 }
 
 impl StepRunner {
-    pub(super) fn new(client: RpcClient, env: Env, counters: &Counters) -> Self {
+    pub(super) fn new(
+        client: RpcClient,
+        env: Env,
+        counters: &Counters,
+        events: BTreeSet<&'static str>,
+    ) -> Self {
         let (last_failure, obstacles) = (counters.last_failure.clone(), counters.obstacles.clone());
-        Self { client, env, last_failure, obstacles, command_exchange: Arc::default() }
+        Self {
+            client,
+            env,
+            last_failure,
+            obstacles,
+            command_exchange: Arc::default(),
+            events: Arc::new(events),
+        }
     }
 
     /// Checks that the calls and undos of a new entry can be sent.
     pub(super) fn check_entry(&self, entry: &JournalEntry) -> Result<(), StuckReason> {
         entry.steps.iter().try_for_each(|step| {
-            if let Action::Call(call) = &step.action {
-                self.check(call)?;
+            match &step.action {
+                Action::Call(call) => self.check(call)?,
+                Action::Event { name, .. } if !self.events.contains(&**name) => {
+                    return Err(StuckReason::UnexpectedEvent { name: name.clone() });
+                }
+                _ => {}
             }
             step.undo.iter().try_for_each(|undo| self.check(undo))
         })
@@ -131,7 +150,12 @@ impl StepRunner {
             Effect::Execute(step) => (step, false),
             Effect::Undo(step) => (step, true),
         };
-        let work = if is_undo { self.undo(saga, step) } else { Work::of(saga, step) };
+        let is_local_undo = is_undo && saga.step(step).request.has_local_undo;
+        let work = match is_undo {
+            true if is_local_undo => Work::local_undo(saga, step),
+            true => self.undo(saga, step),
+            false => Work::of(saga, step),
+        };
         let request = &saga.step(step).request;
         let max_retries = match effect {
             // A stuck saga waits for its retries in the store, where it hinders no other.
@@ -181,6 +205,8 @@ enum Work {
     Run(StepClosure),
     Sleep(DateTime<Utc>),
     Undo(Call, Option<Withdrawn>),
+    /// The commit of its turn has done it.
+    Done(Value),
     Nothing,
 }
 
@@ -203,9 +229,22 @@ impl Work {
                 let closure = saga.execution().take_closure(step);
                 Self::Run(closure.expect("each step is started once"))
             }
-            // It is no effect.
-            Action::Signal(_) => Self::Nothing,
+            action @ (Action::Child(_) | Action::Task(_)) => {
+                Self::Done(saga.info().started_id(step, action).into())
+            }
+            Action::Signal(_) | Action::Publish(_) | Action::Event { .. } => Self::Nothing,
         }
+    }
+
+    fn local_undo(saga: &mut ActiveSaga, step: StepId) -> Self {
+        let (key, undo) = (saga.info().call_key(step), saga.execution().undo_closure(step));
+        Self::Run(Box::new(move |_key_of_undo| match &undo {
+            Some(undo) => undo(key.clone()),
+            None => {
+                let why = "the function of the saga is missing or has changed, and so does not create the undo";
+                Box::pin(ready(Err(HandlerError::internal(why))))
+            }
+        }))
     }
 }
 
@@ -315,7 +354,7 @@ impl Attempts {
         match work {
             Work::Call(call) => self.call(call).await.map(|FiniteJson(reply)| reply),
             Work::Run(work) => {
-                let work = work(self.key.clone());
+                let work = within_step(work(self.key.clone()));
                 let outcome = handler_timeout(self.timeout, work).await;
                 outcome
                     .unwrap_or_else(|| Err(HandlerError::timed_out(self.timeout)))
@@ -333,6 +372,7 @@ impl Attempts {
                 }
                 self.call(undo).await
             }
+            Work::Done(value) => Ok(value.clone()),
             Work::Nothing => Ok(Value::Null),
         }
     }

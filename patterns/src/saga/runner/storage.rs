@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use postrider_core::{Error, ErrorKind, Result};
 use serde::{Serialize, de::DeserializeOwned};
+use uuid::Uuid;
 
 pub(super) use crate::store::kinds::{FINISHED_SAGA as FINISHED, SAGA as UNFINISHED};
 use crate::{
@@ -22,6 +23,12 @@ const RESERVED_KEY: &str = "{\"$serde_json::private::";
 const JOURNAL_PREFIX: &str = "saga/";
 
 pub(super) const MAX_ID_BYTES: usize = MAX_KEY_BYTES - JOURNAL_PREFIX.len();
+
+/// The journal of a run that was stored without its function, or has followed another run. The [first](journal_name) journal
+/// then only keeps the input of the start, and keeps other programs from using the ID.
+pub(super) fn run_journal_name(run_id: Uuid) -> String {
+    format!("postrider.saga_run/{run_id}")
+}
 
 pub(super) fn journal_name(saga_id: &str) -> String {
     format!("{JOURNAL_PREFIX}{saga_id}")
@@ -91,11 +98,14 @@ pub(super) fn decode<T: DeserializeOwned>(saga_id: &str, data: &[u8]) -> Result<
 }
 
 /// Returns the journal of a saga. It is empty if there is no such saga.
-pub(super) async fn read_journal(store: &dyn Store, saga_id: &str) -> Result<Vec<JournalEntry>> {
-    let name = journal_name(saga_id);
+pub(super) async fn read_journal(
+    store: &dyn Store,
+    saga_id: &str,
+    name: &str,
+) -> Result<Vec<JournalEntry>> {
     let mut journal = Vec::new();
     loop {
-        let page = store.journal(&name, journal.len() as u64 + 1, PAGE).await?;
+        let page = store.journal(name, journal.len() as u64 + 1, PAGE).await?;
         for entry in &page {
             journal.push(decode(saga_id, entry)?);
         }

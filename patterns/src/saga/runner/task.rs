@@ -3,6 +3,7 @@ use std::{sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Escaped, Result};
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
@@ -13,7 +14,6 @@ use super::{
     instance::Instance,
     load::RETRIES,
     slots::{Slot, Update},
-    storage::journal_name,
     trace::{self, Trace},
 };
 use crate::{
@@ -62,6 +62,18 @@ pub(super) async fn run(
     }
 }
 
+async fn begin_next_run(instance: &Instance, ended: &SagaInfo, input: &Value) -> Interruption {
+    let mut backoff = RETRIES;
+    while !instance.stop.is_cancelled() {
+        let Err(error) = instance.begin_next_run(ended, input).await else {
+            return Interruption::Changed;
+        };
+        tracing::warn!(saga = ended.id, error = %Escaped(&error), "next run of a saga not stored; retrying");
+        backoff.wait().await;
+    }
+    Interruption::Released
+}
+
 struct Task<'a> {
     instance: &'a Instance,
     slot: &'a mut Slot,
@@ -75,9 +87,10 @@ impl Task<'_> {
         loop {
             let now = self.instance.env.timestamp();
             let has_failed = self.effects.report_failures(&mut self.saga, now);
-            self.saga.advance(now, |entry| self.instance.steps.check_entry(entry));
+            let is_waiting = self.saga.advance(now, |entry| self.instance.steps.check_entry(entry))
+                && self.saga.next_input().is_none();
             let effects = self.saga.effects();
-            let continues_at = self.effects.idle_until(&self.saga, &effects);
+            let continues_at = self.effects.idle_until(&self.saga, &effects).filter(|_| is_waiting);
             if let Some(time) = continues_at {
                 self.instance.release_waiting(&mut self.saga, time, now);
             }
@@ -87,6 +100,11 @@ impl Task<'_> {
                     return Ok(self.saga.info().status);
                 }
                 continue;
+            }
+            if let Some(input) =
+                self.saga.next_input().filter(|_| !self.effects.has_running_closure())
+            {
+                return Err(Box::pin(begin_next_run(self.instance, self.saga.info(), input)).await);
             }
             if has_failed {
                 self.store_failures().await;
@@ -111,6 +129,8 @@ impl Task<'_> {
         let woken = self.saga.execution().woken();
         let backoff = self.effects.next_backoff();
         let now = env.timestamp();
+        let waits_for_others = continues_at.is_some() && self.saga.progress().has_awaited_steps();
+        let _loan = waits_for_others.then(|| self.instance.slots.lend());
         let is_idle = continues_at.is_some_and(|time| time > now + 2 * MAX_IDLE);
         tokio::select! {
             biased;
@@ -183,7 +203,7 @@ impl Task<'_> {
         let Some(item) = self.instance.find_own_item(&self.slot.saga_id).await? else {
             return Ok(Err(Interruption::Released));
         };
-        let (journal, next) = (journal_name(&item.key), self.saga.stored_entries() + 1);
+        let (journal, next) = (self.saga.info().journal(), self.saga.stored_entries() + 1);
         let has_next = !self.instance.store.journal(&journal, next, 1).await?.is_empty();
         Ok(if has_next { Err(Interruption::Changed) } else { self.receive(&item) })
     }

@@ -68,12 +68,25 @@ impl Verifier<'_> {
         }
         let journal = self.client.history(&info.id).await?;
         // The saga may have ended.
-        if journal.iter().any(|entry| entry.end.is_some()) || journal.is_empty() {
+        if journal.iter().any(|entry| entry.end.is_some())
+            || (journal.is_empty() && info.input.is_none())
+        {
             return Ok(None);
         }
         let Some(function) = function else {
             return Ok(Some(format!("this program has no saga function '{}'", info.name)));
         };
+        if let (Some(input), []) = (&info.input, &*journal) {
+            let mut execution =
+                Execution::of_run(function, &info.id, input.clone(), info.earlier_runs);
+            return Ok(match execution.turn(info.started_at) {
+                Ok(entry) => entry
+                    .and_then(|it| it.end?.err())
+                    .filter(|_| execution.has_invalid_input())
+                    .map(|it| it.message().to_owned()),
+                Err(reason) => Some(reason.to_string()),
+            });
+        }
         let replayed = Execution::replay(function, &info.id, &journal);
         Ok(replayed.err().map(|reason| reason.to_string()))
     }

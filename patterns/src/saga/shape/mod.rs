@@ -10,6 +10,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// What the types of a value say about its JSON. Parts without such knowledge are left out.
@@ -20,6 +21,8 @@ pub(super) struct Shape {
     is_struct: bool,
     items: BTreeMap<usize, Self>,
     fields: BTreeMap<String, Self>,
+    /// Whether its encoding differs each time, as with a nonce.
+    is_random: bool,
 }
 
 /// The meaning of the order in an array.
@@ -38,6 +41,8 @@ pub(super) enum Match {
     Exact,
     /// Lists may have another order too, because they may have been collected from a set. Maps count as structs.
     Reordered,
+    /// Also ignores the parts whose encoding is random.
+    Loose,
 }
 
 static UNKNOWN: Shape = Shape::unknown();
@@ -49,18 +54,53 @@ impl Shape {
             is_struct: false,
             items: BTreeMap::new(),
             fields: BTreeMap::new(),
+            is_random: false,
         }
+    }
+
+    /// Marks the parts in which two encodings of the same value differ.
+    fn mark_random(&mut self, first: &Value, second: &Value) {
+        match (first, second) {
+            _ if first == second => {}
+            (Value::Object(first), Value::Object(second)) if first.keys().eq(second.keys()) => {
+                for ((name, first), second) in
+                    first.iter().zip(second.values()).filter(|((_, a), b)| a != b)
+                {
+                    self.fields.entry(name.clone()).or_default().mark_random(first, second);
+                }
+            }
+            _ => self.is_random = true,
+        }
+    }
+
+    /// As [`of`](Self::of), and finds the random parts. `json` is an encoding of `value`.
+    pub(super) fn with_random<T: Serialize + ?Sized>(value: &T, json: &Value) -> Self {
+        let mut shape = Self::of(value);
+        if let Ok(again) = serde_json::to_value(value) {
+            shape.mark_random(json, &again);
+        }
+        shape
+    }
+
+    pub(super) fn has_random(&self) -> bool {
+        self.is_random || self.fields.values().any(Self::has_random)
     }
 
     /// Whether `value`, which has this shape, is the same as `earlier`.
     pub(super) fn matches(&self, value: &Value, earlier: &Value, how: Match) -> bool {
         match (value, earlier) {
+            _ if self.is_random && how == Match::Loose => true,
             (Value::Array(items), Value::Array(earlier)) => self.matches_items(items, earlier, how),
             (Value::Object(fields), Value::Object(earlier)) => {
                 self.matches_fields(fields, earlier, how)
             }
             _ => value == earlier || (is_zero(value) && is_zero(earlier)),
         }
+    }
+
+    /// Whether the input of a repeated start is that of the first.
+    pub(super) fn matches_input(&self, input: &Value, earlier: &Value) -> bool {
+        self.matches(input, earlier, if self.has_random() { Match::Loose } else { Match::Exact })
     }
 
     fn matches_items(&self, items: &[Value], earlier: &[Value], how: Match) -> bool {

@@ -250,7 +250,7 @@ impl Search<'_> {
             }
             None => (Fate::Ended, ended, Changes::new()),
         };
-        match self.records.store.commit(changes.item(next.put(id, Some(version))?)).await {
+        match self.records.store.commit(changes.and(next.changes(id, Some(version))?)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(Fate::Alive),
             committed => committed.map(|()| fate),
         }

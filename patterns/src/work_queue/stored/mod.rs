@@ -19,6 +19,7 @@ mod records;
 mod roll_call;
 mod run;
 mod status;
+pub(crate) mod step_task;
 mod submission_key;
 mod suspects;
 mod tasks;

@@ -8,12 +8,12 @@ use postrider_core::{Message, Result};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{StoredStatus, excerpt::Excerpt, marks};
+use super::{StoredStatus, excerpt::Excerpt, marks, step_task};
 use crate::{
     codec::Codec,
     error::{ErrorClass, HandlerError, codes, shorten},
     message::derived_id,
-    store::{Expected, ItemChange, Tenant, encode, kinds::TASK},
+    store::{Changes, Expected, ItemChange, Tenant, encode, kinds::TASK},
     version,
 };
 
@@ -144,6 +144,12 @@ impl Record {
             change.owner = Some(queue_owner(&self.tenant, &self.queue));
         }
         Ok(change)
+    }
+
+    /// As [`put`](Self::put), with the notice for a saga that waits for the end of the task.
+    pub(super) fn changes(&self, id: &str, version: Option<u64>) -> Result<Changes> {
+        let notice = step_task::notice(id).filter(|_| self.status.is_finished());
+        Ok(notice.into_iter().fold(Changes::new().item(self.put(id, version)?), Changes::item))
     }
 
     /// Whether the task is finished, and its queue no longer has its message.

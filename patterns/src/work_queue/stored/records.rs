@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Result};
 
 use super::{marks::is_key, record::Record};
-use crate::store::{Changes, Item, Store, decode, kinds::TASK, with_clock_of};
+use crate::store::{Item, Store, decode, kinds::TASK, with_clock_of};
 
 /// Returns the new record for the current one and the time, or `None` to leave it.
 type Change<'a> = dyn Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync + 'a;
@@ -74,7 +74,7 @@ impl Records {
                 continue;
             };
             let version = current.map(|current| current.version);
-            match self.store.commit(Changes::new().item(record.put(id, version)?)).await {
+            match self.store.commit(record.changes(id, version)?).await {
                 Ok(()) => return Ok(Some(Versioned { record, version: version.unwrap_or(0) + 1 })),
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 Err(error) => return Err(error),

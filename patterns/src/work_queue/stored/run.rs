@@ -27,7 +27,6 @@ use crate::{
         StoreWait, TaskResult,
     },
     error::{ErrorClass, HandlerError, class_of, codes},
-    store::Changes,
     work_queue::{cancellation::CancelledTasks, report},
 };
 
@@ -303,7 +302,7 @@ impl DurableKey for Inner {
             let within =
                 |(body, _): (Body, _)| Output::within(codec, body.bytes, shared.max_result_bytes);
             let done = record.done(&Ok(reply.map(within).transpose()?), shared.records.now());
-            Ok(Some(Changes::new().item(done.put(&id, Some(version))?)))
+            Ok(Some(done.changes(&id, Some(version))?))
         })))
     }
 }

@@ -299,8 +299,7 @@ impl Tasks {
             return Ok(Changes::new());
         };
         let ended = record.end(StoredStatus::Cancelled, self.records.now());
-        let change = ended.map(|record| record.put(id, Some(version))).transpose()?;
-        Ok(change.into_iter().fold(Changes::new(), Changes::item))
+        ended.map_or(Ok(Changes::new()), |record| record.changes(id, Some(version)))
     }
 
     /// Looks for the due debounced tasks of a [maintained](Self::maintain) queue after `delay`.

@@ -2,9 +2,12 @@ use std::sync::Arc;
 
 use postrider_core::{Address, Envelope, Message};
 use postrider_patterns::{
-    Changes, HandlerError, Projection, Recorded, Saga, Sagas, Store, service::ProblemKind,
+    Changes, HandlerError, Projection, Recorded, Saga, SagaClient, Sagas, Store,
+    saga::{SagaInput, Signal},
+    service::ProblemKind,
     store::InMemoryStore,
 };
+use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{fleet, kinds, store_event};
@@ -20,6 +23,7 @@ use crate::{
 tests! {
     in_memory:
         the_store_adds_the_problems_of_a_stopped_service_once,
+        a_start_or_signal_without_a_service_is_a_problem,
         a_dead_store_is_a_problem;
 }
 
@@ -54,6 +58,33 @@ async fn the_store_adds_the_problems_of_a_stopped_service_once(world: &World) {
     assert_eq!(projection.commands()[1], "postrider projections skip totals");
     assert_eq!(saga.commands()[0], "postrider sagas show 7");
     assert_eq!(outbox.message, "the outbox has 1 message, but no relay");
+}
+
+#[derive(Serialize, Deserialize)]
+struct Order;
+
+impl SagaInput for Order {
+    const NAME: &'static str = "order";
+    type Output = ();
+}
+
+impl Signal for Order {
+    const NAME: &'static str = "again";
+    type Reply = ();
+}
+
+async fn a_start_or_signal_without_a_service_is_a_problem(world: &World) {
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(world.transport().await.env().clone()));
+    let (fleet, saga) =
+        (fleet(world).await.store(store.clone()), SagaClient::new(&store).saga("7"));
+    let problems = async || {
+        sleep(61 * SECOND).await;
+        fleet.survey().await.unwrap().problems.into_iter().map(|it| it.message).collect::<String>()
+    };
+    saga.start(&Order).await.unwrap();
+    assert!(problems().await.contains("saga '7' (order) waits for its start"));
+    store.commit(saga.signal_on_commit(&Order).await.unwrap()).await.unwrap();
+    assert!(problems().await.contains("the signal 'again' waits for the saga '7'"));
 }
 
 async fn a_dead_store_is_a_problem(world: &World) {

@@ -1,14 +1,13 @@
 //! Adds each handler to the part that its message names.
 
 use futures_util::{FutureExt, TryFutureExt};
-use serde::{Serialize, de::DeserializeOwned};
 
 use super::ServiceBuilder;
 use crate::{
     BatchLimits, Context, Event, HandlerError, Request, Task,
     app::{
         Handler, Postrider,
-        arguments::{Extract, InBatch, InSaga},
+        arguments::{Extract, InBatch},
         messages::{assert_command, assert_query},
         returns::{BatchOutput, HandlerResult, IsBatch, Reply, TaskOutput, assert_output},
     },
@@ -17,18 +16,18 @@ use crate::{
     rpc::SentTo,
 };
 
-type Value<H, P> = <<H as Handler<P>>::Output as HandlerResult>::Value;
+pub(super) type Value<H, P> = <<H as Handler<P>>::Output as HandlerResult>::Value;
 type Item<H, P> = <<H as Handler<P>>::Message as IsBatch>::Item;
 
 /// A handler, with the values for its arguments.
-struct Bound<H, S> {
+pub(super) struct Bound<H, S> {
     handler: H,
     post: Postrider,
     state: S,
 }
 
 impl<H, S> Bound<H, S> {
-    fn call<P, C>(
+    pub(super) fn call<P, C>(
         &self,
         message: H::Message,
         mut scope: C,
@@ -171,22 +170,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         self.query_server(|server| server.method(handler))
     }
 
-    /// Adds a saga function, which takes a [`Saga`](crate::Saga) and its input. Use the state and the client only inside of
-    /// [`Saga::run`](crate::Saga::run). The name is stored with each saga, so keep it while there are unfinished ones.
-    pub fn saga<H, P: 'static>(mut self, name: &str, function: H) -> Self
-    where
-        H: Handler<P, Future: Send>,
-        H::Arguments: Extract<S, InSaga>,
-        H::Output: HandlerResult,
-        H::Message: DeserializeOwned + Send,
-        Value<H, P>: Serialize,
-    {
-        let bound = self.bind(function);
-        self.parts.saga_names.push(name.to_owned());
-        self.sagas(|sagas| sagas.on(name, move |saga, input| bound.call(input, InSaga(Some(saga)))))
-    }
-
-    fn bind<H>(&self, handler: H) -> Bound<H, S> {
+    pub(super) fn bind<H>(&self, handler: H) -> Bound<H, S> {
         Bound { handler, post: self.parts.post.clone(), state: self.state.clone() }
     }
 }

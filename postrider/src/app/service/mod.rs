@@ -1,6 +1,7 @@
 //! Collects the parts of a [`Service`].
 
 mod handlers;
+mod sagas;
 
 use std::{collections::BTreeMap, fmt};
 

@@ -17,4 +17,6 @@ fn main() {
     service().method(async |_: Db| ok(())); //~ add `#[derive(Serialize, Deserialize, Request)]`
     service().batch(limits, async |_: Clean| ok(())); //~ takes `Batch<Clean>`
     service().batch(limits, async |_: Batch<Clean>, _: Context| ok(())); //~ use `batch.contexts()`
+    service().saga_fn(async |_: Saga, _: Order| ok("")); //~ #[saga(…, output = Type)]
+    service().saga_fn(async |_: Saga| ok(())); //~ takes a struct without fields
 }

@@ -23,3 +23,8 @@ fn ok<T>(value: T) -> Result<T, HandlerError> {
 fn service() -> ServiceBuilder {
     unimplemented!()
 }
+
+#[derive(Serialize, Deserialize, Saga)]
+#[serde(crate = "serde")]
+#[saga("order", output = u32)]
+struct Order;

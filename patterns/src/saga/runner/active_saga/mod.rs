@@ -1,31 +1,37 @@
-use std::{collections::HashSet, iter, time::Duration};
+mod commands;
+mod storing;
 
-use chrono::{DateTime, Datelike, TimeDelta, Utc};
-use postrider_core::{Env, Error, Result};
+use std::{collections::HashSet, time::Duration};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::{Env, Result};
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
     failures::{Failures, is_indispensable},
-    info::{Command, SagaInfo, SagaStatus},
+    info::{SagaInfo, SagaStatus},
+    mail::Receipt,
     steps::Done,
-    storage::{FINISHED, UNFINISHED, encode, journal_name},
 };
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
-        Action, Cause, Effect, Execution, JournalEntry, SagaFunction, StepId, StepProgress,
-        StepStatus, StuckReason,
+        Action, Cause, Effect, Execution, JournalEntry, Progress, SagaFunction, StepId,
+        StepProgress, StepStatus, StuckReason,
     },
-    store::{Changes, Expected, ItemChange, Lane},
+    store::{Changes, Lane},
 };
 
 /// The delay until a stuck saga is tried again, perhaps by a new release. It grows with the time since when it is stuck.
 const MIN_STUCK_DELAY: TimeDelta = TimeDelta::seconds(5);
 const MAX_STUCK_DELAY: TimeDelta = TimeDelta::minutes(10);
 
-/// Not every store can represent later times.
-const LAST_YEAR: i32 = 9_999;
+/// The maximum number of turns in one commit.
+const MAX_UNSTORED_ENTRIES: usize = 190;
+
+/// For instances whose clocks differ.
+const SEEN_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
 /// A saga that this instance executes, without I/O.
 ///
@@ -55,6 +61,10 @@ pub(super) struct ActiveSaga {
     failures: Failures,
     /// Whether the saga was loaded during a step whose failures must be continued or cleared.
     may_have_failures: bool,
+    /// The steps whose recall is stored. It is committed with the entry that has made it necessary.
+    recalled: HashSet<StepId>,
+    /// The answers to signals that are not stored yet.
+    receipts: Vec<(Uuid, Receipt)>,
 }
 
 /// Times and the owner for [`ActiveSaga::changes`].
@@ -97,14 +107,17 @@ impl ActiveSaga {
         journal: &[JournalEntry],
         now: DateTime<Utc>,
     ) -> (Self, Option<String>) {
-        let (execution, problem) =
-            match function.map(|function| Execution::resume(function, &stored.id, journal)) {
-                Some(Ok(execution)) => (execution, None),
-                failed => {
-                    let execution = Execution::without_function(&stored.id, journal);
-                    (execution, Some(failed.and_then(Result::err)))
-                }
-            };
+        let (id, input) = (&stored.id, stored.input.clone().filter(|_| journal.is_empty()));
+        let (execution, problem) = match (function, input) {
+            (None, _) => (Execution::without_function(id, journal), Some(None)),
+            (Some(function), Some(input)) => {
+                (Execution::of_run(function, id, input, stored.earlier_runs), None)
+            }
+            (Some(function), None) => match Execution::resume(function, id, journal) {
+                Ok(execution) => (execution, None),
+                Err(reason) => (Execution::for_undos(function, id, journal), Some(Some(reason))),
+            },
+        };
         let mut saga = Self::new(stored.clone(), Some((stored.clone(), version)), execution);
         saga.stored_entries = journal.len() as u64;
         saga.first_own_step = saga.execution.progress().steps.len();
@@ -112,6 +125,7 @@ impl ActiveSaga {
         let progress = saga.execution.progress();
         saga.may_have_failures =
             progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        saga.recalled = progress.recalls().into_iter().collect();
         for command in saga.info.take_commands() {
             saga.receive(command, now);
         }
@@ -122,6 +136,7 @@ impl ActiveSaga {
         let problem =
             reason.as_ref().map_or_else(|| unknown_function(&stored.name), ToString::to_string);
         saga.entries.clear();
+        saga.receipts.clear();
         saga.info = stored;
         saga.set_stuck(problem, now);
         match reason {
@@ -164,6 +179,8 @@ impl ActiveSaga {
             parked_in: None,
             failures: Failures::default(),
             may_have_failures: false,
+            recalled: HashSet::new(),
+            receipts: Vec::new(),
         }
     }
 
@@ -173,6 +190,15 @@ impl ActiveSaga {
 
     pub(super) const fn execution(&mut self) -> &mut Execution {
         &mut self.execution
+    }
+
+    pub(super) const fn progress(&self) -> &Progress {
+        self.execution.progress()
+    }
+
+    /// Returns the input of the next run, if nothing remains of this one.
+    pub(super) fn next_input(&self) -> Option<&Value> {
+        self.progress().continues_with.as_ref().filter(|_| self.progress().is_finished())
     }
 
     pub(super) fn step(&self, step: StepId) -> &StepProgress {
@@ -193,27 +219,47 @@ impl ActiveSaga {
         self.released_until
     }
 
-    /// Runs the function until it waits for other results. `check` refuses an entry.
+    /// Runs the function until it waits for other results. `check` refuses an entry. Returns false if it has stopped earlier,
+    /// because it has enough entries for a commit.
     pub(super) fn advance(
         &mut self,
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
-    ) {
-        // A signal must not overtake a deadline whose timer has not run yet.
+    ) -> bool {
         if self.info.has_commands() {
-            for effect in self.effects() {
-                if let Effect::Execute(step) = effect
-                    && self.deadline(effect).is_some_and(|deadline| deadline <= now)
-                {
-                    self.execution.reply(step, Ok(Value::Null));
-                }
-            }
+            self.end_sleeps(self.effects(), |deadline| deadline <= now);
+            self.info.seen_events.retain(|_, seen| seen.until + SEEN_MARGIN > now);
         }
         while !self.is_at_rest() {
+            if self.entries.len() >= MAX_UNSTORED_ENTRIES {
+                return false;
+            }
+            let first_new = self.progress().steps.len();
             match self.turn(now, &check) {
+                Ok(true) if self.info.has_commands() => {
+                    let began = self.entries.last().map(|entry| entry.at);
+                    let new = (first_new..self.progress().steps.len()).map(Effect::Execute);
+                    self.end_sleeps(new, |deadline| Some(deadline) < began);
+                }
                 Ok(true) => {}
-                Ok(false) => return,
+                Ok(false) => break,
                 Err(reason) => self.stop(&reason, now),
+            }
+        }
+        true
+    }
+
+    /// A signal must not overtake a deadline whose timer has not run yet.
+    fn end_sleeps(
+        &mut self,
+        effects: impl IntoIterator<Item = Effect>,
+        has_passed: impl Fn(DateTime<Utc>) -> bool,
+    ) {
+        for effect in effects {
+            if let Effect::Execute(step) = effect
+                && self.deadline(effect).is_some_and(&has_passed)
+            {
+                self.execution.reply(step, Ok(Value::Null));
             }
         }
     }
@@ -224,53 +270,40 @@ impl ActiveSaga {
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> Result<bool, StuckReason> {
-        let Some(entry) = self.execution.turn(now)? else { return Ok(false) };
-        check(&entry)?;
+        let Some(entry) = self.execution.checked_turn(now, check)? else { return Ok(false) };
+        // A newer release may have stored it.
+        if let (Some(Err(error)), Some(_)) = (&entry.end, &self.info.input)
+            && self.execution.has_invalid_input()
+        {
+            return Err(StuckReason::InvalidInput { error: error.message().to_owned() });
+        }
         self.add(entry);
         Ok(true)
     }
 
     fn add(&mut self, entry: JournalEntry) {
-        if let Cause::Replied(step, _) = entry.cause {
-            let steps = &self.execution.progress().steps;
-            let action = &steps[step].request.action;
-            self.info.remove_received(step, action);
+        let progress = self.execution.progress();
+        if let Cause::Replied(step, outcome) = &entry.cause {
+            let action = &progress.steps[*step].request.action;
+            self.info.remove_received(*step, action, outcome);
+            let may_have_won = |it: &StepProgress| {
+                it.request.is_awaited() || matches!(it.request.action, Action::Signal(_))
+            };
             // The store may have an earlier signal that this instance has not read yet.
             if let Action::Sleep(deadline) = action
-                && steps.iter().rev().any(|step| matches!(step.request.action, Action::Signal(_)))
+                && progress.steps.iter().rev().any(may_have_won)
             {
                 self.passed_deadline = self.passed_deadline.max(Some(*deadline));
                 self.must_own = true;
             }
         }
+        if !entry.dropped.is_empty() || entry.end.is_some() {
+            self.info.remove_unwanted(progress);
+        }
+        self.info.input = None;
+        self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);
         self.entries.push(entry);
-    }
-
-    fn receive(&mut self, command: Command, now: DateTime<Utc>) {
-        let entry = match command {
-            Command::Signal { ref name, ref value, sent_at } => {
-                match sent_at {
-                    Some(time) => self.execution.signal_at(name, value.clone(), time),
-                    None => self.execution.signal(name, value.clone()),
-                }
-                self.info.keep_command(command);
-                None
-            }
-            Command::Cancel(reason) => self.execution.cancel(reason, now),
-            Command::Skip(step) => self.execution.undone(step, now),
-            Command::Answer(step, result) => {
-                let step_progress = self.execution.progress().steps.get(step);
-                if step_progress.is_some_and(|step| step.status == StepStatus::Running) {
-                    self.execution.reply(step, Ok(result.clone()));
-                    self.info.keep_command(Command::Answer(step, result));
-                }
-                None
-            }
-        };
-        if let Some(entry) = entry {
-            self.add(entry);
-        }
     }
 
     /// Passes the end of an effect to the saga.
@@ -292,10 +325,21 @@ impl ActiveSaga {
             (Effect::Undo(_), Err(_)) if done.was_cancelled => {}
             (Effect::Undo(step), Err(error)) => {
                 let undo = self.step(step).request.undo.as_ref();
-                let undo = undo.map(ToString::to_string).unwrap_or_default();
+                let undo = undo.map_or_else(|| "its local undo".to_owned(), ToString::to_string);
                 self.stop(&StuckReason::UndoFailed { step, undo, error }, now);
             }
         }
+    }
+
+    /// Whether a sleep has ended while the saga waits for a signal.
+    pub(super) fn may_miss_signal(&self, now: DateTime<Utc>) -> bool {
+        let is_awaited = |it: &StepProgress| {
+            it.status == StepStatus::Running && matches!(it.request.action, Action::Signal(_))
+        };
+        self.effects()
+            .into_iter()
+            .any(|effect| self.deadline(effect).is_some_and(|deadline| deadline <= now))
+            && self.progress().steps.iter().any(is_awaited)
     }
 
     pub(super) const fn may_have_failures(&self) -> bool {
@@ -376,116 +420,11 @@ impl ActiveSaga {
     /// Returns the time at which the saga continues, if its effects are only sleeps. It is the maximum time if the saga
     /// waits only for signals.
     pub(super) fn sleeps_until(&self) -> Option<DateTime<Utc>> {
+        if self.next_input().is_some() {
+            return None;
+        }
         let mut deadlines = self.effects().into_iter().map(|effect| self.deadline(effect));
         deadlines.try_fold(DateTime::<Utc>::MAX_UTC, |first, until| Some(first.min(until?)))
-    }
-
-    /// Takes over the commands and the version of the stored state. Returns false if another instance has changed it, so
-    /// that the saga must be loaded again.
-    pub(super) fn update(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) -> bool {
-        let Some((stored, stored_version)) = &self.stored else { return false };
-        if version <= *stored_version {
-            return true;
-        }
-        let Some(commands) = info.commands_since(stored).map(<[_]>::to_vec) else { return false };
-        let has_commands = !commands.is_empty();
-        let has_won = |command: &Command| matches!(command, Command::Signal { sent_at: Some(at), .. } if Some(*at) < self.passed_deadline);
-        if (has_commands && self.is_blocked()) || commands.iter().any(has_won) {
-            return false;
-        }
-        if version - stored_version > commands.len() as u64 {
-            // Another instance may have claimed the saga for a while, and sent its steps.
-            self.unsent.clear();
-            self.first_own_step = self.execution.progress().steps.len();
-        }
-        self.info.update_replies(&info);
-        self.stored = Some((info, version));
-        if has_commands {
-            self.released_until = None;
-        }
-        for command in commands {
-            self.receive(command, now);
-        }
-        true
-    }
-
-    /// Stops the saga because the store does not accept its changes, for example because they are too large. Returns false
-    /// if there is nothing to replace them with.
-    pub(super) fn reject_changes(&mut self, error: &Error, now: DateTime<Utc>) -> bool {
-        let Some((stored, _)) = self.stored.as_ref().filter(|_| !self.entries.is_empty()) else {
-            return false;
-        };
-        self.info = stored.clone();
-        self.entries.clear();
-        self.set_stuck(format!("cannot store the next step: {error}"), now);
-        true
-    }
-
-    pub(super) fn has_changes(&self) -> bool {
-        !self.entries.is_empty() || self.is_item_changed()
-    }
-
-    fn is_item_changed(&self) -> bool {
-        let is_stored = self.stored.as_ref().is_some_and(|(stored, _)| *stored == self.info);
-        !is_stored || self.must_own || self.released_until.is_some()
-    }
-
-    /// Returns what must be stored. Without any, the result is empty.
-    pub(super) fn changes(&self, terms: Terms) -> Changes {
-        let id = &self.info.id;
-        let entries = (self.stored_entries + 1..).zip(&self.entries);
-        let changes = entries.fold(Changes::new(), |changes, (number, entry)| {
-            changes.append(journal_name(id), number, encode(entry))
-        });
-        if !self.is_item_changed() {
-            return changes;
-        }
-        let version = self.stored.as_ref().map(|(_, version)| *version);
-        let expected = version.map_or(Expected::Absent, Expected::Version);
-        if self.info.status.is_final() {
-            let unfinished = ItemChange::delete(UNFINISHED, id).expect(expected);
-            let finished = ItemChange::put(FINISHED, id, self.info.encode());
-            let changes = if version.is_some() { changes.item(unfinished) } else { changes };
-            return changes.item(finished.in_lane(terms.lane).due_at(terms.kept_until));
-        }
-        let item = ItemChange::put(UNFINISHED, id, self.info.encode()).expect(expected);
-        let item = item.in_lane(self.parked_in.clone().unwrap_or(terms.lane));
-        changes.item(match self.released_until {
-            None => item.owned_by(terms.owner).due_at(terms.leased_until),
-            Some(time) if time.year() > LAST_YEAR => item,
-            Some(time) => item.due_at(time),
-        })
-    }
-
-    /// The changes of the status that others must learn about.
-    pub(super) fn new_statuses(&self) -> impl Iterator<Item = SagaStatus> {
-        let stored = self.stored.as_ref().map(|(stored, _)| stored.status);
-        let started = stored.is_none().then_some(SagaStatus::Running);
-        let status = self.info.status;
-        let is_notable = status.is_final() || status == SagaStatus::Stuck;
-        started
-            .into_iter()
-            .chain(iter::once(status).filter(move |status| is_notable && stored != Some(*status)))
-    }
-
-    /// Records that the [changes](Self::changes) are stored.
-    pub(super) fn set_stored(&mut self) {
-        if self.is_item_changed() {
-            let version = self.stored.as_ref().map_or(0, |(_, version)| *version) + 1;
-            self.stored = Some((self.info.clone(), version));
-        }
-        self.stored_entries += self.entries.len() as u64;
-        self.entries.clear();
-        self.failures.set_stored(self.info.status, self.execution.progress());
-        (self.must_own, self.passed_deadline) = (false, None);
-    }
-
-    pub(super) fn unstored_entries(&self) -> &[JournalEntry] {
-        &self.entries
-    }
-
-    pub(super) const fn stored_entries(&self) -> u64 {
-        self.stored_entries
     }
 }
 

@@ -1,0 +1,109 @@
+//! The stored form of a child, a task or an event that a saga sends.
+
+use postrider_core::{Error, ErrorKind, Result};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::{encoded::Encoded, typed::SagaInput};
+use crate::{
+    error::{HandlerError, PublishError},
+    pubsub::{Event, EventBus},
+    store::Changes,
+    work_queue::{SubmitOptions, Task, WorkQueue},
+};
+
+/// The input of a child saga, a task, or an event.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Payload {
+    /// The name of the saga function, or the type of the message.
+    pub name: String,
+    /// The value.
+    pub data: Value,
+    /// The [version](crate::version) of the type, unless it is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u32>,
+    /// A replay also accepts these in the journal.
+    #[serde(skip)]
+    pub(super) former_names: &'static [&'static str],
+    #[serde(skip)]
+    pub(super) route: Route,
+}
+
+/// Turns the JSON into a message with the encoding of its type. The commit of the step's turn includes that message, so
+/// a payload from a journal needs no route.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) enum Route {
+    #[default]
+    None,
+    Task {
+        queue: &'static str,
+        submit: fn(&WorkQueue, String, &Value) -> Result<Changes>,
+    },
+    Event(fn(&EventBus, &Value) -> Result<Changes>),
+}
+
+impl Payload {
+    pub(super) fn child<I: SagaInput>(input: &I) -> Result<Encoded<Self>, HandlerError> {
+        Self::new((I::NAME, 1, &[]), input, Route::None)
+    }
+
+    pub(super) fn task<T: Task>(task: &T) -> Result<Encoded<Self>, HandlerError> {
+        let submit = |queue: &WorkQueue, id, data: &Value| {
+            let options = SubmitOptions::default().stored().of::<T>();
+            queue.outbox_as(id, &restore::<T>(data)?, &options).map_err(PublishError::flatten)
+        };
+        Self::new(
+            (T::TYPE, T::PARAMS_VERSION, T::FORMER_NAMES),
+            task,
+            Route::Task { queue: T::QUEUE, submit },
+        )
+    }
+
+    pub(super) fn event<E: Event>(event: &E) -> Result<Encoded<Self>, HandlerError> {
+        let publish = |bus: &EventBus, data: &Value| {
+            bus.outbox(&restore::<E>(data)?).map_err(PublishError::flatten)
+        };
+        Self::new((E::TYPE, E::VERSION, E::FORMER_NAMES), event, Route::Event(publish))
+    }
+
+    fn new(
+        (name, version, former_names): (&str, u32, &'static [&'static str]),
+        data: &impl Serialize,
+        route: Route,
+    ) -> Result<Encoded<Self>, HandlerError> {
+        let Encoded { value: data, is_lossy } = Encoded::new(data).map_err(|error| {
+            HandlerError::invalid(format!("cannot encode '{name}' as JSON: {error}"))
+        })?;
+        let version = Some(version).filter(|version| *version != 1);
+        Ok(Encoded {
+            value: Self { name: name.to_owned(), data, version, former_names, route },
+            is_lossy,
+        })
+    }
+}
+
+impl PartialEq for Payload {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.name, &self.data, self.version) == (&other.name, &other.data, other.version)
+    }
+}
+
+fn restore<T: DeserializeOwned>(data: &Value) -> Result<T> {
+    T::deserialize(data).map_err(|error| {
+        Error::new(
+            ErrorKind::Invalid,
+            "encode",
+            format!("the type cannot decode its own JSON: {error}"),
+        )
+    })
+}
+
+/// Returns the name by which sagas wait for an event, so that a rename ends no wait.
+pub(super) const fn first_name<E: Event>() -> &'static str {
+    match E::FORMER_NAMES {
+        [first, ..] => first,
+        [] => E::TYPE,
+    }
+}

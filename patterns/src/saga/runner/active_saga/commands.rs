@@ -1,0 +1,126 @@
+//! Passes the commands of clients to a saga, and its answers back.
+
+use std::mem;
+
+use chrono::{DateTime, Utc};
+
+use super::ActiveSaga;
+use crate::{
+    error::{ErrorClass, HandlerError},
+    saga::{
+        Cause, JournalEntry, StepId, StepStatus,
+        runner::{commands::Command, info::SagaInfo, mail::Receipt},
+    },
+};
+
+impl ActiveSaga {
+    /// Takes over the commands and the version of the stored state. Returns false if another instance has changed it, so
+    /// that the saga must be loaded again.
+    pub(in crate::saga::runner) fn update(
+        &mut self,
+        info: SagaInfo,
+        version: u64,
+        now: DateTime<Utc>,
+    ) -> bool {
+        let Some((stored, stored_version)) = &self.stored else { return false };
+        if version <= *stored_version {
+            return true;
+        }
+        if info.run_id() != stored.run_id() {
+            return false;
+        }
+        let Some(commands) = info.commands_since(stored).map(<[_]>::to_vec) else { return false };
+        let has_commands = !commands.is_empty();
+        let has_won =
+            |command: &Command| command.time().is_some_and(|at| Some(at) < self.passed_deadline);
+        if (has_commands && self.is_blocked()) || commands.iter().any(has_won) {
+            return false;
+        }
+        if version - stored_version > has_commands.into() {
+            // Another instance may have claimed the saga for a while, and sent its steps.
+            self.unsent.clear();
+            self.first_own_step = self.execution.progress().steps.len();
+        }
+        self.info.update_replies(&info);
+        self.stored = Some((info, version));
+        if has_commands {
+            self.released_until = None;
+        }
+        for command in commands {
+            self.receive(command, now);
+        }
+        true
+    }
+
+    /// Takes over the status and the replies of the last turn.
+    pub(super) fn tell(&mut self, has_ended: bool) {
+        let (told, info) = (self.execution.take_told(), &mut self.info);
+        if told.status.is_some() {
+            info.own_status = told.status;
+        }
+        for (step, reply) in told.replies {
+            let receipt = reply.map_or(Receipt::Read, Receipt::Answered);
+            self.receipts.extend(info.open_receipts.remove(&step).map(|id| (id, receipt)));
+        }
+        if has_ended {
+            self.receipts.extend(
+                mem::take(&mut info.open_receipts).into_values().map(|id| (id, Receipt::Read)),
+            );
+        }
+    }
+
+    pub(super) fn receive(&mut self, command: Command, now: DateTime<Utc>) {
+        let is_running = |step: &StepId| {
+            self.progress().steps.get(*step).is_some_and(|it| it.status == StepStatus::Running)
+        };
+        let entry = match &command {
+            Command::Signal { name, value, .. } | Command::Request { name, value, .. } => {
+                match command.time() {
+                    Some(time) => self.execution.signal_at(name, value.clone(), time),
+                    None => self.execution.signal(name, value.clone()),
+                }
+                return self.info.keep_command(command);
+            }
+            Command::Answer(step, result) if is_running(step) => {
+                self.execution.reply(*step, Ok(result.clone()));
+                return self.info.keep_command(command);
+            }
+            Command::Ended(step, end) if is_running(step) => {
+                self.execution.reply_at(*step, end.outcome.clone(), end.at);
+                return self.info.keep_command(command);
+            }
+            Command::Ended(step, end) if end.is_settled => {
+                self.execution.stopped(*step, end.outcome.is_err(), now)
+            }
+            Command::Answer(..) | Command::Ended(..) => None,
+            Command::Skip(step) => self.execution.undone(*step, now),
+            Command::Cancel(_) | Command::Recall => self.cancel(command, now),
+        };
+        if let Some(entry) = entry {
+            self.add(entry);
+        }
+    }
+
+    fn cancel(&mut self, command: Command, now: DateTime<Utc>) -> Option<JournalEntry> {
+        let reason = match &command {
+            Command::Cancel(reason) => reason.clone(),
+            _ => HandlerError::new(ErrorClass::Cancelled, "cancelled by its parent"),
+        };
+        let is_recall = command == Command::Recall;
+        let entry = match self.info.input.clone().filter(|_| self.progress().entries == 0) {
+            Some(input) => {
+                Some(self.execution.end_with(JournalEntry::new(now, Cause::Started(input)), reason))
+            }
+            None if is_recall => self.execution.revoke(reason, now),
+            None => self.execution.cancel(reason, now),
+        };
+        // The next run begins before its pivot.
+        if entry.is_none()
+            && (is_recall || self.progress().continues_with.is_some())
+            && !self.info.status.is_final()
+        {
+            self.info.keep_command(command);
+        }
+        entry
+    }
+}

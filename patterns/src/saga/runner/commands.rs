@@ -1,0 +1,112 @@
+//! What waits in the state of a saga until that receives it.
+//!
+//! Earlier releases refuse a state with a kind of command that they do not know, but drop unknown fields of `Signal`.
+
+use chrono::{
+    DateTime, Utc,
+    serde::{ts_milliseconds, ts_milliseconds_option},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::{
+    error::HandlerError,
+    saga::{Outcome, StepId, journal::short},
+};
+
+/// A request to a running saga, which any process can store.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Command {
+    Signal {
+        name: String,
+        value: Value,
+        /// Earlier releases ignore this field, and drop it when they write the state.
+        #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
+        sent_at: Option<DateTime<Utc>>,
+    },
+    Cancel(HandlerError),
+    /// A step was undone by hand.
+    Skip(StepId),
+    /// The result of a step was found out by hand.
+    Answer(StepId, Value),
+    /// A signal with a key or a reply.
+    Request {
+        name: String,
+        value: Value,
+        #[serde(with = "ts_milliseconds")]
+        sent_at: DateTime<Utc>,
+        receipt: Uuid,
+    },
+    Ended(StepId, Box<End>),
+    /// The parent has cancelled or undone its step.
+    Recall,
+}
+
+/// The end of a child or a task, or the arrival of an event.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct End {
+    pub(super) outcome: Outcome,
+    #[serde(with = "ts_milliseconds")]
+    pub(super) at: DateTime<Utc>,
+    /// Whether a recall would change nothing, so that this also answers one.
+    pub(super) is_settled: bool,
+    /// For an event, its topic and its place there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) seen: Option<(Uuid, Seen)>,
+}
+
+/// The last event of a topic that a saga has received.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Seen {
+    pub(super) position: i64,
+    /// Until when the event is kept.
+    #[serde(with = "ts_milliseconds")]
+    pub(super) until: DateTime<Utc>,
+}
+
+/// A step of one run of a saga.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StepAddress {
+    pub(super) saga: String,
+    pub(super) run_id: Uuid,
+    pub(super) step: StepId,
+}
+
+impl Command {
+    /// Returns the name and the value of a signal.
+    pub(super) fn as_signal(&self) -> Option<(&str, &Value)> {
+        match self {
+            Self::Signal { name, value, .. } | Self::Request { name, value, .. } => {
+                Some((name, value))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the time that decides its race with a sleep.
+    pub(super) fn time(&self) -> Option<DateTime<Utc>> {
+        match self {
+            Self::Signal { sent_at, .. } => *sent_at,
+            Self::Request { sent_at, .. } => Some(*sent_at),
+            Self::Ended(_, end) => Some(end.at),
+            _ => None,
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Signal { name, value, .. } | Self::Request { name, value, .. } => {
+                format!("signal '{name}' {}", short(value))
+            }
+            Self::Cancel(reason) => format!("cancel: {}", reason.message()),
+            Self::Skip(step) => format!("skip the undo of step {step}"),
+            Self::Answer(step, value) => format!("answer step {step} with {}", short(value)),
+            Self::Ended(step, _) => format!("the end of step {step}"),
+            Self::Recall => "cancellation by its parent".to_owned(),
+        }
+    }
+}

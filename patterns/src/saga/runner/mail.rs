@@ -1,0 +1,160 @@
+//! The stored form of what is on its way to a saga.
+//!
+//! A sender commits a letter under a key of its own, so its commit cannot conflict with the saga or with other senders. The
+//! [postman](super::postman) then moves the letter into the state of the saga.
+//!
+//! | key | letter |
+//! |---|---|
+//! | `signal/SAGA/TIME` | a signal that has joined a commit |
+//! | `end/RUN/STEP/KIND` | the end of a child |
+//! | `recall/RUN/STEP` | the cancellation of a child |
+//! | `task/ID` | the wait for a task. Its worker commits `notice/ID` with the end |
+//! | `wait/TOPIC/RUN/STEP` | the wait for an event |
+//! | `event/TOPIC/POSITION` | an event, while it is kept |
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use postrider_core::Result;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::{
+    commands::{End, StepAddress},
+    storage::{decode, encode},
+};
+use crate::{
+    message::derived_id,
+    saga::Outcome,
+    store::{
+        Item, ItemChange, Tenant,
+        kinds::{SAGA_MAIL, SAGA_RECEIPT},
+    },
+};
+
+pub(super) const SIGNALS: &str = "signal/";
+
+/// How long the key of a signal or the ID of an event is recognised.
+const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum Letter {
+    Signal(SignalLetter),
+    Ended(StepAddress, End),
+    Recall { child: String, by: StepAddress },
+    Watch(StepAddress, Watch),
+    Wait(Wait),
+    Event(KeptEvent),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SignalLetter {
+    pub(super) saga: String,
+    /// The function that the saga must have.
+    pub(super) function: Option<String>,
+    /// The tenant and the input with which it starts an absent saga.
+    pub(super) start: Option<(Tenant, Value)>,
+    pub(super) name: String,
+    pub(super) value: Value,
+    pub(super) sent_at: DateTime<Utc>,
+    pub(super) key: Option<String>,
+}
+
+/// What a saga needs of its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Watch {
+    End,
+    /// After the pivot, a failure is followed by a redrive.
+    Success,
+    Cancellation,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Wait {
+    pub(super) of: StepAddress,
+    pub(super) topic: Uuid,
+    /// The position of the last event that the saga has received.
+    pub(super) after: i64,
+    pub(super) since: DateTime<Utc>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct KeptEvent {
+    pub(super) topic: Uuid,
+    /// Its arrival in microseconds, made to grow with each event of the topic.
+    pub(super) position: i64,
+    pub(super) until: DateTime<Utc>,
+    pub(super) tenant: Tenant,
+    pub(super) data: Value,
+}
+
+/// What has become of a signal with a key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Receipt {
+    Waiting,
+    Read,
+    Answered(Outcome),
+}
+
+impl Letter {
+    pub(super) fn from_item(item: &Item) -> Result<Self> {
+        decode(&item.key, &item.data)
+    }
+
+    /// Returns the change that hands the letter to the postman.
+    pub(super) fn post(&self, key: String) -> ItemChange {
+        ItemChange::put(SAGA_MAIL, key, encode(self)).due_at(DateTime::UNIX_EPOCH)
+    }
+
+    pub(super) fn post_end(to: StepAddress, end: End) -> ItemChange {
+        // A later end must not overwrite one that the postman is about to delete.
+        let kind = (u8::from(end.is_settled), u8::from(end.outcome.is_ok()));
+        let key = format!("end/{}/{}/{}{}", to.run_id, to.step, kind.0, kind.1);
+        Self::Ended(to, end).post(key)
+    }
+}
+
+impl Receipt {
+    pub(super) fn put(&self, id: Uuid, now: DateTime<Utc>) -> ItemChange {
+        ItemChange::put(SAGA_RECEIPT, id.to_string(), encode(self)).due_at(now + RECEIPT_TIME)
+    }
+}
+
+pub(super) fn topic(event: &str, key: &str) -> Uuid {
+    derived_id(["topic", event, key].map(str::as_bytes))
+}
+
+pub(super) fn signal_prefix(saga_id: &str) -> String {
+    format!("{SIGNALS}{}/", derived_id([saga_id.as_bytes()]))
+}
+
+pub(super) fn watch_key(task: &str) -> String {
+    format!("task/{task}")
+}
+
+pub(super) fn wait_prefix(topic: Uuid) -> String {
+    format!("wait/{topic}/")
+}
+
+pub(super) fn wait_key(topic: Uuid, of: &StepAddress) -> String {
+    format!("{}{}/{}", wait_prefix(topic), of.run_id, of.step)
+}
+
+pub(super) fn event_prefix(topic: Uuid) -> String {
+    format!("event/{topic}/")
+}
+
+pub(super) fn event_key(topic: Uuid, position: i64) -> String {
+    format!("{}{position:020}", event_prefix(topic))
+}
+
+pub(super) fn deletion(key: impl Into<String>) -> ItemChange {
+    ItemChange::delete(SAGA_MAIL, key)
+}

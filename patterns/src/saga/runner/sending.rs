@@ -1,0 +1,182 @@
+//! What a saga sends with the commit of its turns: children, tasks, events, recalls, replies, and its end for its parent.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::{ConnectionState, Escaped, Result};
+use tokio::time::timeout;
+
+use super::{
+    active_saga::ActiveSaga,
+    commands::End,
+    info::{SagaInfo, SagaStatus},
+    instance::Instance,
+    mail::{self, Letter, Receipt, Wait, Watch},
+    pending,
+};
+use crate::{
+    error::{HandlerError, codes},
+    saga::{Action, Cause, StepId, StepProgress, StepStatus, payload::Route},
+    store::{Changes, ItemChange},
+    work_queue::WorkQueue,
+};
+
+/// The first look at a task, in case its worker sends no notice.
+const FIRST_LOOK: Duration = Duration::from_secs(30);
+const DECLARE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Instance {
+    /// Opens the work queue if there are any queues, and declares them, so that tasks can wait for a worker.
+    pub(super) async fn prepare_tasks(&self, queues: BTreeSet<&'static str>) -> Result<()> {
+        for name in queues {
+            let open = || WorkQueue::builder(&self.transport).store(&self.store).connect();
+            // Boxed, because this future is part of that of each saga.
+            let queue = Box::pin(self.work_queue.get_or_try_init(open)).await?;
+            if self.transport.health().state == ConnectionState::Connected
+                && let Ok(Err(error)) =
+                    timeout(DECLARE_TIMEOUT, Box::pin(queue.declare(name))).await
+            {
+                tracing::warn!(queue = name, error = %Escaped(&error), "queue of a saga's task not declared");
+            }
+        }
+        Ok(())
+    }
+
+    /// Call [`prepare_tasks`](Self::prepare_tasks) first.
+    pub(super) fn sent_changes(&self, saga: &ActiveSaga) -> Result<Changes> {
+        let (info, now, mut changes) = (saga.info(), self.env.timestamp(), Changes::new());
+        if saga.unstored_entries().is_empty() {
+            return Ok(changes);
+        }
+        for (step, progress) in saga.unstored_steps() {
+            changes = changes.and(self.start_step(info, step, progress, now)?);
+        }
+        for step in saga.new_recalls() {
+            let (action, by) = (&saga.step(step).request.action, info.address(step));
+            let id = info.started_id(step, action).unwrap_or_default();
+            changes = changes.item(match action {
+                Action::Task(_) => {
+                    Letter::Watch(by, Watch::Cancellation).post(mail::watch_key(&id))
+                }
+                _ => Letter::Recall { child: id, by }
+                    .post(format!("recall/{}/{step}", info.run_id())),
+            });
+        }
+        for step in ended_steps(saga) {
+            if let Action::Event { name, key } = &saga.step(step).request.action {
+                changes = changes.item(mail::deletion(mail::wait_key(
+                    mail::topic(name, key),
+                    &info.address(step),
+                )));
+            }
+        }
+        changes
+            .items
+            .extend(saga.unstored_receipts().iter().map(|(id, receipt)| receipt.put(*id, now)));
+        if info.status.is_final() {
+            changes.items.extend(info.unread_receipts().map(|id| unread().put(id, now)));
+            if let (Some(parent), Some(outcome), false) =
+                (info.parent.clone(), info.result.clone(), info.is_detached)
+            {
+                let is_settled =
+                    info.status == SagaStatus::Compensated || saga.progress().pivot.is_some();
+                changes = changes.item(Letter::post_end(
+                    *parent,
+                    End { outcome, at: now, is_settled, seen: None },
+                ));
+            }
+        }
+        let is_waiting = |(_, it): &(_, &StepProgress)| {
+            it.status == StepStatus::Running && it.request.is_awaited()
+        };
+        changes.items.extend(
+            saga.unstored_steps()
+                .filter(is_waiting)
+                .filter_map(|(step, _)| wait_for(saga, step, now)),
+        );
+        Ok(changes)
+    }
+
+    fn start_step(
+        &self,
+        info: &SagaInfo,
+        step: StepId,
+        progress: &StepProgress,
+        now: DateTime<Utc>,
+    ) -> Result<Changes> {
+        let action = &progress.request.action;
+        let Some(payload) = action.payload() else { return Ok(Changes::new()) };
+        let id = info.started_id(step, action).unwrap_or_default();
+        match payload.route {
+            Route::Event(publish) => publish(&self.bus, &payload.data),
+            Route::Task { submit, .. } => {
+                submit(self.work_queue.get().expect("it was prepared"), id, &payload.data)
+            }
+            Route::None => {
+                let mut child = SagaInfo::new(&id, &payload.name, self.env.new_id(), now);
+                (child.input, child.parent) =
+                    (Some(payload.data.clone()), Some(Box::new(info.address(step))));
+                child.is_detached = progress.request.is_detached;
+                Ok(pending::changes(&child, &self.lanes.tenant, now))
+            }
+        }
+    }
+}
+
+/// Returns the queues of the tasks that the next commit submits.
+pub(super) fn task_queues(saga: &ActiveSaga) -> BTreeSet<&'static str> {
+    let queue_of = |(_, step): (_, &StepProgress)| match step.request.action.payload()?.route {
+        Route::Task { queue, .. } => Some(queue),
+        _ => None,
+    };
+    saga.unstored_steps().filter_map(queue_of).collect()
+}
+
+/// Returns the letter with which the postman finds the end of a task, or an event. A child sends its end itself.
+fn wait_for(saga: &ActiveSaga, step: StepId, now: DateTime<Utc>) -> Option<ItemChange> {
+    let (info, action) = (saga.info(), &saga.step(step).request.action);
+    let of = info.address(step);
+    match action {
+        Action::Task(_) => {
+            let watch = if saga.is_after_pivot(step) { Watch::Success } else { Watch::End };
+            let key = mail::watch_key(&info.started_id(step, action)?);
+            Some(Letter::Watch(of, watch).post(key).due_at(now + FIRST_LOOK))
+        }
+        Action::Event { name, key } => {
+            let topic = mail::topic(name, key);
+            let (key, after) = (
+                mail::wait_key(topic, &of),
+                info.seen_events.get(&topic).map_or(0, |it| it.position),
+            );
+            Some(Letter::Wait(Wait { of, topic, after, since: now }).post(key))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the steps that may have stopped running in the turns that are not stored yet.
+fn ended_steps(saga: &ActiveSaga) -> BTreeSet<StepId> {
+    let mut steps = BTreeSet::new();
+    for entry in saga.unstored_entries() {
+        steps.extend(&entry.dropped);
+        if let Cause::Replied(step, _) = entry.cause {
+            steps.insert(step);
+        }
+        if entry.end.is_some() {
+            let all = saga.progress().steps.iter().enumerate();
+            steps.extend(
+                all.filter(|(_, it)| it.request.is_awaited() && !it.has_succeeded)
+                    .map(|(step, _)| step),
+            );
+        }
+    }
+    steps
+}
+
+/// The answer to a signal after the end of its saga.
+pub(super) fn unread() -> Receipt {
+    Receipt::Answered(Err(HandlerError::rejected(
+        codes::SIGNAL_UNREAD,
+        "the saga has ended without reading the signal",
+    )))
+}

@@ -1,0 +1,257 @@
+//! Brings signals into the state of their saga, in one order.
+
+use std::collections::BTreeSet;
+
+use chrono::TimeDelta;
+use postrider_core::{Error, ErrorKind, Escaped, Result};
+use uuid::Uuid;
+
+use super::{
+    client::SagaClient,
+    commands::Command,
+    info::{MAX_COMMANDS, SagaInfo},
+    mail::{self, Letter, Receipt, SignalLetter},
+    open_saga::OpenSaga,
+    pending,
+    sending::unread,
+    storage::{self, FINISHED, UNFINISHED},
+};
+use crate::{
+    message::derived_id,
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
+        kinds::{SAGA_MAIL, SAGA_RECEIPT},
+    },
+};
+
+/// When the postman tries again to bring a signal to a saga that has room, and to one that has none.
+const SOON: TimeDelta = TimeDelta::milliseconds(50);
+const WHEN_FULL: TimeDelta = TimeDelta::seconds(1);
+
+/// Where signals go.
+enum Target {
+    Unfinished(OpenSaga),
+    Finished(Item, SagaInfo),
+    New(Tenant, SagaInfo),
+}
+
+#[derive(Default)]
+pub(super) struct Delivered {
+    /// The keys of the committed signals that have left the mail.
+    pub(super) moved: Vec<String>,
+    /// That of the caller's own signal, if it has a key.
+    pub(super) receipt: Option<Uuid>,
+}
+
+impl Target {
+    fn info(&mut self) -> &mut SagaInfo {
+        match self {
+            Self::Unfinished(OpenSaga { info, .. })
+            | Self::Finished(_, info)
+            | Self::New(_, info) => info,
+        }
+    }
+}
+
+impl SignalLetter {
+    /// The start time tells apart the sagas that have had the same ID.
+    fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
+        let started = info.started_at.timestamp_millis().to_string();
+        Some(derived_id(
+            [&self.saga, &started, &self.name, self.key.as_ref()?].map(String::as_bytes),
+        ))
+    }
+
+    fn is_for(&self, info: &SagaInfo) -> bool {
+        self.function.as_ref().is_none_or(|name| *name == info.name)
+    }
+
+    pub(super) fn command(&self, info: &SagaInfo) -> Command {
+        // Another function must not take it for a signal of its own.
+        let name = match self.function.as_ref().filter(|_| !self.is_for(info)) {
+            Some(function) => format!("{} (for a saga '{function}')", self.name),
+            None => self.name.clone(),
+        };
+        let (value, sent_at) = (self.value.clone(), self.sent_at);
+        match self.receipt(info) {
+            Some(receipt) => Command::Request { name, value, sent_at, receipt },
+            None => Command::Signal { name, value, sent_at: Some(sent_at) },
+        }
+    }
+}
+
+impl SagaClient {
+    /// Moves the committed signals of a saga into its state, and then adds `own`.
+    pub(super) async fn deliver_signals(
+        &self,
+        saga_id: &str,
+        own: Option<&SignalLetter>,
+    ) -> Result<Delivered> {
+        loop {
+            match self.try_signals(saga_id, own).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                delivered => return delivered,
+            }
+        }
+    }
+
+    async fn try_signals(&self, saga_id: &str, own: Option<&SignalLetter>) -> Result<Delivered> {
+        // The state is read first, so that its version also guards the mail.
+        let mut target = self.signal_target(saga_id).await?;
+        let query =
+            ItemQuery::new(SAGA_MAIL, MAX_COMMANDS + 1).with_prefix(mail::signal_prefix(saga_id));
+        let mut letters = Vec::new();
+        for item in self.store.items(&query).await? {
+            if let Letter::Signal(letter) = Letter::from_item(&item)? {
+                letters.push((item, letter));
+            }
+        }
+        if letters.is_empty() && own.is_none() {
+            return Ok(Delivered::default());
+        }
+        if target.is_none() {
+            target = letters.iter().map(|(_, it)| it).chain(own).find_map(|letter| {
+                let ((tenant, input), name) = (letter.start.clone()?, letter.function.as_ref()?);
+                Some(Target::New(tenant, pending::of_client(saga_id, name, input, &self.env())))
+            });
+        }
+        let Some(mut target) = target else {
+            return match own {
+                Some(_) => Err(not_found(
+                    saga_id,
+                    "no saga has this ID; it has not started, or was deleted after its retention time",
+                )),
+                None => {
+                    self.drop_signals(
+                        saga_id,
+                        letters.into_iter().map(|(item, _)| item.key).collect(),
+                    )
+                    .await
+                }
+            };
+        };
+        let (mut delivered, mut changes, mut receipts) =
+            (Delivered::default(), Changes::new(), BTreeSet::new());
+        for (item, letter) in letters {
+            let added = match delivered.moved.len() {
+                // More may follow, which `own` must not overtake.
+                MAX_COMMANDS => Err(Error::new(
+                    ErrorKind::Rejected,
+                    "signal",
+                    "earlier signals still wait for the saga; retry later",
+                )),
+                _ => self.add_signal(&mut target, &letter, &mut receipts).await,
+            };
+            match added {
+                Err(error) if error.kind() == ErrorKind::Rejected && own.is_none() => {
+                    let due =
+                        self.now() + if delivered.moved.is_empty() { WHEN_FULL } else { SOON };
+                    let later = ItemChange::put(SAGA_MAIL, item.key, item.data).due_at(due);
+                    if delivered.moved.is_empty() {
+                        // A change of the state would only wake the saga.
+                        self.store
+                            .commit(
+                                Changes::new().item(later.expect(Expected::Version(item.version))),
+                            )
+                            .await?;
+                        return Ok(delivered);
+                    }
+                    changes = changes.item(later);
+                    break;
+                }
+                added => changes = changes.and(added?).item(mail::deletion(&*item.key)),
+            }
+            delivered.moved.push(item.key);
+        }
+        if let Some(letter) = own {
+            if !letter.is_for(target.info()) {
+                return Err(not_found(saga_id, "the saga with this ID has another function"));
+            }
+            delivered.receipt = letter.receipt(target.info());
+            let is_repeat = self.is_repeat(delivered.receipt, &receipts).await?;
+            if matches!(target, Target::Finished(..)) && !is_repeat {
+                return Err(not_found(saga_id, "the saga has ended"));
+            } else if is_repeat && delivered.moved.is_empty() {
+                return Ok(delivered);
+            }
+            changes = changes.and(self.add_signal(&mut target, letter, &mut receipts).await?);
+        }
+        self.save_signals(target, changes).await?;
+        Ok(delivered)
+    }
+
+    async fn signal_target(&self, saga_id: &str) -> Result<Option<Target>> {
+        if let Some(open) = self.open(saga_id).await? {
+            return Ok(Some(Target::Unfinished(open)));
+        }
+        let Some(item) = self.store.item(FINISHED, saga_id).await? else { return Ok(None) };
+        Ok(Some(SagaInfo::from_item(&item).map(|info| Target::Finished(item.clone(), info))?))
+    }
+
+    async fn is_repeat(&self, receipt: Option<Uuid>, new: &BTreeSet<Uuid>) -> Result<bool> {
+        let Some(id) = receipt else { return Ok(false) };
+        Ok(new.contains(&id) || self.store.item(SAGA_RECEIPT, &id.to_string()).await?.is_some())
+    }
+
+    /// Returns the change that stores its receipt. `receipts` are those of this commit.
+    async fn add_signal(
+        &self,
+        target: &mut Target,
+        letter: &SignalLetter,
+        receipts: &mut BTreeSet<Uuid>,
+    ) -> Result<Changes> {
+        let is_finished = matches!(target, Target::Finished(..));
+        let info = target.info();
+        let (receipt, command) = (letter.receipt(info), letter.command(info));
+        if self.is_repeat(receipt, receipts).await? {
+            return Ok(Changes::new());
+        }
+        if is_finished {
+            tracing::warn!(saga = %Escaped(&letter.saga), signal = %Escaped(&letter.name), "signal arrived after the end of its saga");
+            info.keep_command(command);
+        } else {
+            info.add_command(command)?;
+        }
+        receipts.extend(receipt);
+        let state = if is_finished { unread() } else { Receipt::Waiting };
+        Ok(receipt
+            .map(|id| state.put(id, self.now()))
+            .into_iter()
+            .fold(Changes::new(), Changes::item))
+    }
+
+    async fn save_signals(&self, target: Target, changes: Changes) -> Result<()> {
+        let changes = match target {
+            // It does not solve the problem of a stuck saga.
+            Target::Unfinished(open) => return self.save(open, changes).await,
+            Target::Finished(item, info) => {
+                let put = ItemChange::put(FINISHED, item.key, info.encode())
+                    .expect(Expected::Version(item.version));
+                changes.item(ItemChange { due: item.due, ..put })
+            }
+            Target::New(tenant, info) => pending::changes(&info, &tenant, self.now()).and(changes),
+        };
+        storage::check(&changes)?;
+        self.store.commit(changes).await
+    }
+
+    /// The saga existed when the signals were prepared, so its retention has ended since.
+    async fn drop_signals(&self, saga_id: &str, moved: Vec<String>) -> Result<Delivered> {
+        let absent = [UNFINISHED, FINISHED]
+            .map(|kind| ItemChange::delete(kind, saga_id).expect(Expected::Absent));
+        self.store
+            .commit(
+                absent
+                    .into_iter()
+                    .chain(moved.iter().map(mail::deletion))
+                    .fold(Changes::new(), Changes::item),
+            )
+            .await?;
+        tracing::error!(saga = %Escaped(&saga_id), signals = moved.len(), "signals dropped; their saga was deleted");
+        Ok(Delivered { moved, receipt: None })
+    }
+}
+
+pub(super) fn not_found(saga_id: &str, reason: &'static str) -> Error {
+    Error::new(ErrorKind::NotFound, "signal", reason).with_context("saga", saga_id)
+}

@@ -1,0 +1,238 @@
+//! Steps of a saga that are plain functions of its own process.
+#![allow(unreachable_pub, unnameable_types, reason = "the traits are sealed")]
+
+use std::{
+    any::{Any, type_name},
+    fmt,
+    sync::Arc,
+};
+
+use futures_util::future::BoxFuture;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    Handler, Postrider, State,
+    arguments::Argument,
+    returns::{HandlerResult, Reply},
+};
+use crate::{
+    HandlerError, Saga,
+    saga::{Forward, Step},
+};
+
+type Value<H, P> = <<H as Handler<P>>::Output as HandlerResult>::Value;
+type Extension = Option<Arc<dyn Any + Send + Sync>>;
+
+/// The idempotency key of a [local step](LocalStep::step), as an argument of its function. It is the same in each attempt,
+/// and in the undo.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::exhaustive_structs, reason = "functions destructure it, and their tests create it")]
+pub struct StepKey(pub String);
+
+impl fmt::Display for StepKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Argument for StepKey {}
+
+/// What the service has given to the function of a saga.
+pub(super) struct Surroundings {
+    pub(super) post: Postrider,
+    pub(super) state: Box<dyn Any + Send + Sync>,
+}
+
+/// Adds local steps to [`Saga`] and [`Forward`]. The prelude imports it. This trait is sealed.
+pub trait LocalStep: Sealed {
+    /// What a step returns: a `Result` before the pivot, and the value after it.
+    type Outcome<T>;
+
+    /// Runs a function in this process, and records its result. It is a [`Saga::run`] that is written like a
+    /// [handler](Handler): `function` takes `input`, and any of [`State`], [`Postrider`] and [`StepKey`].
+    ///
+    /// It runs again if it fails, or if the process crashes before its result is stored. The journal has only `name` and the
+    /// result. The step fails with [`Unsupported`](crate::ErrorClass::Unsupported) if the service has another state.
+    fn step<H, P>(
+        &self,
+        name: &str,
+        function: H,
+        input: H::Message,
+    ) -> Step<'_, Self::Outcome<Value<H, P>>>
+    where
+        H: Handler<
+                P,
+                Future: Send,
+                Message: Clone + Send + 'static,
+                Arguments: StepArguments,
+                Output: HandlerResult,
+            >,
+        Value<H, P>: Serialize + DeserializeOwned,
+        P: 'static;
+}
+
+/// Adds local undos to steps. The prelude imports it. This trait is sealed.
+pub trait LocalUndo: Sealed {
+    /// Sets the function that undoes this step, as [`Step::undo_run`]. It is written like that of a [step](LocalStep::step),
+    /// and must succeed if there is nothing to undo.
+    #[must_use = "a step does nothing until it is awaited"]
+    fn undo_step<H, P>(self, function: H, input: H::Message) -> Self
+    where
+        H: Handler<
+                P,
+                Future: Send,
+                Message: Clone + Send + 'static,
+                Arguments: StepArguments,
+                Output: HandlerResult,
+            >,
+        Value<H, P>: Reply<()>,
+        P: 'static;
+}
+
+pub trait Sealed {}
+
+impl Sealed for Saga {}
+impl Sealed for Forward {}
+impl<T> Sealed for Step<'_, T> {}
+
+macro_rules! local_step {
+    ($handle:ty, $outcome:ty) => {
+        impl LocalStep for $handle {
+            type Outcome<T> = $outcome;
+
+            fn step<H, P>(
+                &self,
+                name: &str,
+                function: H,
+                input: H::Message,
+            ) -> Step<'_, Self::Outcome<Value<H, P>>>
+            where
+                H: Handler<
+                        P,
+                        Future: Send,
+                        Message: Clone + Send + 'static,
+                        Arguments: StepArguments,
+                        Output: HandlerResult,
+                    >,
+                Value<H, P>: Serialize + DeserializeOwned,
+                P: 'static,
+            {
+                self.run(name, work(self.extension(), function, input, |value| value))
+            }
+        }
+    };
+}
+
+local_step!(Saga, Result<T, HandlerError>);
+local_step!(Forward, T);
+
+impl<T> LocalUndo for Step<'_, Result<T, HandlerError>> {
+    fn undo_step<H, P>(self, function: H, input: H::Message) -> Self
+    where
+        H: Handler<
+                P,
+                Future: Send,
+                Message: Clone + Send + 'static,
+                Arguments: StepArguments,
+                Output: HandlerResult,
+            >,
+        Value<H, P>: Reply<()>,
+        P: 'static,
+    {
+        let extension = self.extension();
+        self.undo_run(work(extension, function, input, Reply::into_reply))
+    }
+}
+
+fn work<H, P: 'static, R: 'static>(
+    extension: Extension,
+    function: H,
+    input: H::Message,
+    convert: fn(Value<H, P>) -> R,
+) -> impl FnOnce(String) -> BoxFuture<'static, Result<R, HandlerError>> + Clone + Send + 'static
+where
+    H: Handler<
+            P,
+            Future: Send,
+            Message: Clone + Send + 'static,
+            Arguments: StepArguments,
+            Output: HandlerResult,
+        >,
+{
+    let function = Arc::new(function);
+    move |key| {
+        let running = StepArguments::extract(&Scope { extension, key })
+            .map(|arguments| function.call(input, arguments));
+        Box::pin(async move { running?.await.into_result().map(convert) })
+    }
+}
+
+#[derive(Debug)]
+pub struct Scope {
+    extension: Extension,
+    key: String,
+}
+
+impl Scope {
+    fn surroundings(&self) -> Result<&Surroundings, HandlerError> {
+        let why = "this step takes the state or the client, so add its saga to a service of `Postrider`. In `explore`, replace it \
+                   with `run_named`";
+        self.extension
+            .as_deref()
+            .and_then(|it| it.downcast_ref())
+            .ok_or_else(|| HandlerError::unsupported(why))
+    }
+
+    pub(super) fn state<T: Clone + 'static>(&self) -> Result<T, HandlerError> {
+        self.surroundings()?.state.downcast_ref().cloned().ok_or_else(|| {
+            let name = type_name::<T>();
+            HandlerError::unsupported(format!(
+                "this step takes `State<{name}>`; call `.state(value)` with a `{name}` before you add its saga"
+            ))
+        })
+    }
+}
+
+#[diagnostic::on_unimplemented(
+    message = "the function of a step cannot take `{Self}`",
+    note = "it takes its input, and any of `State<S>`, `Postrider` and `StepKey`"
+)]
+pub trait StepArguments: Sized {
+    fn extract(scope: &Scope) -> Result<Self, HandlerError>;
+}
+
+impl<T: Clone + 'static> StepArguments for State<T> {
+    fn extract(scope: &Scope) -> Result<Self, HandlerError> {
+        scope.state().map(Self)
+    }
+}
+
+impl StepArguments for Postrider {
+    fn extract(scope: &Scope) -> Result<Self, HandlerError> {
+        Ok(scope.surroundings()?.post.clone())
+    }
+}
+
+impl StepArguments for StepKey {
+    fn extract(scope: &Scope) -> Result<Self, HandlerError> {
+        Ok(Self(scope.key.clone()))
+    }
+}
+
+impl StepArguments for () {
+    fn extract(_: &Scope) -> Result<(), HandlerError> {
+        Ok(())
+    }
+}
+
+macro_rules! tuples {
+    ($(($($argument:ident)+))*) => {$(
+        impl<$($argument: StepArguments),+> StepArguments for ($($argument,)+) {
+            fn extract(scope: &Scope) -> Result<Self, HandlerError> {
+                Ok(($($argument::extract(scope)?,)+))
+            }
+        }
+    )*};
+}
+
+tuples! { (X) (X Y) (X Y Z) }

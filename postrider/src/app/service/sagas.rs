@@ -1,0 +1,105 @@
+//! Adds saga functions, and the subscriptions that bring events to them.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::TryFutureExt;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{ServiceBuilder, handlers::Value};
+use crate::{
+    Context, Event, HandlerError, Saga, Subscription,
+    app::{
+        Handler, Postrider,
+        arguments::{Extract, InSaga},
+        local_steps::Surroundings,
+        returns::{HandlerResult, Handling, SagaOutput},
+    },
+    saga::SagaInput,
+};
+
+const AWAITED: &str = "saga_events";
+const STARTING: &str = "saga_starts";
+
+impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
+    /// Adds the function of a typed saga, which takes a [`Saga`] and its input. Its [local steps](crate::app::LocalStep)
+    /// receive the state and the client.
+    pub fn saga_fn<H, P: 'static>(self, function: H) -> Self
+    where
+        H: Handler<P, Future: Send>,
+        H::Arguments: Extract<S, InSaga>,
+        H::Output: HandlerResult,
+        H::Message: SagaInput,
+        Value<H, P>: SagaOutput<<H::Message as SagaInput>::Output>,
+    {
+        let bound = self.bind(function);
+        self.add_saga(H::Message::NAME, move |saga, input| {
+            bound.call(input, InSaga(Some(saga))).map_ok(SagaOutput::into_output)
+        })
+    }
+
+    /// As [`saga_fn`](Self::saga_fn), for an input of any type. The name is stored with each saga, so keep it while there are
+    /// unfinished ones.
+    pub fn saga<H, P: 'static>(self, name: &str, function: H) -> Self
+    where
+        H: Handler<P, Future: Send>,
+        H::Arguments: Extract<S, InSaga>,
+        H::Output: HandlerResult,
+        H::Message: DeserializeOwned + Send,
+        Value<H, P>: Serialize,
+    {
+        let bound = self.bind(function);
+        self.add_saga(name, move |saga, input| bound.call(input, InSaga(Some(saga))))
+    }
+
+    fn add_saga<I, T, F>(
+        mut self,
+        name: &str,
+        function: impl Fn(Saga, I) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: DeserializeOwned + Send + 'static,
+        T: Serialize + 'static,
+        F: Handling<T>,
+    {
+        let surroundings = Arc::new(Surroundings {
+            post: self.parts.post.clone(),
+            state: Box::new(self.state.clone()),
+        });
+        self.parts.saga_names.push(name.to_owned());
+        self.sagas(|sagas| {
+            sagas.on(name, move |saga: Saga, input| {
+                saga.set_extension(Arc::clone(&surroundings) as _);
+                function(saga, input)
+            })
+        })
+    }
+
+    /// Lets sagas [wait](Saga::event) for events of this type. Each event is kept for `keep`, at most 366 days, for the steps
+    /// that begin to wait after its arrival.
+    ///
+    /// The events pass through the ordered [subscription](Self::subscription) `saga_events`.
+    pub fn saga_event<E: Event>(mut self, keep: Duration) -> Self {
+        let Self { parts, .. } = &mut self;
+        let ordered = || Subscription::durable(&parts.name, AWAITED).ordered_by_key(1);
+        parts.subscriptions.entry(AWAITED.to_owned()).or_insert_with(ordered);
+        let post = parts.post.clone();
+        let offer = move |event: E, context: Context| {
+            let post = post.clone();
+            async move { Ok(post.saga_client()?.offer_event(&event, context.message_id(), keep).await?) }
+        };
+        self.sagas(|sagas| sagas.expect_event::<E>()).subscription(AWAITED, |it| it.on(offer))
+    }
+
+    /// Starts a saga for each event of this type. The event is its input, and the key of the event is its ID.
+    ///
+    /// The events pass through the [subscription](Self::subscription) `saga_starts`. A repeat does nothing. An event without a
+    /// key becomes a dead letter, and so does one whose key is the ID of a saga with another input.
+    pub fn start_saga_on<E: Event + SagaInput>(self) -> Self {
+        self.event_in(STARTING, async |post: Postrider, event: E| {
+            let why = || format!("'{}' has no key for the ID of its saga; add `key = field` to its `#[event(…)]`", E::TYPE);
+            let id = event.aggregate_id().ok_or_else(|| HandlerError::invalid(why()))?;
+            post.saga(&*id).start(&event).await?;
+            Ok::<_, HandlerError>(())
+        })
+    }
+}

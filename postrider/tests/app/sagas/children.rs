@@ -1,0 +1,138 @@
+use futures_util::future::try_join_all;
+use postrider::saga::SagaStatus;
+use serde::{Deserialize, Serialize};
+
+use super::*;
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("part")]
+struct Part {
+    name: String,
+    seconds: u32,
+    has_pivot: bool,
+}
+
+fn quick(name: &str) -> Part {
+    Part { name: name.to_owned(), seconds: 0, has_pivot: false }
+}
+
+async fn part(saga: Saga, Part { name, seconds, has_pivot }: Part) -> Result<(), HandlerError> {
+    saga.step("do", note, format!("do {name}")).undo_step(note, format!("undo {name}")).await?;
+    match has_pivot {
+        true => saga.pivot().sleep(seconds * SECOND).await,
+        false => saga.sleep(seconds * SECOND).await,
+    }
+    Ok(())
+}
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("whole", output = String)]
+struct Whole;
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_undoes_the_children_that_have_succeeded_in_reverse_order() {
+    let world = World::new();
+    let whole = async |saga: Saga, _: Whole| {
+        saga.child(&quick("a")).await?;
+        saga.step("own", note, "do own".to_owned()).undo_step(note, "undo own".to_owned()).await?;
+        saga.child(&quick("b")).await?;
+        // Longer than the retention of the children.
+        saga.sleep(3 * MINUTE).await;
+        Err::<String, _>(HandlerError::rejected("NO", "no"))
+    };
+    let _service =
+        world.start(|it| it.saga_fn(whole).saga_fn(part).sagas(|it| it.retention(MINUTE))).await;
+    assert_eq!(code(in_time(world.post.saga("1").run(&Whole)).await), "NO");
+    assert_eq!(world.log.lines(), ["do a", "do own", "do b", "undo b", "undo own", "undo a"]);
+    sleep(3 * MINUTE).await;
+    assert_eq!(world.store.count_items("finished_saga").await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_waits_for_children_and_spares_detached_ones() {
+    let world = World::new();
+    let whole = async |saga: Saga, _: Whole| {
+        let free = saga.child(&Part { seconds: 100, ..quick("detached") }).detached().await;
+        saga.set_status(&free);
+        let parts = [
+            Part { seconds: 1_000, ..quick("slow") },
+            Part { seconds: 30, has_pivot: true, ..quick("pivot") },
+        ];
+        try_join_all(parts.iter().map(|it| saga.child(it))).await?;
+        Ok::<_, HandlerError>(free)
+    };
+    let _service = world.start(|it| it.saga_fn(whole).saga_fn(part)).await;
+    let saga = world.post.saga("1");
+    saga.start(&Whole).await.unwrap();
+    sleep(5 * SECOND).await;
+    saga.cancel("no").await.unwrap();
+    sleep(5 * SECOND).await;
+    assert_eq!(saga.status().await.unwrap().status, SagaStatus::Compensating);
+    assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
+    let detached = world.post.saga::<Part>(saga.own_status::<String>().await.unwrap().unwrap());
+    in_time(detached.result()).await.unwrap();
+    assert_eq!(detached.status().await.unwrap().parent_id(), Some("1"));
+    assert_eq!(world.log.lines()[3..], ["undo slow"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_that_loses_a_race_is_undone() {
+    let world = World::new();
+    let whole = async |saga: Saga, _: Whole| {
+        tokio::select! {
+            _ = saga.child(&Part { seconds: 100, ..quick("slow") }) => anyhow::Ok("child".to_owned()),
+            () = saga.sleep(10 * SECOND) => Ok("timeout".to_owned()),
+        }
+    };
+    let _service = world.start(|it| it.saga_fn(whole).saga_fn(part)).await;
+    assert_eq!(in_time(world.post.saga("1").run(&Whole)).await.unwrap(), "timeout");
+    assert_eq!(world.log.lines(), ["do slow", "undo slow"]);
+}
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("run_part", service = "flows")]
+struct RunPart(String);
+
+async fn run_part(post: Postrider, RunPart(id): RunPart) -> Result<(), HandlerError> {
+    Ok(post.run_saga("part", &format!("{id}/part"), &Part { seconds: 2, ..quick(&id) }).await?)
+}
+
+#[tokio::test(start_paused = true)]
+async fn parents_leave_their_places_to_their_children() {
+    for way in ["child", "run", "call"] {
+        let world = World::new();
+        let whole = move |saga: Saga, _: Whole| async move {
+            let request = RunPart(saga.id().to_owned());
+            let run = async |post: Postrider, id: String| run_part(post, RunPart(id)).await;
+            match way {
+                "child" => saga.child(&Part { seconds: 2, ..quick("a") }).await?,
+                "run" => saga.step("run", run, request.0).await?,
+                _ => saga.request(&request).await?,
+            }
+            Ok::<_, HandlerError>(String::new())
+        };
+        let _service = world
+            .start(|it| {
+                it.saga_fn(whole).saga_fn(part).method(run_part).sagas(|it| it.max_active(2))
+            })
+            .await;
+        let parents =
+            (0..6).map(async |number| world.post.saga(number.to_string()).run(&Whole).await);
+        timeout(MINUTE, try_join_all(parents)).await.expect(way).unwrap();
+        assert_eq!(world.log.lines().len(), 6);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_without_a_function_is_stuck_and_can_be_cancelled() {
+    let world = World::new();
+    let whole = async |saga: Saga, _: Whole| saga.child(&quick("a")).await.map(|()| String::new());
+    let _service = world.start(|it| it.saga_fn(whole)).await;
+    let saga = world.post.saga("1");
+    saga.start(&Whole).await.unwrap();
+    sleep(3 * MINUTE).await;
+    let trouble = world.post.saga_client().unwrap().trouble(1).await.unwrap();
+    assert!(trouble.sagas[0].problem.as_ref().unwrap().contains("no saga function 'part'"));
+    saga.cancel("no").await.unwrap();
+    assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
+}

@@ -1,0 +1,116 @@
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::future::try_join_all;
+use postrider::store::ItemChange;
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::*;
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("flow", output = Vec<u32>)]
+struct Flow;
+
+#[derive(Serialize, Deserialize, Task)]
+#[task("chore")]
+struct Chore;
+
+#[derive(Serialize, Deserialize, Request)]
+#[request("double", service = "flows", reply = u32)]
+struct Double {
+    number: u32,
+    #[serde(serialize_with = "nonce")]
+    nonce: u64,
+}
+
+fn nonce<S: Serializer>(_: &u64, to: S) -> Result<S::Ok, S::Error> {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    to.serialize_u64(NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+async fn double(log: State<Log>, Double { number, .. }: Double) -> anyhow::Result<u32> {
+    note(log, number.to_string()).await.map(|()| 2 * number)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_effect_outside_of_a_step_is_refused_before_it_happens() {
+    for effect in ["commit", "publish", "call"] {
+        let world = World::new();
+        let post = world.post.clone();
+        let flow = move |saga: Saga, _: Flow| {
+            let post = post.clone();
+            async move {
+                saga.sleep(SECOND).await;
+                let _ignored = match effect {
+                    "commit" => post
+                        .commit(Changes::new().item(ItemChange::put("row", "1", "")))
+                        .await
+                        .is_ok(),
+                    "publish" => post.submit(&Chore).await.is_ok(),
+                    _ => post.call(&Double { number: 1, nonce: 0 }).await.is_ok(),
+                };
+                saga.sleep(SECOND).await;
+                anyhow::Ok(Vec::new())
+            }
+        };
+        let chore = async |log: State<Log>, _: Chore| note(log, "chore".to_owned()).await;
+        let _service = world.start(|it| it.saga_fn(flow).task(chore).method(double)).await;
+        world.post.submit(&Chore).await.unwrap();
+        world.post.call(&Double { number: 0, nonce: 0 }).await.unwrap();
+        let problem = problem(in_time(world.post.saga("1").run(&Flow)).await);
+        assert!(problem.contains("`saga.run`"), "{problem}");
+        sleep(MINUTE).await;
+        assert_eq!(
+            (world.log.lines().len(), world.store.count_items("row").await.unwrap()),
+            (2, 0),
+            "{effect}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_with_a_random_encoding_are_replayed() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let doubled =
+            try_join_all([1, 2, 1].map(|number| saga.request(&Double { number, nonce: 0 })))
+                .await?;
+        saga.sleep(6 * SECOND).await;
+        Ok::<_, HandlerError>(doubled)
+    };
+    let _service = world.start(|it| it.saga_fn(flow).method(double)).await;
+    assert_eq!(in_time(world.post.saga("1").run(&Flow)).await.unwrap(), [2, 4, 2]);
+    assert_eq!(world.log.lines().len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_undo_has_the_key_of_its_step_after_a_restart_with_changed_code() {
+    let world = World::new();
+    let key = async |log: State<Log>, key: StepKey, (): ()| note(log, key.0).await;
+    let flow = move |name: &'static str| {
+        move |saga: Saga, _: Flow| async move {
+            saga.step("book", key, ()).undo_step(key, ()).await?;
+            saga.step(name, note, name.to_owned()).await?;
+            saga.sleep(DAY).await;
+            Ok::<_, HandlerError>(Vec::new())
+        }
+    };
+    let (old, saga) = (world.start(|it| it.saga_fn(flow("old"))).await, world.post.saga("1"));
+    saga.start(&Flow).await.unwrap();
+    sleep(SECOND).await;
+    old.stop().await;
+    let _new = world.start(|it| it.saga_fn(flow("new"))).await;
+    saga.cancel("no").await.unwrap();
+    assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
+    let lines = world.log.lines();
+    assert_eq!(lines, [&*lines[0], "old", &*lines[0]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_step_names_a_missing_state() {
+    let world = World::new();
+    let step = async |_: State<u8>, (): ()| anyhow::Ok(Vec::new());
+    let flow = move |saga: Saga, _: Flow| async move { saga.step("step", step, ()).await };
+    let _service = world.start(|it| it.saga_fn(flow)).await;
+    let error = in_time(world.post.saga("1").run(&Flow)).await.unwrap_err();
+    assert!(error.to_string().contains("`.state(value)` with a `u8`"), "{error}");
+}
