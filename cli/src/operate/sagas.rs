@@ -5,8 +5,8 @@ use postrider::{
     ErrorKind, HandlerError,
     operations::{explain, shell_word},
     saga::{
-        Cause, FailedAttempts, Outcome, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo,
-        SagaQuery, SagaStatus, StepId,
+        Action, Cause, FailedAttempts, Outcome, Progress, SagaClient, SagaDetails, SagaFilter,
+        SagaInfo, SagaQuery, SagaStatus, StepId,
     },
 };
 use serde_json::{Value, json};
@@ -241,6 +241,7 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
                 "step": id,
                 "status": step.status,
                 "request": step.request,
+                "started_id": info.started_id(id, &step.request.action),
                 "result": result,
                 "error": error,
                 "failed_attempts": attempts_of(id).map(attempts_json).collect::<Vec<_>>(),
@@ -257,8 +258,16 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
         ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
     ];
     facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
+    facts.extend(info.parent_id().map(|id| ["parent".to_owned(), id.to_owned()]));
+    facts.extend(
+        (info.earlier_runs > 0).then(|| ["earlier runs".to_owned(), info.earlier_runs.to_string()]),
+    );
+    facts.extend(
+        info.own_status.as_ref().map(|it| ["own status".to_owned(), short(&it.to_string())]),
+    );
+    let waiting = if info.status.is_final() { "never read" } else { "waiting" };
     facts.extend(problem(info).map(|problem| ["problem".to_owned(), problem]));
-    facts.extend(info.waiting_commands().into_iter().map(|it| ["waiting".to_owned(), it]));
+    facts.extend(info.waiting_commands().into_iter().map(|it| [waiting.to_owned(), it]));
     let rows = steps.map(|(id, step, outcome)| {
         let result = match outcome {
             Some(Ok(value)) => value.to_string(),
@@ -276,6 +285,17 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
         [format!("{}{undo}", it.step), it.count.to_string(), last.to_string(), short(&it.error)]
     });
     let mut text = format!("{}\n{steps}", table(["saga", &info.id], facts));
+    let actions =
+        journal.iter().flat_map(|entry| &entry.steps).map(|step| &step.action).enumerate();
+    let started: Vec<_> = actions
+        .filter_map(|(step, action)| {
+            let kind = if matches!(action, Action::Child(_)) { "saga" } else { "task" };
+            Some([step.to_string(), kind.to_owned(), info.started_id(step, action)?])
+        })
+        .collect();
+    if !started.is_empty() {
+        text += &format!("\n{}", table(["STEP", "STARTED", "ID"], started));
+    }
     if !attempts.is_empty() {
         text +=
             &format!("\n{}", table(["STEP", "FAILED ATTEMPTS", "LAST (UTC)", "ERROR"], failures));
@@ -300,6 +320,10 @@ fn to_json(info: &SagaInfo) -> Value {
         "failing": info.failing.as_ref().map(attempts_json),
         "result": result,
         "error": error,
+        "parent": info.parent_id(),
+        "earlier_runs": info.earlier_runs,
+        "own_status": info.own_status,
+        "unread_signals": info.unread_signals().map(|(name, value)| json!({ "name": name, "value": value })).collect::<Vec<_>>(),
     })
 }
 
@@ -326,5 +350,5 @@ fn split(outcome: Option<&Outcome>) -> (Option<&Value>, Option<&HandlerError>) {
 /// Returns why the saga needs attention or has failed.
 fn problem(info: &SagaInfo) -> Option<String> {
     let error = split(info.result.as_ref()).1.map(ToString::to_string);
-    info.trouble().or(error)
+    info.trouble().or(error).or_else(|| info.missed_signals())
 }

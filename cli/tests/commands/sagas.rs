@@ -11,6 +11,7 @@ use postrider::{
     saga::{RunningSagas, SagaInfo, SagaStatus},
 };
 use postrider_testkit::saga::replay;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -70,7 +71,8 @@ impl World {
             .await
             .unwrap();
         let sagas = Sagas::new(&transport, &store).on("take_order", take_order);
-        let sagas = sagas.on("approve", approve).on("print", print).start().await.unwrap();
+        let sagas =
+            sagas.on("approve", approve).on("print", print).function(family).start().await.unwrap();
         Self { sagas, is_repaired, store: url, _service: service, _folder: folder }
     }
 
@@ -236,4 +238,43 @@ async fn shows_a_step_that_keeps_failing_after_the_pivot() {
     assert!(world.run(&["list", "--status", "stuck"]).contains("see --status failing"));
     let saga: Value = serde_json::from_str(&world.run(&["show", "label", "--json"])).unwrap();
     assert!(saga["steps"][0]["failed_attempts"][0]["attempts"].as_u64() > Some(1), "{saga}");
+}
+
+#[derive(Serialize, Deserialize, postrider::prelude::Saga)]
+#[saga("family")]
+struct Family(bool);
+
+#[derive(Serialize, Deserialize, postrider::prelude::Task)]
+#[task("chore")]
+struct Chore;
+
+async fn family(saga: Saga, Family(is_parent): Family) -> Result<(), HandlerError> {
+    if is_parent {
+        saga.set_status(&"<busy>");
+        saga.task(&Chore).detached().await;
+        saga.child(&Family(false)).await?;
+        saga.signal::<()>("end").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shows_children_tasks_and_unread_signals() {
+    let world = World::start().await;
+    world.sagas.saga("p").start(&Family(true)).await.unwrap();
+    for name in ["misspelt", "end"] {
+        world.run(&["signal", "p", name]);
+    }
+    world.wait_for("p", SagaStatus::Completed).await;
+    let text = world.run(&["show", "p"]);
+    for part in
+        ["\"<busy>\"", "never read  signal 'misspelt'", "task     postrider.saga.", "saga     p/"]
+    {
+        assert!(text.contains(part), "{text}");
+    }
+    let parent: Value = serde_json::from_str(&world.run(&["show", "p", "--json"])).unwrap();
+    assert_eq!(parent["unread_signals"], json!([{ "name": "misspelt", "value": null }]));
+    let child = world.run(&["show", parent["steps"][1]["started_id"].as_str().unwrap(), "--json"]);
+    assert_eq!(serde_json::from_str::<Value>(&child).unwrap()["parent"], "p");
+    replay(family, &world.run(&["export", "p"]));
 }

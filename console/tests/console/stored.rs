@@ -138,3 +138,45 @@ async fn shows_waiting_messages_and_repairs_unpublished_ones() {
     assert_eq!(site.post("/outbox/publish?id=2", &[]).await.status, 404);
     site.confirm("/outbox/discard?all=true", &[]).await.assert_has("Discarded 2 messages");
 }
+
+#[derive(Serialize, Deserialize, postrider::prelude::Saga)]
+#[saga("family")]
+struct Family(bool);
+
+#[derive(Serialize, Deserialize, postrider::prelude::Task)]
+#[task("chore")]
+struct Chore;
+
+async fn family(saga: Saga, Family(is_parent): Family) -> Result<(), HandlerError> {
+    if is_parent {
+        saga.set_status(&"<busy>");
+        saga.task(&Chore).detached().await;
+        saga.child(&Family(false)).await?;
+        saga.signal::<()>("end").await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn shows_the_children_tasks_and_unread_signals_of_a_saga() {
+    let (store, site) = start().await;
+    let sagas = Sagas::new(&transport(), &store).function(family).start().await.unwrap();
+    let parent = sagas.saga("p");
+    parent.start(&Family(true)).await.unwrap();
+    for name in ["misspelt", "end"] {
+        sagas.signal("p", name, &()).await.unwrap();
+    }
+    parent.result().await.unwrap();
+    let page = site.get("/sagas/show?id=p").await;
+    for text in [
+        "Status: \"<busy>\"",
+        "task chore",
+        "postrider.saga.",
+        "child family",
+        "Never read by the saga: signal 'misspelt'",
+    ] {
+        page.assert_has(text);
+    }
+    site.get("/sagas/show?id=p/").await.assert_has("child of p");
+    site.get("/sagas").await.assert_has("without reading the signal 'misspelt'");
+}

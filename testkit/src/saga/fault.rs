@@ -28,6 +28,14 @@ impl Fault {
                 faults.extend([Self::Rejected, Self::ReplyLost, Self::Lost]);
             }
         }
+        if let Event::Effect(Effect::Execute(step)) = event
+            && let request = &progress.steps[step].request
+            && request.is_awaited()
+            && request.action.payload().is_some()
+            && !progress.is_after_pivot(step)
+        {
+            faults.push(Self::Rejected);
+        }
         if progress.pivot.is_none() && progress.end.is_none() {
             faults.push(Self::Cancelled);
         }
@@ -56,4 +64,6 @@ pub(super) enum Event {
     Effect(Effect),
     /// The signal for a waiting step arrives.
     Signal(usize),
+    /// A child or task ends after the saga has cancelled it.
+    Recall(usize),
 }

@@ -4,6 +4,8 @@
 //! timeouts, crashes, cancellations, and steps that finish in another order. After each run, the services must be
 //! consistent: every completed step was done exactly once, and everything else was undone.
 //!
+//! A run ends when the saga [continues as a new one](Saga::continue_as).
+//!
 //! [`replay()`] runs a saga with the results that it received in production.
 //!
 //! # Example
@@ -53,8 +55,8 @@ use std::{
 };
 
 use postrider_patterns::{
-    HandlerError, Request,
-    saga::{Saga, SagaFunction},
+    Event, HandlerError, Request,
+    saga::{Saga, SagaFunction, SagaInput, Signal, TaskStep},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -88,6 +90,11 @@ where
         methods: BTreeMap::new(),
         commands: BTreeMap::new(),
         work: BTreeMap::new(),
+        undos: BTreeMap::new(),
+        tasks: BTreeMap::new(),
+        children: BTreeMap::new(),
+        events: BTreeMap::new(),
+        inbox: Vec::new(),
         signals: BTreeMap::new(),
         invariant: Box::new(|_| true),
         max_faults: 2,
@@ -106,6 +113,15 @@ pub struct Explore<S> {
     commands: BTreeMap<String, Handler<S>>,
     /// The closures of `Saga::run`, by name.
     work: BTreeMap<String, Handler<S>>,
+    /// The local undos, by the name of their step.
+    undos: BTreeMap<String, Handler<S>>,
+    tasks: BTreeMap<String, Handler<S>>,
+    /// What a child does, and how it undoes that.
+    children: BTreeMap<String, (Handler<S>, Handler<S>)>,
+    /// By first name and key.
+    events: BTreeMap<(String, String), Value>,
+    /// The signals that are sent once, in this order.
+    inbox: Vec<(String, Value)>,
     signals: BTreeMap<String, Value>,
     invariant: Box<dyn Fn(&S) -> bool>,
     max_faults: usize,
@@ -174,6 +190,68 @@ impl<S: Clone + PartialEq + Debug> Explore<S> {
     ) -> Self {
         let handler = Handler::repeated(move |state, (): (), key: &str| handler(state, key));
         self.work.insert(name.to_owned(), handler);
+        self
+    }
+
+    /// Replaces the local undo of the step with this name, method or type. The handler receives the idempotency key of the
+    /// step, and must cope with repetitions, and with a step that has never run.
+    pub fn undo_named(
+        mut self,
+        name: &str,
+        handler: impl Fn(&mut S, &str) -> Result<(), HandlerError> + 'static,
+    ) -> Self {
+        let handler = Handler::repeated(move |state, (): (), key: &str| handler(state, key));
+        self.undos.insert(name.to_owned(), handler);
+        self
+    }
+
+    /// Adds the worker of a [task](Saga::task), which handles each task once. Detached tasks do not run.
+    pub fn serve_task<T: TaskStep>(
+        mut self,
+        handler: impl Fn(&mut S, T) -> Result<T::Value, HandlerError> + 'static,
+    ) -> Self {
+        self.tasks.insert(
+            T::TYPE.to_owned(),
+            Handler::once(move |state, task, _key| handler(state, task)),
+        );
+        self
+    }
+
+    /// Stands in for a [child](Saga::child): `run` has the effect of all its steps, and `undo` that of their undos. If `run`
+    /// fails, it must leave the state as it was. Explore the function of the child by itself. Detached children do not run.
+    pub fn serve_child<I: SagaInput>(
+        mut self,
+        run: impl Fn(&mut S, I) -> Result<I::Output, HandlerError> + 'static,
+        undo: impl Fn(&mut S, I) + 'static,
+    ) -> Self {
+        let run = Handler::once(move |state, input, _key| run(state, input));
+        let undo = Handler::once(move |state, input, _key| {
+            undo(state, input);
+            Ok(())
+        });
+        self.children.insert(I::NAME.to_owned(), (run, undo));
+        self
+    }
+
+    /// Delivers an event whenever the saga [waits](Saga::event) for its type and key.
+    ///
+    /// # Panics
+    ///
+    /// If the event has no key, or cannot be encoded as JSON.
+    pub fn event<E: Event>(mut self, event: &E) -> Self {
+        let name = E::FORMER_NAMES.first().unwrap_or(&E::TYPE);
+        let key = event.aggregate_id().expect("the event has a key");
+        self.events.insert(((*name).to_owned(), key.into_owned()), encode(event));
+        self
+    }
+
+    /// Sends a signal once, after those of earlier calls, when the saga waits for it.
+    ///
+    /// # Panics
+    ///
+    /// If the signal cannot be encoded as JSON.
+    pub fn send<G: Signal>(mut self, signal: &G) -> Self {
+        self.inbox.push((G::NAME.to_owned(), encode(signal)));
         self
     }
 

@@ -5,7 +5,10 @@ use futures_util::FutureExt;
 use postrider_core::Env;
 use postrider_patterns::{
     ErrorClass, HandlerError,
-    saga::{Action, Call, Effect, Execution, JournalEntry, Outcome, Progress, StepId, StepStatus},
+    saga::{
+        Action, Call, Effect, Execution, JournalEntry, Outcome, Progress, StepId, StepProgress,
+        StepStatus,
+    },
 };
 use serde_json::Value;
 use tokio::runtime::{Builder, EnterGuard, Handle, Runtime};
@@ -30,6 +33,8 @@ pub(super) struct Run<'a, S> {
     services: Services<S>,
     /// Calls that arrive after the end.
     late: Vec<StepId>,
+    /// The number of signals that were sent from the inbox.
+    sent: usize,
     now: DateTime<Utc>,
     /// The faults that each event could have.
     events: Vec<Vec<Fault>>,
@@ -45,6 +50,7 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
             journal: Vec::new(),
             services: Services::new(explore.state.clone()),
             late: Vec::new(),
+            sent: 0,
             now: Env::simulated(0).timestamp(),
             events: Vec::new(),
             log: Vec::new(),
@@ -106,7 +112,7 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
     fn cause_event(&mut self) -> Result<(), String> {
         let events = self.possible_events();
         let Some(first) = events.first() else {
-            return Err("the saga waits forever for a signal; add it with `signal`".to_owned());
+            return Err("the saga waits forever for a signal or an event; add it with `send`, `signal` or `event`".to_owned());
         };
         let number = self.events.len();
         if number == MAX_EVENTS {
@@ -123,6 +129,7 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
         };
         let line = match event {
             Event::Effect(Effect::Undo(step)) => format!("undo of {}", self.action(step)),
+            Event::Recall(step) => format!("cancellation of {}", self.action(step)),
             Event::Effect(Effect::Execute(step)) | Event::Signal(step) => self.action(step),
         };
         self.log.push(fault.map_or(line.clone(), |fault| format!("{line}   <- {fault}")));
@@ -135,11 +142,14 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
             Event::Signal(_) if fault == Some(Fault::Crash) => self.restart(),
             Event::Signal(step) => {
                 if let Action::Signal(name) = &self.saga.progress().steps[step].request.action {
-                    let (name, value) = (name.clone(), self.explore.signals[name].clone());
+                    let once = self.next_signal(name).inspect(|_| self.sent += 1);
+                    let (name, value) =
+                        (name.clone(), once.unwrap_or_else(|| &self.explore.signals[name]).clone());
                     self.saga.signal(&name, value);
                 }
                 Ok(())
             }
+            Event::Recall(step) => self.recall(step, fault),
             Event::Effect(Effect::Undo(step)) => self.undo(step, fault),
             Event::Effect(Effect::Execute(step)) => self.execute_with_fault(step, fault),
         }
@@ -158,13 +168,61 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
         let is_awaited = |step: &StepId| {
             let step = &progress.steps[*step];
             matches!(&step.request.action, Action::Signal(name)
-                if step.status == StepStatus::Running && self.explore.signals.contains_key(name))
+                if step.status == StepStatus::Running
+                && (self.explore.signals.contains_key(name) || self.next_signal(name).is_some()))
         };
+        let can_end = |step: &StepId| {
+            let StepProgress { request, status, .. } = &progress.steps[*step];
+            *status == StepStatus::Running
+                && request.is_awaited()
+                && (request.action.payload().is_some() || self.event(&request.action).is_some())
+        };
+        let awaited = (0..progress.steps.len())
+            .filter(can_end)
+            .map(|step| Event::Effect(Effect::Execute(step)));
+        let recalls = progress.recalls().into_iter().map(Event::Recall);
         let signals = (0..progress.steps.len()).filter(is_awaited).map(Event::Signal);
         let effects = progress.effects().into_iter().map(Event::Effect);
-        let mut events: Vec<_> = effects.chain(signals).collect();
+        let mut events: Vec<_> = effects.chain(recalls).chain(awaited).chain(signals).collect();
         events.sort_by_key(deadline);
         events
+    }
+
+    fn next_signal(&self, name: &str) -> Option<&'a Value> {
+        self.explore.inbox.get(self.sent).filter(|(next, _)| next == name).map(|(_, value)| value)
+    }
+
+    fn event(&self, action: &Action) -> Option<&'a Value> {
+        let Action::Event { name, key, .. } = action else { return None };
+        self.explore.events.get(&(name.clone(), key.clone()))
+    }
+
+    /// Returns the stand-in of a child or the worker of a task, with its input.
+    fn worker(&self, action: &Action) -> Result<(&'a Handler<S>, Value), String> {
+        let Explore { tasks, children, .. } = self.explore;
+        let found = match action {
+            Action::Child(it) => children.get(&it.name).map(|(run, _)| (run, it.data.clone())),
+            _ => action.payload().and_then(|it| Some((tasks.get(&it.name)?, it.data.clone()))),
+        };
+        found.ok_or_else(|| {
+            format!("no handler for the {action}; add it with `serve_task` or `serve_child`")
+        })
+    }
+
+    fn recall(&mut self, step: StepId, fault: Option<Fault>) -> Result<(), String> {
+        let (action, mut remains) = (
+            self.saga.progress().steps[step].request.action.clone(),
+            self.services.has_succeeded(step),
+        );
+        if let (Action::Child(child), true) = (&action, remains) {
+            let undo = &self.explore.children[&child.name].1;
+            remains = self.services.undo(step, true, undo, child.data.clone(), "").is_err();
+        }
+        if fault == Some(Fault::Crash) {
+            return self.restart();
+        }
+        self.journal.extend(self.saga.stopped(step, !remains, self.now));
+        Ok(())
     }
 
     fn restart(&mut self) -> Result<(), String> {
@@ -200,7 +258,11 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
             _ => self.execute(step)?,
         };
         // Calls after the pivot are retried until they succeed.
-        if !(self.saga.progress().is_after_pivot(step) && is_retryable(&outcome)) {
+        let progress = self.saga.progress();
+        if !progress.is_after_pivot(step)
+            || !is_retryable(&outcome)
+            || progress.steps[step].request.is_awaited()
+        {
             self.saga.reply(step, outcome);
         }
         Ok(())
@@ -222,7 +284,12 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
                 self.now = self.now.max(*until);
                 Ok(Ok(Value::Null))
             }
-            _ => Ok(Ok(Value::Null)),
+            _ if self.saga.progress().steps[step].request.is_detached => Ok(Ok(key.into())),
+            Action::Child(_) | Action::Task(_) => {
+                let (handler, input) = self.worker(&action)?;
+                Ok(self.services.execute(step, handler, input, &key))
+            }
+            _ => Ok(Ok(self.event(&action).cloned().unwrap_or_default())),
         }
     }
 
@@ -236,13 +303,41 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
 
     fn undo(&mut self, step: StepId, fault: Option<Fault>) -> Result<(), String> {
         let request = self.saga.progress().steps[step].request.clone();
-        let Some(undo) = request.undo else { return Ok(()) };
         let is_recorded = match &request.action {
             Action::Call(call) => self.handler(call)?.is_idempotent,
             _ => false,
         };
-        let (handler, key) = (self.handler(&undo)?, self.saga.idempotency_key(step));
-        let outcome = self.services.undo(step, is_recorded, handler, undo.params.clone(), &key);
+        let (key, stand_in) = (
+            self.saga.idempotency_key(step),
+            match &request.action {
+                Action::Run(name) => self.explore.undos.get(name),
+                Action::Call(call) => self.explore.undos.get(&call.method),
+                other => other.payload().and_then(|it| self.explore.undos.get(&it.name)),
+            },
+        );
+        let outcome = match (&request.undo, stand_in) {
+            (Some(undo), _) => self.services.undo(
+                step,
+                is_recorded,
+                self.handler(undo)?,
+                undo.params.clone(),
+                &key,
+            ),
+            (None, Some(handler)) => self.services.undo(step, false, handler, Value::Null, &key),
+            (None, None) => {
+                self.saga.undo_closure(step).and_then(|undo| undo(key).now_or_never()).ok_or_else(
+                    || {
+                        format!(
+                            "the undo of {} waits for I/O; replace it with `undo_named`",
+                            request.action
+                        )
+                    },
+                )?
+            }
+        };
+        let undo = request
+            .undo
+            .map_or_else(|| format!("the undo of {}", request.action), |undo| undo.to_string());
         outcome.map_err(|error| format!("{undo} failed: {error}. An undo must always succeed"))?;
         if fault == Some(Fault::Crash) {
             return self.restart();
@@ -280,6 +375,10 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
                 Action::Run(name) => {
                     expected.execute(*step, &self.explore.work[name], Value::Null, &key)
                 }
+                action @ (Action::Child(_) | Action::Task(_)) => {
+                    let (handler, input) = self.worker(action)?;
+                    expected.execute(*step, handler, input, &key)
+                }
                 _ => continue,
             };
         }
@@ -303,7 +402,9 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
     fn missing_undos(&self, progress: &Progress) -> String {
         let is_missing = |step: &&StepId| {
             let step = &progress.steps[**step];
-            step.status != StepStatus::Completed && step.request.undo.is_none()
+            step.status != StepStatus::Completed
+                && !step.request.has_undo()
+                && !matches!(step.request.action, Action::Child(_))
         };
         let steps = self.services.handled.iter().filter(is_missing);
         steps.map(|step| format!("\n{} was done and has no undo", self.action(*step))).collect()

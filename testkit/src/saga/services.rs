@@ -93,6 +93,10 @@ impl<S> Services<S> {
         outcome
     }
 
+    pub(super) fn has_succeeded(&self, step: StepId) -> bool {
+        matches!(self.records.get(&step), Some(Record::Handled(Ok(_))))
+    }
+
     /// `is_recorded` is whether the service of the step is idempotent.
     pub(super) fn undo(
         &mut self,

@@ -228,3 +228,77 @@ fn commands_are_explored_like_calls() {
     );
     assert_fails(&transfer(true), "add it with `serve_command`");
 }
+
+mod linked {
+    use std::borrow::Cow;
+
+    use postrider_patterns::{
+        Event, Task,
+        saga::{SagaInput, Signal, TaskStep},
+    };
+
+    use super::*;
+
+    /// Stands for each kind of message.
+    #[derive(Serialize, Deserialize)]
+    struct Part(u64);
+
+    impl SagaInput for Part {
+        const NAME: &'static str = "part";
+        type Output = ();
+    }
+
+    impl Task for Part {
+        const TYPE: &'static str = "part";
+    }
+
+    impl TaskStep for Part {
+        type Value = ();
+    }
+
+    impl Signal for Part {
+        const NAME: &'static str = "part";
+        type Reply = ();
+    }
+
+    impl Event for Part {
+        const TYPE: &'static str = "part";
+
+        fn aggregate_id(&self) -> Option<Cow<'_, str>> {
+            Some("key".into())
+        }
+    }
+
+    fn parts(undoes_task: bool) -> Explore<BTreeSet<u64>> {
+        let saga = move |saga: Saga, (): ()| async move {
+            let ((first, _), second) =
+                (saga.receive::<Part>().await, saga.event::<Part>("key").await?);
+            tokio::try_join!(saga.child(&first), saga.child(&second))?;
+            let task = saga.task(&Part(3));
+            if undoes_task { task.undo_run(async |_| Ok(())) } else { task }.await?;
+            saga.publish(&Part(4)).await?;
+            saga.continue_as::<(), _>(&()).await
+        };
+        let add = |all: &mut BTreeSet<u64>, Part(number)| {
+            all.insert(number);
+            Ok(())
+        };
+        explore(saga, &(), BTreeSet::new())
+            .send(&Part(1))
+            .event(&Part(2))
+            .serve_child(add, |all, Part(number)| _ = all.remove(&number))
+            .serve_task(add)
+            .undo_named("part", |all, _key| {
+                all.remove(&3);
+                Ok(())
+            })
+            .invariant(|all| all.is_empty() || all.len() == 3)
+    }
+
+    #[test]
+    fn children_are_undone_but_a_task_needs_an_undo() {
+        assert!(parts(true).run() > 100);
+        let report = parts(false).find_failure().unwrap();
+        assert!(report.contains("task part 3 was done and has no undo"), "{report}");
+    }
+}

@@ -55,7 +55,10 @@ fn badge(info: &SagaInfo) -> (String, &'static str) {
 /// Returns why a saga needs attention or has failed.
 fn problem(info: &SagaInfo) -> String {
     let error = info.result.as_ref().and_then(|result| result.as_ref().err());
-    info.trouble().or_else(|| error.map(ToString::to_string)).unwrap_or_default()
+    info.trouble()
+        .or_else(|| error.map(ToString::to_string))
+        .or_else(|| info.missed_signals())
+        .unwrap_or_default()
 }
 
 #[derive(Default, Deserialize)]

@@ -30,6 +30,8 @@ pub(super) struct Entry {
     pub(super) error: Option<String>,
     pub(super) attempts: Option<FailedAttempts>,
     pub(super) repair: Option<Repair>,
+    /// The URL and the ID of its child or task.
+    pub(super) started: Option<(String, String)>,
 }
 
 /// What an operator can do about a step, with the URL of the form.
@@ -97,6 +99,16 @@ pub(super) fn entries(
                 entries.push(Entry::new("Started", "none", turn.at).with_value("input", input));
             }
             Cause::Undone(step) => entries.extend(saga.undo(*step, Some(turn.at))),
+            Cause::Stopped(step, is_undone) => {
+                let (badge, tone) = if *is_undone { ("undone", "ok") } else { ("remains", "none") };
+                let (key, label) = (format!("recall-{step}"), format!("Undo {step}"));
+                entries.push(Entry {
+                    key,
+                    label,
+                    badge,
+                    ..Entry::new("cancel the child or task", tone, turn.at)
+                });
+            }
             _ => {}
         }
         if turn.pivot {
@@ -145,6 +157,18 @@ impl Saga<'_> {
             Action::Sleep(until) => {
                 Entry { title: format!("sleep until {}", format::time(until)), ..entry }
             }
+            action @ (Action::Child(it) | Action::Task(it) | Action::Publish(it)) => {
+                let (kind, path) = match action {
+                    Action::Child(_) => ("child", "/sagas/show"),
+                    Action::Task(_) => ("task", "/tasks/show"),
+                    _ => ("publish", ""),
+                };
+                let started =
+                    self.info.started_id(id, action).map(|id| (link(path, &[("id", &id)]), id));
+
+                Entry { title: format!("{kind} {}", it.name), started, ..entry }
+                    .with_value("input", &it.data)
+            }
             other => Entry { title: other.to_string(), ..entry },
         };
         entry.with_outcome(reply.map(|(_, outcome)| *outcome))
@@ -152,7 +176,7 @@ impl Saga<'_> {
 
     /// `at` is the end of the undo.
     fn undo(&self, id: StepId, at: Option<DateTime<Utc>>) -> Option<Entry> {
-        let call = self.progress.steps.get(id)?.request.undo.as_ref()?;
+        let request = &self.progress.steps.get(id)?.request;
         let attempts = self.attempts(id, true);
         let has_begun = self.effects.contains(&Effect::Undo(id));
         let (badge, tone) = match at {
@@ -162,10 +186,12 @@ impl Saga<'_> {
         };
         let repair = has_begun.then(|| Repair::Skip(self.link("/sagas/skip", id)));
         let (key, label) = (format!("undo-{id}"), format!("Undo {id}"));
-        Some(
-            Entry { key, label, badge, tone, at, attempts, repair, ..Entry::default() }
-                .with_call(call),
-        )
+        let entry = Entry { key, label, badge, tone, at, attempts, repair, ..Entry::default() };
+        Some(match &request.undo {
+            Some(call) => entry.with_call(call),
+            None if request.has_local_undo => Entry { title: "local undo".to_owned(), ..entry },
+            None => Entry { title: "cancel the child or task".to_owned(), ..entry },
+        })
     }
 
     fn in_progress(&self, has_failed: bool) -> (&'static str, &'static str) {
