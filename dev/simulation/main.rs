@@ -6,6 +6,7 @@ mod messages;
 mod plan;
 mod promises;
 mod reports;
+mod sagas;
 mod scenario;
 mod sender;
 mod shop;
@@ -18,7 +19,10 @@ use std::{
 };
 
 use postrider::core::Env;
-use postrider_testkit::{Simulation, simulation::Fault};
+use postrider_testkit::{
+    Simulation,
+    simulation::{Fault, Site},
+};
 
 use self::coverage::Coverage;
 
@@ -42,14 +46,22 @@ fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
     first..first + number(&text)
 }
 
-/// Runs the seeds on all cores, lists those that fail, and reports the first of them.
 fn check(simulation: &Simulation, seeds: Range<u64>) -> Coverage {
-    let (coverage, next) = (Coverage::default(), AtomicU64::new(seeds.start));
-    let scenario = async |site| scenario::run(site, &coverage).await;
+    let coverage = Coverage::default();
+    run_seeds(simulation, seeds, async |site| scenario::run(site, &coverage).await);
+    coverage
+}
+
+/// Runs the seeds on all cores, lists those that fail, and reports the first of them.
+fn run_seeds(
+    simulation: &Simulation,
+    seeds: Range<u64>,
+    scenario: impl AsyncFn(Site) + Copy + Sync,
+) {
+    let next = AtomicU64::new(seeds.start);
     let only = |seed| simulation.clone().seeds(seed..seed + 1);
     if env::var_os("POSTRIDER_SIMULATION_SEED").is_some() {
-        simulation.run(scenario);
-        return coverage;
+        return simulation.run(scenario);
     }
     println!("seeds {seeds:?}");
     let work = || {
@@ -70,7 +82,6 @@ fn check(simulation: &Simulation, seeds: Range<u64>) -> Coverage {
         only(seed).run(scenario);
         panic!("seed {seed} has failed only once: {why}");
     }
-    coverage
 }
 
 #[test]

@@ -8,7 +8,7 @@ use clap::{Parser, ValueEnum};
 use postrider::store::EventQuery;
 use postrider_benches::{
     process::resident_kib,
-    stores::{Load, backlog, throughput},
+    stores::{Load, backlog, throughput, workflows},
 };
 use serde_json::to_value;
 
@@ -46,6 +46,14 @@ enum Workload {
     OutboxManyKeys,
     /// Sagas that sleep for a day, and the time of a new saga beside them
     Sleepers,
+    /// Sagas with ten children each
+    Parents,
+    /// One saga with many children
+    Children,
+    /// One saga with many tasks
+    Tasks,
+    /// Signals to one saga that continues as new runs
+    Signals,
 }
 
 #[tokio::main]
@@ -66,6 +74,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Workload::OutboxOneKey => to_value(backlog::outbox(&store, count, 1).await),
         Workload::OutboxManyKeys => to_value(backlog::outbox(&store, count, count).await),
         Workload::Sleepers => to_value(backlog::sleepers(&store, count).await),
+        Workload::Parents => Ok(workflows::parents(&store, count).await),
+        Workload::Children => Ok(workflows::group(&store, count, false).await),
+        Workload::Tasks => Ok(workflows::group(&store, count, true).await),
+        Workload::Signals => Ok(workflows::signals(&store, count).await),
     }?;
     result["who"] = "postrider".into();
     result["case"] = args.workload.to_possible_value().as_ref().map(|it| it.get_name()).into();

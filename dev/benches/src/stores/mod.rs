@@ -5,5 +5,6 @@
 pub mod backlog;
 mod closed_loop;
 pub mod throughput;
+pub mod workflows;
 
 pub use self::closed_loop::{Load, Speed};

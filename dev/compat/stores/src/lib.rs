@@ -23,6 +23,15 @@ pub async fn write(url: &str) {
     outbox::write(&store).await;
 }
 
+/// Runs the saga functions for a moment, and tries to signal each saga.
+///
+/// # Panics
+///
+/// If the store cannot be read.
+pub async fn attend(url: &str) {
+    sagas::attend(&postrider::store(url).await.unwrap()).await;
+}
+
 /// Checks everything that [`write()`] has stored, and finishes the waiting work.
 ///
 /// # Panics

@@ -20,6 +20,10 @@ fn measures_every_workload() {
         ("outbox-one-key", "seconds"),
         ("outbox-many-keys", "seconds"),
         ("sleepers", "saga_beside_ms"),
+        ("parents", "seconds"),
+        ("children", "seconds"),
+        ("tasks", "seconds"),
+        ("signals", "seconds"),
     ] {
         let run = quick_run(workload, &TempDir::new().unwrap());
         assert!(run.status.success(), "{workload}: {}", String::from_utf8_lossy(&run.stderr));

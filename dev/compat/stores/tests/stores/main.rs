@@ -8,5 +8,6 @@ mod nats;
 mod postgres;
 mod releases;
 mod rollback;
+mod sagas;
 mod sqlite;
 mod upgrade;
