@@ -16,6 +16,7 @@ use super::{
     progress::{Progress, StepStatus},
     state::{Shared, Told, Turn},
     stuck::StuckReason,
+    waker::Relay,
 };
 use crate::{
     background::turn::without_effects,
@@ -225,6 +226,22 @@ impl Execution {
         async move { waker.foreign_wait().await }
     }
 
+    /// Whether the function also waits for something other than its steps. That is an error only if it [wakes](Self::woken)
+    /// the function: a semaphore between its own futures does not.
+    pub(super) fn has_other_wait(&mut self, at: DateTime<Utc>) -> Result<bool, StuckReason> {
+        if self.function.is_none() || self.shared.state().has_results() {
+            return Ok(false);
+        }
+        // An earlier waker may remain in a future that the function no longer polls.
+        let relay = Arc::new(Relay(Arc::clone(&self.shared.waker)));
+        self.run_with(&Waker::from(Arc::clone(&relay)), at, None)?;
+        // Combinators such as `FuturesUnordered` hold the waker until one of their steps is woken.
+        let _turn = self.shared.waker.start_turn();
+        let steps = self.shared.state().take_all_wakers();
+        steps.into_iter().for_each(Waker::wake);
+        Ok(Arc::strong_count(&relay) > 1)
+    }
+
     /// Adds the result of a step for the next turn. Repeated results and those of dropped steps are ignored.
     ///
     /// Steps that wait for a signal ignore it. Use [`signal`](Self::signal) for them. Of several sleeps that have ended,
@@ -356,10 +373,19 @@ impl Execution {
         at: DateTime<Utc>,
         recorded: Option<&JournalEntry>,
     ) -> Result<Option<JournalEntry>, StuckReason> {
+        self.run_with(&Waker::from(Arc::clone(&self.shared.waker)), at, recorded)
+    }
+
+    fn run_with(
+        &mut self,
+        waker: &Waker,
+        at: DateTime<Utc>,
+        recorded: Option<&JournalEntry>,
+    ) -> Result<Option<JournalEntry>, StuckReason> {
         let started = self.input.take().map(Cause::Started);
         let is_first = started.is_some();
         self.shared.state().start_turn(at, started, recorded);
-        let end = self.poll()?;
+        let end = self.poll(waker)?;
         let has_foreign_wait = self.shared.waker.has_foreign_wait();
         let mut state = self.shared.state();
         let Turn { cause, dropped, patches, pivot, result, continues_with, .. } =
@@ -406,11 +432,10 @@ impl Execution {
     }
 
     /// Polls the function until it can only continue with another result.
-    fn poll(&mut self) -> Result<Option<Outcome>, StuckReason> {
+    fn poll(&mut self, waker: &Waker) -> Result<Option<Outcome>, StuckReason> {
         let Some(function) = &mut self.function else { return Ok(None) };
         let saga_waker = &self.shared.waker;
-        let waker = Waker::from(Arc::clone(saga_waker));
-        let mut context = Context::from_waker(&waker);
+        let mut context = Context::from_waker(waker);
         let _turn = saga_waker.start_turn();
         self.shared.wake_steps();
         for _ in 0..MAX_POLLS {

@@ -285,6 +285,11 @@ impl State {
         slots.iter().filter_map(waker).collect()
     }
 
+    /// The next poll of the function registers them again.
+    pub(super) fn take_all_wakers(&mut self) -> Vec<Waker> {
+        self.running.values_mut().filter_map(|step| step.waker.take()).collect()
+    }
+
     /// Stores the result of a step until the function polls it. Repeated results and those of dropped steps are ignored.
     ///
     /// `ended_at` decides races with sleeps and signals.

@@ -37,7 +37,7 @@ pub enum StuckReason {
     #[error(
         "the saga function waits for something other than its steps, such as a socket, a timer of tokio, a channel or \
          another task. After a restart, it would wait forever or decide differently. Use `saga.sleep` or \
-         `saga.signal`, or do the work in `saga.run`. For concurrent steps, use `tokio::join!` instead of \
+         `saga.receive`, race them with `select!`, or do the work in `saga.run`. For concurrent steps, use `tokio::join!` instead of \
          `tokio::spawn`"
     )]
     ForeignWait,

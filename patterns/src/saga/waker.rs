@@ -67,6 +67,15 @@ impl Wake for SagaWaker {
     }
 }
 
+/// Passes wake-ups on. Its reference count tells whether anything has kept it.
+pub(super) struct Relay(pub(super) Arc<SagaWaker>);
+
+impl Wake for Relay {
+    fn wake(self: Arc<Self>) {
+        self.0.wake_by_ref();
+    }
+}
+
 struct TurnGuard<'a>(&'a SagaWaker);
 
 impl Drop for TurnGuard<'_> {

@@ -175,8 +175,8 @@ pub struct Scope {
 
 impl Scope {
     fn surroundings(&self) -> Result<&Surroundings, HandlerError> {
-        let why = "this step takes the state or the client, so add its saga to a service of `Postrider`. In `explore`, replace it \
-                   with `run_named`";
+        let why = "this step takes the state or the client, so add its saga to a service of `Postrider`. In `explore`, replace a \
+                   step with `run_named`, and its undo with `undo_named` under the name of the step";
         self.extension
             .as_deref()
             .and_then(|it| it.downcast_ref())

@@ -328,7 +328,7 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
                 self.saga.undo_closure(step).and_then(|undo| undo(key).now_or_never()).ok_or_else(
                     || {
                         format!(
-                            "the undo of {} waits for I/O; replace it with `undo_named`",
+                            "the undo of {} waits for I/O; replace it with `undo_named` under the name of the step",
                             request.action
                         )
                     },

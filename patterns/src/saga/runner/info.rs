@@ -322,9 +322,13 @@ impl SagaInfo {
             self.commands.push(command);
             return Ok(());
         }
+        let oldest = self.unread_signals().next().map(|(name, _)| {
+            format!(". The oldest is '{name}'; a signal stays until the function receives it")
+        });
         let reason = format!(
             "{count} signals with {bytes} bytes would be waiting for the saga; the maximum is \
-             {MAX_COMMANDS} with {MAX_COMMAND_BYTES} bytes. Retry when the saga has received some of them"
+             {MAX_COMMANDS} with {MAX_COMMAND_BYTES} bytes. Retry when the saga has received some of them{}",
+            oldest.unwrap_or_default()
         );
         Err(Error::new(ErrorKind::Rejected, "command", reason).with_context("saga", &self.id))
     }

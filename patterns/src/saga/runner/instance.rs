@@ -145,7 +145,7 @@ impl Instance {
                 && saga.progress().steps.len() >= MANY_STEPS
                 && self.slots.all().lent <= self.options.max_active / 10);
         if !is_kept && !saga.is_at_rest() {
-            saga.release(until, now);
+            saga.release_waiting(until, now);
         }
     }
 

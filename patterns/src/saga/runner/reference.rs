@@ -13,7 +13,7 @@ use super::{
     info::SagaInfo,
     instance::Instance,
     mail::{self, Letter, SignalLetter},
-    signals::not_found,
+    signals::{not_found, other_function},
     slots::within_handler,
     start::Start,
     storage,
@@ -143,20 +143,25 @@ impl<I: SagaInput> SagaRef<I> {
     ///
     /// As [`result`](Self::result).
     pub async fn try_result(&self) -> Result<Option<I::Output>, SagaError> {
-        Some(self.status().await?).filter(SagaInfo::has_outcome).map(result_of).transpose()
+        Some(self.info().await?).filter(SagaInfo::has_outcome).map(result_of).transpose()
     }
 
-    /// Returns the state of the saga. Cancellation safe.
+    /// Returns the state of the saga, with its [failing](SagaInfo::failing) step. Cancellation safe.
     ///
     /// # Errors
     ///
     /// See [`SagaRef`].
     pub async fn status(&self) -> Result<SagaInfo> {
-        let info = self.client()?.status(self.id.as_str()).await?;
-        info.filter(|info| info.name == I::NAME).ok_or_else(|| {
-            let why = format!("no saga '{}' has this ID", I::NAME);
-            Error::new(ErrorKind::NotFound, "read", why).with_context("saga", self.id.as_str())
-        })
+        self.client()?.with_failing(self.info().await?).await
+    }
+
+    async fn info(&self) -> Result<SagaInfo> {
+        let why = match self.client()?.status(self.id.as_str()).await? {
+            Some(info) if info.name == I::NAME => return Ok(info),
+            Some(info) => other_function(&info, I::NAME),
+            None => format!("no saga '{}' has this ID", I::NAME),
+        };
+        Err(Error::new(ErrorKind::NotFound, "read", why).with_context("saga", self.id.as_str()))
     }
 
     /// Returns what the function has last [set](crate::saga::Saga::set_status) as its status. `None` before that.
@@ -166,19 +171,20 @@ impl<I: SagaInput> SagaRef<I> {
     ///
     /// [`ErrorKind::Invalid`] if the status is no `T`. Otherwise see [`SagaRef`].
     pub async fn own_status<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.status().await?.own_status.map(T::deserialize).transpose().map_err(|error| {
+        self.info().await?.own_status.map(T::deserialize).transpose().map_err(|error| {
             let why = format!("cannot decode the status of the saga: {error}");
             Error::new(ErrorKind::Invalid, "read", why).with_context("saga", self.id.as_str())
         })
     }
 
-    /// [Cancels](SagaClient::cancel) the saga, with its children and tasks. Not cancellation safe, but idempotent.
+    /// [Cancels](SagaClient::cancel) the saga, with its children and tasks. Its result is then [`SagaError::Failed`], with `reason` as
+    /// the message. Not cancellation safe, but idempotent.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaRef`].
     pub async fn cancel(&self, reason: &str) -> Result<()> {
-        if matches!(self.status().await?.result, Some(Err(_))) {
+        if matches!(self.info().await?.result, Some(Err(_))) {
             return Ok(());
         }
         self.client()?.cancel(self.id.as_str(), reason).await.map_err(taken_id)
@@ -241,7 +247,7 @@ impl<I: SagaInput> SagaRef<I> {
         match client.find_with_lane(id).await? {
             Some((_, lane)) => {
                 client.own_lane("signal", id, lane).await.map_err(taken_id)?;
-                if self.status().await?.status.is_final() {
+                if self.info().await?.status.is_final() {
                     return Err(not_found(id, "the saga has ended"));
                 }
             }

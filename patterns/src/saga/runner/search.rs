@@ -224,7 +224,7 @@ impl SagaClient {
         }
     }
 
-    async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {
+    pub(super) async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {
         if info.failing.is_none()
             && !info.has_outcome()
             && let Some(mark) = self.store.item(FAILING_SAGA, &info.id).await?

@@ -1,6 +1,6 @@
 //! Brings signals into the state of their saga, in one order.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use chrono::TimeDelta;
 use postrider_core::{Error, ErrorKind, Escaped, Result};
@@ -164,8 +164,8 @@ impl SagaClient {
             delivered.moved.push(item.key);
         }
         if let Some(letter) = own {
-            if !letter.is_for(target.info()) {
-                return Err(not_found(saga_id, "the saga with this ID has another function"));
+            if let Some(name) = letter.function.as_ref().filter(|_| !letter.is_for(target.info())) {
+                return Err(not_found(saga_id, other_function(target.info(), name)));
             }
             delivered.receipt = letter.receipt(target.info());
             let is_repeat = self.is_repeat(delivered.receipt, &receipts).await?;
@@ -252,6 +252,10 @@ impl SagaClient {
     }
 }
 
-pub(super) fn not_found(saga_id: &str, reason: &'static str) -> Error {
+pub(super) fn other_function(info: &SagaInfo, expected: &str) -> String {
+    format!("the saga with this ID has the function '{}', not '{expected}'", info.name)
+}
+
+pub(super) fn not_found(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::NotFound, "signal", reason).with_context("saga", saga_id)
 }

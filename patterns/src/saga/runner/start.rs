@@ -97,8 +97,11 @@ impl Instance {
             return Ok(Changes::new());
         }
         let (mut saga, now) = (self.first_turn(start, None)?, self.env.timestamp());
+        if let Some(until) = saga.sleeps_until().filter(|_| !saga.is_at_rest()) {
+            saga.release_waiting(until, now);
+        }
         if !saga.is_at_rest() {
-            saga.release(saga.sleeps_until().unwrap_or(now), now);
+            saga.release(now, now);
         }
         self.prepare_tasks(task_queues(&saga)).await?;
         let changes = self.changes(&saga)?;

@@ -129,7 +129,8 @@ impl Task<'_> {
         let woken = self.saga.execution().woken();
         let backoff = self.effects.next_backoff();
         let now = env.timestamp();
-        let waits_for_others = continues_at.is_some() && self.saga.progress().has_awaited_steps();
+        let waits_for_others = continues_at.is_some()
+            && (self.saga.progress().has_awaited_steps() || self.saga.is_watched());
         let _loan = waits_for_others.then(|| self.instance.slots.lend());
         let is_idle = continues_at.is_some_and(|time| time > now + 2 * MAX_IDLE);
         tokio::select! {
@@ -150,7 +151,7 @@ impl Task<'_> {
             () = backoff => {}
             () = sleep(MAX_IDLE), if is_idle => {
                 let now = env.timestamp();
-                self.saga.release(continues_at.unwrap_or(now), now);
+                self.saga.release_waiting(continues_at.unwrap_or(now), now);
             }
             () = self.instance.stop.cancelled(), if !is_stopping => {}
         }

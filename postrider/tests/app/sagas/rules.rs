@@ -1,6 +1,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::future::try_join_all;
+use futures_util::{
+    StreamExt,
+    future::{join_all, try_join_all},
+    stream::FuturesUnordered,
+};
 use postrider::store::ItemChange;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -113,4 +117,65 @@ async fn a_local_step_names_a_missing_state() {
     let _service = world.start(|it| it.saga_fn(flow)).await;
     let error = in_time(world.post.saga("1").run(&Flow)).await.unwrap_err();
     assert!(error.to_string().contains("`.state(value)` with a `u8`"), "{error}");
+}
+
+#[derive(Serialize, Deserialize, Signal)]
+#[signal("go")]
+struct Go;
+
+#[tokio::test(start_paused = true)]
+async fn a_timer_of_tokio_is_reported_although_the_saga_only_waits() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let _ignored = timeout(MINUTE, saga.receive::<Go>()).await;
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let client = client(&world.broker, &world.store);
+    let service = client.service("flows").saga_fn(flow).sagas(|it| it.max_active(1));
+    let service = service.start().await.unwrap();
+    client.saga("1").start(&Flow).await.unwrap();
+    client.commit(client.saga("2").start_on_commit(&Flow).await.unwrap()).await.unwrap();
+    world.post.saga("3").start(&Flow).await.unwrap();
+    sleep(10 * SECOND).await;
+    service.stop().await;
+    let _service = world.start(|it| it.saga_fn(flow).sagas(|it| it.max_active(1))).await;
+
+    world.post.saga("4").or_start(&Flow).signal(&Go).await.unwrap();
+    timeout(30 * SECOND, world.post.saga::<Flow>("4").result()).await.unwrap().unwrap();
+    for id in ["1", "2", "3"] {
+        let problem = problem(in_time(world.post.saga::<Flow>(id).result()).await);
+        assert!(problem.contains("a timer of tokio"), "{problem}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_leaves_the_memory_whatever_combines_its_steps() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let mut drained: FuturesUnordered<_> = (0..2).map(|_| saga.sleep(SECOND)).collect();
+        while drained.next().await.is_some() {}
+        tokio::select! {
+            _ = join_all((0..50).map(|_| saga.sleep(DAY))) => {}
+            (Go, _) = saga.receive() => {}
+        }
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let _service = world.start(|it| it.saga_fn(flow)).await;
+    world.post.saga("1").start(&Flow).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(world.store.item("saga", "1").await.unwrap().unwrap().owner, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_has_a_step_that_keeps_failing() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let down = async |_| Err::<(), _>(HandlerError::internal("it is down"));
+        saga.run("book", async |_| Ok(())).undo_run(down).await?;
+        Err::<Vec<u32>, _>(HandlerError::rejected("FULL", "no room"))
+    };
+    let (_service, saga) = (world.start(|it| it.saga_fn(flow)).await, world.post.saga("1"));
+    saga.start(&Flow).await.unwrap();
+    sleep(10 * SECOND).await;
+    assert!(saga.status().await.unwrap().trouble().unwrap().contains("it is down"));
 }

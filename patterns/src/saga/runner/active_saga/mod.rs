@@ -65,6 +65,8 @@ pub(super) struct ActiveSaga {
     recalled: HashSet<StepId>,
     /// The answers to signals that are not stored yet.
     receipts: Vec<(Uuid, Receipt)>,
+    /// Whether it stays in memory because its function may wait for a timer of tokio or the like.
+    is_watched: bool,
 }
 
 /// Times and the owner for [`ActiveSaga::changes`].
@@ -181,6 +183,7 @@ impl ActiveSaga {
             may_have_failures: false,
             recalled: HashSet::new(),
             receipts: Vec::new(),
+            is_watched: false,
         }
     }
 
@@ -406,6 +409,20 @@ impl ActiveSaga {
     pub(super) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
         self.info.update(self.execution.progress(), now);
         self.released_until = Some(time);
+    }
+
+    /// Releases a saga that only waits, unless something other than a step may wake it. In the store, it would miss that
+    /// and wait for ever, instead of being reported as stuck.
+    pub(super) fn release_waiting(&mut self, until: DateTime<Utc>, now: DateTime<Utc>) {
+        match self.execution.has_other_wait(now) {
+            Ok(true) => self.is_watched = true,
+            Ok(false) => self.release(until, now),
+            Err(reason) => self.stop(&reason, now),
+        }
+    }
+
+    pub(super) const fn is_watched(&self) -> bool {
+        self.is_watched
     }
 
     /// Returns the end of a sleep.
