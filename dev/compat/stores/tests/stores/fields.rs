@@ -97,6 +97,28 @@ async fn every_released_field_of_schedules_tasks_and_limits_is_still_written() {
     assert_still_written(WITH_CLIENT, "client", postrider_compat_client::store::write).await;
 }
 
+/// Only a saga that uses a feature which the release lacks stores these, so that the release leaves it alone. See `sagas`.
+const REFUSED_ON_PURPOSE: &[(&str, &[&str])] = &[
+    (
+        "saga",
+        &[
+            "own_status",
+            "earlier_runs",
+            "input",
+            "has_run_journal",
+            "parent",
+            "is_detached",
+            "open_receipts",
+            "seen_events",
+        ],
+    ),
+    ("saga.commands", &["request", "ended", "recall"]),
+    ("journal", &["continues_with", "earlier_runs"]),
+    ("journal.cause", &["stopped"]),
+    ("journal.steps", &["has_local_undo", "is_detached"]),
+    ("journal.steps.action", &["child", "task", "publish", "event"]),
+];
+
 /// Finds a new field or variant even if no test stores it, and shows that the fixture contains all released ones.
 #[tokio::test]
 async fn saga_records_have_only_released_fields_and_variants() {
@@ -123,7 +145,10 @@ async fn saga_records_have_only_released_fields_and_variants() {
         for name in names.split('`').skip(1).step_by(2) {
             assert!(
                 is_released(&format!("{path}.{name}"))
-                    || is_released(&format!("finished_{path}.{name}")),
+                    || is_released(&format!("finished_{path}.{name}"))
+                    || REFUSED_ON_PURPOSE
+                        .iter()
+                        .any(|(of, names)| *of == path && names.contains(&name)),
                 "the release rejects a saga with {path}.{name}; store new data beside the saga"
             );
         }
