@@ -157,7 +157,7 @@ impl Delivery {
     }
 
     /// When the message left its queue for this consumer, in whose prefetch it may have waited since. A transport should
-    /// report it for each message that can expire. Default: `None`.
+    /// report it for each message that can expire or has headers. Default: `None`.
     #[must_use]
     pub const fn arrival(&self) -> Option<Instant> {
         self.arrival

@@ -68,7 +68,8 @@ async fn tracked_task() {
     assert_eq!(task.message_id.as_deref(), Some(handle.id().as_str()));
     assert!(task.reply_to.as_ref().unwrap().starts_with("reply_tasks_"));
     assert_eq!(text(&task, "postrider-unique-key"), Some("a.txt"));
-    assert_eq!(task.headers.len(), 1);
+    assert!(task.headers.get("postrider-own-clock").is_some());
+    assert_eq!(task.headers.len(), 2);
 }
 
 /// Submits a task without the client, and returns its reports by length.

@@ -12,8 +12,13 @@ pub(crate) struct Delivered {
     pub(crate) attempt: u32,
     pub(crate) failures: u32,
     pub(crate) first_failed: Option<DateTime<Utc>>,
-    /// Set if it can expire.
+    /// Set if it [needs](needs_arrival) one.
     pub(crate) arrival: Option<Instant>,
+}
+
+/// Plain messages save the time to read the clock. Headers may ask for the arrival, as those of a unique task do.
+fn needs_arrival(entry: &Entry) -> bool {
+    entry.expires.is_some() || !entry.envelope.message.headers.is_empty()
 }
 
 /// A consumer with its credit and unsettled messages.
@@ -29,7 +34,7 @@ pub(crate) struct QueueConsumer {
     prefetch: usize,
     /// Messages by tag, starting at `first_tag`; `None` if settled.
     unsettled: VecDeque<Option<Entry>>,
-    /// When the messages were assigned that can expire, and that the stream has not taken.
+    /// When the messages were assigned that need an arrival, and that the stream has not taken.
     arrivals: VecDeque<Instant>,
     first_tag: u64,
     /// The next tag for the stream.
@@ -102,7 +107,7 @@ impl QueueConsumer {
         if let Some(timeout) = &mut self.timeout {
             timeout.start(self.first_tag + self.unsettled.len() as u64, env.now());
         }
-        self.arrivals.extend(entry.expires.map(|_| env.now()));
+        self.arrivals.extend(needs_arrival(&entry).then(|| env.now()));
         self.unsettled.push_back(Some(entry));
         self.outstanding += 1;
         self.waker.take()
@@ -125,7 +130,7 @@ impl QueueConsumer {
             attempt: entry.attempts,
             failures: entry.failures,
             first_failed: entry.first_failed,
-            arrival: entry.expires.and_then(|_| self.arrivals.pop_front()),
+            arrival: needs_arrival(entry).then(|| self.arrivals.pop_front()).flatten(),
         }));
         self.next_taken += into.len() as u64;
         if into.is_empty() && !self.waker.as_ref().is_some_and(|stored| stored.will_wake(waker)) {
