@@ -25,10 +25,7 @@ pub(crate) fn encode(changes: &Changes, envelopes: &[Vec<u8>]) -> Value {
             "data": BASE64_STANDARD.encode(&entry.data),
         })
     });
-    let messages = changes.messages.iter().zip(envelopes).map(|(message, envelope)| {
-        let data = BASE64_STANDARD.encode(envelope);
-        json!({ "key": message.key, "data": data, "tenant": message.tenant.as_str() })
-    });
+
     let published = changes.published.iter().map(|id| to_integer(*id));
     let streams = changes.expected_streams.iter();
     json!({
@@ -38,8 +35,15 @@ pub(crate) fn encode(changes: &Changes, envelopes: &[Vec<u8>]) -> Value {
         "appends": appends.collect::<Vec<_>>(),
         "deleted_journals": changes.deleted_journals,
         "items": changes.items.iter().map(item).collect::<Vec<_>>(),
-        "messages": messages.collect::<Vec<_>>(),
+        "messages": messages(changes, envelopes).collect::<Vec<_>>(),
         "published": published.collect::<Vec<_>>(),
+    })
+}
+
+pub(crate) fn messages(changes: &Changes, envelopes: &[Vec<u8>]) -> impl Iterator<Item = Value> {
+    changes.messages.iter().zip(envelopes).map(|(message, envelope)| {
+        let data = BASE64_STANDARD.encode(envelope);
+        json!({ "key": message.key, "data": data, "tenant": message.tenant.as_str() })
     })
 }
 

@@ -142,6 +142,11 @@ impl<'a> Columns<'a> {
         Some(())
     }
 
+    pub(super) fn without_messages(self) -> Self {
+        let (message_keys, message_data, message_tenants) = Default::default();
+        Self { message_keys, message_data, message_tenants, ..self }
+    }
+
     /// In the order of the parameters.
     pub(super) fn values(&self) -> [&dyn Value; 28] {
         [

@@ -17,6 +17,14 @@ const COMMIT_GROUP: &str =
     "select postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
     $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31)";
 
+/// `commit_all` adds the messages, because only it can lock so many keys. Its time for other changes grows with their square,
+/// so `commit_group` applies those. If that does not succeed, the cast fails, which also takes back the messages.
+const COMMIT_LARGE: &str =
+    "select (case postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
+        $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31)
+        when '{}' then '0' else 'a conflict; the commit is repeated in another way' end)::int
+    from postrider.commit_all(case when set_config('lock_timeout', $2::int::text, true) <> '' then $32::jsonb end)";
+
 const COMMIT_EACH: &str =
     "select held, codes, messages from postrider.commit_each($1, $2, $3, $4, $5, $6::jsonb)";
 
@@ -53,12 +61,15 @@ fn may_concern_one_commit(failure: &Failure) -> bool {
 /// Returns `None`, without any effect, unless all commits can be applied with few statements.
 async fn together(database: &Database, group: &Group) -> Result<Option<Vec<Outcome>>, Failure> {
     let columns = Columns::of(group.commits.iter().map(|commit| &**commit));
-    let Some(columns) = columns.filter(|_| group.track != Track::ManyKeys) else { return Ok(None) };
+    let Some(columns) = columns else { return Ok(None) };
     // Items need no advisory locks here. They prevent deadlocks, and this transaction gives up long before one is detected.
     let locks = lock_names(columns.message_keys.iter().map(|key| ("", *key)));
-    if locks.len() > MAX_LOCKS {
-        return Ok(None);
+    match (locks.len() > MAX_LOCKS, group.track == Track::ManyKeys) {
+        (true, true) => return with_many_messages(database, group, columns).await.map(Some),
+        (false, false) => {}
+        _ => return Ok(None),
     }
+
     let (awaited, wait) = (awaited(group), wait_ms(group));
     let values = [&[&awaited as &dyn Value, &wait, &locks][..], &columns.values()].concat();
     let rows = database.query(COMMIT_GROUP, &values).await?;
@@ -67,6 +78,29 @@ async fn together(database: &Database, group: &Group) -> Result<Option<Vec<Outco
         [] => vec![Outcome::Ended(Ok(())); group.commits.len()],
         _ => locked_out(group, &held),
     }))
+}
+
+async fn with_many_messages(
+    database: &Database,
+    group: &Group,
+    columns: Columns<'_>,
+) -> Result<Vec<Outcome>, Failure> {
+    let messages =
+        group.commits.iter().flat_map(|it| changes::messages(&it.changes, &it.envelopes));
+    let messages = json!([{ "messages": messages.collect::<Vec<_>>() }]).to_string();
+    let (columns, wait, no_locks) =
+        (columns.without_messages(), wait_ms(group), Vec::<String>::new());
+    let values =
+        [&[&None::<&str> as &dyn Value, &wait, &no_locks][..], &columns.values(), &[&messages]]
+            .concat();
+    let outcome = match database.query(COMMIT_LARGE, &values).await {
+        Ok(_) => Outcome::Ended(Ok(())),
+        Err(failure) if failure.is_rejection(&SqlState::LOCK_NOT_AVAILABLE) => {
+            Outcome::Locked(Track::ManyKeys)
+        }
+        Err(failure) => return Err(failure),
+    };
+    Ok(vec![outcome; group.commits.len()])
 }
 
 async fn one_by_one(database: &Database, group: &Group) -> Result<Vec<Outcome>, Failure> {

@@ -155,6 +155,19 @@ async fn a_transaction_with_many_keys_locks_these_and_no_others() {
 }
 
 #[tokio::test]
+async fn a_commit_with_many_keys_is_stored_whole_or_not_at_all() {
+    let database = TestDatabase::create().await;
+    let store = database.open().await;
+    let changes = many("a").and(put("a", "")).and(event("s"));
+    store.commit(changes.clone()).await.unwrap();
+    let error = store.commit(changes.clone().and(put("b", ""))).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
+    assert_eq!(store.messages(0, 10_000).await.unwrap().len(), changes.messages.len());
+    assert_eq!(store.count_items("k").await.unwrap(), 1);
+    database.delete().await;
+}
+
+#[tokio::test]
 async fn locked_commits_fail_after_their_timeout() {
     let database = TestDatabase::create().await;
     let store = database.open().await;
