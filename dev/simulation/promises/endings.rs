@@ -27,7 +27,9 @@ fn lacks_handler(case: &Case<'_>) -> bool {
 
 fn is_named(case: &Case<'_>, role: Role) -> bool {
     case.reports.problems.iter().any(|it| {
-        it.kind == ProblemKind::Part
+        // A task that waits for a limit is in no queue, so the store names it.
+        let is_in_store = it.kind == ProblemKind::Backlog && it.message.contains("has no handler");
+        (it.kind == ProblemKind::Part || is_in_store)
             && it.subject.as_ref().is_some_and(|it| it.starts_with(queue_of(role)))
     })
 }
