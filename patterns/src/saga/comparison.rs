@@ -61,7 +61,7 @@ fn match_steps(
         }
     }
     let mut unmatched: BTreeSet<_> = unmatched.into_values().flatten().collect();
-    // Only their order tells apart steps that differ in nothing but their random parts.
+    // Steps that differ only in their random parts are matched by their order.
     for ((step, shape), position) in steps.iter().zip(shapes).zip(&mut positions) {
         if position.is_none() && shape.has_random() {
             let is_match = |other: &usize| is_same(step, shape, &recorded[*other], Match::Loose);
@@ -90,7 +90,7 @@ fn take_only(positions: &mut Vec<usize>, is_match: impl Fn(usize) -> bool) -> Op
     Some(positions.swap_remove(index))
 }
 
-/// Gives a key to each step that a replay could not tell from an earlier one.
+/// Gives a key to each step that a replay could confuse with an earlier one.
 pub(super) fn number_equal_steps(steps: &mut [StepRequest], shapes: &[Shape]) {
     if steps.len() < 2 {
         return;

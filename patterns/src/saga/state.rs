@@ -84,7 +84,7 @@ pub(super) struct Turn {
     pub(super) continues_with: Option<Value>,
 }
 
-/// What a new turn tells clients. It is not part of the journal.
+/// The status and the replies of a new turn. They are not part of the journal.
 #[derive(Default)]
 pub(super) struct Told {
     pub(super) status: Option<Value>,
@@ -97,7 +97,7 @@ pub(super) struct Told {
 pub(super) struct NewStep {
     /// Unlike the order of polling, that of creation does not depend on the random choices of `select!`.
     created: u64,
-    /// The shape of what it sends.
+    /// The shape of its request.
     pub(super) shape: Shape,
     pub(super) closure: Option<StepClosure>,
     pub(super) undo: Option<UndoClosure>,

@@ -147,7 +147,7 @@ impl<'a, T> Step<'a, T> {
 
     /// Distinguishes the step from an equal one that starts at the same time.
     ///
-    /// Without keys, the order of their creation tells equal steps apart. They need keys only if that order is random.
+    /// Without keys, equal steps are matched by their order of creation. They need keys only if that order is random.
     pub fn key(self, key: impl fmt::Display) -> Self {
         self.with(|request| request.key = Some(key.to_string()))
     }

@@ -24,7 +24,7 @@ pub enum StuckReason {
         /// The decisions of the function.
         now: String,
     },
-    /// Not returned: equal steps of a turn are told apart by the order of their creation.
+    /// Not returned: equal steps of a turn are matched by the order of their creation.
     #[error(
         "two equal steps start at the same time: {step}. After a restart, their results could be swapped. Give each \
          step its own `.key(..)`"

@@ -1,4 +1,4 @@
-//! The stored form of what is on its way to a saga.
+//! The stored form of messages to a saga.
 //!
 //! A sender commits a letter under a key of its own, so its commit cannot conflict with the saga or with other senders. The
 //! [postman](super::postman) then moves the letter into the state of the saga.
@@ -94,7 +94,7 @@ pub(super) struct KeptEvent {
     pub(super) data: Value,
 }
 
-/// What has become of a signal with a key.
+/// The state of a signal with a key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Receipt {

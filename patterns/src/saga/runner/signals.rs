@@ -54,7 +54,7 @@ impl Target {
 }
 
 impl SignalLetter {
-    /// The start time tells apart the sagas that have had the same ID.
+    /// The start time distinguishes sagas that have had the same ID.
     fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
         let started = info.started_at.timestamp_millis().to_string();
         Some(derived_id(

@@ -30,7 +30,7 @@ const MAX_STUCK_DELAY: TimeDelta = TimeDelta::minutes(10);
 /// The maximum number of turns in one commit.
 const MAX_UNSTORED_ENTRIES: usize = 190;
 
-/// For instances whose clocks differ.
+/// Allows for different clocks of the instances.
 const SEEN_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
 /// A saga that this instance executes, without I/O.
@@ -65,7 +65,7 @@ pub(super) struct ActiveSaga {
     recalled: HashSet<StepId>,
     /// The answers to signals that are not stored yet.
     receipts: Vec<(Uuid, Receipt)>,
-    /// Whether it stays in memory because its function may wait for a timer of tokio or the like.
+    /// Whether it stays in memory because something other than a step may wake its function.
     is_watched: bool,
 }
 
