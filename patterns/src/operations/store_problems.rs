@@ -81,13 +81,18 @@ fn degraded(kind: ProblemKind, part: &str, subject: Option<&str>, message: Strin
 
 async fn sagas(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
     let client = SagaClient::new(store);
-    let (trouble, unattended) = tokio::try_join!(client.trouble(MAX_SAGAS), client.unattended())?;
+    let (trouble, unattended, full) =
+        tokio::try_join!(client.trouble(MAX_SAGAS), client.unattended(), client.full_inboxes())?;
     let listed = trouble.sagas.iter().filter_map(|saga| {
         let message = format!("saga '{}' ({}): {}", saga.id, saga.name, brief(saga.trouble()?));
         Some(degraded(ProblemKind::Saga, "sagas", Some(&saga.id), message))
     });
     let mut problems: Vec<_> = listed.collect();
     problems.extend(unattended.map(|message| degraded(ProblemKind::Saga, "sagas", None, message)));
+    problems.extend(
+        full.into_iter()
+            .map(|(id, message)| degraded(ProblemKind::Saga, "sagas", Some(&id), message)),
+    );
     let total = trouble.stuck + trouble.failing;
     if total > MAX_SAGAS as u64 {
         let message = format!("{total} sagas are stuck or keep failing");

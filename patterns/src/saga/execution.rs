@@ -13,6 +13,7 @@ use super::{
     function::{SagaFunction, StepClosure, UndoClosure},
     handle::Saga,
     journal::{Action, Cause, JournalEntry, Outcome, StepId},
+    other_waits::OtherWait,
     progress::{Progress, StepStatus},
     state::{Shared, Told, Turn},
     stuck::StuckReason,
@@ -226,11 +227,15 @@ impl Execution {
         async move { waker.foreign_wait().await }
     }
 
-    /// Whether the function also waits for something other than its steps. That is an error only if it [wakes](Self::woken)
-    /// the function: a semaphore between its own futures does not.
-    pub(super) fn has_other_wait(&mut self, at: DateTime<Utc>) -> Result<bool, StuckReason> {
+    /// Whether [`woken`](Self::woken) would return at once.
+    pub(super) fn is_woken(&self) -> bool {
+        self.shared.waker.has_foreign_wait()
+    }
+
+    /// Returns whether the function also waits for something other than its steps.
+    pub(super) fn other_wait(&mut self, at: DateTime<Utc>) -> Result<OtherWait, StuckReason> {
         if self.function.is_none() || self.shared.state().has_results() {
-            return Ok(false);
+            return Ok(OtherWait::Absent);
         }
         // An earlier waker may remain in a future that the function no longer polls.
         let relay = Arc::new(Relay(Arc::clone(&self.shared.waker)));
@@ -238,8 +243,13 @@ impl Execution {
         // Combinators such as `FuturesUnordered` hold the waker until one of their steps is woken.
         let _turn = self.shared.waker.start_turn();
         let steps = self.shared.state().take_all_wakers();
+        let has_combinator = steps.iter().any(|it| it.data() != Arc::as_ptr(&relay).cast());
         steps.into_iter().for_each(Waker::wake);
-        Ok(Arc::strong_count(&relay) > 1)
+        Ok(match Arc::strong_count(&relay) {
+            1 if has_combinator => OtherWait::Hidden,
+            1 => OtherWait::Absent,
+            _ => OtherWait::Present,
+        })
     }
 
     /// Adds the result of a step for the next turn. Repeated results and those of dropped steps are ignored.

@@ -83,6 +83,7 @@ mod handle;
 mod inbox;
 mod journal;
 mod linked;
+mod other_waits;
 mod patches;
 mod payload;
 mod progress;

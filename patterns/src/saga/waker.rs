@@ -67,7 +67,7 @@ impl Wake for SagaWaker {
     }
 }
 
-/// Passes wake-ups on. Its reference count tells whether anything has kept it.
+/// Passes wake-ups on. Its reference count shows whether a future has kept it.
 pub(super) struct Relay(pub(super) Arc<SagaWaker>);
 
 impl Wake for Relay {

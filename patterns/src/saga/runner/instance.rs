@@ -130,23 +130,19 @@ impl Instance {
         }
     }
 
-    /// Releases a saga that has nothing to do before `until` or a command, unless keeping it is cheaper and hinders no
-    /// other saga.
-    pub(super) fn release_waiting(
+    /// Whether a saga that has nothing to do before `until` stays in memory, because that is cheaper and hinders no other saga.
+    pub(super) fn keeps(
         &self,
-        saga: &mut ActiveSaga,
+        saga: &ActiveSaga,
         until: DateTime<Utc>,
         now: DateTime<Utc>,
-    ) {
+    ) -> bool {
         let has_room = self.slots.count() <= self.options.max_active / 2;
-        let is_kept = until <= now + if has_room { SHORT_WAIT } else { MIN_RELEASE }
+        until <= now + if has_room { SHORT_WAIT } else { MIN_RELEASE }
             || (has_room && saga.stored_entries() >= LONG_JOURNAL)
             || (saga.progress().has_awaited_steps()
                 && saga.progress().steps.len() >= MANY_STEPS
-                && self.slots.all().lent <= self.options.max_active / 10);
-        if !is_kept && !saga.is_at_rest() {
-            saga.release_waiting(until, now);
-        }
+                && self.slots.all().lent <= self.options.max_active / 10)
     }
 
     /// Stores the changes of a saga, and the events about its status.

@@ -38,6 +38,7 @@ mod storage;
 mod task;
 mod trace;
 mod trouble;
+mod undelivered;
 mod verify;
 mod waiting;
 

@@ -119,8 +119,11 @@ impl Instance {
         let mut saga = self.first_turn(start, reply)?;
         let Some(mut slot) = self.slots.reserve(start.saga_id) else { return Ok(false) };
         let now = self.env.timestamp();
-        if let Some(until) = saga.sleeps_until() {
-            self.release_waiting(&mut saga, until, now);
+        if let Some(until) = saga.sleeps_until()
+            && !saga.is_at_rest()
+            && !self.keeps(&saga, until, now)
+        {
+            saga.release_waiting(until, now);
         }
         // A stop must wait for the commit, or it could not hand the saga over.
         let mut starting = Some(self.tasks.token());

@@ -14,10 +14,12 @@ use super::{
     instance::Instance,
     load::RETRIES,
     slots::{Slot, Update},
+    storage::read_journal,
     trace::{self, Trace},
 };
 use crate::{
     error::{ErrorClass, class_of},
+    saga::other_waits::{OtherWait, has_timer},
     store::Item,
 };
 
@@ -91,8 +93,11 @@ impl Task<'_> {
                 && self.saga.next_input().is_none();
             let effects = self.saga.effects();
             let continues_at = self.effects.idle_until(&self.saga, &effects).filter(|_| is_waiting);
-            if let Some(time) = continues_at {
-                self.instance.release_waiting(&mut self.saga, time, now);
+            if let Some(time) = continues_at
+                && !self.saga.is_at_rest()
+                && !self.instance.keeps(&self.saga, time, now)
+            {
+                self.release_waiting(time, now).await;
             }
             if self.saga.has_changes() {
                 self.commit().await?;
@@ -151,11 +156,39 @@ impl Task<'_> {
             () = backoff => {}
             () = sleep(MAX_IDLE), if is_idle => {
                 let now = env.timestamp();
-                self.saga.release_waiting(continues_at.unwrap_or(now), now);
+                self.release_waiting(continues_at.unwrap_or(now), now).await;
             }
             () = self.instance.stop.cancelled(), if !is_stopping => {}
         }
         Ok(())
+    }
+
+    /// Releases a saga that only waits, unless something other than a step may wake it.
+    async fn release_waiting(&mut self, until: DateTime<Utc>, now: DateTime<Utc>) {
+        let has_other_wait = match self.saga.other_wait(now) {
+            Some(OtherWait::Absent) => false,
+            Some(OtherWait::Present) => true,
+            Some(OtherWait::Hidden) => match Box::pin(self.has_timer()).await {
+                Ok(has_timer) => has_timer,
+                // The next wait tries again.
+                Err(_unavailable) => return,
+            },
+            None => return,
+        };
+        if has_other_wait { self.saga.watch() } else { self.saga.release(until, now) }
+    }
+
+    async fn has_timer(&mut self) -> Result<bool> {
+        let Instance { store, functions, .. } = self.instance;
+        let Some(function) = functions.get(&self.saga.info().name) else { return Ok(false) };
+
+        let mut journal = Vec::new();
+        if self.saga.stored_entries() > 0 {
+            let name = self.saga.info().journal();
+            journal = read_journal(&**store, &self.slot.saga_id, &name).await?;
+        }
+        journal.extend_from_slice(self.saga.unstored_entries());
+        Ok(has_timer(function, &self.slot.saga_id, &journal))
     }
 
     async fn update(&mut self, update: Update) -> Result<(), Interruption> {

@@ -5,23 +5,19 @@ use std::{
     time::Duration,
 };
 
-use chrono::DateTime;
 use postrider_core::Result;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::{
-    attendance::Attendance,
     client::SagaClient,
     failures::Record,
-    info::{SagaInfo, SagaStatus},
+    info::SagaInfo,
     lanes::{Lanes, is_parked},
-    mail::{self, Letter, SignalLetter},
     storage::{FINISHED, PAGE, UNFINISHED},
 };
 use crate::store::{
-    ABSENT_AFTER, Backlog, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature, Tenants,
-    kinds::{FAILING_SAGA, SAGA_MAIL},
+    Backlog, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature, kinds::FAILING_SAGA,
 };
 
 /// The pause between two counts of the backlog, relative to the time that one takes.
@@ -30,8 +26,6 @@ const MAX_COUNT_PAUSE: Duration = Duration::from_secs(30);
 
 /// The number of failing sagas up to which their count is exact. Each costs two reads.
 const CONFIRMED_MARKS: usize = 10;
-
-const SAMPLED_LETTERS: usize = 10;
 
 /// The number of sagas with each status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -108,39 +102,6 @@ impl SagaClient {
     }
 }
 
-impl SagaClient {
-    /// Describes a start or a signal that has waited for a minute because no instance runs. Otherwise an instance reports it.
-    pub(crate) async fn unattended(&self) -> Result<Option<String>> {
-        let (store, long_ago) = (&self.store, self.now() - ABSENT_AFTER);
-        for item in store
-            .items(&ItemQuery::new(SAGA_MAIL, SAMPLED_LETTERS).with_prefix(mail::SIGNALS))
-            .await?
-        {
-            // A claim sets another time.
-            if item.due == Some(DateTime::UNIX_EPOCH)
-                && let Ok(Letter::Signal(letter)) = Letter::from_item(&item)
-                && letter.sent_at < long_ago
-            {
-                let SignalLetter { name, saga, .. } = letter;
-                return Ok(Some(format!(
-                    "the signal '{name}' waits for the saga '{saga}', but no running service delivers it"
-                )));
-            }
-        }
-        if !Attendance::read(&Tenants::new(store), &self.env()).await?.is_empty() {
-            return Ok(None);
-        }
-        let sagas = self.list(Some(SagaStatus::Running), "", PAGE).await?;
-        let unstarted = sagas.iter().find(|it| it.input.is_some() && it.started_at < long_ago);
-        Ok(unstarted.map(|it| {
-            format!(
-                "saga '{}' ({}) waits for its start, but no running service has sagas",
-                it.id, it.name
-            )
-        }))
-    }
-}
-
 /// Reads the state of the sagas that one instance is responsible for.
 #[derive(Debug)]
 pub(crate) struct SagaWatch {
@@ -170,6 +131,19 @@ impl SagaWatch {
         let pause = ((instance.env.now() - start) * COUNT_PAUSE_FACTOR).min(MAX_COUNT_PAUSE);
         *backlog() = Some((count, start + pause));
         Ok((count, trouble))
+    }
+
+    /// As [`SagaClient::full_inboxes`], for the sagas of this instance.
+    pub(crate) async fn full_inboxes(&self) -> Result<Vec<(String, String)>> {
+        let Some(instance) = self.client.instance.upgrade() else { return Ok(Vec::new()) };
+        let mut own = Vec::new();
+        for (id, problem) in self.client.full_inboxes().await? {
+            let lane = self.client.store.lane(UNFINISHED, &id).await?;
+            if instance.lanes.is_responsible(&lane, None) {
+                own.push((id, problem));
+            }
+        }
+        Ok(own)
     }
 }
 

@@ -126,7 +126,9 @@ async fn follow_sagas(part: &str, sagas: &SagaWatch, env: &Env, output: &Output<
     loop {
         let (start, mut next) = (env.now(), INTERVAL);
         let unreadable = |error| problem(format!("the sagas cannot be read: {error}"));
-        if let Some((unfinished, trouble)) = read(sagas.read(MAX_SAGAS), output, unreadable).await {
+        let both = async { tokio::try_join!(sagas.read(MAX_SAGAS), sagas.full_inboxes()) };
+        if let Some(((unfinished, trouble), full)) = read(both, output, unreadable).await {
+            let full = full.into_iter().map(|(id, message)| problem(message).about(&id));
             let SagaTrouble { stuck, failing, sagas } = trouble;
             let listed = sagas.iter().map(|saga| problem(describe_saga(saga)).about(&saga.id));
             let others = (stuck + failing).saturating_sub(sagas.len() as u64);
@@ -138,7 +140,7 @@ async fn follow_sagas(part: &str, sagas: &SagaWatch, env: &Env, output: &Output<
                 ))
             });
             let progress = Progress::Sagas { unfinished, stuck };
-            output.send_replace(Reading::new(progress, listed.chain(others)));
+            output.send_replace(Reading::new(progress, listed.chain(others).chain(full)));
             next = pause(INTERVAL, unfinished, env.now() - start);
         }
         sleep(next).await;

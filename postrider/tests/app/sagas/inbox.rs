@@ -82,6 +82,27 @@ async fn committed_signals_wait_for_room_in_the_inbox() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_committed_signal_that_finds_no_room_is_a_problem() {
+    let world = World::new();
+    let (service, saga) = (world.start(|it| it.saga_fn(cart)).await, of(&world, 1));
+    saga.start(&Cart).await.unwrap();
+    for _ in 0..100 {
+        world.post.saga_client().unwrap().signal("1", "coupon", &()).await.unwrap();
+    }
+    world.post.commit(saga.signal_on_commit(&CheckOut).await.unwrap()).await.unwrap();
+    sleep(MINUTE).await;
+    let problems = service.monitor().health().problems;
+    assert!(
+        problems.iter().any(|it| it.message.contains("The oldest is 'coupon'")),
+        "{problems:?}"
+    );
+
+    saga.cancel("it is blocked").await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(service.monitor().health().problems, []);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_signal_that_is_never_read_stays_visible_and_fails_its_sender() {
     let world = World::new();
     let (_service, saga) = (world.start(|it| it.saga_fn(cart)).await, of(&world, 1));

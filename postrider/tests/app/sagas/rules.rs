@@ -149,6 +149,20 @@ async fn a_timer_of_tokio_is_reported_although_the_saga_only_waits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_timer_of_tokio_is_reported_inside_a_combinator() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        saga.sleep(MINUTE).await;
+        let _ignored = join_all((0..50).map(|_| timeout(MINUTE, saga.receive::<Go>()))).await;
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let _service = world.start(|it| it.saga_fn(flow)).await;
+    world.post.saga("1").start(&Flow).await.unwrap();
+    let problem = problem(in_time(world.post.saga::<Flow>("1").result()).await);
+    assert!(problem.contains("a timer of tokio"), "{problem}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_saga_leaves_the_memory_whatever_combines_its_steps() {
     let world = World::new();
     let flow = async |saga: Saga, _: Flow| {

@@ -18,7 +18,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         Action, Cause, Effect, Execution, JournalEntry, Progress, SagaFunction, StepId,
-        StepProgress, StepStatus, StuckReason,
+        StepProgress, StepStatus, StuckReason, other_waits::OtherWait,
     },
     store::{Changes, Lane},
 };
@@ -65,8 +65,8 @@ pub(super) struct ActiveSaga {
     recalled: HashSet<StepId>,
     /// The answers to signals that are not stored yet.
     receipts: Vec<(Uuid, Receipt)>,
-    /// Whether it stays in memory because something other than a step may wake its function.
-    is_watched: bool,
+    /// The length of the journal when it was last found that something other than a step may wake the function.
+    watched_at: Option<u64>,
 }
 
 /// Times and the owner for [`ActiveSaga::changes`].
@@ -183,7 +183,7 @@ impl ActiveSaga {
             may_have_failures: false,
             recalled: HashSet::new(),
             receipts: Vec::new(),
-            is_watched: false,
+            watched_at: None,
         }
     }
 
@@ -411,18 +411,32 @@ impl ActiveSaga {
         self.released_until = Some(time);
     }
 
-    /// Releases a saga that only waits, unless something other than a step may wake it. In the store, it would miss that
-    /// and wait for ever, instead of being reported as stuck.
+    /// Releases a saga that evidently waits only for its steps. The task of any other one takes a closer look.
     pub(super) fn release_waiting(&mut self, until: DateTime<Utc>, now: DateTime<Utc>) {
-        match self.execution.has_other_wait(now) {
-            Ok(true) => self.is_watched = true,
-            Ok(false) => self.release(until, now),
-            Err(reason) => self.stop(&reason, now),
+        if self.other_wait(now) == Some(OtherWait::Absent) {
+            self.release(until, now);
         }
     }
 
-    pub(super) const fn is_watched(&self) -> bool {
-        self.is_watched
+    /// Returns `None` if the saga has come to rest instead.
+    pub(super) fn other_wait(&mut self, now: DateTime<Utc>) -> Option<OtherWait> {
+        match self.execution.other_wait(now) {
+            Ok(OtherWait::Hidden) if self.is_watched() => Some(OtherWait::Present),
+            found => found.map_err(|reason| self.stop(&reason, now)).ok(),
+        }
+    }
+
+    /// Notes that the saga stays in memory, because something other than a step may wake its function.
+    pub(super) fn watch(&mut self) {
+        self.watched_at = Some(self.journal_length());
+    }
+
+    pub(super) fn is_watched(&self) -> bool {
+        self.watched_at == Some(self.journal_length())
+    }
+
+    fn journal_length(&self) -> u64 {
+        self.stored_entries + self.entries.len() as u64
     }
 
     /// Returns the end of a sleep.
