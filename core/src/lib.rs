@@ -39,6 +39,8 @@ mod confirm;
 #[doc(hidden)]
 pub mod connection;
 mod consumer;
+#[doc(hidden)]
+pub mod deaths;
 mod delivery;
 mod deprecated;
 mod env;

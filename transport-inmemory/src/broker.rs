@@ -11,12 +11,12 @@ use std::{
 };
 
 use postrider_core::{
-    Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting, watch,
+    Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting,
+    deaths::DeathHistory, watch,
 };
 
 use crate::{
     connection::Connection,
-    dead_letter::{DeathHistory, dead_letter},
     flow_control::{FlowChange, FlowControl},
     queue::{Admission, DeadMessage, Effects, Queue, QueueState, Settled},
     recorder::Recorder,
@@ -370,8 +370,11 @@ impl Shared {
             tracing::debug!(queue = %queue.name, ?reason, "message dropped: no dead-letter exchange");
             return;
         };
-        let (envelope, deaths) =
-            dead_letter(&dead.entry, &queue.name, target, reason, text, self.env.timestamp());
+        let mut deaths = dead.entry.deaths.as_deref().cloned().unwrap_or_default();
+        deaths.failures = dead.entry.failures;
+        let now = self.env.timestamp();
+        let envelope =
+            deaths.dead_letter(&dead.entry.envelope, &queue.name, target, reason, text, now);
         let targets = self.registry().route_internal(&envelope.address, &envelope.message.headers);
         let envelope = Arc::new(envelope);
         let mut is_refused = false;

@@ -50,7 +50,7 @@
 mod broker;
 mod connection;
 mod consumer;
-mod dead_letter;
+
 mod flow_control;
 mod phase;
 mod publisher;

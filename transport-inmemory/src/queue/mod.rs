@@ -19,6 +19,7 @@ use std::{
     task::Waker,
 };
 
+use postrider_core::deaths::Reason;
 use tokio::time::Instant;
 
 pub(crate) use self::{
@@ -28,7 +29,6 @@ pub(crate) use self::{
     ready::Entry,
     state::{Admission, QueueState, Settled},
 };
-use crate::dead_letter::Reason;
 
 #[derive(Debug)]
 pub(crate) struct Queue {

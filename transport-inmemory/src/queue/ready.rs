@@ -6,10 +6,8 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Envelope, QueueKind};
+use postrider_core::{Envelope, QueueKind, deaths::DeathHistory};
 use tokio::time::Instant;
-
-use crate::dead_letter::DeathHistory;
 
 #[derive(Debug)]
 pub(crate) struct Entry {

@@ -2,7 +2,10 @@ mod consumers;
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Env, Envelope, HeaderValue, Overflow, QueueInfo, QueueKind};
+use postrider_core::{
+    Env, Envelope, HeaderValue, Overflow, QueueInfo, QueueKind,
+    deaths::{DeathHistory, Reason},
+};
 use tokio::time::Instant;
 
 use super::{
@@ -13,7 +16,6 @@ use super::{
     kept::KeptDeadLetters,
     ready::{Entry, ReadyMessages},
 };
-use crate::dead_letter::{DeathHistory, Reason};
 
 /// The approximate overhead of a message in memory.
 const ENTRY_BYTES: usize = 640;

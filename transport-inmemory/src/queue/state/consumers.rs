@@ -2,15 +2,12 @@
 
 use std::{collections::VecDeque, sync::Arc, task::Waker, time::Duration};
 
-use postrider_core::{Env, Error, ErrorKind, Result, Settlement};
+use postrider_core::{Env, Error, ErrorKind, Result, Settlement, deaths::Reason};
 
 use super::{QueueState, Settled};
-use crate::{
-    dead_letter::Reason,
-    queue::{
-        AckCounter, ConsumerTimeout, DeadMessage, Delivered, Effects, consumer::QueueConsumer,
-        ready::Entry,
-    },
+use crate::queue::{
+    AckCounter, ConsumerTimeout, DeadMessage, Delivered, Effects, consumer::QueueConsumer,
+    ready::Entry,
 };
 
 impl QueueState {

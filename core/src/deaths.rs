@@ -1,14 +1,17 @@
 //! Dead-lettering with the headers of RabbitMQ.
+//!
+//! For the transports of this workspace. It is not a stable API, but the SQLite transport stores the serde form.
 
-use std::{borrow::Cow, sync::Arc};
+use std::borrow::Cow;
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Address, DeadLetter, Envelope, HeaderValue, Headers};
 
-use crate::queue::Entry;
+use crate::{Address, DeadLetter, Envelope, HeaderValue, Headers};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub enum Reason {
     Rejected,
     Expired,
     MaxLength,
@@ -30,33 +33,60 @@ impl Reason {
 ///
 /// Not read from the headers, because RabbitMQ 4 ignores `x-death` headers of clients.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct DeathHistory {
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct DeathHistory {
     list: Vec<Death>,
     /// As in RabbitMQ 4.3, the next queue continues this count.
-    pub(crate) failures: u32,
+    pub failures: u32,
 }
 
 #[derive(Debug, Clone)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 struct Death {
-    queue: Arc<str>,
+    queue: String,
     reason: Reason,
     count: i64,
     exchange: String,
     routing_key: String,
     time: DateTime<Utc>,
-    original_expiration: Option<u128>,
+    original_expiration: Option<u64>,
 }
 
 impl DeathHistory {
     /// RabbitMQ drops messages that were dead-lettered from `queue` before and not rejected since.
-    pub(crate) fn is_cycle(&self, queue: &str) -> bool {
-        let last = self.list.iter().position(|death| &*death.queue == queue);
+    #[must_use]
+    pub fn is_cycle(&self, queue: &str) -> bool {
+        let last = self.list.iter().position(|death| death.queue == queue);
         last.is_some_and(|at| self.list[..=at].iter().all(|death| death.reason != Reason::Rejected))
     }
 
-    fn add(&mut self, queue: &Arc<str>, reason: Reason, envelope: &Envelope, time: DateTime<Utc>) {
+    /// Records a death, and returns the dead letter. It has no TTL, so that it does not expire again.
+    pub fn dead_letter(
+        &mut self,
+        envelope: &Envelope,
+        queue: &str,
+        target: &DeadLetter,
+        reason: Reason,
+        text: Option<Cow<'static, str>>,
+        time: DateTime<Utc>,
+    ) -> Envelope {
+        self.add(queue, reason, envelope, time);
+        let mut message = envelope.message.clone();
+        message.ttl = None;
+        self.write(&mut message.headers);
+        if let Some(text) = text {
+            message.headers.set("postrider-reason", text.into_owned());
+        }
+        let key = target
+            .routing_key
+            .clone()
+            .unwrap_or_else(|| Cow::Owned(envelope.address.routing_key().to_owned()));
+        Envelope::new(Address::exchange(target.exchange.clone(), key), message)
+    }
+
+    fn add(&mut self, queue: &str, reason: Reason, envelope: &Envelope, time: DateTime<Utc>) {
         let existing =
-            self.list.iter().position(|death| death.queue == *queue && death.reason == reason);
+            self.list.iter().position(|death| death.queue == queue && death.reason == reason);
         let death = if let Some(index) = existing {
             let mut death = self.list.remove(index);
             death.count += 1;
@@ -64,13 +94,13 @@ impl DeathHistory {
             death
         } else {
             Death {
-                queue: queue.clone(),
+                queue: queue.to_owned(),
                 reason,
                 count: 1,
                 exchange: envelope.address.exchange_name().to_owned(),
                 routing_key: envelope.address.routing_key().to_owned(),
                 time,
-                original_expiration: envelope.message.ttl.map(|ttl| ttl.as_millis()),
+                original_expiration: envelope.message.ttl.map(|ttl| ttl.as_millis() as u64),
             }
         };
         self.list.insert(0, death);
@@ -81,7 +111,7 @@ impl DeathHistory {
             let mut table = Headers::new();
             table.set("count", death.count);
             table.set("reason", death.reason.as_str());
-            table.set("queue", death.queue.to_string());
+            table.set("queue", death.queue.clone());
             table.set("time", death.time);
             table.set("exchange", death.exchange.clone());
             table.set("routing-keys", vec![HeaderValue::from(death.routing_key.clone())]);
@@ -93,7 +123,7 @@ impl DeathHistory {
         headers.set("x-death", self.list.iter().map(table).collect::<Vec<_>>());
         let mut set = |names: [&'static str; 3], death: &Death, replace: bool| {
             let values = [
-                death.queue.to_string().into(),
+                death.queue.clone().into(),
                 HeaderValue::from(death.reason.as_str()),
                 death.exchange.clone().into(),
             ];
@@ -110,32 +140,4 @@ impl DeathHistory {
             set(names, last, true);
         }
     }
-}
-
-/// Removes the TTL, so that the message does not expire again.
-pub(crate) fn dead_letter(
-    entry: &Entry,
-    queue: &Arc<str>,
-    target: &DeadLetter,
-    reason: Reason,
-    text: Option<Cow<'static, str>>,
-    time: DateTime<Utc>,
-) -> (Envelope, DeathHistory) {
-    let envelope = &entry.envelope;
-    let mut deaths = entry.deaths.as_deref().cloned().unwrap_or_default();
-    deaths.add(queue, reason, envelope, time);
-    deaths.failures = entry.failures;
-
-    let mut message = envelope.message.clone();
-    message.ttl = None;
-    deaths.write(&mut message.headers);
-    if let Some(text) = text {
-        message.headers.set("postrider-reason", text.into_owned());
-    }
-
-    let key = target
-        .routing_key
-        .clone()
-        .unwrap_or_else(|| Cow::Owned(envelope.address.routing_key().to_owned()));
-    (Envelope::new(Address::exchange(target.exchange.clone(), key), message), deaths)
 }
