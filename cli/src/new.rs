@@ -14,7 +14,7 @@ use self::source::Source;
 use crate::Result;
 
 /// `.env` files hold the passwords of brokers.
-const IGNORED: &str = "target\n.env\n.env.*\n!.env.example\n";
+const IGNORED: &str = "target\n.env\n.env.*\n!.env.example\n*.db\n*.db-*\n";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -60,6 +60,7 @@ pub(crate) fn run(Arguments { folder, postrider, git }: &Arguments) -> Result<St
          Run it there:\n  \
          cargo run\n  \
          cargo test\n  \
+                  BROKER=sqlite:{name}.db cargo run\n  \
          BROKER=amqp://localhost cargo run --features amqp091\n  \
          BROKER=postgres://user@localhost/database cargo run --features postgres\n"
     ))

@@ -15,6 +15,7 @@ mod pages;
 mod servers;
 #[cfg(target_os = "linux")]
 mod stops;
+mod transactions;
 mod tutorial;
 
 // Examples define functions for the reader to call, and are written for brevity.
@@ -37,7 +38,10 @@ fn run_alone<T: Termination>(module: &str, main: fn() -> T) {
         return;
     }
     let (_crate, module) = module.split_once("::").unwrap();
+    // For the files of SQLite.
+    let folder = tempfile::tempdir().unwrap();
     let output = Command::new(env::current_exe().unwrap())
+        .current_dir(&folder)
         .args(["--exact", &format!("{module}::main_succeeds")])
         .env(IS_CHILD, "yes")
         .output()

@@ -38,7 +38,8 @@ pub(crate) fn run_step(module: &str, main: fn() -> anyhow::Result<()>, page: &st
         return main().unwrap();
     }
     let (_crate, module) = module.split_once("::").unwrap();
-    let mut server = Server(program(module, &[]).spawn().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = Server(program(module, &[]).current_dir(&folder).spawn().unwrap());
     let mut printed = BufReader::new(server.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let address = printed.find_map(|line| Some(line.split_once("listening on ")?.1.to_owned()));
     assert!(printed.any(|line| line.contains("service started") && line.contains("shop")));

@@ -14,7 +14,7 @@ pub use self::traces::Traces;
 #[derive(Debug, Clone, clap::Args)]
 #[command(about = None, long_about = None)]
 pub struct BrokerArgs {
-    /// URL of the broker: amqp://…, nats://… or postgres://…; memory:// runs one inside this process
+    /// URL of the broker: amqp://…, nats://…, postgres://… or sqlite:FILE; memory:// runs one inside this process
     #[arg(long = "broker", value_name = "URL", default_value = "memory://", global = true)]
     url: String,
 }

@@ -38,7 +38,7 @@ impl Kind {
             Self::Task => &["output", "stored", "queue"],
             Self::Event => &["key"],
             Self::Request => &["service", "reply", "idempotent"],
-            Self::Command => &["reply", "idempotent"],
+            Self::Command => &["reply", "idempotent", "kept"],
             Self::Query => &["reply"],
             Self::Saga => return vec!["output"],
             Self::Signal => return vec!["reply"],
@@ -115,7 +115,7 @@ fn options(kind: Kind, input: ParseStream<'_>) -> Result<BTreeMap<String, TokenS
 }
 
 fn value(option: &str, input: ParseStream<'_>) -> Result<TokenStream> {
-    if matches!(option, "stored" | "idempotent") {
+    if matches!(option, "stored" | "idempotent" | "kept") {
         return Ok(quote!(true));
     }
     input.parse::<Token![=]>()?;

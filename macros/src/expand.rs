@@ -35,7 +35,18 @@ impl Declaration {
         let step = (self.kind == Kind::Task)
             .then(|| implement(quote!(saga::TaskStep), quote!(type Value = #output;)));
         let encoding = self.option("encoding");
-        quote! { #own #result #step #(::postrider::encoded!(#encoding: #message);)* }
+        let task = self.kept_task().map(|task| task.expand(item));
+        quote! { #own #result #step #task #(::postrider::encoded!(#encoding: #message);)* }
+    }
+
+    /// Returns the stored task that a kept command also is.
+    fn kept_task(&self) -> Option<Self> {
+        let mut options = self.options.clone();
+        let stored = options.remove("kept")?;
+        options.remove("encoding");
+        let output = options.remove("reply").map(|reply| ("output".to_owned(), reply));
+        options.extend(output.into_iter().chain([("stored".to_owned(), stored)]));
+        Some(Self { kind: Kind::Task, name: self.name.clone(), options })
     }
 
     /// Has at most one item, for a repetition in `quote!`.
@@ -98,7 +109,7 @@ impl Declaration {
     fn request(&self) -> TokenStream {
         let (name, service, idempotent) =
             (&self.name, self.option("service"), self.option("idempotent"));
-        let reply = self.type_or_unit("reply");
+        let (reply, kept) = (self.type_or_unit("reply"), self.option("kept"));
         let history = self.history(&quote!(PARAMS_VERSION), &quote!(request));
         let receiver = match self.kind {
             Kind::Command => quote!(CommandBus),
@@ -109,6 +120,7 @@ impl Declaration {
             const METHOD: &'static str = #name;
             const SENT_TO: ::postrider::rpc::SentTo = ::postrider::rpc::SentTo::#receiver;
             #(const IDEMPOTENT: bool = #idempotent;)*
+                        #(const IS_KEPT_COMMAND: bool = #kept;)*
             type Reply = #reply;
             #history
         }

@@ -9,7 +9,7 @@ use postrider_patterns::service::connect_until_signal;
 #[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres")))]
 #[derive(Default)]
 struct Options {
-    #[cfg(feature = "inmemory")]
+    #[cfg(any(feature = "inmemory", feature = "sqlite"))]
     env: postrider_core::Env,
     #[cfg(feature = "inmemory")]
     wait_for_broker: std::time::Duration,
@@ -33,6 +33,8 @@ pub(crate) const SCHEMES: &[&str] = &[
     "postgresql",
     #[cfg(feature = "nats")]
     "nats",
+    #[cfg(feature = "sqlite")]
+    "sqlite",
 ];
 
 /// Connects to the broker at `url`. Cancellation safe.
@@ -43,6 +45,9 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// the [`store`](crate::store()). The tables are created if they are missing.
 ///
 /// `nats://user:password@a:4222,b:4222` uses NATS JetStream. `nats::Nats::connect` lists its parameters.
+///
+/// `sqlite:shop.db` uses a file, which the processes of one machine can share. It is created if it is missing, and can also be
+/// the store.
 ///
 /// `memory://name` is a broker inside this process, shared by all connections with this name.
 /// `memory://` creates a new one. With `?strict=amqp` or `?strict=amqp10`, the connection refuses what RabbitMQ refuses
@@ -71,7 +76,8 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 }
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
-/// [`Options::env`] and [`Options::wait_for_broker`]. Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
+/// [`Options::env`] and [`Options::wait_for_broker`], and SQLite only the former and [`Options::operation_timeout`].
+/// Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
 ///
 /// NATS and PostgreSQL use [`Options::env`], [`Options::wait_for_broker`], [`Options::refusal_timeout`],
 /// [`Options::operation_timeout`] and [`Options::max_reconnect_pause`].
@@ -87,13 +93,15 @@ pub async fn connect_with(url: &str, options: Options) -> Result<Arc<dyn Transpo
 // Connecting over a network waits.
 #[allow(clippy::unused_async, unused_variables, reason = "depends on the features")]
 async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
-    // A URL from a file or a variable often has a line break or a byte order mark around it.
-    let url = url.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}');
+    let url = trimmed(url);
+
     // Errors do not repeat other text, because it may contain a password.
     let is_scheme = |text: &str| {
         text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
     };
-    let Some((scheme, _)) = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) else {
+    let file = url.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("sqlite"));
+    let Some((scheme, _)) = file.or(url.split_once("://")).filter(|(scheme, _)| is_scheme(scheme))
+    else {
         let why = format!("the URL has no scheme; {}", support(SCHEMES));
         return Err(Error::new(ErrorKind::Invalid, "connect", why));
     };
@@ -123,8 +131,29 @@ async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
         }
         #[cfg(feature = "nats")]
         "nats" => Ok(Arc::new(crate::connect_other::nats(url, options).await?)),
+        #[cfg(feature = "sqlite")]
+        "sqlite" => {
+            #[allow(unused_mut, reason = "depends on the features")]
+            let mut own =
+                postrider_transport_sqlite::Options::default().with_env(options.env.clone());
+            #[cfg(any(
+                feature = "amqp091",
+                feature = "amqp10",
+                feature = "nats",
+                feature = "postgres"
+            ))]
+            {
+                own.operation_timeout = options.operation_timeout;
+            }
+            Ok(Arc::new(postrider_transport_sqlite::Sqlite::connect_with(url, own).await?))
+        }
         scheme => Err(unsupported(scheme)),
     }
+}
+
+/// A URL from a file or a variable often has a line break or a byte order mark around it.
+pub(crate) fn trimmed(url: &str) -> &str {
+    url.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}')
 }
 
 fn unsupported(scheme: &str) -> Error {
@@ -134,6 +163,7 @@ fn unsupported(scheme: &str) -> Error {
         "amqp10" | "amqp10s" => Some("amqp10"),
         "postgres" | "postgresql" => Some("postgres"),
         "nats" => Some("nats"),
+        "sqlite" => Some("sqlite"),
         _ => None,
     };
     let why = match feature {
@@ -147,7 +177,7 @@ fn unsupported(scheme: &str) -> Error {
 
 fn support(schemes: &[&str]) -> String {
     match schemes {
-        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats' or 'postgres'"
+        [] => "this build supports no broker; enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats', 'postgres' or 'sqlite'"
             .to_owned(),
         schemes => format!("this build supports {}://", schemes.join("://, ")),
     }
@@ -168,10 +198,8 @@ mod tests {
 
     #[test]
     fn names_the_features_if_there_is_no_transport() {
-        assert!(
-            support(&[]).ends_with(
-                "enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats' or 'postgres'"
-            )
-        );
+        assert!(support(&[]).ends_with(
+            "enable the feature 'inmemory', 'amqp091', 'amqp10', 'nats', 'postgres' or 'sqlite'"
+        ));
     }
 }

@@ -67,6 +67,8 @@ pub use postrider_transport_inmemory as inmemory;
 pub use postrider_transport_nats as nats;
 #[cfg(feature = "postgres")]
 pub use postrider_transport_postgres as transport_postgres;
+#[cfg(feature = "sqlite")]
+pub use postrider_transport_sqlite as transport_sqlite;
 
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub use self::connect::connect_with;

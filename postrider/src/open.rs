@@ -44,12 +44,7 @@ async fn open(url: &str) -> Result<Arc<dyn Store>> {
         "memory" => Ok(Arc::new(InMemoryStore::default())),
         #[cfg(feature = "sqlite")]
         "sqlite" => {
-            let (_, path) = url.split_once(':').unwrap_or_default();
-            let path = path.strip_prefix("//").unwrap_or(path);
-            if path.is_empty() || path.contains('?') {
-                let reason = "write sqlite: and the path of a file. There are no options";
-                return Err(Error::new(ErrorKind::Invalid, "open", reason));
-            }
+            let path = postrider_sqlite::path_of(url)?;
             Ok(Arc::new(postrider_store_sqlite::SqliteStore::open(path).await?))
         }
         #[cfg(feature = "postgres")]

@@ -1,6 +1,7 @@
 //! A service that replies to requests and works on tasks.
 //!
-//! - `cargo run` starts it in memory, and uses it once.
+//! - `cargo run` starts it on the file `quickstart.db`, and uses it once.
+//! - `BROKER=sqlite:quickstart.db cargo run` serves the other programs of this machine. Its work survives a crash.
 //! - `BROKER=amqp://localhost cargo run --features amqp091` serves other programs over RabbitMQ.
 //! - `BROKER=postgres://user@localhost/database cargo run --features postgres` does so over PostgreSQL.
 //! - `BROKER=nats://localhost cargo run --features nats` does so over NATS.
@@ -45,12 +46,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let filter: Targets = env::var("RUST_LOG").as_deref().unwrap_or("info").parse()?;
     tracing_subscriber::registry().with(filter).with(fmt::layer()).init();
     let Ok(broker) = env::var("BROKER") else { return demo().await };
-    service(&Postrider::connect(&broker).await?).run_until_signal().await?;
+    // A database is also the store, which stored tasks, sagas and schedules need.
+    let is_database = broker.starts_with("sqlite:") || broker.starts_with("postgres");
+    let post = if is_database {
+        Postrider::open(&broker).await?
+    } else {
+        Postrider::connect(&broker).await?
+    };
+    service(&post).run_until_signal().await?;
     Ok(())
 }
 
 async fn demo() -> Result<(), Box<dyn Error>> {
-    let post = Postrider::connect_with_store("memory://", "memory:").await?;
+    let post = Postrider::open("sqlite:quickstart.db").await?;
     let running = service(&post).start().await?;
     println!("reply: {}", post.call(&Greet { name: "Ada".into() }).await?);
 
@@ -69,7 +77,7 @@ mod tests {
     /// On the paused clock, delays take no time.
     #[tokio::test(start_paused = true)]
     async fn retries_failed_emails() -> Result<(), Box<dyn Error>> {
-        let post = Postrider::connect_with_store("memory://", "memory:").await?;
+        let post = Postrider::open("memory:").await?;
         let _running = service(&post).start().await?;
         let task = SendEmail { to: "ada@example.com".into() };
         let id = post.submit_with(&task, SubmitOptions::default().stored()).await?;

@@ -123,6 +123,8 @@ mod changes;
 mod clock;
 mod database;
 mod migrations;
+#[cfg(feature = "sqlx09")]
+mod sqlx09;
 mod upkeep;
 mod writer;
 
@@ -164,6 +166,8 @@ pub struct PostgresStore {
     commit_statement: String,
     writer: Writer,
     work: watch::Sender<()>,
+    #[cfg(feature = "sqlx09")]
+    identity: sqlx09::Identity,
 }
 
 impl PostgresStore {
@@ -189,7 +193,14 @@ impl PostgresStore {
         let work = watch::Sender::default();
         let writer = Writer::start(Arc::clone(&database), work.clone());
         let commit_statement = database.schema.rewrite("select postrider.commit($1)");
-        Ok(Self { database, commit_statement, writer, work })
+        Ok(Self {
+            database,
+            commit_statement,
+            writer,
+            work,
+            #[cfg(feature = "sqlx09")]
+            identity: sqlx09::Identity::default(),
+        })
     }
 
     /// Returns the `PostgresStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.

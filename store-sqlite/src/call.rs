@@ -1,9 +1,10 @@
 use std::panic::{self, AssertUnwindSafe};
 
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_sqlite::explain;
 use tokio::sync::oneshot;
 
-use crate::{Transaction, error::explain};
+use crate::Transaction;
 
 /// Who has written the code of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

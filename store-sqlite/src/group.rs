@@ -7,14 +7,13 @@ use std::sync::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::Env;
+use postrider_sqlite::{connection, is_disk_full};
 use rusqlite::{Connection, ErrorCode, ffi};
 use tokio::sync::watch;
 
 use crate::{
     Transaction,
     call::{Call, Origin},
-    connection,
-    error::is_disk_full,
 };
 
 /// The connection that writes.

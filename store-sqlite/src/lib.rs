@@ -101,9 +101,9 @@
 //! keeps a transaction open at that time, they stay readable until later writes have replaced the log.
 
 mod call;
+mod changes;
 mod clock;
-mod connection;
-mod error;
+
 mod group;
 mod lanes;
 mod lookups;
@@ -113,8 +113,10 @@ mod outbox;
 mod plans;
 mod readers;
 mod saga_groups;
+#[cfg(feature = "sqlx09")]
+mod sqlx09;
 mod transaction;
-mod version;
+
 mod writer;
 
 use std::{any::Any, path::Path, sync::Arc, time::Duration};
@@ -127,6 +129,7 @@ use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
     QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
 };
+use postrider_sqlite::connection;
 use rusqlite::{OptionalExtension, params};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -138,6 +141,7 @@ use self::{
     call::Origin,
     group::Committer,
     lookups::Lookups,
+    migrations::TABLES,
     readers::Readers,
     transaction::{read_event, read_item},
     writer::Writer,
@@ -160,6 +164,9 @@ pub struct SqliteStore {
     lookups: Lookups,
     last_disk_full: watch::Receiver<Option<DateTime<Utc>>>,
     work: watch::Sender<()>,
+    /// Canonical.
+    #[cfg(feature = "sqlx09")]
+    path: std::path::PathBuf,
 }
 
 impl SqliteStore {
@@ -172,13 +179,19 @@ impl SqliteStore {
     /// - `Unavailable` if another process locks the file for more than 5 seconds, or the disk is full.
     pub async fn open(path: impl AsRef<Path> + Send) -> Result<Self> {
         let path = path.as_ref().to_owned();
-        version::check();
+        postrider_sqlite::check_version();
         let work = watch::Sender::default();
-        let (connection, readers, lookups) = readers::run_blocking("open", move || {
+        #[allow(unused_variables, reason = "depends on the features")]
+        let (connection, readers, lookups, path) = readers::run_blocking("open", move || {
             let connection = connection::open(&path)?;
-            migrations::apply(&connection, MIGRATIONS)?;
+            TABLES.apply(&connection)?;
             connection::prepare_for_writing(&connection)?;
-            Ok((connection, Readers::open(&path)?, Lookups::start(&path)?))
+            Ok((
+                connection,
+                Readers::open(&path)?,
+                Lookups::start(&path)?,
+                path.canonicalize().unwrap_or(path),
+            ))
         })
         .await?;
         let committer = Committer::new(connection, work.clone());
@@ -188,6 +201,8 @@ impl SqliteStore {
             readers,
             lookups,
             work,
+            #[cfg(feature = "sqlx09")]
+            path,
         })
     }
 
@@ -211,7 +226,7 @@ impl SqliteStore {
     /// As [`open`](Self::open).
     pub async fn missing_migrations(path: impl AsRef<Path> + Send) -> Result<usize> {
         let path = path.as_ref().to_owned();
-        readers::run_blocking("read", move || migrations::missing(&path, MIGRATIONS)).await
+        readers::run_blocking("read", move || TABLES.missing(&path)).await
     }
 
     /// Runs `change` in a transaction, which is committed if it returns `Ok`. It can write its own tables together with

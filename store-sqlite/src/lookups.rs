@@ -1,13 +1,14 @@
 use std::{path::Path, thread};
 
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_sqlite::{connection, explain};
 use rusqlite::Connection;
 use tokio::{
     sync::{mpsc, oneshot},
     task::yield_now,
 };
 
-use crate::{connection, error::explain, readers::failed};
+use crate::readers::failed;
 
 /// The maximum number of lookups in one transaction.
 const MAX_BATCH: usize = 256;

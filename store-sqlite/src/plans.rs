@@ -3,12 +3,12 @@
 use postrider_patterns::store::SagaGroup;
 use rusqlite::Connection;
 
-use crate::{MIGRATIONS, lanes, migrations, outbox, saga_groups};
+use crate::{lanes, migrations::TABLES, outbox, saga_groups};
 
 /// Returns the steps of a query that read the store's tables or sort.
 fn plan(sql: &str) -> Vec<String> {
     let connection = Connection::open_in_memory().unwrap();
-    migrations::apply(&connection, MIGRATIONS).unwrap();
+    TABLES.apply(&connection).unwrap();
     let mut statement = connection.prepare(&format!("explain query plan {sql}")).unwrap();
     let steps = statement.raw_query().mapped(|row| row.get::<_, String>(3)).map(Result::unwrap);
     let reads = |step: &String| ["SEARCH", "SCAN", "USE"].iter().any(|it| step.starts_with(it));

@@ -4,10 +4,9 @@ use std::{
 };
 
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_sqlite::{connection, explain};
 use rusqlite::Connection;
 use tokio::{sync::Semaphore, task::spawn_blocking};
-
-use crate::{connection, error::explain};
 
 const CONNECTIONS: usize = 4;
 

@@ -1,18 +1,20 @@
 use std::{cell::Cell, ops::Deref, time::Duration};
 
 use chrono::DateTime;
+use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::store::{
-    Append, Changes, EventRecord, Item, ItemChange, Lane, StoredEvent, Tenant, check_stream,
-    encode_envelope,
+use postrider_patterns::store::{Changes, EventRecord, Item, Lane, StoredEvent, Tenant};
+use postrider_sqlite::{connection, explain, is_disk_full};
+use rusqlite::{
+    Connection, ErrorCode, OptionalExtension, Params, Row, params, params_from_iter,
+    types::{ToSqlOutput, ValueRef},
 };
-use rusqlite::{Connection, ErrorCode, OptionalExtension, Params, Row, params};
 use uuid::Uuid;
 
 use crate::{
-    clock, connection,
-    error::{explain, is_disk_full},
-    lanes, to_integer,
+    call::panicked,
+    changes::{self, Statements},
+    clock, lanes,
 };
 
 /// A transaction of [`SqliteStore::transaction`](crate::SqliteStore::transaction). It dereferences to a [`Connection`].
@@ -81,92 +83,12 @@ impl<'a> Transaction<'a> {
     }
 
     fn write_changes(&self, changes: &Changes) -> Result<()> {
-        for (stream, version) in &changes.expected_streams {
-            check_stream(stream, Some(*version), self.stream_version(stream)?)?;
-        }
-        changes.events.iter().try_for_each(|event| self.add_event(event))?;
-        for stream in &changes.erased_streams {
-            self.write("delete from postrider_events where stream = ?1", [stream])?;
-        }
-        changes.appends.iter().try_for_each(|entry| self.append(entry))?;
-        for journal in &changes.deleted_journals {
-            self.write("delete from postrider_journal where name = ?1", [journal])?;
-        }
-        changes.items.iter().try_for_each(|change| self.change_item(change))?;
-        for message in &changes.messages {
-            let data = encode_envelope(&message.envelope)?;
-            let sql = "insert into postrider_outbox (key, data, tenant) values (?1, ?2, ?3)";
-            self.write(sql, params![message.key, data, message.tenant.as_str()])?;
-        }
-        for id in &changes.published {
-            self.write("delete from postrider_outbox where id = ?1", [to_integer(*id)])?;
-        }
+        // Its statements never wait.
+        changes::write(&mut &*self, changes).now_or_never().unwrap_or_else(|| Err(panicked()))?;
         if changes.creates_work(Env::system().timestamp()) {
             self.creates_work.set(true);
         }
         Ok(())
-    }
-
-    fn stream_version(&self, stream: &str) -> Result<u64> {
-        let sql =
-            "select version from postrider_events where stream = ?1 order by version desc limit 1";
-        let version = self.find(sql, [stream], |row| row.get(0))?;
-        Ok(version.map_or(0, i64::unsigned_abs))
-    }
-
-    fn add_event(&self, event: &EventRecord) -> Result<()> {
-        event.check_version(self.stream_version(&event.stream)?)?;
-        let sql =
-            "insert into postrider_events (stream, version, id, type, type_version, time, data)
-            values (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-        let EventRecord { stream, version, id, event_type, type_version, time, data } = event;
-        let (version, id, time) = (to_integer(*version), id.into_bytes(), time.timestamp_micros());
-        self.write(sql, params![stream, version, id, event_type, type_version, time, &data[..]])
-    }
-
-    fn append(&self, entry: &Append) -> Result<()> {
-        let last =
-            "select number from postrider_journal where name = ?1 order by number desc limit 1";
-        let next = self.find(last, [&entry.journal], |row| row.get(0))?.unwrap_or(0) + 1;
-        entry.check_number(i64::unsigned_abs(next))?;
-        let sql = "insert into postrider_journal (name, number, data) values (?1, ?2, ?3)";
-        self.write(sql, params![entry.journal, next, &entry.data[..]])
-    }
-
-    fn change_item(&self, change: &ItemChange) -> Result<()> {
-        let ItemChange { kind, key, data, due, owner, lane, .. } = change;
-        let (due, owner) = (due.map(|due| due.timestamp_micros()), owner.map(Uuid::into_bytes));
-        let (tenant, lane) = lane.as_ref().map(|lane| (lane.tenant.as_str(), &lane.name)).unzip();
-        let sql = "select rowid, version, due is ?3,
-                owner is ?4 and tenant = coalesce(?5, tenant) and lane = coalesce(?6, lane)
-            from postrider_items where kind = ?1 and key = ?2";
-        let found: Option<(i64, i64, bool, bool)> =
-            self.find(sql, params![kind, key, due, owner, tenant, lane], |row| row.try_into())?;
-        change.check_version(found.map(|(_, version, ..)| version.unsigned_abs()))?;
-        // SQLite rewrites the indexes of all columns that a statement sets, also if their values stay the same.
-        match (found, data.as_deref()) {
-            (None, None) => Ok(()),
-            (None, Some(data)) => self.write(
-                "insert into postrider_items (kind, key, version, data, due, owner, tenant, lane)
-                values (?1, ?2, 1, ?3, ?4, ?5, coalesce(?6, ''), coalesce(?7, ''))",
-                params![kind, key, data, due, owner, tenant, lane],
-            ),
-            (Some((row, ..)), None) => self.write("delete from postrider_items where rowid = ?1", [row]),
-            (Some((row, _, true, true)), Some(data)) => self.write(
-                "update postrider_items set version = version + 1, data = ?2 where rowid = ?1",
-                params![row, data],
-            ),
-            (Some((row, _, false, true)), Some(data)) => self.write(
-                "update postrider_items set version = version + 1, data = ?2, due = ?3 where rowid = ?1",
-                params![row, data, due],
-            ),
-            (Some((row, _, _, false)), Some(data)) => self.write(
-                "update postrider_items set version = version + 1, data = ?2, due = ?3, owner = ?4,
-                    tenant = coalesce(?5, tenant), lane = coalesce(?6, lane)
-                where rowid = ?1",
-                params![row, data, due, owner, tenant, lane],
-            ),
-        }
     }
 
     pub(crate) fn claim(
@@ -227,6 +149,30 @@ impl<'a> Transaction<'a> {
             return Error::new(ErrorKind::Unavailable, "commit", reason).with_outage_mark(false);
         }
         explain("commit", error)
+    }
+}
+
+impl Statements for &Transaction<'_> {
+    async fn write(&mut self, sql: &'static str, values: &[ValueRef<'_>]) -> Result<()> {
+        Transaction::write(
+            self,
+            sql,
+            params_from_iter(values.iter().copied().map(ToSqlOutput::Borrowed)),
+        )
+    }
+
+    async fn find(
+        &mut self,
+        sql: &'static str,
+        values: &[ValueRef<'_>],
+    ) -> Result<Option<[i64; 4]>> {
+        let read = |row: &Row<'_>| row.try_into().map(<(i64, i64, i64, i64)>::into);
+        Transaction::find(
+            self,
+            sql,
+            params_from_iter(values.iter().copied().map(ToSqlOutput::Borrowed)),
+            read,
+        )
     }
 }
 

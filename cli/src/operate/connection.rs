@@ -1,6 +1,6 @@
 //! The options `--store` and `--broker`.
 
-use std::{env, error::Error, fmt, sync::Arc};
+use std::{env, error::Error, fmt, sync::Arc, time::Duration};
 
 use clap::Args;
 use postrider::{
@@ -9,6 +9,7 @@ use postrider::{
     postgres::PostgresStore,
     sqlite::SqliteStore,
     transport_postgres::{Options, Postgres},
+    transport_sqlite::Sqlite,
 };
 
 use crate::Result;
@@ -129,8 +130,8 @@ fn advise<T>(result: postrider::Result<T>, option: &str) -> Result<T> {
 pub(crate) struct BrokerOption {
     #[arg(
         help = "The broker: amqp://USER:PASSWORD@HOST[,HOST]/VHOST (or amqps, amqp10, amqp10s), \
-                nats://USER:PASSWORD@HOST[,HOST], or \
-                postgres://USER:PASSWORD@HOST/DATABASE"
+                nats://USER:PASSWORD@HOST[,HOST], \
+                postgres://USER:PASSWORD@HOST/DATABASE, or sqlite:PATH"
     )]
     #[arg(
         long,
@@ -157,19 +158,46 @@ impl BrokerOption {
         self.broker.as_deref().and_then(as_postgres_url)
     }
 
-    /// Connects to a broker. As with a [store](StoreOption::open), it leaves the tables of PostgreSQL as they are.
+    fn has_scheme(&self, scheme: &str) -> bool {
+        self.broker
+            .as_deref()
+            .is_some_and(|url| url.trim().to_ascii_lowercase().starts_with(scheme))
+    }
+
+    pub(crate) fn has_tables(&self) -> bool {
+        self.postgres_url().is_some() || self.has_scheme("sqlite:")
+    }
+
+    /// Whether it is missing, or is no server.
+    pub(crate) fn is_local(&self) -> bool {
+        !self.is_set() || self.has_scheme("sqlite:") || self.has_scheme("memory:")
+    }
+
+    /// Connects to a broker. As with a [store](StoreOption::open), it leaves the tables of a database as they are.
     pub(crate) async fn connect(self) -> Result<Arc<dyn Transport>> {
         if let Some(url) = self.postgres_url() {
             let options = Options::default().with_migrate(false);
             return Ok(Arc::new(advise(Postgres::connect_with(&url, options).await, "broker")?));
         }
         let reason = "no broker; add --broker URL, or set POSTRIDER_BROKER";
+        let is_file = self.has_scheme("sqlite:");
         let url = self.broker.ok_or(UsageError(reason))?;
+        if is_file && advise(Sqlite::missing_migrations(url.trim()).await, "broker")? > 0 {
+            let reason = "the tables of the broker are missing or outdated. Check its path, use the release of the tool \
+                          that your services use, or run `postrider migrate`";
+            return Err(reason.into());
+        }
+
         advise(postrider::connect(&url).await, "broker")
     }
 
     /// Creates or updates the tables, if the broker has any.
     pub(crate) async fn migrate(self) -> Result<()> {
+        if let Some(url) = self.broker.as_deref().filter(|_| self.has_scheme("sqlite:")) {
+            return Ok(advise(Sqlite::connect(url.trim()).await, "broker")?
+                .close(Duration::ZERO)
+                .await?);
+        }
         let Some(url) = self.postgres_url() else { return Ok(()) };
         advise(Postgres::migrate(&url).await, "broker")
     }

@@ -1,5 +1,5 @@
 use clap::{Args, ValueEnum};
-use postrider::{postgres, sqlite, transport_postgres};
+use postrider::{postgres, sqlite, transport_postgres, transport_sqlite};
 
 use super::connection::{BrokerOption, StoreOption, UsageError};
 use crate::Result;
@@ -20,11 +20,15 @@ enum Database {
     Sqlite,
     Postgres,
     PostgresBroker,
+    SqliteBroker,
 }
 
 pub(crate) async fn run(Arguments { store, broker, print }: Arguments) -> Result<String> {
     let migrations = match print {
         Some(Database::Sqlite) => sqlite::MIGRATIONS.iter().map(|sql| (*sql).to_owned()).collect(),
+        Some(Database::SqliteBroker) => {
+            transport_sqlite::MIGRATIONS.iter().map(|sql| (*sql).to_owned()).collect()
+        }
         Some(Database::Postgres) => {
             postgres::migration_scripts(store.postgres_url().unwrap_or("postgres://"))?
         }
@@ -40,9 +44,9 @@ pub(crate) async fn run(Arguments { store, broker, print }: Arguments) -> Result
 }
 
 async fn migrate(store: StoreOption, broker: BrokerOption) -> Result<String> {
-    let broker_has_tables = broker.postgres_url().is_some();
+    let broker_has_tables = broker.has_tables();
     if !store.is_set() && broker.is_set() && !broker_has_tables {
-        let reason = "no store, and only a postgres:// broker has tables; add --store URL, or set POSTRIDER_STORE";
+        let reason = "no store, and only a postgres:// or sqlite: broker has tables; add --store URL, or set POSTRIDER_STORE";
         return Err(UsageError(reason).into());
     }
     let mut output = String::new();

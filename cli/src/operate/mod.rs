@@ -19,6 +19,7 @@ mod pause;
 mod projections;
 mod publish;
 mod queue_kind;
+mod relocate;
 mod running;
 mod sagas;
 mod schedules;
@@ -81,8 +82,10 @@ pub(crate) enum Command {
     Topology(topology::Command),
     /// Print what a running service sends and handles, as AsyncAPI 3
     Asyncapi(asyncapi::Arguments),
-    /// Create or update the tables of a store, and of PostgreSQL as a broker
+    /// Create or update the tables of a store, and of PostgreSQL or SQLite as a broker
     Migrate(migrate::Arguments),
+    /// Copy a stopped program from its SQLite file to PostgreSQL and a broker
+    Move(relocate::Arguments),
     /// Print the completion script for a shell
     Completions(completions::Arguments),
 }
@@ -113,6 +116,7 @@ impl Command {
             Self::Topology(command) => topology::run(command).await,
             Self::Asyncapi(arguments) => asyncapi::run(&arguments),
             Self::Migrate(arguments) => migrate::run(arguments).await,
+            Self::Move(arguments) => relocate::run(arguments).await,
         }
     }
 }

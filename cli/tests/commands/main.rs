@@ -7,6 +7,7 @@ mod drills;
 mod guides;
 mod live;
 mod messages;
+mod moving;
 mod new;
 mod postgres;
 mod projections;

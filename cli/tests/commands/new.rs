@@ -42,7 +42,7 @@ fn depends_on_a_clone_beside_it_by_a_relative_path() {
     fs::write(format!("{clone}/postrider/Cargo.toml"), "").unwrap();
     run(&["new", &folder, "--postrider", &clone]);
     let read = |file: &str| fs::read_to_string(format!("{folder}/{file}")).unwrap();
-    assert!(read("Cargo.toml").contains("postrider = { path = \"../clone/postrider\" }"));
+    assert!(read("Cargo.toml").contains("postrider = { path = \"../clone/postrider\", "));
     let dockerfile = read("Dockerfile");
     assert!(dockerfile.contains("--build-context postrider=../clone "), "{dockerfile}");
     assert!(dockerfile.contains("COPY --from=postrider . ../clone\n"), "{dockerfile}");
@@ -91,6 +91,6 @@ fn depends_on_a_git_repository() {
     }
     run(&["new", &folder, "--git", "file:///quickstart"]);
     let read = |file: &str| fs::read_to_string(format!("{folder}/{file}")).unwrap();
-    assert!(read("Cargo.toml").contains("postrider = { git = \"file:///quickstart\" }"));
+    assert!(read("Cargo.toml").contains("postrider = { git = \"file:///quickstart\", "));
     assert!(!read("Dockerfile").contains("postrider"), "{}", read("Dockerfile"));
 }

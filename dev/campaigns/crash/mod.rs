@@ -92,7 +92,16 @@ mod tag_campaign {
     async fn crash_campaign_with_postgres_alone() {
         const TEST: &str = "crash::tag_campaign::crash_campaign_with_postgres_alone";
         if !run_child().await {
-            with_database(async |url| run_with_postgres_alone(TEST, &url).await).await;
+            with_database(async |url| run_with_one_database(TEST, &url).await).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn crash_campaign_with_one_file() {
+        if !run_child().await {
+            let folder = tempfile::tempdir().expect("a folder");
+            let url = format!("sqlite:{}", folder.path().join("shop.db").display());
+            run_with_one_database("crash::tag_campaign::crash_campaign_with_one_file", &url).await;
         }
     }
 
@@ -128,7 +137,7 @@ mod tag_campaign {
                 // They create the tables, which today's services migrate under them.
                 let mut released = released::start(&url).await;
                 tokio::select! {
-                    () = run_with_postgres_alone(TEST, &url) => {}
+                    () = run_with_one_database(TEST, &url) => {}
                     ended = released.join_next() => panic!("a released service has failed: {ended:?}"),
                 }
                 released.shutdown().await;
@@ -162,7 +171,7 @@ mod tag_campaign {
                 primary.crash();
                 standby.promote();
             };
-            tokio::join!(run_with_postgres_alone(TEST, &url), kill);
+            tokio::join!(run_with_one_database(TEST, &url), kill);
         }
 
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -203,7 +212,7 @@ async fn run(test: &'static str, store: String, program: Program, servers: &[&st
     host.remove().await;
 }
 
-async fn run_with_postgres_alone(test: &'static str, url: &str) {
+async fn run_with_one_database(test: &'static str, url: &str) {
     let (broker, store) = (url.to_owned(), url.to_owned());
     run_campaign(Campaign { test, program: Program(0), broker, store }, &[]).await;
 }

@@ -185,7 +185,8 @@ impl<P: Process> ConsumeLoop<P> {
         let _finished = runner.control.abort.run_until_cancelled(handlers.finish()).await;
         handlers.abort().await;
         // An abort ends their handlers, too. They then still return their messages.
-        inlets.join_all().await;
+        // Not `join_all`, which panics if the runtime stops first.
+        while inlets.join_next().await.is_some() {}
     }
 
     /// Returns the error that ended the consumer.

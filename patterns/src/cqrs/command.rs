@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use postrider_core::{Result, Transport};
+use postrider_core::{HeaderValue, Result, Transport};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -8,6 +8,7 @@ use crate::{
     codec::{Codec, Limits},
     consumer::Context,
     error::{HandlerError, RpcError},
+    message::headers,
     rpc::{Bus, CallOptions, CommandBody, Request, RpcClient, RpcServer},
 };
 
@@ -132,6 +133,15 @@ impl Context {
     /// [`Invalid`](crate::ErrorClass::Invalid) if the message is not a command of an aggregate.
     pub fn command(&self) -> Result<Command, HandlerError> {
         let message = self.message();
+        if let Some(aggregate_id) =
+            message.headers.get(headers::AGGREGATE_ID).and_then(HeaderValue::as_text)
+        {
+            let (id, aggregate_id) = (
+                message.message_id.as_deref().unwrap_or_default().to_owned(),
+                aggregate_id.to_owned(),
+            );
+            return Ok(Command { id, aggregate_id, metadata: Value::Null });
+        }
         // The server has checked the size.
         let limits = Limits::default().with_max_body_bytes(usize::MAX);
         Codec::decode_within(message.content_type.as_deref(), &message.body, limits)

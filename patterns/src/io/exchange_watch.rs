@@ -161,6 +161,11 @@ impl ExchangeWatch {
         seen.notify_one();
     }
 
+    /// Whether this process has seen the exchange.
+    pub(crate) fn is_known(&self) -> bool {
+        self.watcher.known.get().is_some()
+    }
+
     /// Notes that publishing has failed, perhaps for the lack of the exchange. A verdict has only a text.
     pub(crate) fn report(&self, failure: &Error) {
         if failure.message().contains(&format!("no {}", self.entity())) {

@@ -27,7 +27,7 @@ pub(crate) use self::{
     exchange_watch::{ExchangeWatch, key as connection_key},
     instance_queue::InstanceQueue,
     need::{Need, naming_transport},
-    outbox::{from_outbox, to_outbox},
+    outbox::{OutboxOnly, UNDECLARED, for_outbox, from_outbox, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
     sent_routes::SentRoutes,

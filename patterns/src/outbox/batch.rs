@@ -1,12 +1,19 @@
 use std::{iter::once, sync::Arc, time::Duration};
 
-use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Publisher, Result, Transport};
+use postrider_core::{
+    Address, Env, Envelope, Error, ErrorKind, Exchange, Publisher, Result, Topology, Transport,
+    Verdict,
+};
 
 use crate::{
     consumer::Defaults,
-    io::{ExchangeWatch, SentRoutes, TtlPublisher, from_outbox, ignore_unroutable},
-    message::RouteKind,
+    io::{
+        ExchangeWatch, SentRoutes, TtlPublisher, UNDECLARED, declare_quietly, from_outbox,
+        ignore_unroutable,
+    },
+    message::{Naming, RouteKind, headers::AGGREGATE_ID},
     store::OutboxMessage,
+    work_queue::default_topology,
 };
 
 /// How long a missing queue blocks the messages of a key.
@@ -15,6 +22,7 @@ const MAX_MISSING_TIME: Duration = Duration::from_secs(10 * 60);
 /// Publishes for a relay.
 #[derive(Debug)]
 pub(super) struct Outlet {
+    transport: Arc<dyn Transport>,
     publisher: Arc<dyn Publisher>,
     watches: [Arc<ExchangeWatch>; 5],
     sent: Arc<SentRoutes>,
@@ -39,7 +47,17 @@ impl Outlet {
         let watches = exchanges.map(|exchange| defaults.watch(transport, &exchange));
         // The others are rarely used, and are remembered with their first message.
         watches[0].remember().await;
-        Self { publisher, watches, sent: SentRoutes::of(transport) }
+        Self {
+            transport: Arc::clone(transport),
+            publisher,
+            watches,
+            sent: SentRoutes::of(transport),
+        }
+    }
+
+    async fn declare(&self, topology: impl FnOnce(&Naming) -> Topology) -> Result<()> {
+        let naming = Defaults::of(&self.transport).naming;
+        declare_quietly(&*self.transport, &naming, &topology(&naming)).await.map(drop)
     }
 
     /// Leaves out replies, and the messages of event buses and work queues. Those count as sent by the service that has
@@ -91,13 +109,30 @@ pub(super) async fn publish_in_order(
 }
 
 async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<()> {
-    let envelope = from_outbox(message.envelope()?, env);
+    let envelope = message.envelope()?;
+    if envelope.message.headers.get(UNDECLARED).is_some() && !outlet.watches[0].is_known() {
+        let exchange = Exchange::topic(envelope.address.exchange_name().to_owned());
+        Box::pin(outlet.declare(|_| Topology::new().exchange(exchange))).await?;
+    }
+    let envelope = from_outbox(envelope, env);
+
     outlet.record_route(&envelope);
     // Including the default exchange, so that replies to clients that are gone are dropped.
     let is_to_exchange = matches!(envelope.address, Address::Exchange { .. });
     let exchange = envelope.address.exchange_name();
     let Some(watch) = outlet.watches.iter().find(|it| it.name() == exchange) else {
-        let verdict = outlet.publisher.send(envelope).await?.await;
+        // A command is kept also for a service that has never run.
+        let is_command = !is_to_exchange && envelope.message.headers.get(AGGREGATE_ID).is_some();
+        let command = is_command.then(|| Box::new(envelope.clone()));
+        let mut verdict = outlet.publisher.send(envelope).await?.await;
+        if let Some(command) = command.filter(|_| verdict == Verdict::Unroutable) {
+            Box::pin(
+                outlet.declare(|naming| default_topology(naming, command.address.routing_key())),
+            )
+            .await?;
+            verdict = outlet.publisher.send(*command).await?.await;
+        }
+
         return if is_to_exchange { ignore_unroutable(verdict) } else { verdict.into_result() };
     };
     watch.check()?;

@@ -11,6 +11,7 @@ use crate::{
         Identity, Lane, Membership, Offer, OutboxQuery, Store, Tenant, Tenants, Work,
         kinds::OUTBOX, needs_polling, with_clock_of,
     },
+    work_queue::Merger,
 };
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
@@ -137,7 +138,8 @@ impl OutboxRelay {
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());
         let outlet = Arc::new(Outlet::new(transport, publisher, &env).await);
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
-        let leader = Leader::new(link, tenant.clone(), lease);
+        let (leader, merger) =
+            (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {
@@ -153,7 +155,8 @@ impl OutboxRelay {
                 biased;
                 () = abort.cancelled() => None,
                 never = tenants.stay_present(OUTBOX, &lanes), if !rests => match never {},
-                ended = relay => ended.err(),
+                                ended = relay => ended.err(),
+                never = merger.run() => match never {},
             };
             if let Some(error) = &error {
                 tracing::error!(error = %Escaped(&error), "outbox relay ended");

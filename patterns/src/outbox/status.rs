@@ -8,8 +8,10 @@ use uuid::Uuid;
 use super::leader::{is_marked, lease_kind};
 use crate::store::{
     Backlog, Lease, OutboxMessage, OutboxQuery, Store, StoreFeature, Tenant,
-    kinds::{OUTBOX, OUTBOX_RELAY, UNPUBLISHED_MESSAGE},
+    kinds::{OUTBOX_RELAY, UNPUBLISHED_MESSAGE},
+    outbox_backlog,
 };
+use crate::work_queue::oldest_unmerged;
 
 /// The number of messages that are read at once from a store that cannot count them, and the most that are counted.
 const PAGE: usize = 1_000;
@@ -74,7 +76,7 @@ impl OutboxStatus {
             let count = backlogs.iter().map(|backlog| backlog.count).sum::<u64>();
             (count, backlogs.into_iter().map(|backlog| backlog.lane.tenant).collect::<Vec<_>>())
         };
-        let (waiting, tenants) = selected(store.backlog(OUTBOX).await?);
+        let (waiting, tenants) = selected(outbox_backlog(store).await?);
         let (unpublished, _) = selected(store.backlog(UNPUBLISHED_MESSAGE).await?);
         let oldest = store.outbox(&OutboxQuery::new(tenants.clone(), 1)).await?.pop();
         // A relay of an earlier release publishes the messages of all tenants.
@@ -88,7 +90,13 @@ impl OutboxStatus {
                 lease.is_some_and(|lease| Lease::is_held(&lease, store.timestamp()))
             };
         }
-        Ok(Self::new(waiting, oldest.as_ref().map(|it| &it.message), has_relay, unpublished))
+        let mut status =
+            Self::new(waiting, oldest.as_ref().map(|it| &it.message), has_relay, unpublished);
+        if waiting > 0 {
+            status.oldest_at =
+                status.oldest_at.into_iter().chain(oldest_unmerged(store, &tenants).await?).min();
+        }
+        Ok(status)
     }
 
     fn new(

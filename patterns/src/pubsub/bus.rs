@@ -28,7 +28,10 @@ use crate::{
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
-    io::{ExchangeWatch, Need, SentRoutes, declare, declare_quietly, keep_bound, to_outbox},
+    io::{
+        ExchangeWatch, Need, OutboxOnly, SentRoutes, UNDECLARED, declare, declare_quietly,
+        keep_bound, to_outbox,
+    },
     message::{MessageId, Naming, RouteKind, format_time, headers},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Tenant},
@@ -57,6 +60,7 @@ pub(super) struct Inner {
     cloud_events: Option<CloudEventsMode>,
     tenant: Tenant,
     sent: Arc<SentRoutes>,
+    is_declared: bool,
 }
 
 /// What identifies an event.
@@ -406,6 +410,9 @@ impl Inner {
     ) -> Result<Changes, PublishError> {
         let (id, mut envelope) = self.envelope(event, self.new_identity(), cause)?;
         telemetry::write_current(&mut envelope.message);
+        if !self.is_declared && !self.watch.is_known() {
+            envelope.message.headers.set(UNDECLARED, true);
+        }
         // Without an aggregate, an event waits for no other.
         let key = event.aggregate_id().map_or_else(|| id.to_string(), Cow::into_owned);
         Ok(to_outbox(&*self.transport, self.transport.env(), &self.tenant, key, envelope)?)
@@ -575,20 +582,33 @@ impl EventBusBuilder {
     /// Errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
         Need::bindings("an event bus").warn(&*self.transport);
-        let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
-        let exchange = naming.event_exchange();
-        let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));
+        let naming = Defaults::of(&self.transport).naming;
+        let topology = Topology::new().exchange(Exchange::topic(naming.event_exchange()));
         declare(&*self.transport, &naming, &topology).await?;
-        let options = PublisherOptions::default();
-        let plain_publisher = self.transport.publisher(options).await?;
+        let publisher = self.transport.publisher(PublisherOptions::default()).await?;
+        let bus = self.build(Some(publisher));
+        bus.inner.watch.remember().await;
+        Ok(bus)
+    }
+
+    /// Creates an event bus that only fills the outbox, and so needs no broker now. For the crate `postrider`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_outbox(self) -> EventBus {
+        self.build(None)
+    }
+
+    fn build(self, publisher: Option<Arc<dyn Publisher>>) -> EventBus {
+        let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
+        let (exchange, is_declared) = (naming.event_exchange(), publisher.is_some());
+        let plain_publisher = publisher.unwrap_or_else(|| Arc::new(OutboxOnly));
         let inner = Arc::clone(&plain_publisher);
         let publisher = around_publisher(&*self.transport, &self.middleware, inner);
         let watch = Defaults::of(&self.transport).watch(&self.transport, &exchange);
-        watch.remember().await;
         let checker = Arc::clone(&watch);
         let check = move |verdict| checker.check_verdict(verdict);
         let publisher = InstrumentedPublisher::new(publisher, &*self.transport, check);
-        Ok(EventBus {
+        EventBus {
             inner: Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
                 sent: SentRoutes::of(&self.transport),
@@ -602,7 +622,8 @@ impl EventBusBuilder {
                 limits,
                 source: self.source,
                 cloud_events: self.cloud_events,
+                is_declared,
             }),
-        })
+        }
     }
 }

@@ -39,6 +39,9 @@ pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Names that the method had before it was renamed, the oldest first. Its handler also answers those. Idempotency keys
     /// are stored under the oldest name. Default: none.
     const FORMER_NAMES: &'static [&'static str] = &[];
+    /// Set by the derive if the type is a command that is also a stored task.
+    #[doc(hidden)]
+    const IS_KEPT_COMMAND: bool = false;
     /// The reply, or an item of a streamed reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 

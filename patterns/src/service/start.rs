@@ -19,7 +19,10 @@ use super::{
     shutdown::{ServiceReport, Shutdown},
     signals::Signals,
 };
-use crate::consumer::Defaults;
+use crate::{
+    consumer::Defaults,
+    store::{Origin, needs_polling},
+};
 
 /// How long a part may go on starting after a signal. It may have handlers already, which dropping it would abort.
 const START_GRACE: Duration = Duration::from_secs(1);
@@ -134,6 +137,14 @@ impl Service {
             None => return Ok(running),
         }
         tracing::info!(service = name, broker = transport.url(), "service started");
+        if Origin::of(&*transport) == Origin::Memory && stores.iter().any(|it| needs_polling(&**it))
+        {
+            tracing::warn!(
+                service = name,
+                "the store is durable, but the broker is in memory, so waiting and delayed messages are lost when the process \
+                 ends; use one `sqlite:` or `postgres://` URL for both"
+            );
+        }
         #[cfg(feature = "admin")]
         let running = match listener {
             Some(listener) => running.with_admin(listener),

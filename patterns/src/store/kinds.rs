@@ -30,6 +30,10 @@ pub(crate) const TASK: &str = "postrider.task";
 /// a debounced task ends.
 pub(crate) const TASK_DISPATCH: &str = "postrider.task_dispatch";
 
+/// A committed task with `unique_until_started` or `debounce`, until a relay has checked its key. The keys sort by time. Relays
+/// of earlier releases do not read it, as they would ignore the option.
+pub(crate) const TASK_MERGE: &str = "postrider.task_merge";
+
 /// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
 pub(crate) const TASK_KEY: &str = "postrider.task_key";
 

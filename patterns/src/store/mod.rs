@@ -44,6 +44,7 @@ mod lease;
 mod members;
 mod message;
 pub(crate) mod nulls;
+mod outbox_backlog;
 mod pages;
 mod saga_group;
 mod stranded;
@@ -77,6 +78,7 @@ pub(crate) use self::{
     due::{delete_due, delete_due_with},
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
+    outbox_backlog::outbox_backlog,
     pages::visit_slowly,
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},

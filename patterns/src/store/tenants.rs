@@ -10,8 +10,7 @@ use super::{
     Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant,
     decode, encode, is_ahead,
     kinds::{
-        MEMBER, OUTBOX, PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER,
-        SUCCESSOR,
+        MEMBER, PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR,
     },
     members::{Member, Members, has_unknown_parts},
     stranded::{is_defined_schedule, with_schedulers},
@@ -124,7 +123,7 @@ impl Tenants {
     /// The errors of the store.
     pub async fn list(&self) -> Result<Vec<TenantInfo>> {
         let mut tenants = BTreeMap::<Tenant, TenantInfo>::new();
-        for Backlog { lane, count } in self.store.backlog(OUTBOX).await? {
+        for Backlog { lane, count } in super::outbox_backlog(&*self.store).await? {
             tenants.entry(lane.tenant).or_default().messages += count;
         }
         for Backlog { lane, count } in self.store.backlog(SAGA).await? {

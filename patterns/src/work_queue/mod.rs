@@ -77,9 +77,10 @@ pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
-pub(crate) use stored::{Form, step_task, visit_waiting};
+pub(crate) use stored::{Form, Merger, oldest_unmerged, step_task, visit_waiting};
 pub use stored_submit::Submitted;
 pub use task::{Task, TaskWithResult};
+pub(crate) use topology::default_topology;
 pub use worker::Worker;
 
 /// Default priority of tasks, as in AMQP.

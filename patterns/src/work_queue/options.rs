@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{
     Capabilities, Delay, Error, ErrorKind, HeaderValue, Headers, MAX_DELAY, Result,
 };
+use serde::{Deserialize, Serialize};
 
 use tokio::time::Instant;
 
@@ -54,7 +55,8 @@ pub struct SubmitOptions {
 }
 
 /// How a submission is merged with an earlier task that has its key.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Merge {
     UntilEnded(Cow<'static, str>),
     UntilStarted(Cow<'static, str>),
@@ -115,7 +117,8 @@ impl SubmitOptions {
     /// The task is [stored](Self::stored). It can run beside the one before it, unless a [`Limit`](crate::Limit) prevents that.
     /// If the broker refuses it, the submission fails with [`ErrorKind::Unknown`], and the task is published later.
     ///
-    /// Only a single task without a handle can have this option, and neither the outbox nor a schedule.
+    /// Only a single task without a handle can have this option, and not a schedule. In a commit, the key is checked afterwards.
+    /// The task then keeps its own ID, which ends as a [duplicate](super::StoredStatus::Duplicate) if another one stands for it.
     #[must_use]
     pub fn unique_until_started(self, key: impl Into<Cow<'static, str>>) -> Self {
         self.merged(Merge::UntilStarted(key.into()))
@@ -189,8 +192,7 @@ impl SubmitOptions {
 
     /// The keys that are checked at a submission need to read the store.
     pub(super) fn refuse_merge(&self) -> Result<()> {
-        let why = "`unique_until_started` and `debounce` are only for a single task without a handle, and neither for \
-                   the outbox nor for a schedule";
+        let why = "`unique_until_started` and `debounce` are only for a single task without a handle, and not for a schedule";
         self.merge.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
     }
 

@@ -1,6 +1,8 @@
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Result, Transport, Verdict};
+use postrider_core::{
+    Address, Env, Envelope, Error, ErrorKind, Publisher, Result, Transport, Verdict,
+};
 use serde::Serialize;
 
 use super::{
@@ -10,7 +12,7 @@ use super::{
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
-    io::{Need, SentRoutes, TtlPublisher, naming_transport, to_outbox},
+    io::{Need, OutboxOnly, SentRoutes, TtlPublisher, naming_transport, to_outbox},
     message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant, with_clock_of},
@@ -160,9 +162,11 @@ impl WorkQueue {
         task: &T,
         options: &SubmitOptions,
     ) -> Result<Changes, PublishError> {
-        options.refuse_merge()?;
         let (_id, envelope) = self.inner.envelope_as(Some(id), task, options)?;
-        Ok(self.inner.to_outbox(envelope)?)
+        Ok(match &options.merge {
+            Some(merge) => self.inner.postpone(envelope, (merge, options.first_name))?,
+            None => self.inner.to_outbox(envelope)?,
+        })
     }
 
     /// Submits tasks in order, and waits for all confirms at the end.
@@ -383,14 +387,30 @@ impl WorkQueueBuilder {
     /// [`ErrorKind::Unsupported`] if the transport lacks a capability, and errors of [`Transport::publisher`].
     pub async fn connect(self) -> Result<WorkQueue> {
         Need::WORK_QUEUE.check(&*self.transport)?;
-        let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
+        let publisher = TtlPublisher::open(&self.transport, &self.clock()).await?;
+        Ok(self.build(publisher))
+    }
+
+    /// Creates a work queue that only fills the outbox, and so needs no broker now. For the crate `postrider`.
+    #[doc(hidden)]
+    pub fn for_outbox(self) -> Result<WorkQueue> {
+        Need::WORK_QUEUE.check(&*self.transport)?;
+        Ok(self.build(Arc::new(OutboxOnly)))
+    }
+
+    fn clock(&self) -> Env {
         let env = self.transport.env();
-        let clock = self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, env));
-        let publisher = TtlPublisher::open(&self.transport, &clock).await?;
+        self.store.as_ref().map_or_else(|| env.clone(), |it| with_clock_of(it, env))
+    }
+
+    fn build(self, publisher: Arc<dyn Publisher>) -> WorkQueue {
+        let Defaults { naming, codec, limits, .. } = Defaults::of(&self.transport);
+        let clock = self.clock();
+
         let publisher = around_publisher(&*self.transport, &self.middleware, publisher);
         let publisher =
             InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
-        Ok(WorkQueue {
+        WorkQueue {
             inner: Arc::new(Inner {
                 clock,
                 tenant: Tenant::of(&self.transport),
@@ -405,6 +425,6 @@ impl WorkQueueBuilder {
                 max_handles: self.max_handles,
                 tracker: tokio::sync::Mutex::default(),
             }),
-        })
+        }
     }
 }

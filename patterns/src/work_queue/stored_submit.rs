@@ -9,11 +9,12 @@ use super::{
     SubmitOptions, Task, Tasks, WorkQueue,
     options::Merge,
     queue::Inner,
-    stored::{Dispatch, Recorder, Submission, SubmissionKey},
+    stored::{Dispatch, Recorder, Submission, SubmissionKey, postpone},
 };
 use crate::{
     background::Backoff,
     error::PublishError,
+    io::for_outbox,
     message::MessageId,
     store::{Changes, ItemChange, Lane},
     telemetry,
@@ -174,6 +175,18 @@ impl Inner {
         };
         let verdicts = dispatch.during(publishing).await;
         dispatch.end(verdicts).await
+    }
+
+    /// Returns the changes that submit a task whose key is checked after their commit.
+    pub(super) fn postpone(
+        &self,
+        mut task: Envelope,
+        merge: (&Merge, Option<&str>),
+    ) -> Result<Changes> {
+        self.stored_tasks()?.check_merging()?;
+        telemetry::write_current(&mut task.message);
+        let task = for_outbox(&*self.transport, &self.clock, task)?;
+        postpone(&task, merge, &self.tenant, &self.clock)
     }
 
     /// Returns the changes that record a task of the outbox. They are empty if it is not stored.

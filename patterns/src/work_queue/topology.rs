@@ -35,6 +35,11 @@ pub(super) fn task_topology(naming: &Naming, queue: &str, limits: QueueLimits) -
     dead_letter_topology(naming, queue).queue(tasks)
 }
 
+/// What a submitter declares for a queue that has no worker yet.
+pub(crate) fn default_topology(naming: &Naming, queue: &str) -> Topology {
+    task_topology(naming, queue, QueueLimits::default())
+}
+
 /// The queues that a submitter has found or declared.
 #[derive(Debug)]
 pub(super) struct KnownQueues {
@@ -79,14 +84,14 @@ impl KnownQueues {
                 Err(error) => return Err(error),
                 Ok(Some(info)) => info.consumers == 0,
                 Ok(None) => {
-                    let topology = task_topology(&self.naming, &queue, QueueLimits::default());
+                    let topology = default_topology(&self.naming, &queue);
                     declare_quietly(&*self.transport, &self.naming, &topology).await?;
                     true
                 }
             }
         } else if capabilities.topology {
             // An existing queue with other limits is adopted.
-            let topology = task_topology(&self.naming, &queue, QueueLimits::default());
+            let topology = default_topology(&self.naming, &queue);
             declare_quietly(&*self.transport, &self.naming, &topology).await?;
             false
         } else {

@@ -1,6 +1,9 @@
 //! Keeps the table of `docs/brokers.md` true, by using each pattern on each broker and without each capability.
 
 mod scenarios;
+#[allow(clippy::duplicate_mod, reason = "not each target has both users")]
+#[path = "../../../transport-sqlite/tests/support/harness.rs"]
+mod sqlite;
 
 use std::{error::Error, sync::Arc, time::Duration};
 
@@ -186,6 +189,12 @@ mod servers {
         let connect: nats::Connect =
             |url| Box::pin(async move { Ok(Arc::new(Nats::connect(&url).await?) as _) });
         check(&*nats::harness(connect), "NATS").await;
+    }
+
+    #[tokio::test]
+    #[ignore = "takes real time"]
+    async fn sqlite() {
+        check(&*sqlite::harness(), "SQLite").await;
     }
 
     mod tag_foreign {

@@ -1,3 +1,6 @@
+#[path = "../../../transport-sqlite/tests/support/harness.rs"]
+pub(crate) mod sqlite;
+
 use std::{env, process::ExitCode, sync::Arc};
 
 use postrider_testkit::{
@@ -7,7 +10,7 @@ use postrider_testkit::{
 };
 use postrider_transport_nats::Nats;
 
-/// Runs tests in memory. Those on RabbitMQ, PostgreSQL and NATS are ignored, unless the feature `live-broker` is enabled.
+/// Runs tests in memory. Those on RabbitMQ, PostgreSQL, NATS and SQLite are ignored, unless the feature `live-broker` is enabled.
 pub(crate) fn run(modules: &[&[Test]]) -> ExitCode {
     let mut suite = Suite::new(modules);
     if cfg!(feature = "live-broker") {
@@ -25,7 +28,8 @@ fn on_servers(suite: Suite) -> Suite {
     suite
         .on_releases(Release::ALL, rabbitmq::TRANSPORTS)
         .on(&postgres::harness(), include_str!("not_on_postgres.txt"))
-        .on(&nats, include_str!("not_on_nats.txt"))
+                .on(&nats, include_str!("not_on_nats.txt"))
+        .on(&sqlite::harness(), "")
 }
 
 mod postgres {

@@ -11,6 +11,7 @@ use crate::{
     Tasks, Transport, WorkQueue,
     saga::{RunningSagas, SagaClient, SagaId, SagaInput, SagaRef, SagasHandle},
     service::connect_until_signal,
+    work_queue::WorkQueueBuilder,
 };
 
 /// The client of a program: it sends all kinds of messages, and builds its [service](Self::service).
@@ -52,6 +53,9 @@ struct Clients {
     store: Option<Arc<dyn Store>>,
     work_queue: OnceCell<WorkQueue>,
     event_bus: OnceCell<EventBus>,
+    /// They stand in for these two in commits, which must not wait for the broker.
+    outbox_queue: OnceLock<WorkQueue>,
+    outbox_bus: OnceLock<EventBus>,
     rpc_client: OnceCell<RpcClient>,
     command_bus: OnceCell<CommandBus>,
     query_bus: OnceCell<QueryBus>,
@@ -70,6 +74,33 @@ impl Postrider {
     /// As [`connect`](crate::connect()), which describes the URL.
     pub async fn connect(broker: &str) -> Result<Self> {
         Ok(Self::new(&crate::connect(broker).await?))
+    }
+
+    /// Opens one database as both the broker and the store. Cancellation safe.
+    ///
+    /// | URL | feature | for |
+    /// |---|---|---|
+    /// | `sqlite:shop.db` | `sqlite` | the processes of one machine, without a server |
+    /// | `postgres://user:password@host/database` | `postgres` | several machines |
+    /// | `memory:` | | tests |
+    ///
+    /// # Errors
+    ///
+    /// As [`connect_with_store`](Self::connect_with_store). [`ErrorKind::Unsupported`] for a broker that is no database.
+    pub async fn open(url: &str) -> Result<Self> {
+        let url = crate::connect::trimmed(url);
+        match &*url.split(':').next().unwrap_or_default().to_ascii_lowercase() {
+            "memory" if url.len() == "memory:".len() => {
+                Self::connect_with_store("memory://", url).await
+            }
+            "memory" | "sqlite" | "postgres" | "postgresql" => {
+                Self::connect_with_store(url, url).await
+            }
+            _ => {
+                let why = "the URL must begin with sqlite:, postgres:// or memory:. For another broker, use `connect_with_store`";
+                Err(Error::new(ErrorKind::Unsupported, "open", why))
+            }
+        }
     }
 
     /// Also opens a store, for stored tasks, the outbox, sagas, schedules and limits. Cancellation safe.
@@ -103,6 +134,8 @@ impl Postrider {
             command_bus,
             query_bus,
             tasks,
+            outbox_queue: OnceLock::new(),
+            outbox_bus: OnceLock::new(),
             saga_client: OnceLock::new(),
             sagas,
         };
@@ -114,8 +147,13 @@ impl Postrider {
     pub fn with_store(mut self, store: &Arc<dyn Store>) -> Self {
         let clients = Arc::make_mut(&mut self.clients);
         clients.store = Some(Arc::clone(store));
-        (clients.work_queue, clients.tasks, clients.saga_client, clients.sagas) =
-            Default::default();
+        (
+            clients.work_queue,
+            clients.outbox_queue,
+            clients.tasks,
+            clients.saga_client,
+            clients.sagas,
+        ) = Default::default();
         self
     }
 
@@ -170,11 +208,29 @@ impl Postrider {
     ///
     /// As [`WorkQueue::new`]. The next use tries again.
     pub async fn work_queue(&self) -> Result<&WorkQueue> {
-        created(&self.clients.work_queue, || {
-            let builder = WorkQueue::builder(self.transport());
-            self.clients.store.iter().fold(builder, |builder, store| builder.store(store)).connect()
-        })
-        .await
+        created(&self.clients.work_queue, || self.work_queue_builder().connect()).await
+    }
+
+    fn work_queue_builder(&self) -> WorkQueueBuilder {
+        self.clients
+            .store
+            .iter()
+            .fold(WorkQueue::builder(self.transport()), WorkQueueBuilder::store)
+    }
+
+    pub(super) fn outbox_queue(&self) -> Result<&WorkQueue> {
+        let Clients { work_queue, outbox_queue, .. } = &*self.clients;
+        match work_queue.get().or(outbox_queue.get()) {
+            Some(queue) => Ok(queue),
+            None => {
+                self.work_queue_builder().for_outbox().map(|new| outbox_queue.get_or_init(|| new))
+            }
+        }
+    }
+
+    pub(super) fn outbox_bus(&self) -> &EventBus {
+        let new = || EventBus::builder(self.transport()).for_outbox();
+        self.clients.event_bus.get().unwrap_or_else(|| self.clients.outbox_bus.get_or_init(new))
     }
 
     /// Returns the client for events, and creates it if necessary. Cancellation safe.

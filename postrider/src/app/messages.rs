@@ -2,10 +2,14 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Postrider;
+use super::{Postrider, TaskId};
 use crate::{
     CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
-    RpcError, error::SagaError, message::MessageId, pubsub::EventSet, rpc::SentTo,
+    RpcError, SubmitOptions, Task,
+    error::SagaError,
+    message::{MessageId, headers},
+    pubsub::EventSet,
+    rpc::{Completion, SentTo},
     saga::within_handler,
 };
 
@@ -29,8 +33,9 @@ impl Postrider {
     /// # Errors
     ///
     /// As [`EventBus::outbox`](crate::EventBus::outbox).
+    #[allow(clippy::unused_async, reason = "part of the API")]
     pub async fn publish_on_commit<E: Event>(&self, event: &E) -> Result<Changes, PublishError> {
-        let bus = self.event_bus().await?;
+        let bus = self.outbox_bus();
         match &self.cause {
             Some(context) => bus.outbox_from(context, event),
             None => bus.outbox(event),
@@ -88,6 +93,50 @@ impl Postrider {
     ) -> Result<C::Reply, RpcError> {
         const { assert_command(C::SENT_TO) };
         self.command_bus().await?.send_with(aggregate_id, command, &(), self.nested(options)).await
+    }
+
+    /// Sends a command that waits until its service runs, and returns the ID by which to read its [result](Self::result). If the
+    /// future is dropped, it may have been sent.
+    ///
+    /// The command needs the option `kept`. It travels as a stored task, so it is retried, and has no order.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit`](Self::submit).
+    pub async fn send_kept<C: Request + Task>(
+        &self,
+        aggregate_id: &str,
+        command: &C,
+    ) -> Result<TaskId<C>, PublishError> {
+        self.send_kept_with(aggregate_id, command, SubmitOptions::default()).await
+    }
+
+    /// As [`send_kept`](Self::send_kept), with an ID, a time to live or other options of a task.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit_with`](Self::submit_with).
+    pub async fn send_kept_with<C: Request + Task>(
+        &self,
+        aggregate_id: &str,
+        command: &C,
+        options: SubmitOptions,
+    ) -> Result<TaskId<C>, PublishError> {
+        self.submit_with(command, as_command::<C>(aggregate_id, options)).await
+    }
+
+    /// Returns changes that [send a kept command](Self::send_kept) if they are [committed](Self::commit). Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`submit_on_commit`](Self::submit_on_commit).
+    pub async fn send_kept_on_commit<C: Request + Task>(
+        &self,
+        aggregate_id: &str,
+        command: &C,
+        options: SubmitOptions,
+    ) -> Result<(TaskId<C>, Changes), PublishError> {
+        self.submit_on_commit(command, as_command::<C>(aggregate_id, options)).await
     }
 
     /// Sends a query, and waits for its answer. Cancellation safe.
@@ -179,11 +228,14 @@ impl Postrider {
         changes: Changes,
         reply: R,
     ) -> Result<R, HandlerError> {
-        let why = "`commit_reply` needs the client of a message; take a `Postrider` as an argument of the handler, or call `within`";
-        let context = self.cause.as_ref().ok_or_else(|| HandlerError::unsupported(why))?;
-        let completed = context.completion().await?.reply(&reply)?;
+        let completed = self.completion().await?.reply(&reply)?;
         self.commit(completed.and(changes)).await?;
         Ok(reply)
+    }
+
+    pub(super) async fn completion(&self) -> Result<Completion, HandlerError> {
+        let why = "`commit_reply` needs the client of a message; take a `Postrider` as an argument of the handler, or call `within`";
+        self.cause.as_ref().ok_or_else(|| HandlerError::unsupported(why))?.completion().await
     }
 
     fn nested(&self, mut options: CallOptions) -> CallOptions {
@@ -205,6 +257,15 @@ pub(super) const fn assert_command(receiver: SentTo) {
         matches!(receiver, SentTo::CommandBus | SentTo::Any),
         "this request is not a command; derive `Command` for it"
     );
+}
+
+pub(super) const fn assert_kept<C: Request>() {
+    assert!(C::IS_KEPT_COMMAND, "this is not a kept command; add `kept` to its `#[command(…)]`");
+}
+
+fn as_command<C: Request>(aggregate_id: &str, options: SubmitOptions) -> SubmitOptions {
+    const { assert_kept::<C>() };
+    options.with_header(headers::AGGREGATE_ID, aggregate_id.to_owned())
 }
 
 pub(super) const fn assert_query(receiver: SentTo) {

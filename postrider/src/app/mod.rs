@@ -14,6 +14,11 @@ mod schedules;
 mod service;
 mod task_id;
 mod tasks;
+#[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
+mod transaction;
+
+#[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
+pub use self::transaction::{InTransaction, OpenTransaction};
 
 pub use self::{
     arguments::State,

@@ -55,13 +55,14 @@ impl Postrider {
     /// # Errors
     ///
     /// As [`WorkQueue::outbox`](crate::WorkQueue::outbox).
+    #[allow(clippy::unused_async, reason = "part of the API")]
     pub async fn submit_on_commit<T: Task>(
         &self,
         task: &T,
         options: SubmitOptions,
     ) -> Result<(TaskId<T>, Changes), PublishError> {
         let options = self.caused(options);
-        let (id, changes) = self.work_queue().await?.outbox_with_id(task, &options)?;
+        let (id, changes) = self.outbox_queue()?.outbox_with_id(task, &options)?;
         Ok((id.into(), changes))
     }
 

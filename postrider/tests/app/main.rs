@@ -3,6 +3,7 @@
 #![cfg(feature = "inmemory")]
 
 mod client;
+mod commits;
 mod derives;
 mod hooks;
 #[cfg(feature = "axum08")]

@@ -58,7 +58,7 @@ struct Args {
     #[arg(long, value_name = "URL")]
     store: Option<String>,
 
-    /// Run each service in a process of its own. This needs RabbitMQ, NATS or PostgreSQL as --broker
+    /// Run each service in a process of its own. This needs a --broker other than memory://
     #[arg(long)]
     processes: bool,
 

@@ -216,9 +216,14 @@ impl Task<'_> {
                 self.saga.reject_changes(&error, self.instance.env.timestamp());
             }
             if error.kind() == ErrorKind::Conflict {
+                let version = self.saga.stored_version();
                 match self.refresh().await {
                     Ok(refreshed) => refreshed?,
                     Err(unavailable) => error = unavailable,
+                }
+                // A sender was faster. A pause would only let it fill the inbox.
+                if self.saga.stored_version() > version {
+                    continue;
                 }
             }
             if error.kind() != ErrorKind::Conflict {

@@ -41,17 +41,19 @@ impl Sampler {
                 ..Problem::new(severity, ProblemKind::Outbox, message)
             };
             let unreadable = |error| problem(Severity::Degraded, format!("the outbox cannot be read: {error}"));
-            let mut oldest: Option<(u64, Instant)> = None;
+            let (mut oldest, mut has_messages) = (None::<(u64, Instant)>, false);
             loop {
                 let start = env.now();
                 let Some(status) = read(OutboxStatus::read_for(&store, &tenant), &output, &unreadable).await else {
                     // No relay could work meanwhile.
-                    oldest = None;
+                                        (oldest, has_messages) = (None, false);
+
                     sleep(INTERVAL).await;
                     continue;
                 };
                 let OutboxStatus { waiting, unpublished, .. } = status;
-                let (now, time, had_messages) = (env.now(), env.timestamp(), oldest.is_some());
+                let (now, time, had_messages) = (env.now(), env.timestamp(), has_messages);
+                has_messages = waiting > 0;
                 let first_seen = |id| oldest.filter(|(earlier, _)| *earlier == id).unwrap_or((id, now));
                 oldest = status.oldest_id.map(first_seen);
                 let standstill = oldest.map_or(Duration::ZERO, |(_, since)| now - since);

@@ -23,7 +23,7 @@ use crate::{
     store::{
         Changes, Item, ItemChange, Lane, OutboxQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants,
         encode,
-        kinds::{FINISHED_SAGA, MEMBER, OUTBOX, PARKED_TASK, SAGA, SUCCESSOR},
+        kinds::{FINISHED_SAGA, MEMBER, PARKED_TASK, SAGA, SUCCESSOR},
         members::{Member, Members, PERMANENT, Record, has_unknown_parts},
         needs_polling,
     },
@@ -259,7 +259,7 @@ impl Candidate {
             return Ok(());
         }
         progress.next_outbox_check = Some(env.deadline(PRESENCE_INTERVAL));
-        for backlog in self.store.backlog(OUTBOX).await? {
+        for backlog in crate::store::outbox_backlog(&*self.store).await? {
             let tenant = backlog.lane.tenant;
             if self.may_take(&tenant)
                 && !others.contains_key(&tenant)

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, ErrorKind, HeaderValue, Message, Result};
+use serde::{Deserialize, Serialize};
 
 use super::{
     SubmissionKey, Tasks,
@@ -20,13 +21,13 @@ use super::{
 use crate::{
     message::headers,
     store::{
-        Changes, Expected, ItemChange, Lane, decode, encode, encode_envelope, is_ahead,
+        Changes, Expected, ItemChange, Lane, Tenant, decode, encode, encode_envelope, is_ahead,
         kinds::{TASK_DISPATCH, TASK_KEY},
     },
 };
 
 /// The times of [`SubmitOptions::debounce`](crate::SubmitOptions::debounce).
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(in crate::work_queue) struct Debounce {
     pub(in crate::work_queue) quiet: Duration,
     pub(in crate::work_queue) max_wait: Duration,
@@ -52,22 +53,36 @@ impl Debounce {
         key: &SubmissionKey<'_>,
         task: &Envelope,
     ) -> Result<Option<String>> {
+        let record = Changes::new().item(self.record(task, &lane.tenant)?);
+        self.submit_with(tasks, (lane, key), task, [record, Changes::new()]).await
+    }
+
+    /// Returns the change that creates the record. That must not show a payload which may be replaced.
+    pub(super) fn record(self, task: &Envelope, tenant: &Tenant) -> Result<ItemChange> {
+        let mut delayed = task.clone().after(self.quiet);
+        delayed.message.body.clear();
+        Submission(&delayed).record(tenant)
+    }
+
+    /// As [`submit`](Self::submit). It commits `if_new` with a task that begins to wait, and else `if_replacing`.
+    pub(super) async fn submit_with(
+        self,
+        tasks: &Tasks,
+        (lane, key): (&Lane, &SubmissionKey<'_>),
+        task: &Envelope,
+        [if_new, if_replacing]: [Changes; 2],
+    ) -> Result<Option<String>> {
         let (waiting, now) = (waiting(tasks, key).await?, tasks.records().now());
-        let (mut task, mut changes) = (task.clone(), Changes::new());
-        let (expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
+        let mut task = task.clone();
+        let (changes, expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
             task = with_id(task, id);
             task.message.headers.set(headers::DEBOUNCED, key.place(None));
-            (Expected::Version(version), latest)
+            (if_replacing, Expected::Version(version), latest)
         } else {
             let sequence = Some(key.next_sequence());
             task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
-            let mut delayed = task.clone().after(self.quiet);
-            // The record must not show a payload that may be replaced.
-            delayed.message.body.clear();
-            changes = changes
-                .item(key.take(Submission(&task).id(), self.max_wait, sequence)?)
-                .item(Submission(&delayed).record(&lane.tenant)?);
-            (Expected::Absent, now + self.max_wait)
+            let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
+            (if_new.item(key), Expected::Absent, now + self.max_wait)
         };
         let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
         let envelopes = vec![encode_envelope(&task)?.into()];

@@ -11,6 +11,7 @@ mod info;
 mod keeper;
 mod lost;
 mod marks;
+mod merger;
 mod notices;
 mod presence;
 mod record;
@@ -26,16 +27,20 @@ mod tasks;
 mod unique_key;
 mod waiters;
 
-pub(crate) use self::forms::{Form, visit_waiting};
 pub(super) use self::{
     debounce::Debounce,
     dispatch::{Dispatch, Submission},
     marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
+    merger::postpone,
     notices::topology,
     recorder::{Begun, DEFAULT_MAX_RESULT_BYTES, Recorder},
     roll_call::Attendee,
     run::Run,
     submission_key::SubmissionKey,
+};
+pub(crate) use self::{
+    forms::{Form, visit_waiting},
+    merger::{Merger, oldest_unmerged},
 };
 pub use self::{
     info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},

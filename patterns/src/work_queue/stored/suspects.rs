@@ -20,7 +20,7 @@ use crate::{
     consumer::RetryPolicy,
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, OutboxQuery, Tenant, decode, is_ahead,
-        kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH},
+        kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
     },
     work_queue::limit::parked_envelope,
 };
@@ -85,7 +85,7 @@ impl Suspects {
             let Some(last) = page.get(PAGE - 1) else { break };
             outbox.after = last.message.id;
         }
-        for kind in [TASK_DISPATCH, PARKED_TASK, RESUMED_TASK] {
+        for kind in [TASK_DISPATCH, PARKED_TASK, RESUMED_TASK, TASK_MERGE] {
             let mut query = ItemQuery::new(kind, PAGE);
             while !self.is_empty() {
                 let page = records.store.items(&query).await?;
@@ -131,7 +131,9 @@ async fn is_running(
 
 /// Returns the readable messages of an item.
 async fn envelopes(records: &Records, kind: &str, item: &Item) -> Result<Vec<Envelope>> {
-    if kind != TASK_DISPATCH {
+    if kind == TASK_MERGE {
+        return Ok(super::merger::unmerged_envelope(item).into_iter().collect());
+    } else if kind != TASK_DISPATCH {
         return Ok(parked_envelope(item).into_iter().collect());
     }
     let Ok(messages) = decode::<Messages>(&item.data) else { return Ok(Vec::new()) };

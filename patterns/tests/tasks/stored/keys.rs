@@ -151,7 +151,7 @@ async fn contradicting_options_are_refused(world: &World) {
     ] {
         assert!(is_invalid(setup.queue.submit_unique(&job, options).await.unwrap_err()));
     }
-    assert!(is_invalid(setup.queue.outbox(&job, &debounced()).unwrap_err()));
+
     assert!(is_invalid(setup.queue.submit_all_with([&job], debounced()).await.unwrap_err()));
     assert!(is_invalid(setup.queue.submit_tracked(&job, until_started()).await.unwrap_err()));
     assert_eq!(setup.store.count_items("postrider.task").await.unwrap(), 0);

@@ -1,5 +1,7 @@
 //! Adds each handler to the part that its message names.
 
+use std::sync::Arc;
+
 use futures_util::{FutureExt, TryFutureExt};
 
 use super::ServiceBuilder;
@@ -8,7 +10,7 @@ use crate::{
     app::{
         Handler, Postrider,
         arguments::{Extract, InBatch},
-        messages::{assert_command, assert_query},
+        messages::{assert_command, assert_kept, assert_query},
         returns::{BatchOutput, HandlerResult, IsBatch, Reply, TaskOutput, assert_output},
     },
     consumer::Outcomes,
@@ -149,10 +151,37 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         Value<H, P>: Reply<<H::Message as Request>::Reply>,
     {
         const { assert_command(H::Message::SENT_TO) };
+        const {
+            assert!(
+                !H::Message::IS_KEPT_COMMAND,
+                "this command is kept; add its handler with `kept_command`"
+            )
+        };
         let bound = self.bind(handler);
         let handler =
             move |command, context| bound.call(command, context).map_ok(Reply::into_reply);
         self.command_server(|server| server.method(handler))
+    }
+
+    /// Adds the handler of a command with the option `kept`. It receives those of [`send`](Postrider::send) as a command
+    /// does, and those of [`send_kept`](Postrider::send_kept) from the [worker](Self::worker) of the queue with its name.
+    pub fn kept_command<H, P: 'static, const O: bool>(self, handler: H) -> Self
+    where
+        H: Handler<P, Future: Send>,
+        H::Arguments: Extract<S, Context>,
+        H::Output: HandlerResult,
+        H::Message: Request + Task,
+        Value<H, P>: Reply<<H::Message as Request>::Reply> + TaskOutput<H::Message, O>,
+    {
+        const { assert_kept::<H::Message>() };
+        const { assert_output::<H::Message>(O) };
+        let for_tasks = Arc::new(self.bind(handler));
+        let for_calls = Arc::clone(&for_tasks);
+        let task = move |command, context| for_tasks.call(command, context);
+        let call =
+            move |command, context| for_calls.call(command, context).map_ok(Reply::into_reply);
+        self.worker(H::Message::QUEUE, |worker| TaskOutput::add(worker, task))
+            .command_server(|server| server.method(call))
     }
 
     /// Adds the handler of a query.

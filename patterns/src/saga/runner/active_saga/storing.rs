@@ -59,7 +59,7 @@ impl ActiveSaga {
         if !self.is_item_changed() {
             return changes;
         }
-        let version = self.stored.as_ref().map(|(_, version)| *version);
+        let version = self.stored_version();
         let expected = version.map_or(Expected::Absent, Expected::Version);
         if self.info.status.is_final() {
             let unfinished = ItemChange::delete(UNFINISHED, id).expect(expected);
@@ -125,6 +125,10 @@ impl ActiveSaga {
 
     pub(in crate::saga::runner) fn unstored_receipts(&self) -> &[(Uuid, Receipt)] {
         &self.receipts
+    }
+
+    pub(in crate::saga::runner) fn stored_version(&self) -> Option<u64> {
+        self.stored.as_ref().map(|(_, version)| *version)
     }
 
     pub(in crate::saga::runner) const fn stored_entries(&self) -> u64 {

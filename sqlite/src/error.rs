@@ -2,7 +2,8 @@ use postrider_core::{Error, ErrorKind};
 use rusqlite::ErrorCode;
 
 /// Converts an error of SQLite.
-pub(crate) fn explain(operation: &'static str, error: &rusqlite::Error) -> Error {
+#[must_use]
+pub fn explain(operation: &'static str, error: &rusqlite::Error) -> Error {
     let (kind, reason) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
             (ErrorKind::Unavailable, "another process or connection keeps the file locked")
@@ -42,7 +43,9 @@ fn is_outage(error: &rusqlite::Error) -> bool {
     })
 }
 
-pub(crate) fn is_disk_full(error: &rusqlite::Error) -> bool {
+/// Whether the file could not grow.
+#[must_use]
+pub fn is_disk_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::DiskFull)
 }
 

@@ -1,3 +1,5 @@
+//! Opens connections, and changes their settings.
+
 use std::{path::Path, thread, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Result};
@@ -12,7 +14,7 @@ const MAX_LOCK_WAIT: i32 = 5_000;
 const MAX_READER_WAIT: i32 = 50;
 
 /// Opens a connection with the settings that all connections share.
-pub(crate) fn open(path: &Path) -> Result<Connection> {
+pub fn open(path: &Path) -> Result<Connection> {
     let failed = |error| explain("open", &error).with_context("path", path.display().to_string());
     let mut connection = Connection::open(path).map_err(failed)?;
     connection.busy_handler(Some(wait_for_lock as fn(i32) -> bool)).map_err(failed)?;
@@ -32,7 +34,7 @@ pub(crate) fn open(path: &Path) -> Result<Connection> {
 }
 
 /// Adds the settings of the connection that writes.
-pub(crate) fn prepare_for_writing(connection: &Connection) -> Result<()> {
+pub fn prepare_for_writing(connection: &Connection) -> Result<()> {
     let settings = [
         // Otherwise a savepoint writes the pages that it keeps to a temporary file.
         "pragma temp_store = memory",
@@ -47,17 +49,17 @@ pub(crate) fn prepare_for_writing(connection: &Connection) -> Result<()> {
 
 /// Deleted data is always overwritten within pages that stay in use. That costs no writes, and leaves no copies of rows
 /// that SQLite has moved. Overwriting free pages does cost writes.
-pub(crate) fn overwrite_free_pages(connection: &Connection, is_on: bool) -> rusqlite::Result<()> {
+pub fn overwrite_free_pages(connection: &Connection, is_on: bool) -> rusqlite::Result<()> {
     set(connection, if is_on { "pragma secure_delete = on" } else { "pragma secure_delete = fast" })
 }
 
-/// Some pragmas return their value, which `execute_batch` refuses with rusqlite's feature `extra_check`.
-fn set(connection: &Connection, pragma: &str) -> rusqlite::Result<()> {
+/// Runs a pragma. Some return their value, which `execute_batch` refuses with rusqlite's feature `extra_check`.
+pub fn set(connection: &Connection, pragma: &str) -> rusqlite::Result<()> {
     connection.query_row(pragma, [], |_| Ok(())).optional().map(drop)
 }
 
 /// Moves the log into the file and empties it, unless another connection keeps using it.
-pub(crate) fn clear_log(connection: &mut Connection) {
+pub fn clear_log(connection: &mut Connection) {
     // All writes wait meanwhile, and a backup may read for minutes.
     let wait_briefly = |attempt| attempt < MAX_READER_WAIT && wait_for_lock(attempt);
     let cleared = connection.busy_handler(Some(wait_briefly as fn(i32) -> bool)).and_then(|()| {
@@ -84,13 +86,16 @@ fn enable_log(connection: &Connection) -> rusqlite::Result<String> {
     }
 }
 
-fn is_locked(error: &rusqlite::Error) -> bool {
+/// Whether another connection holds a lock that the statement needs.
+#[must_use]
+pub fn is_locked(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy)
 }
 
 /// SQLite's own handler waits up to 100 ms between attempts, and rarely finds the file unlocked while another process
 /// writes continuously.
-fn wait_for_lock(attempt: i32) -> bool {
+#[must_use]
+pub fn wait_for_lock(attempt: i32) -> bool {
     thread::sleep(Duration::from_millis(1));
     attempt < MAX_LOCK_WAIT
 }

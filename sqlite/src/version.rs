@@ -1,7 +1,7 @@
 //! Warns of versions of SQLite with known faults.
 
 /// Logs a warning if the linked SQLite can damage the file.
-pub(crate) fn check() {
+pub fn check_version() {
     if has_wal_reset_bug(rusqlite::version_number()) {
         tracing::warn!(
             version = rusqlite::version(),

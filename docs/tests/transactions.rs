@@ -1,0 +1,111 @@
+//! Joins transactions of sqlx, on both databases.
+
+use std::{
+    sync::atomic::{AtomicU32, Ordering::SeqCst},
+    time::Duration,
+};
+
+use postrider::{ErrorKind, prelude::*};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Serialize, Deserialize, Task, Event, Saga, Signal)]
+#[task("order", output = i64, stored)]
+#[event("order")]
+#[saga("order", output = i64)]
+#[signal("order")]
+struct Order(i64);
+
+async fn add(saga: Saga, Order(first): Order) -> Result<i64, HandlerError> {
+    Ok(first + saga.receive::<Order>().await.0.0)
+}
+
+/// Defines `joins`, for one kind of pool.
+macro_rules! joins {
+    ($pool:ty) => {
+        /// `other` is another database with the tables of a store.
+        async fn joins(url: &str, other: &str) {
+            let (post, pool) = (Postrider::open(url).await.unwrap(), <$pool>::connect(url).await.unwrap());
+            sqlx::query("create table orders (id bigint)").execute(&pool).await.unwrap();
+            let mut ids = Vec::new();
+            for number in [1, 2] {
+                let mut tx = pool.begin().await.unwrap();
+                let options = SubmitOptions::default().unique_until_started("key");
+                ids.push(post.in_transaction(&mut tx).submit_with(&Order(number), options).await.unwrap());
+                post.in_transaction(&mut tx).publish(&Order(number)).await.unwrap();
+                post.in_transaction(&mut tx).start_saga(format!("{number}"), &Order(number)).await.unwrap();
+                if number == 1 { tx.rollback().await.unwrap() } else { tx.commit().await.unwrap() }
+            }
+            let mut tx = pool.begin().await.unwrap();
+            post.in_transaction(&mut tx).signal(&post.saga::<Order>("2"), &Order(40)).await.unwrap();
+            tx.commit().await.unwrap();
+
+            static RUNS: AtomicU32 = AtomicU32::new(0);
+            let save = async |Order(id): Order, post: Postrider, State(pool): State<$pool>| {
+                let mut tx = pool.begin().await?;
+                sqlx::query("insert into orders values ($1)").bind(id).execute(&mut *tx).await?;
+                post.in_transaction(&mut tx).commit_reply(id).await?;
+                tx.commit().await?;
+                RUNS.fetch_add(1, SeqCst);
+                Err::<i64, _>(HandlerError::transient("as if the process had crashed"))
+            };
+            let (seen, mut events) = tokio::sync::mpsc::unbounded_channel();
+            let note = move |Order(id): Order| std::future::ready(seen.send(id));
+            let service = post.service("shop").state(pool.clone()).task(save).event(note).saga_fn(add);
+            let service = service.start().await.unwrap();
+            assert_eq!(timeout(TIMEOUT, post.result(&ids[1])).await.unwrap().unwrap(), 2);
+            assert_eq!(timeout(TIMEOUT, post.saga::<Order>("2").result()).await.unwrap().unwrap(), 42);
+            assert_eq!(timeout(TIMEOUT, events.recv()).await.unwrap(), Some(2));
+            service.stop().await;
+            assert_eq!((RUNS.load(SeqCst), events.try_recv().ok()), (1, None));
+            assert_eq!(post.status(&ids[0]).await.unwrap_err().kind(), ErrorKind::NotFound);
+            assert!(post.saga::<Order>("1").status().await.is_err());
+
+            let mut tx = pool.begin().await.unwrap();
+            let taken = SubmitOptions::default().with_id(ids[1].to_string());
+            let error = post.in_transaction(&mut tx).submit_with(&Order(3), taken).await.unwrap_err();
+            assert!(matches!(&error, postrider::PublishError::Transport(it) if it.kind() == ErrorKind::Conflict), "{error}");
+            tx.rollback().await.unwrap();
+
+            for has_tables in [false, true] {
+                if has_tables {
+                    postrider::store(other).await.unwrap();
+                }
+                let mut tx = <$pool>::connect(other).await.unwrap().begin().await.unwrap();
+                let error = post.in_transaction(&mut tx).submit(&Order(3)).await.unwrap_err();
+                assert!(error.to_string().contains("but the store is in"), "{error}");
+            }
+        }
+    };
+}
+
+mod sqlite {
+    use super::*;
+
+    joins!(sqlx::SqlitePool);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn messages_are_sent_only_after_the_commit() {
+        let folder = tempfile::tempdir().unwrap();
+        let [own, other] = ["own.db", "other.db"].map(|name| folder.path().join(name));
+        std::fs::write(&other, "").unwrap();
+        joins(&format!("sqlite:{}", own.display()), &format!("sqlite:{}", other.display())).await;
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod postgres {
+    use super::*;
+    use crate::servers::with_database;
+
+    joins!(sqlx::PgPool);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs PostgreSQL"]
+    async fn messages_are_sent_only_after_the_commit() {
+        with_database(async |own| with_database(async |other| joins(&own, &other).await).await)
+            .await;
+    }
+}

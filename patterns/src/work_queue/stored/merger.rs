@@ -1,0 +1,211 @@
+//! Checks the keys of committed tasks with `unique_until_started` or `debounce`.
+//!
+//! That must follow the commit. Before it, an earlier task could start without seeing the changes, and concurrent
+//! submissions would make the user's transactions conflict. So a commit stores the record and an item. Any relay then takes the
+//! items in order, each in one commit that only one of them can make.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use postrider_core::{Env, Envelope, Error, ErrorKind, Result, Transport};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    StoredStatus, SubmissionKey, Tasks, dispatch::Submission, record::Record, records::Versioned,
+};
+use crate::{
+    background::Failures,
+    io::from_outbox,
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
+        decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
+    },
+    work_queue::options::Merge,
+};
+
+const PAGE: usize = 100;
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+
+/// How long a debounced task waits for the keeper of its queue. Without that, a worker publishes it a little later.
+const KEEPER_TIME: Duration = Duration::from_secs(1);
+
+/// The stored form.
+#[derive(Debug, Serialize, Deserialize)]
+struct Unmerged {
+    /// As the outbox would have it.
+    envelope: Bytes,
+    merge: Merge,
+    first_name: Option<String>,
+}
+
+/// Returns the changes that store a task until its key is checked.
+pub(in crate::work_queue) fn postpone(
+    task: &Envelope,
+    (merge, first_name): (&Merge, Option<&str>),
+    tenant: &Tenant,
+    clock: &Env,
+) -> Result<Changes> {
+    let mut record = match merge {
+        Merge::Debounce { times, .. } => times.record(task, tenant)?,
+        _ => Submission(task).record(tenant)?,
+    };
+    // Until it is merged, the search for lost tasks of an earlier release must not find it.
+    record.owner = None;
+    let (envelope, first_name) = (encode_envelope(task)?.into(), first_name.map(str::to_owned));
+    let key = format!("{:020}/{}", clock.timestamp().timestamp_micros(), clock.new_id());
+    let item = ItemChange::put(
+        TASK_MERGE,
+        key,
+        encode(&Unmerged { envelope, merge: merge.clone(), first_name })?,
+    );
+    // The due time only notifies the subscribers of the store.
+    Ok(Changes::new()
+        .item(record)
+        .item(item.due_at(DateTime::UNIX_EPOCH).in_lane(Lane::new(tenant.clone(), ""))))
+}
+
+pub(super) fn unmerged_envelope(item: &Item) -> Result<Envelope> {
+    decode_envelope(&decode::<Unmerged>(&item.data)?.envelope)
+}
+
+/// Returns when the first task that waits for its check was submitted, if it is of one of these tenants.
+pub(crate) async fn oldest_unmerged(
+    store: &dyn Store,
+    tenants: &[Tenant],
+) -> Result<Option<DateTime<Utc>>> {
+    let Some(item) = store.items(&ItemQuery::new(TASK_MERGE, 1)).await?.pop() else {
+        return Ok(None);
+    };
+    let micros = item.key.split('/').next().and_then(|it| it.parse().ok());
+    let is_wanted = tenants.contains(&store.lane(TASK_MERGE, &item.key).await?.tenant);
+    Ok(micros.filter(|_| is_wanted).and_then(DateTime::from_timestamp_micros))
+}
+
+impl Tasks {
+    pub(in crate::work_queue) fn check_merging(&self) -> Result<()> {
+        let why =
+            "`unique_until_started` and `debounce` in a commit need a store that records tenants";
+        let has_lanes = self.records().store.supports(StoreFeature::Tenants);
+        if has_lanes { Ok(()) } else { Err(Error::new(ErrorKind::Unsupported, "submit", why)) }
+    }
+}
+
+/// Merges the tasks of one tenant.
+pub(crate) struct Merger {
+    transport: Arc<dyn Transport>,
+    tasks: Tasks,
+    tenant: Tenant,
+}
+
+impl Merger {
+    pub(crate) fn new(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Self {
+        Self {
+            transport: Arc::clone(transport),
+            tasks: Tasks::new(store).on(transport),
+            tenant: Tenant::of(transport),
+        }
+    }
+
+    pub(crate) async fn run(&self) -> Infallible {
+        let store = &self.tasks.records().store;
+        let (mut work, failures) = (store.subscribe(), Failures::default());
+        loop {
+            work.mark_unchanged();
+            if failures.check("keys of committed tasks not checked", self.round().await).is_none() {
+                sleep(PAUSE_AFTER_FAILURE).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = work.changed() => {}
+                () = sleep(store.poll_interval(TASK_MERGE)) => {}
+            }
+        }
+    }
+
+    /// An item that can never be merged does not stop the others, and stays visible in the status of the outbox.
+    async fn round(&self) -> Result<()> {
+        let (store, mut query, mut result) =
+            (&self.tasks.records().store, ItemQuery::new(TASK_MERGE, PAGE), Ok(()));
+        if !store.backlog(TASK_MERGE).await?.iter().any(|it| it.lane.tenant == self.tenant) {
+            return Ok(());
+        }
+        loop {
+            let page = store.items(&query).await?;
+            for item in &page {
+                match Box::pin(self.merge(item)).await {
+                    Err(error) if error.kind() == ErrorKind::Invalid => result = Err(error),
+                    merged => merged?,
+                }
+            }
+            let Some(last) = page.get(PAGE - 1) else { return result };
+            query.after.clone_from(&last.key);
+        }
+    }
+
+    async fn merge(&self, item: &Item) -> Result<()> {
+        let store = &self.tasks.records().store;
+        // A deleted item has no lane, so this also ends after another relay was faster.
+        while store.lane(TASK_MERGE, &item.key).await?.tenant == self.tenant {
+            match self.try_merge(item).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                merged => return merged,
+            }
+        }
+        Ok(())
+    }
+
+    async fn try_merge(&self, item: &Item) -> Result<()> {
+        let Unmerged { envelope, merge, first_name } = decode(&item.data)?;
+        let (records, stored) = (self.tasks.records(), decode_envelope(&envelope)?);
+        let task =
+            from_outbox(stored.clone(), records.env.as_ref().unwrap_or(self.transport.env()));
+        let (id, now) = (Submission(&stored).id().to_owned(), records.now());
+        let done = Changes::new().item(
+            ItemChange::delete(TASK_MERGE, &*item.key).expect(Expected::Version(item.version)),
+        );
+        let Some(Versioned { record, version }) = records.read(&id).await? else {
+            return records.store.commit(done).await;
+        };
+        let with = |next: Option<Record>| {
+            next.map_or(Ok(Changes::new()), |it| it.changes(&id, Some(version)))
+                .map(|it| it.and(done.clone()))
+        };
+        if record.has_cancellation || record.status.is_final() {
+            return records.store.commit(with(record.end(StoredStatus::Cancelled, now))?).await;
+        }
+        let (waiting, duplicate) = (
+            |delay| with(Some(record.renewed(now).expected_after(delay))),
+            with(record.end(StoredStatus::Duplicate, now))?,
+        );
+        let key =
+            SubmissionKey::read(&self.tasks, &self.tenant, &task, &merge, first_name.as_deref())
+                .await?;
+        let changes = match merge {
+            Merge::Debounce { times, .. } => {
+                let lane = Lane::new(self.tenant.clone(), task.address.routing_key());
+                if self.transport.health().is_ready() {
+                    let _worker_steps_in =
+                        timeout(KEEPER_TIME, self.tasks.maintain(&lane.name)).await;
+                }
+                return times
+                    .submit_with(
+                        &self.tasks,
+                        (&lane, &key),
+                        &task,
+                        [waiting(times.quiet)?, duplicate],
+                    )
+                    .await
+                    .map(drop);
+            }
+            _ if key.holder().is_some() => key.join(&task).await.map(|_| duplicate)?,
+            _ => waiting(task.delay)?
+                .item(key.take(&id, task.delay, None)?)
+                .publish(&*id, stored)
+                .for_tenant(&self.tenant),
+        };
+        records.store.commit(changes).await
+    }
+}

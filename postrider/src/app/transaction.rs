@@ -1,0 +1,151 @@
+//! Joins the open transactions of sqlx.
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+
+use super::{Postrider, TaskId};
+use crate::{
+    Changes, Event, HandlerError, PublishError, Request, Result, SubmitOptions, Task,
+    saga::{SagaId, SagaInput, SagaRef, Signal},
+};
+
+/// An open transaction that the client can [join](Postrider::in_transaction). This trait is sealed.
+///
+/// | type | feature |
+/// |---|---|
+/// | `sqlx::Transaction<'_, Postgres>` of sqlx 0.9 | `sqlx09-postgres` |
+/// | `sqlx::Transaction<'_, Sqlite>` of sqlx 0.9 | `sqlx09-sqlite` |
+pub trait OpenTransaction: Sealed {}
+
+#[allow(unnameable_types, reason = "it seals a trait")]
+pub trait Sealed: Send {
+    fn apply<'a>(&'a mut self, post: &'a Postrider, changes: Changes) -> BoxFuture<'a, Result<()>>;
+}
+
+macro_rules! open_transaction {
+    ($database:ty, $store:ty) => {
+        impl OpenTransaction for sqlx::Transaction<'_, $database> {}
+
+        impl Sealed for sqlx::Transaction<'_, $database> {
+            fn apply<'a>(
+                &'a mut self,
+                post: &'a Postrider,
+                changes: Changes,
+            ) -> BoxFuture<'a, Result<()>> {
+                Box::pin(async move { <$store>::of(post.store()?)?.apply_in(self, &changes).await })
+            }
+        }
+    };
+}
+
+#[cfg(feature = "sqlx09-postgres")]
+open_transaction!(sqlx::Postgres, crate::postgres::PostgresStore);
+#[cfg(feature = "sqlx09-sqlite")]
+open_transaction!(sqlx::Sqlite, crate::sqlite::SqliteStore);
+
+impl Postrider {
+    /// Returns a client whose messages are sent if `transaction` is committed, and never otherwise.
+    ///
+    /// The transaction must be on the database of the store. A running [service](Self::service) with that store sends the
+    /// messages within half a second after the commit.
+    pub fn in_transaction<'a>(
+        &'a self,
+        transaction: &'a mut impl OpenTransaction,
+    ) -> InTransaction<'a> {
+        InTransaction { post: self, transaction }
+    }
+}
+
+/// Sends messages as a part of an open transaction. See [`Postrider::in_transaction`].
+///
+/// Its methods need no broker. After an error or a dropped future, roll the transaction back.
+///
+/// # Errors
+///
+/// Each method has the errors of its twin for [`Changes`], such as [`Postrider::submit_on_commit`], and those of
+/// [`apply`](Self::apply).
+#[must_use = "call one of its methods"]
+pub struct InTransaction<'a> {
+    post: &'a Postrider,
+    transaction: &'a mut dyn Sealed,
+}
+
+impl std::fmt::Debug for InTransaction<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InTransaction").finish_non_exhaustive()
+    }
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type describes them")]
+impl InTransaction<'_> {
+    /// Submits a task.
+    pub async fn submit<T: Task>(self, task: &T) -> Result<TaskId<T>, PublishError> {
+        self.submit_with(task, SubmitOptions::default()).await
+    }
+
+    /// Submits a task with any options.
+    pub async fn submit_with<T: Task>(
+        self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<TaskId<T>, PublishError> {
+        let (id, changes) = self.post.submit_on_commit(task, options).await?;
+        Ok(self.apply(changes).await.map(|()| id)?)
+    }
+
+    /// Publishes an event.
+    pub async fn publish<E: Event>(self, event: &E) -> Result<(), PublishError> {
+        let changes = self.post.publish_on_commit(event).await?;
+        Ok(self.apply(changes).await?)
+    }
+
+    /// Sends a [kept command](Postrider::send_kept).
+    pub async fn send_kept<C: Request + Task>(
+        self,
+        aggregate_id: &str,
+        command: &C,
+    ) -> Result<TaskId<C>, PublishError> {
+        let (id, changes) =
+            self.post.send_kept_on_commit(aggregate_id, command, SubmitOptions::default()).await?;
+        Ok(self.apply(changes).await.map(|()| id)?)
+    }
+
+    /// Starts a saga, unless one with this ID was started before.
+    pub async fn start_saga<I: SagaInput>(self, id: impl Into<SagaId<I>>, input: &I) -> Result<()> {
+        // Not beside the sagas of this process, whose first turn may wait for the broker.
+        let saga =
+            SagaRef::new(self.post.saga_client().cloned(), id.into(), self.post.cause.clone());
+        let changes = saga.start_on_commit(input).await?;
+        self.apply(changes).await
+    }
+
+    /// Sends a signal to a saga from [`Postrider::saga`]. If the same transaction starts the saga, use [`SagaRef::or_start`]
+    /// instead of [`start_saga`](Self::start_saga).
+    pub async fn signal<I: SagaInput, S: Signal>(
+        self,
+        saga: &SagaRef<I>,
+        signal: &S,
+    ) -> Result<()> {
+        let changes = saga.signal_on_commit(signal).await?;
+        self.apply(changes).await
+    }
+
+    /// Marks the message of this handler as handled, with its reply or result, as [`Postrider::commit_reply`] does. Returns
+    /// `reply`, for the handler to return after it has committed the transaction.
+    pub async fn commit_reply<R: Serialize>(self, reply: R) -> Result<R, HandlerError> {
+        let completed = self.post.completion().await?.reply(&reply)?;
+        self.apply(completed).await?;
+        Ok(reply)
+    }
+
+    /// Applies any changes, such as the rows of a view.
+    ///
+    /// # Errors
+    ///
+    /// - [`Mismatch`](crate::ErrorKind::Mismatch) if the transaction is on another database than the store
+    /// - [`Unsupported`](crate::ErrorKind::Unsupported) if the client has no store, or one of another kind
+    /// - those of [`Store::commit`](crate::Store::commit)
+    pub async fn apply(self, changes: Changes) -> Result<()> {
+        self.transaction.apply(self.post, changes).await
+    }
+}

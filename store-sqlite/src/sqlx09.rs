@@ -1,0 +1,110 @@
+//! Joins the transactions of sqlx 0.9.
+
+use std::{fs, path::Path};
+
+use postrider_core::{Error, ErrorKind, Result};
+use postrider_patterns::store::Changes;
+use rusqlite::{ffi, types::ValueRef};
+use sqlx::{
+    Connection, Row, Sqlite, SqliteConnection, Transaction, query::Query, sqlite::SqliteArguments,
+};
+
+use crate::{
+    SqliteStore,
+    changes::{self, Statements},
+};
+
+impl SqliteStore {
+    /// Applies changes as a part of an open transaction of sqlx. Requires the feature `sqlx09`.
+    ///
+    /// It takes the write lock of the file, which all other writers need, so commit soon. After an error or a dropped future,
+    /// none of the changes is applied.
+    ///
+    /// # Errors
+    ///
+    /// - `Mismatch` if the transaction is on another file
+    /// - `Unsupported` for erased streams, which only the store's own connection overwrites
+    /// - those of [`Store::commit`](postrider_patterns::Store::commit)
+    pub async fn apply_in(
+        &self,
+        transaction: &mut Transaction<'_, Sqlite>,
+        changes: &Changes,
+    ) -> Result<()> {
+        changes.check()?;
+        if !changes.erased_streams.is_empty() {
+            let why = "streams cannot be erased in a transaction of sqlx; commit the erasure with the store";
+            return Err(Error::new(ErrorKind::Unsupported, "commit", why));
+        }
+        let connection: &mut SqliteConnection = transaction;
+        let mut savepoint = connection.begin().await.map_err(explain)?;
+        // A write comes first, because SQLite does not wait for the lock in a transaction that has read.
+        let locked =
+            Statements::write(&mut *savepoint, "delete from postrider_outbox where false", &[])
+                .await;
+        let sql = "select file from pragma_database_list where name = 'main'";
+        let file: String =
+            sqlx::query_scalar(sql).fetch_one(&mut *savepoint).await.map_err(explain)?;
+        if Path::new(&file) != self.path
+            && fs::canonicalize(&file).ok().as_ref() != Some(&self.path)
+        {
+            let found = if file.is_empty() {
+                "a database in memory".to_owned()
+            } else {
+                format!("the file '{file}'")
+            };
+            let own = self.path.display();
+            let why = format!(
+                "the transaction is on {found}, but the store is in '{own}'. Connect your pool to that file"
+            );
+            return Err(Error::new(ErrorKind::Mismatch, "commit", why));
+        }
+        locked?;
+        changes::write(&mut *savepoint, changes).await?;
+        savepoint.commit().await.map_err(explain)
+    }
+}
+
+fn query<'a>(sql: &'static str, values: &[ValueRef<'_>]) -> Query<'a, Sqlite, SqliteArguments> {
+    values.iter().fold(sqlx::query(sql), |query, value| match *value {
+        ValueRef::Null => query.bind(None::<i64>),
+        ValueRef::Integer(number) => query.bind(number),
+        ValueRef::Real(number) => query.bind(number),
+        ValueRef::Text(text) => query.bind(String::from_utf8_lossy(text).into_owned()),
+        ValueRef::Blob(bytes) => query.bind(bytes.to_vec()),
+    })
+}
+
+impl Statements for SqliteConnection {
+    async fn write(&mut self, sql: &'static str, values: &[ValueRef<'_>]) -> Result<()> {
+        query(sql, values).execute(self).await.map(drop).map_err(explain)
+    }
+
+    async fn find(
+        &mut self,
+        sql: &'static str,
+        values: &[ValueRef<'_>],
+    ) -> Result<Option<[i64; 4]>> {
+        let row = query(sql, values).fetch_optional(self).await.map_err(explain)?;
+        row.map(|row| Ok([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?, row.try_get(3)?]))
+            .transpose()
+            .map_err(explain)
+    }
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn explain(error: sqlx::Error) -> Error {
+    let code = error.as_database_error().and_then(|it| it.code()?.parse().ok());
+    match code {
+        Some(ffi::SQLITE_BUSY_SNAPSHOT) => Error::new(
+            ErrorKind::Unavailable,
+            "commit",
+            "the file has changed since the transaction read it; begin it with `pool.begin_with(\"begin immediate\")`",
+        ),
+        Some(code) => {
+            let failure =
+                rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(error.to_string()));
+            postrider_sqlite::explain("commit", &failure)
+        }
+        None => Error::new(ErrorKind::Unavailable, "commit", error.to_string()),
+    }
+}

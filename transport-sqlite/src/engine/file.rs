@@ -1,0 +1,163 @@
+//! The connection of a transport, and its transactions.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, Weak},
+};
+
+use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_sqlite::{connection, explain};
+use rusqlite::Connection;
+
+use crate::{
+    broker::{Db, Outcome},
+    lock,
+    mailbox::Mailbox,
+    migrations::TABLES,
+};
+
+/// How long one attempt to write waits for the lock, in milliseconds. Between attempts, the thread reads and keeps its session.
+const LOCK_WAIT: i32 = 50;
+
+/// The transports of this process, which need not poll for each other's messages.
+static NEIGHBOURS: Mutex<Vec<(PathBuf, Weak<Mailbox>)>> = Mutex::new(Vec::new());
+
+/// How much a transaction needs of the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    /// A power cut can undo it, together with all that follows.
+    Write,
+    /// Its commit waits for the disk.
+    Durable,
+}
+
+pub(super) struct File {
+    /// Canonical.
+    pub(super) path: PathBuf,
+    connection: Connection,
+    env: Env,
+    mailbox: Weak<Mailbox>,
+    identity: Option<(u64, u64)>,
+    is_durable: bool,
+    data_version: i64,
+}
+
+impl File {
+    pub(super) fn open(path: &Path, env: Env, mailbox: &Arc<Mailbox>) -> Result<Self> {
+        postrider_sqlite::check_version();
+        #[allow(unused_mut, reason = "differs between versions of rusqlite")]
+        let mut connection = connection::open(path)?;
+        TABLES.apply(&connection)?;
+        connection::prepare_for_writing(&connection)?;
+        let wait = |attempt| attempt < LOCK_WAIT && connection::wait_for_lock(attempt);
+        connection
+            .busy_handler(Some(wait as fn(i32) -> bool))
+            .map_err(|error| explain("open", &error))?;
+        let path = fs::canonicalize(path).map_err(|error| unusable(path, error))?;
+        let mut neighbours = lock(&NEIGHBOURS);
+        neighbours.retain(|(_, it)| it.strong_count() > 0);
+        neighbours.push((path.clone(), Arc::downgrade(mailbox)));
+        Ok(Self {
+            identity: identity(&path),
+            path,
+            connection,
+            env,
+            mailbox: Arc::downgrade(mailbox),
+            is_durable: true,
+            data_version: 0,
+        })
+    }
+
+    fn db(&self) -> Db<'_> {
+        Db { connection: &self.connection, now: self.env.timestamp().timestamp_micros() }
+    }
+
+    pub(super) fn transaction<T>(
+        &mut self,
+        access: Access,
+        run: impl FnOnce(Db<'_>) -> Outcome<T>,
+    ) -> Outcome<T> {
+        if access != Access::Read && self.is_durable != (access == Access::Durable) {
+            let pragma = if self.is_durable {
+                "pragma synchronous = normal"
+            } else {
+                "pragma synchronous = full"
+            };
+            connection::set(&self.connection, pragma)?;
+            self.is_durable = !self.is_durable;
+        }
+        self.db().run(if access == Access::Read { "begin" } else { "begin immediate" }, [])?;
+        let db = self.db();
+        let result = run(db).and_then(|value| db.run("commit", []).map(|_| value));
+        if !self.connection.is_autocommit() {
+            // If it fails too, the next transaction reports the reason.
+            let _failed = db.run("rollback", []);
+        }
+        if access != Access::Read && result.is_ok() {
+            let neighbours = lock(&NEIGHBOURS);
+            let others = neighbours
+                .iter()
+                .filter(|(path, it)| !it.ptr_eq(&self.mailbox) && *path == self.path);
+            others.filter_map(|(_, it)| it.upgrade()).for_each(|it| it.ring());
+        }
+        result
+    }
+
+    /// Whether another connection has committed since the last call.
+    pub(super) fn has_changed(&mut self) -> bool {
+        let version = self.db().value("pragma data_version", []).ok().flatten();
+        version.is_none_or(|version| std::mem::replace(&mut self.data_version, version) != version)
+    }
+
+    /// Whether the path leads to another file now, or to none. SQLite would go on writing to the old one.
+    pub(super) fn is_replaced(&self) -> bool {
+        identity(&self.path).map_or_else(
+            || matches!(self.path.try_exists(), Ok(false)),
+            |now| Some(now) != self.identity,
+        )
+    }
+
+    /// Returns the size of the free pages in bytes.
+    pub(super) fn free_bytes(&self) -> u64 {
+        let value = |pragma| self.db().value::<u32>(pragma, []).ok().flatten().map_or(0, u64::from);
+        value("pragma freelist_count") * value("pragma page_size")
+    }
+
+    /// Moves the log into the file, so that the log need not grow.
+    pub(super) fn checkpoint(&self) {
+        if let Err(error) = connection::set(&self.connection, "pragma wal_checkpoint(passive)") {
+            tracing::debug!(%error, "log not moved into the file");
+        }
+    }
+}
+
+#[cfg(unix)]
+fn identity(path: &Path) -> Option<(u64, u64)> {
+    use std::os::unix::fs::MetadataExt;
+    fs::metadata(path).ok().map(|it| (it.dev(), it.ino()))
+}
+
+/// Elsewhere, an open file cannot be replaced.
+#[cfg(not(unix))]
+fn identity(_: &Path) -> Option<(u64, u64)> {
+    None
+}
+
+pub(super) fn unusable(path: &Path, error: std::io::Error) -> Error {
+    let (kind, why) = match error.kind() {
+        std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem => {
+            (ErrorKind::Unauthorized, "the folder is read-only")
+        }
+        std::io::ErrorKind::Unsupported => {
+            (ErrorKind::Unsupported, "the file system has no locks; use a local disk")
+        }
+        _ => (ErrorKind::Unavailable, "the system reported an error"),
+    };
+    Error::new(
+        kind,
+        "open",
+        format!("cannot lock a file in '{}-broker': {why} ({error})", path.display()),
+    )
+}
