@@ -9,7 +9,7 @@ use super::{
     SubmitOptions, Task, Tasks, WorkQueue,
     options::Merge,
     queue::Inner,
-    stored::{Dispatch, Recorder, Submission, SubmissionKey, postpone},
+    stored::{Dispatch, Merger, Recorder, Submission, SubmissionKey, postpone},
 };
 use crate::{
     background::Backoff,
@@ -123,6 +123,11 @@ impl Inner {
         tasks.maintain(&lane.name).await?;
         if matches!(merge, Merge::Debounce { .. }) {
             telemetry::write_current(&mut task.message);
+            // A payload that was committed earlier must not replace this one later.
+            if tasks.check_merging().is_ok() {
+                let key = SubmissionKey::name(&self.tenant, &task, merge, first_name);
+                Merger::of(&self.transport, tasks.clone()).merge_key(&key).await?;
+            }
         }
         let id = task.message.message_id.as_deref().unwrap_or_default();
         let mut backoff = CONFLICT_BACKOFF;

@@ -102,6 +102,17 @@ async fn the_last_committed_payload_of_a_debounced_task_runs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_committed_payload_does_not_replace_a_later_one() {
+    let ((_broker, post), log) = (connect(), Log::default());
+    let debounced = || SubmitOptions::default().debounce("key", 5 * SECOND, 60 * SECOND);
+    let first = commit(&post, 1, debounced()).await;
+    assert_eq!(post.submit_with(&Index(2), debounced()).await.unwrap(), first);
+    let _worker = post.service("worker").state(log.clone()).task(index).start().await.unwrap();
+    sleep(60 * SECOND).await;
+    assert_eq!(*log.lock().unwrap(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_first_commit_needs_no_broker() {
     let (broker, post) = connect();
     broker.stop();

@@ -12,6 +12,7 @@ use rusqlite::Connection;
 
 use crate::{
     broker::{Db, Outcome},
+    folder::{Bell, Folder},
     lock,
     mailbox::Mailbox,
     migrations::TABLES,
@@ -38,6 +39,7 @@ pub(super) struct File {
     pub(super) path: PathBuf,
     connection: Connection,
     env: Env,
+    bell: Bell,
     mailbox: Weak<Mailbox>,
     identity: Option<(u64, u64)>,
     is_durable: bool,
@@ -61,6 +63,8 @@ impl File {
         neighbours.push((path.clone(), Arc::downgrade(mailbox)));
         Ok(Self {
             identity: identity(&path),
+            bell: Bell::of(&Folder::of(&path)),
+
             path,
             connection,
             env,
@@ -96,6 +100,7 @@ impl File {
             let _failed = db.run("rollback", []);
         }
         if access != Access::Read && result.is_ok() {
+            self.bell.ring();
             let neighbours = lock(&NEIGHBOURS);
             let others = neighbours
                 .iter()

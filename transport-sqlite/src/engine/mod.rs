@@ -2,6 +2,7 @@
 
 mod file;
 mod round;
+mod sleep;
 mod watch;
 
 use std::{mem, path::Path, sync::Arc, thread, time::Duration};
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 
 use self::{
     file::{Access, File, unusable},
+    sleep::{MIN_POLL, Sleep},
     watch::Watch,
 };
 use crate::{
@@ -30,10 +32,6 @@ pub(crate) const DISK_FULL: &str = "the disk is full, so new messages are reject
 
 /// The interval of signs of life, and of looks at those of others.
 const UPKEEP: Duration = Duration::from_secs(1);
-
-/// Between looks for the commits of other processes. The pause is short after recent traffic, because a reply may follow.
-const MIN_POLL: Duration = Duration::from_millis(1);
-const MAX_POLL: Duration = Duration::from_millis(40);
 
 /// A lock that lasts so long shows in the health.
 const LONG_LOCK: Duration = Duration::from_secs(2);
@@ -63,7 +61,7 @@ struct Engine {
     ended: Vec<(i64, End)>,
     /// The next timer of any queue, in microseconds since 1970.
     due: Option<i64>,
-    active_at: Instant,
+    sleep: Sleep,
     upkeep_at: Instant,
     failed_since: Option<Instant>,
     is_replaced: bool,
@@ -94,7 +92,7 @@ pub(crate) fn start(
         lost: None,
         ended: Vec::new(),
         due: None,
-        active_at: now,
+        sleep: Sleep::new(now),
         upkeep_at: now,
         failed_since: None,
         is_replaced: false,
@@ -175,11 +173,11 @@ impl Engine {
             let why = "the file was deleted or replaced while the program was running; restart the program";
             return Err(Error::new(ErrorKind::Unavailable, "commit", why).into());
         }
-                // A failed step may not have read the last change.
+        // A failed step may not have read the last change.
         let has_changed = self.file.has_changed() || self.failed_since.is_some();
         let is_due =
             self.due.is_some_and(|due| due <= self.options.env.timestamp().timestamp_micros());
-        if is_idle && !has_changed && !is_upkeep && !is_due  {
+        if is_idle && !has_changed && !is_upkeep && !is_due {
             return Ok(false);
         }
         let subscriptions = self.live_subscriptions();
@@ -190,7 +188,7 @@ impl Engine {
             self.read(&subscriptions)?;
         }
         if matches!(written, Ok(true)) {
-            self.active_at = now;
+            self.sleep.active_at = now;
         }
         if matches!(written, Err(Failure::SessionLost)) {
             return written;
@@ -344,7 +342,7 @@ impl Engine {
         pause
     }
 
-    fn idle_time(&self) -> Duration {
+    fn idle_time(&mut self) -> Duration {
         let (now, timestamp) =
             (self.options.env.now(), self.options.env.timestamp().timestamp_micros());
         let until_due = self.due.map_or(UPKEEP, |due| {
@@ -352,7 +350,7 @@ impl Engine {
         });
         let is_consuming = !lock(&self.subscriptions).is_empty();
         let poll = if is_consuming {
-            ((now - self.active_at) / 8).clamp(MIN_POLL, MAX_POLL)
+            self.sleep.poll_interval(now, &self.folder, &self.mailbox).unwrap_or(UPKEEP)
         } else {
             UPKEEP
         };

@@ -96,7 +96,7 @@ impl Engine {
         }
         let explained = postrider_sqlite::explain("commit", error);
         let verdict = match explained.kind() {
-                        _ if postrider_sqlite::is_disk_full(error) => {
+            _ if postrider_sqlite::is_disk_full(error) => {
                 self.mailbox.set_status(|it| it.is_full = true);
                 Verdict::Rejected(DISK_FULL.into())
             }
@@ -134,7 +134,7 @@ impl Engine {
             broker::next_due(db)
         })?;
         if has_delivered {
-            self.active_at = env.now();
+            self.sleep.active_at = env.now();
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The folder beside the file. Its contents matter only while processes run.
 
+mod bell;
 mod presence;
 mod reserve;
 
@@ -9,6 +10,7 @@ use std::{
 };
 
 pub(crate) use self::{
+    bell::{Bell, Listener},
     presence::{Presence, Sign},
     reserve::Reserve,
 };

@@ -90,50 +90,54 @@ async fn a_frozen_process_loses_its_messages_and_continues_later() {
     holder.wait_for_attempt(3).await;
 }
 
-#[tokio::test]
-#[ignore = "needs the permission to mount a file system"]
-async fn a_full_disk_refuses_messages_and_lets_workers_empty_their_queue() {
-    let Some(folder) = env::var_os(FILE) else {
-        let folder = tempfile::tempdir().unwrap();
-        let mut command = Command::new("unshare");
-        command.args([
-            "--map-root-user",
-            "--mount",
-            "sh",
-            "-c",
-            r#"mount -t tmpfs -o size=100m disk "$0" && exec "$@""#,
-        ]);
-        command.arg(folder.path()).arg(env::current_exe().unwrap()).env(FILE, folder.path());
-        command.args([
+mod tag_small_disk {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs the permission to mount a file system"]
+    async fn a_full_disk_refuses_messages_and_lets_workers_empty_their_queue() {
+        let Some(folder) = env::var_os(FILE) else {
+            let folder = tempfile::tempdir().unwrap();
+            let mut command = Command::new("unshare");
+            command.args([
+                "--map-root-user",
+                "--mount",
+                "sh",
+                "-c",
+                r#"mount -t tmpfs -o size=100m disk "$0" && exec "$@""#,
+            ]);
+            command.arg(folder.path()).arg(env::current_exe().unwrap()).env(FILE, folder.path());
+            command.args([
             "--ignored",
             "--exact",
-            "processes::a_full_disk_refuses_messages_and_lets_workers_empty_their_queue",
+            "processes::tag_small_disk::a_full_disk_refuses_messages_and_lets_workers_empty_their_queue",
         ]);
-        let output = command.output().await.unwrap();
-        return assert!(
-            String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
-            "{output:?}"
-        );
-    };
-    let path = Path::new(&folder).join("shop.db");
-    let (sender, worker, mut stored) = (open(&path).await, open(&path).await, 0);
-    for _ in 0..2 {
-        loop {
-            match send(&sender, vec![0; 100_000]).await.await {
-                Verdict::Accepted => stored += 1,
-                Verdict::Rejected(why) if why.contains("the disk is full") => break,
-                other => panic!("{other:?}"),
+            let output = command.output().await.unwrap();
+            return assert!(
+                String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+                "{output:?}"
+            );
+        };
+        let path = Path::new(&folder).join("shop.db");
+        let (sender, worker, mut stored) = (open(&path).await, open(&path).await, 0);
+        for _ in 0..2 {
+            loop {
+                match send(&sender, vec![0; 100_000]).await.await {
+                    Verdict::Accepted => stored += 1,
+                    Verdict::Rejected(why) if why.contains("the disk is full") => break,
+                    other => panic!("{other:?}"),
+                }
             }
+            assert!(stored > 300, "{stored}");
+            assert!(sender.health().obstacle.is_some_and(|it| it.contains("the disk is full")));
+            let mut jobs = consume(&worker).await;
+            for _ in 0..std::mem::take(&mut stored) {
+                next(&mut jobs).await.ack();
+            }
+            until_ok(TIMEOUT, async || {
+                if count(&worker).await == 0 { Ok(()) } else { Err("not empty".to_owned()) }
+            })
+            .await;
         }
-        assert!(stored > 300, "{stored}");
-        assert!(sender.health().obstacle.is_some_and(|it| it.contains("the disk is full")));
-        let mut jobs = consume(&worker).await;
-        for _ in 0..std::mem::take(&mut stored) {
-            next(&mut jobs).await.ack();
-        }
-        until_ok(TIMEOUT, async || {
-            if count(&worker).await == 0 { Ok(()) } else { Err("not empty".to_owned()) }
-        })
-        .await;
     }
 }

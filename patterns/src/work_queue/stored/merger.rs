@@ -2,7 +2,7 @@
 //!
 //! That must follow the commit. Before it, an earlier task could start without seeing the changes, and concurrent
 //! submissions would make the user's transactions conflict. So a commit stores the record and an item. Any relay then takes the
-//! items in order, each in one commit that only one of them can make.
+//! items of each key in order, each in one commit that only one of them can make.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -53,8 +53,9 @@ pub(in crate::work_queue) fn postpone(
     };
     // Until it is merged, the search for lost tasks of an earlier release must not find it.
     record.owner = None;
+    let name = SubmissionKey::name(tenant, task, merge, first_name);
     let (envelope, first_name) = (encode_envelope(task)?.into(), first_name.map(str::to_owned));
-    let key = format!("{:020}/{}", clock.timestamp().timestamp_micros(), clock.new_id());
+    let key = format!("{name}/{:020}/{}", clock.timestamp().timestamp_micros(), clock.new_id());
     let item = ItemChange::put(
         TASK_MERGE,
         key,
@@ -70,17 +71,18 @@ pub(super) fn unmerged_envelope(item: &Item) -> Result<Envelope> {
     decode_envelope(&decode::<Unmerged>(&item.data)?.envelope)
 }
 
-/// Returns when the first task that waits for its check was submitted, if it is of one of these tenants.
+/// Returns when the oldest task that waits for its check was submitted, if it is of one of these tenants. Looks at one page.
 pub(crate) async fn oldest_unmerged(
     store: &dyn Store,
     tenants: &[Tenant],
 ) -> Result<Option<DateTime<Utc>>> {
-    let Some(item) = store.items(&ItemQuery::new(TASK_MERGE, 1)).await?.pop() else {
-        return Ok(None);
-    };
-    let micros = item.key.split('/').next().and_then(|it| it.parse().ok());
-    let is_wanted = tenants.contains(&store.lane(TASK_MERGE, &item.key).await?.tenant);
-    Ok(micros.filter(|_| is_wanted).and_then(DateTime::from_timestamp_micros))
+    let page = store.items(&ItemQuery::new(TASK_MERGE, PAGE)).await?;
+    let times = page
+        .iter()
+        .filter_map(|it| Some((it.key.split('/').nth(1)?.parse::<i64>().ok()?, &it.key)));
+    let Some((micros, key)) = times.min() else { return Ok(None) };
+    let is_wanted = tenants.contains(&store.lane(TASK_MERGE, key).await?.tenant);
+    Ok(DateTime::from_timestamp_micros(micros).filter(|_| is_wanted))
 }
 
 impl Tasks {
@@ -101,11 +103,11 @@ pub(crate) struct Merger {
 
 impl Merger {
     pub(crate) fn new(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Self {
-        Self {
-            transport: Arc::clone(transport),
-            tasks: Tasks::new(store).on(transport),
-            tenant: Tenant::of(transport),
-        }
+        Self::of(transport, Tasks::new(store).on(transport))
+    }
+
+    pub(in crate::work_queue) fn of(transport: &Arc<dyn Transport>, tasks: Tasks) -> Self {
+        Self { transport: Arc::clone(transport), tasks, tenant: Tenant::of(transport) }
     }
 
     pub(crate) async fn run(&self) -> Infallible {
@@ -125,22 +127,43 @@ impl Merger {
         }
     }
 
-    /// An item that can never be merged does not stop the others, and stays visible in the status of the outbox.
     async fn round(&self) -> Result<()> {
         let (store, mut query, mut result) =
-            (&self.tasks.records().store, ItemQuery::new(TASK_MERGE, PAGE), Ok(()));
+            (&self.tasks.records().store, ItemQuery::new(TASK_MERGE, 1), Ok(()));
         if !store.backlog(TASK_MERGE).await?.iter().any(|it| it.lane.tenant == self.tenant) {
             return Ok(());
         }
+        while let Some(item) = store.items(&query).await?.pop() {
+            let name = item.key.split('/').next().unwrap_or_default();
+            if let Some(error) = self.merge_key(name).await? {
+                result = Err(error);
+            }
+            // `0` is the character after `/`.
+            query.after = format!("{name}0");
+        }
+        result
+    }
+
+    /// Merges the tasks with this [name](SubmissionKey::name) of a key that were committed before the call.
+    ///
+    /// Returns the error of an item that can never be merged. That does not stop the others, and stays visible in the status of the outbox.
+    pub(in crate::work_queue) async fn merge_key(&self, name: &str) -> Result<Option<Error>> {
+        let store = &self.tasks.records().store;
+        let (mut query, mut invalid) =
+            (ItemQuery::new(TASK_MERGE, PAGE).with_prefix(format!("{name}/")), None);
+        let newest = format!("{name}/{:020}", self.tasks.records().now().timestamp_micros() + 1);
         loop {
             let page = store.items(&query).await?;
             for item in &page {
                 match Box::pin(self.merge(item)).await {
-                    Err(error) if error.kind() == ErrorKind::Invalid => result = Err(error),
+                    Err(error) if error.kind() == ErrorKind::Invalid => invalid = Some(error),
                     merged => merged?,
                 }
             }
-            let Some(last) = page.get(PAGE - 1) else { return result };
+            // Steady commits to one key must not hold up the others.
+            let Some(last) = page.get(PAGE - 1).filter(|it| it.key < newest) else {
+                return Ok(invalid);
+            };
             query.after.clone_from(&last.key);
         }
     }

@@ -34,13 +34,13 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
 }
 
 impl<'a> SubmissionKey<'a> {
-    pub(in crate::work_queue) async fn read(
-        tasks: &'a Tasks,
+    /// Returns the key of its item.
+    pub(in crate::work_queue) fn name(
         tenant: &Tenant,
         task: &Envelope,
         merge: &Merge,
         first_name: Option<&str>,
-    ) -> Result<Self> {
+    ) -> String {
         let (rule, key) = match merge {
             Merge::UntilEnded(key) => ("until ended", key),
             Merge::UntilStarted(key) => ("until started", key),
@@ -51,8 +51,17 @@ impl<'a> SubmissionKey<'a> {
             first_name.or(task.message.message_type.as_deref()).filter(|_| rule != "until ended");
         let parts =
             [tenant.as_str(), task.address.routing_key(), key, rule, task_type.unwrap_or("")];
-        let (key, records) =
-            (derived_id(parts.map(str::as_bytes)).simple().to_string(), tasks.records());
+        derived_id(parts.map(str::as_bytes)).simple().to_string()
+    }
+
+    pub(in crate::work_queue) async fn read(
+        tasks: &'a Tasks,
+        tenant: &Tenant,
+        task: &Envelope,
+        merge: &Merge,
+        first_name: Option<&str>,
+    ) -> Result<Self> {
+        let (key, records) = (Self::name(tenant, task, merge, first_name), tasks.records());
         let Some(item) = records.store.item(TASK_KEY, &key).await? else {
             return Ok(Self { tasks, key, expected: Expected::Absent, holder: None, sequence: 0 });
         };
