@@ -258,7 +258,6 @@ impl Plan {
         }
         if self.has(key) && key != F::Unique {
             options.insert(F::Stored);
-            options.remove(&F::Outbox);
         }
         if options.contains(&F::Debounced) {
             options.retain(|it| !matches!(it, F::Delayed | F::Expiring));

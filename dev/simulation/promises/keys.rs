@@ -38,11 +38,24 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
         case.require(!is_repeated || may_repeat, "a duplicate has run", &[first, second])?;
     }
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::UntilStarted)) {
-        let Some(task) = case.record(item).filter(|it| it.status == StoredStatus::Done) else {
+        // A committed task keeps its own ID, so any task of its key can stand for it.
+        let is_joined = case.record(item).is_some_and(|it| it.status == StoredStatus::Duplicate);
+        let peers = case.sent(Kind::Task).map(|(it, _)| it).filter(|it| {
+            it.number == item.number
+                || (is_joined && it.has(Feature::UntilStarted) && it.customer == item.customer)
+        });
+        let tasks: Vec<_> = peers.filter_map(|it| case.record(it)).collect();
+        if tasks.is_empty()
+            || tasks
+                .iter()
+                .any(|it| !matches!(it.status, StoredStatus::Done | StoredStatus::Duplicate))
+        {
             continue;
-        };
-        let is_seen =
-            case.facts.runs.iter().any(|run| run.id == task.id.as_str() && run.start >= sent.began);
+        }
+
+        let is_seen = case.facts.runs.iter().any(|run| {
+            tasks.iter().any(|task| run.id == task.id.as_str()) && run.start >= sent.began
+        });
         case.require(is_seen, "a submission has joined a task that had started", &[item])?;
     }
     Ok(())

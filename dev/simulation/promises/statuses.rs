@@ -96,7 +96,11 @@ fn is_true(case: &Case<'_>, item: &Item, task: &TaskInfo) -> bool {
         }
         StoredStatus::Failed => has_cause(case, item, Role::Worker, code, task.finished_at),
         StoredStatus::Cancelled => item.has(Feature::Cancelled),
-        StoredStatus::Duplicate => item.has(Feature::Unique) || item.has(Feature::Debounced),
+        StoredStatus::Duplicate => {
+            item.has(Feature::Unique)
+                || item.has(Feature::Debounced)
+                || (item.is_merged() && item.has(Feature::Outbox))
+        }
         _ => true,
     }
 }

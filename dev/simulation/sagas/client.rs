@@ -6,7 +6,7 @@ use postrider::{error::SagaError, prelude::*, store::ItemQuery};
 use tokio::time::sleep;
 
 use super::service::{
-    Add, Batch, Canvas, Cart, ChangePrice, CheckOut, Decide, EFFECT, Expense, Lent, Lower,
+    Add, Batch, Canvas, Cart, ChangePrice, CheckOut, Decide, EFFECT, Expense, Lent, Lower, Rename,
     Requested, SetAside, Subscription, Trip, Unsubscribe,
 };
 
@@ -23,6 +23,7 @@ pub(crate) async fn run_all(post: &Postrider, size: u64) {
         Box::pin(expense(post)),
         Box::pin(cart(post)),
         Box::pin(reservations(post)),
+        Box::pin(kept_command(post)),
     );
 }
 
@@ -151,4 +152,9 @@ async fn reservations(post: &Postrider) {
         decided(async || post.saga::<Requested>("first-next").result().await).await,
         Ok(true)
     );
+}
+
+async fn kept_command(post: &Postrider) {
+    let id = again(async || post.send_kept("user-7", &Rename("Anna".to_owned())).await).await;
+    assert_eq!(again(async || post.result(&id).await).await, "user-7 is Anna");
 }

@@ -27,6 +27,7 @@ pub(crate) fn service(post: &Postrider) -> ServiceBuilder {
         .saga_fn(expense)
         .saga_fn(cart)
         .saga_fn(reservation)
+        .kept_command(rename)
         .start_saga_on::<Requested>()
         .saga_event::<SetAside>(DAY)
         .saga_event::<Lent>(DAY)
@@ -228,4 +229,12 @@ async fn reservation(saga: Saga, event: Requested) -> Result<bool, HandlerError>
         // The next reservation of the book waits for this event.
         () = saga.sleep(event.hold) => saga.publish(&SetAside(format!("{}-next", event.reservation))).await.map(|()| false),
     }
+}
+
+#[derive(Serialize, Deserialize, Command)]
+#[command("rename", reply = String, kept)]
+pub(super) struct Rename(pub(super) String);
+
+async fn rename(Rename(name): Rename, context: Context) -> Result<String, HandlerError> {
+    Ok(format!("{} is {name}", context.command()?.aggregate_id))
 }
