@@ -74,6 +74,10 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     orders: Option<PathBuf>,
 
+    /// Name this run, so that the same command continues it after a crash [default: a new name]
+    #[arg(long, value_name = "NAME", requires = "store", conflicts_with = "console", value_parser = parse_run)]
+    run: Option<String>,
+
     /// Take orders slowly until Ctrl-C, with some failures, and serve the web console
     #[arg(long, value_name = "IP:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:7678")]
     #[arg(conflicts_with_all = ["processes", "service", "json", "codec"])]
@@ -124,7 +128,7 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     };
 
     let env = post.transport().env();
-    let run_id = new_run_id(env);
+    let run_id = args.run.unwrap_or_else(|| new_run_id(env));
     let orders = create_orders(&input, &run_id);
     let started = env.now();
     let bar = output::progress_bar(orders.len() as u64);
@@ -228,6 +232,12 @@ fn read_input(file: Option<PathBuf>) -> Result<Input, String> {
         ));
     }
     Ok(input)
+}
+
+/// The name begins the keys of records, which `/` divides.
+fn parse_run(name: &str) -> Result<String, &'static str> {
+    let is_valid = !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric());
+    is_valid.then(|| name.to_owned()).ok_or("use only letters and digits")
 }
 
 fn new_run_id(env: &Env) -> String {
