@@ -16,5 +16,4 @@ RUN install --directory --owner=nobody /data
 VOLUME /data
 ENV BROKER=sqlite:/data/quickstart.db
 USER nobody
-
 CMD ["quickstart"]

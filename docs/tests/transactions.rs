@@ -1,4 +1,4 @@
-//! Joins transactions of sqlx, on both databases.
+//! Joins transactions of sqlx on both databases, and of tokio-postgres.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::SeqCst},
@@ -97,6 +97,8 @@ mod sqlite {
 
 #[cfg(target_os = "linux")]
 mod postgres {
+    use postrider::postgres::{PostgresStore, to_json};
+
     use super::*;
     use crate::servers::with_database;
 
@@ -107,5 +109,32 @@ mod postgres {
     async fn messages_are_sent_only_after_the_commit() {
         with_database(async |own| with_database(async |other| joins(&own, &other).await).await)
             .await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs PostgreSQL"]
+    async fn changes_join_transactions_of_tokio_postgres() {
+        with_database(async |url| {
+            let post = Postrider::open(&url).await.unwrap();
+            let store = PostgresStore::of(post.store().unwrap()).unwrap();
+            let (mut client, connection) =
+                tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+            tokio::spawn(connection);
+            for commits in [false, true] {
+                let created = to_json(&post.publish_on_commit(&Order(1)).await.unwrap()).unwrap();
+                let tx = client.transaction().await.unwrap();
+                tx.execute(store.commit_statement(), &[&created]).await.unwrap();
+                if commits {
+                    tx.commit().await.unwrap()
+                } else {
+                    tx.rollback().await.unwrap()
+                }
+                assert_eq!(
+                    post.store().unwrap().messages(0, 10).await.unwrap().len(),
+                    usize::from(commits)
+                );
+            }
+        })
+        .await;
     }
 }

@@ -44,7 +44,6 @@ pub fn request(item: TokenStream) -> TokenStream {
 /// Declares a command: `#[command("rename_user", reply = u64)]`. The default reply is `()`. With the option `idempotent`, it
 /// is sent again if its outcome is unknown. With the option `kept`, it is also a stored task with the same name, so that it can
 /// wait for its service.
-
 ///
 /// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
 #[proc_macro_derive(Command, attributes(command))]

@@ -81,6 +81,8 @@ step_kills() {
 step_other-servers() {
     # These examples of the documentation connect to PostgreSQL. They are compiled when they run, so the brokers start later.
     (start postgres; cargo test --quiet --locked --workspace --features postrider-store-postgres/live-broker --doc -- store-postgres)
+    cp Cargo.lock dev/compat/sea-orm/
+    (start postgres; cargo test --quiet --manifest-path dev/compat/sea-orm/Cargo.toml --target-dir "${CARGO_TARGET_DIR:-target}")
     start 4.3 4.0 3.10 proton postgres pgbouncer
     POSTRIDER_DIFFERENTIAL_PROGRAMS=100 run other-servers
     run both-versions

@@ -2,8 +2,8 @@
 //!
 //! # Example: write your own tables and publish an event, or do neither
 //!
-//! The SQL function `postrider.commit` applies [`Changes`] as a part of your transaction. It works with any driver, here
-//! with sqlx:
+//! The SQL function `postrider.commit` applies [`Changes`] as a part of your transaction. It works with any driver. This example
+//! uses sqlx, for which the crate `postrider` has the shortcut `Postrider::in_transaction`:
 //!
 #![cfg_attr(feature = "live-broker", doc = " ```")]
 #![cfg_attr(not(feature = "live-broker"), doc = " ```no_run")]

@@ -103,7 +103,6 @@
 mod call;
 mod changes;
 mod clock;
-
 mod group;
 mod lanes;
 mod lookups;
@@ -116,7 +115,6 @@ mod saga_groups;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod transaction;
-
 mod writer;
 
 use std::{any::Any, path::Path, sync::Arc, time::Duration};

@@ -50,7 +50,6 @@
 mod broker;
 mod connection;
 mod consumer;
-
 mod flow_control;
 mod phase;
 mod publisher;

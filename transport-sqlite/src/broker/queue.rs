@@ -69,7 +69,6 @@ pub(crate) struct OpenQueue<'a> {
     kept: i64,
     bytes: i64,
     has_timers: bool,
-
     /// By their IDs.
     pub(super) consumers: Vec<Consumer>,
     /// For the transaction to forward.
@@ -102,7 +101,6 @@ impl<'a> OpenQueue<'a> {
                 kept: row.get(7)?,
                 bytes: row.get(8)?,
                 has_timers: row.get(9)?,
-
                 consumers,
                 dead: Vec::new(),
                 has_ended: false,

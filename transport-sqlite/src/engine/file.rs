@@ -64,7 +64,6 @@ impl File {
         Ok(Self {
             identity: identity(&path),
             bell: Bell::of(&Folder::of(&path)),
-
             path,
             connection,
             env,
