@@ -125,9 +125,9 @@ mod postgres {
                 let tx = client.transaction().await.unwrap();
                 tx.execute(store.commit_statement(), &[&created]).await.unwrap();
                 if commits {
-                    tx.commit().await.unwrap()
+                    tx.commit().await.unwrap();
                 } else {
-                    tx.rollback().await.unwrap()
+                    tx.rollback().await.unwrap();
                 }
                 assert_eq!(
                     post.store().unwrap().messages(0, 10).await.unwrap().len(),

@@ -353,10 +353,11 @@ impl Transport for Sqlite {
             join_all(subscriptions.iter().map(|it| it.stored(true))).await;
             client.unconfirmed.all_resolved().await;
         };
-        let _checked_below = timeout(deadline, drained).await;
+        let is_drained = timeout(deadline, drained).await.is_ok();
         let unsettled: u64 = subscriptions.iter().map(|it| it.unsettled()).sum();
-        let (is_confirmed, is_blocked) =
-            (client.unconfirmed.count() == 0, mailbox.status.borrow().blocker.is_some());
+        let is_confirmed = client.unconfirmed.count() == 0;
+        // The status still names a lock when the first commit after it is confirmed.
+        let is_blocked = !is_drained && mailbox.status.borrow().blocker.is_some();
         mailbox.stop();
         let mut status = mailbox.status.subscribe();
         let _is_in_time =

@@ -146,7 +146,7 @@ fn migrate_leaves_other_brokers_alone() {
     let output = run(&["migrate", "--store", &store, "--broker", "pigeon://loft"]);
     assert_eq!(output, "the tables are up to date\n");
     let error = fail(2, &["migrate", "--broker", "memory://"]);
-    assert!(error.contains("only a postgres:// broker has tables"), "{error}");
+    assert!(error.contains("only a postgres:// or sqlite: broker has tables"), "{error}");
 }
 
 #[test]

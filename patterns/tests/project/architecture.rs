@@ -3,13 +3,14 @@
 use std::{fs, path::Path};
 
 /// The modules of the crate, from the lowest layer to the highest.
-const LAYERS: [&[&str]; 10] = [
+const LAYERS: [&[&str]; 11] = [
     &["background"],
     &["codec", "message", "store"],
     &["error", "io", "telemetry", "version"],
     &["consumer", "idempotency"],
     &["dead_letters", "decoder", "middleware"],
-    &["config", "discovery", "outbox", "pubsub", "rpc", "streaming", "work_queue"],
+    &["config", "discovery", "pubsub", "rpc", "streaming", "work_queue"],
+    &["outbox"],
     &["cqrs", "event_sourcing", "routing", "saga"],
     &["schedule"],
     &["service"],

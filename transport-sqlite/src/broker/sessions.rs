@@ -57,7 +57,7 @@ impl Tx<'_> {
             match self.declare(&part) {
                 // The consumers of a missing queue end with an error.
                 Err(Failure::Refused(error)) => {
-                    tracing::warn!(error = %Escaped(&error), "temporary topology not restored")
+                    tracing::warn!(error = %Escaped(&error), "temporary topology not restored");
                 }
                 declared => declared?,
             }

@@ -57,7 +57,7 @@ impl File {
         connection
             .busy_handler(Some(wait as fn(i32) -> bool))
             .map_err(|error| explain("open", &error))?;
-        let path = fs::canonicalize(path).map_err(|error| unusable(path, error))?;
+        let path = fs::canonicalize(path).map_err(|error| unusable(path, &error))?;
         let mut neighbours = lock(&NEIGHBOURS);
         neighbours.retain(|(_, it)| it.strong_count() > 0);
         neighbours.push((path.clone(), Arc::downgrade(mailbox)));
@@ -149,7 +149,7 @@ fn identity(_: &Path) -> Option<(u64, u64)> {
     None
 }
 
-pub(super) fn unusable(path: &Path, error: std::io::Error) -> Error {
+pub(super) fn unusable(path: &Path, error: &std::io::Error) -> Error {
     let (kind, why) = match error.kind() {
         std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem => {
             (ErrorKind::Unauthorized, "the folder is read-only")

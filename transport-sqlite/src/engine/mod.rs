@@ -106,7 +106,7 @@ pub(crate) fn start(
 fn enter(folder: &Folder, file: &File) -> Result<Presence> {
     // Not from the options, whose seed other transports may share.
     let session = Env::system().random() >> 1;
-    folder.enter(session.cast_signed()).map_err(|error| unusable(&file.path, error))
+    folder.enter(session.cast_signed()).map_err(|error| unusable(&file.path, &error))
 }
 
 /// Refuses a session that another one has ended.

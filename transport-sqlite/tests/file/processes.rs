@@ -25,7 +25,7 @@ async fn hold_if_child() {
         println!("holds attempt {}", delivery.info().attempt);
         held.push(delivery);
     }
-    pending().await
+    pending::<()>().await;
 }
 
 struct Holder(Child, Lines<BufReader<ChildStdout>>);

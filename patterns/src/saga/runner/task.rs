@@ -178,6 +178,7 @@ impl Task<'_> {
         if has_other_wait { self.saga.watch() } else { self.saga.release(until, now) }
     }
 
+    #[expect(clippy::needless_pass_by_ref_mut, reason = "the saga is not `Sync`")]
     async fn has_timer(&mut self) -> Result<bool> {
         let Instance { store, functions, .. } = self.instance;
         let Some(function) = functions.get(&self.saga.info().name) else { return Ok(false) };

@@ -155,7 +155,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
             assert!(
                 !H::Message::IS_KEPT_COMMAND,
                 "this command is kept; add its handler with `kept_command`"
-            )
+            );
         };
         let bound = self.bind(handler);
         let handler =
