@@ -28,7 +28,7 @@ fn on_servers(suite: Suite) -> Suite {
     suite
         .on_releases(Release::ALL, rabbitmq::TRANSPORTS)
         .on(&postgres::harness(), include_str!("not_on_postgres.txt"))
-                .on(&nats, include_str!("not_on_nats.txt"))
+        .on(&nats, include_str!("not_on_nats.txt"))
         .on(&sqlite::harness(), "")
 }
 
