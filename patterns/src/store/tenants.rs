@@ -78,7 +78,7 @@ pub struct TenantInfo {
 /// The time in which instances have offered to run the work of a lane.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Presence {
-    /// The kind of the items, or [`OUTBOX`].
+    /// The kind of the items, or [`OUTBOX`](super::kinds::OUTBOX).
     pub(crate) kind: String,
     pub(crate) lane: Lane,
     pub(crate) first_seen: DateTime<Utc>,

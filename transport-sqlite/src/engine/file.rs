@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
 use postrider_sqlite::{connection, explain};
 use rusqlite::Connection;
 
@@ -132,7 +132,7 @@ impl File {
     /// Moves the log into the file, so that the log need not grow.
     pub(super) fn checkpoint(&self) {
         if let Err(error) = connection::set(&self.connection, "pragma wal_checkpoint(passive)") {
-            tracing::debug!(%error, "log not moved into the file");
+            tracing::debug!(error = %Escaped(&error), "log not moved into the file");
         }
     }
 }

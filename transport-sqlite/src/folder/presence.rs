@@ -11,6 +11,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use postrider_core::Escaped;
+
 use super::Folder;
 
 /// The locked file of a session. Dropping it deletes the file.
@@ -72,7 +74,7 @@ impl Presence {
             + Duration::from_secs(1 << 30)
             + Duration::from_secs(2) * (self.beats % 4_096);
         if let Err(error) = self.file.set_modified(time) {
-            tracing::debug!(%error, "sign of life not written");
+            tracing::debug!(error = %Escaped(&error), "sign of life not written");
         }
     }
 }
