@@ -118,7 +118,7 @@ impl System {
     pub(super) fn with_addresses(&self, command: &str) -> String {
         let server = variable("POSTRIDER_POSTGRES_URL");
         let words = command.split(' ').map(|word| match word {
-            "amqp://localhost" => self.broker.clone(),
+            "amqp://localhost" | "amqp://shop@rabbit" => self.broker.clone(),
             "127.0.0.1:8080" => self.service.admin_address().unwrap().to_string(),
             _ if word.starts_with("postgres://") => {
                 format!("{}/{}", server.rsplit_once('/').unwrap().0, self.name)
@@ -135,6 +135,10 @@ impl System {
         }
         let live = Connection::open(self.root.path().join("live.db")).unwrap();
         live.execute("vacuum into ?1", [self.folder().join("shop.db").to_str()]).unwrap();
+        if command.contains("--broker sqlite:") {
+            let url = format!("sqlite:{}", self.folder().join("shop.db").display());
+            postrider::connect(&url).await.unwrap().close(TIMEOUT).await.unwrap();
+        }
         if command.contains("reassign") {
             // The guide says to stop the tenant first.
             let sql = "delete from postrider_items where kind in ('postrider.member', 'postrider.presence', 'postrider.scheduler')";
