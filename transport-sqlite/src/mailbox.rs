@@ -67,7 +67,7 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Hands work to the thread. Returns false if that has been told to stop.
+    /// Hands work to the thread. Returns false if the thread is stopping.
     pub(crate) fn post(&self, add: impl FnOnce(&mut Work)) -> bool {
         let mut work = lock(&self.work);
         if work.must_stop {

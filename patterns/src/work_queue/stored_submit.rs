@@ -182,7 +182,7 @@ impl Inner {
         dispatch.end(verdicts).await
     }
 
-    /// Returns the changes that submit a task whose key is checked after their commit.
+    /// Returns the changes that store a task. A relay checks its key after the commit.
     pub(super) fn postpone(
         &self,
         mut task: Envelope,

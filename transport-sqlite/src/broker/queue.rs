@@ -307,7 +307,7 @@ impl<'a> OpenQueue<'a> {
         self.enforce_length()
     }
 
-    /// Does a batch of what is due.
+    /// Runs one batch of the timers that are due.
     pub(super) fn tend(&mut self) -> Outcome {
         let Self { db, id, .. } = *self;
         self.dispatch()?;

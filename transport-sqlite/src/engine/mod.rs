@@ -104,7 +104,7 @@ pub(crate) fn start(
 }
 
 fn enter(folder: &Folder, file: &File) -> Result<Presence> {
-    // Not from the options, whose seed other transports may share.
+    // The options may have a seed that other transports share, which would repeat this ID.
     let session = Env::system().random() >> 1;
     folder.enter(session.cast_signed()).map_err(|error| unusable(&file.path, &error))
 }

@@ -37,7 +37,7 @@ impl Sleep {
         if self.listener.as_ref().is_some_and(Listener::is_armed) {
             return None;
         }
-        // One more look follows, which finds what was committed before this.
+        // The caller polls once more, to find commits from before the bell was armed.
         if now >= self.active_at.max(self.armed_at) + CALM {
             self.armed_at = now;
             if self.listener.is_none() {
