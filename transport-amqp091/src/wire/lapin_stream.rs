@@ -38,6 +38,7 @@ struct State {
     bytes: BytesMut,
     waker: Option<Waker>,
     has_ended: bool,
+    is_aborted: bool,
 }
 
 impl Incoming {
@@ -55,6 +56,30 @@ impl Incoming {
         let mut state = self.state();
         state.has_ended = true;
         wake(state);
+    }
+
+    /// Fails all reads, which ends the thread of lapin.
+    ///
+    /// The end of the stream is not enough: if both sides close at once, lapin ignores it and waits for an answer forever.
+    pub(super) fn abort(&self) {
+        let mut state = self.state();
+        state.is_aborted = true;
+        wake(state);
+    }
+
+    fn poll_read(&self, cx: &Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.state();
+        if state.is_aborted {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if state.bytes.is_empty() {
+            // Also at the end of the stream, for `abort`.
+            state.waker = Some(cx.waker().clone());
+            return if state.has_ended { Poll::Ready(Ok(0)) } else { Poll::Pending };
+        }
+        let count = state.bytes.len().min(buffer.len());
+        state.bytes.copy_to_slice(&mut buffer[..count]);
+        Poll::Ready(Ok(count))
     }
 }
 
@@ -125,14 +150,7 @@ impl AsyncRead for LapinStream {
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let mut state = self.incoming.state();
-        if state.bytes.is_empty() && !state.has_ended {
-            state.waker = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
-        let count = state.bytes.len().min(buffer.len());
-        state.bytes.copy_to_slice(&mut buffer[..count]);
-        Poll::Ready(Ok(count))
+        self.incoming.poll_read(cx, buffer)
     }
 }
 
@@ -251,5 +269,37 @@ impl Reactor for LapinRuntime {
         _: SocketAddr,
     ) -> impl Future<Output = io::Result<Self::TcpStream>> + Send + 'static {
         std::future::ready(Err(unsupported()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::atomic::{AtomicBool, Ordering},
+        task::Wake,
+    };
+
+    use super::*;
+
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Release);
+        }
+    }
+
+    #[test]
+    fn abort_wakes_and_fails_a_reader_that_has_ignored_the_end() {
+        let (incoming, woken) = (Incoming::default(), Arc::new(Woken(false.into())));
+        let waker = Waker::from(woken.clone());
+        let read = || incoming.poll_read(&Context::from_waker(&waker), &mut [0; 8]);
+        incoming.push(b"close");
+        incoming.end();
+        assert!(matches!((read(), read()), (Poll::Ready(Ok(5)), Poll::Ready(Ok(0)))));
+
+        incoming.abort();
+        assert!(woken.0.load(Ordering::Acquire));
+        assert!(matches!(read(), Poll::Ready(Err(_))));
     }
 }

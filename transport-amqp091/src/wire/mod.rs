@@ -181,6 +181,7 @@ impl Wire {
     pub(crate) fn close(&self) {
         self.closing.cancel();
         self.outgoing.close();
+        self.lapin.abort();
     }
 }
 
