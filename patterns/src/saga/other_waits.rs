@@ -1,9 +1,16 @@
 //! Finds out whether a function waits for something other than its steps. After it has left the memory, that could no longer
 //! wake it, and the mistake would go unreported.
 
-use tokio::runtime::Builder;
+use std::collections::BTreeMap;
+
+use tokio::{
+    runtime::Builder,
+    sync::{Semaphore, SemaphorePermit},
+};
 
 use super::{execution::Execution, function::SagaFunction, journal::JournalEntry};
+
+const SAMPLES_PER_FUNCTION: usize = 4;
 
 /// What a function waits for beside its steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,4 +33,22 @@ pub(super) fn has_timer(function: &SagaFunction, saga_id: &str, journal: &[Journ
     };
     runtime.shutdown_background();
     replayed.is_ok_and(|execution| execution.is_woken())
+}
+
+/// Places in memory for a few sagas of each function whose waits are [hidden](OtherWait::Hidden).
+///
+/// A hidden wait for a channel shows only when it ends. The mistake is in the function, so a few of its sagas reveal it.
+#[derive(Debug)]
+pub(super) struct Samples(BTreeMap<String, Semaphore>);
+
+impl Samples {
+    pub(super) fn new(functions: &BTreeMap<String, SagaFunction>) -> Self {
+        Self(
+            functions.keys().map(|it| (it.clone(), Semaphore::new(SAMPLES_PER_FUNCTION))).collect(),
+        )
+    }
+
+    pub(super) fn reserve(&self, function: &str) -> Option<SemaphorePermit<'_>> {
+        self.0.get(function)?.try_acquire().ok()
+    }
 }

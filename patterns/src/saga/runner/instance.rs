@@ -30,7 +30,7 @@ use crate::{
     background::{self, Failures},
     consumer::{Count, Counters},
     pubsub::EventBus,
-    saga::{JournalEntry, SagaFunction, patches, steps::Report},
+    saga::{JournalEntry, SagaFunction, other_waits::Samples, patches, steps::Report},
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Store, delete_due,
         delete_due_with, kinds::SAGA_RECEIPT,
@@ -67,6 +67,7 @@ pub(super) struct Instance {
     /// Identifies this instance in the store.
     pub(super) owner: Uuid,
     pub(super) functions: BTreeMap<String, SagaFunction>,
+    pub(super) samples: Samples,
     pub(super) lanes: Lanes,
     pub(super) membership: Membership,
     pub(super) options: Options,

@@ -31,7 +31,9 @@ use crate::{
     outbox::{Hold, OutboxRelay},
     pubsub::{Event, EventBus},
     rpc::RpcClient,
-    saga::{Saga, SagaFunction, SagaInput, payload::first_name, steps::StepSaga},
+    saga::{
+        Saga, SagaFunction, SagaInput, other_waits::Samples, payload::first_name, steps::StepSaga,
+    },
     store::{Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
 
@@ -243,6 +245,7 @@ impl Sagas {
             owner: env.new_id(),
             lanes,
             membership,
+            samples: Samples::new(&functions),
             functions,
             options,
             steps: StepRunner::new(client, transport.env().clone(), &counters, events),

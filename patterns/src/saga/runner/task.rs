@@ -4,7 +4,10 @@ use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Escaped, Result};
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::SemaphorePermit,
+    time::{sleep, timeout},
+};
 use tracing::Instrument;
 
 use super::{
@@ -52,7 +55,7 @@ pub(super) async fn run(
         if let Some(saga) = loaded {
             let effects = Effects::default();
             let span = trace::span(&*instance.store, saga.info(), trace.take()).await;
-            let task = Task { instance: &instance, slot: &mut slot, saga, effects };
+            let task = Task { instance: &instance, slot: &mut slot, saga, effects, sample: None };
             match task.run().instrument(span).await {
                 Err(Interruption::Changed) => continue,
                 Ok(status) if status.is_final() => return,
@@ -81,6 +84,7 @@ struct Task<'a> {
     slot: &'a mut Slot,
     saga: ActiveSaga,
     effects: Effects,
+    sample: Option<SemaphorePermit<'a>>,
 }
 
 impl Task<'_> {
@@ -168,6 +172,7 @@ impl Task<'_> {
         let has_other_wait = match self.saga.other_wait(now) {
             Some(OtherWait::Absent) => false,
             Some(OtherWait::Present) => true,
+            Some(OtherWait::Hidden) if self.is_sampled() => true,
             Some(OtherWait::Hidden) => match Box::pin(self.has_timer()).await {
                 Ok(has_timer) => has_timer,
                 // The next wait tries again.
@@ -176,6 +181,12 @@ impl Task<'_> {
             None => return,
         };
         if has_other_wait { self.saga.watch() } else { self.saga.release(until, now) }
+    }
+
+    fn is_sampled(&mut self) -> bool {
+        let samples = &self.instance.samples;
+        self.sample = self.sample.take().or_else(|| samples.reserve(&self.saga.info().name));
+        self.sample.is_some()
     }
 
     #[expect(clippy::needless_pass_by_ref_mut, reason = "the saga is not `Sync`")]

@@ -157,13 +157,45 @@ async fn a_timer_of_tokio_is_reported_inside_a_combinator() {
         Ok::<_, HandlerError>(Vec::new())
     };
     let _service = world.start(|it| it.saga_fn(flow)).await;
+    for id in start_ten(&world).await {
+        let problem = problem(in_time(world.post.saga::<Flow>(id).result()).await);
+        assert!(problem.contains("a timer of tokio"), "{problem}");
+    }
+}
+
+/// More than stay in memory as samples.
+async fn start_ten(world: &World) -> Vec<String> {
+    let ids: Vec<_> = (0..10).map(|it| it.to_string()).collect();
+    for id in &ids {
+        world.post.saga(id).start(&Flow).await.unwrap();
+    }
+    ids
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_for_a_channel_is_reported_inside_a_combinator() {
+    static OPENED: tokio::sync::Notify = tokio::sync::Notify::const_new();
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let wait = async || {
+            tokio::select! {
+                () = OPENED.notified() => {}
+                (Go, _) = saga.receive() => {}
+            }
+        };
+        FuturesUnordered::from_iter([wait()]).next().await;
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let _service = world.start(|it| it.saga_fn(flow)).await;
     world.post.saga("1").start(&Flow).await.unwrap();
+    sleep(MINUTE).await;
+    OPENED.notify_waiters();
     let problem = problem(in_time(world.post.saga::<Flow>("1").result()).await);
     assert!(problem.contains("a timer of tokio"), "{problem}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_saga_leaves_the_memory_whatever_combines_its_steps() {
+async fn sagas_leave_the_memory_whatever_combines_their_steps() {
     let world = World::new();
     let flow = async |saga: Saga, _: Flow| {
         let mut drained: FuturesUnordered<_> = (0..2).map(|_| saga.sleep(SECOND)).collect();
@@ -175,9 +207,12 @@ async fn a_saga_leaves_the_memory_whatever_combines_its_steps() {
         Ok::<_, HandlerError>(Vec::new())
     };
     let _service = world.start(|it| it.saga_fn(flow)).await;
-    world.post.saga("1").start(&Flow).await.unwrap();
+    let (ids, mut samples) = (start_ten(&world).await, 0);
     sleep(MINUTE).await;
-    assert_eq!(world.store.item("saga", "1").await.unwrap().unwrap().owner, None);
+    for id in ids {
+        samples += world.store.item("saga", &id).await.unwrap().unwrap().owner.iter().len();
+    }
+    assert_eq!(samples, 4);
 }
 
 #[tokio::test(start_paused = true)]
