@@ -21,6 +21,7 @@
 //! select postrider_broker.publish(queue => 'send_email', body => '{"to": "ann@example.org"}');
 //! ```
 
+mod claim_limit;
 mod claimed;
 mod client;
 mod consumer;

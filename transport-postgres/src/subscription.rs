@@ -19,6 +19,7 @@ use tokio::{
 use tokio_postgres::{Row, error::SqlState};
 
 use crate::{
+    claim_limit::ClaimLimit,
     claimed::{self, Claimed},
     format,
     holdings::{End, Holdings, MAX_BATCH, Request},
@@ -46,6 +47,7 @@ const ALLOWS_GROWTH: &str =
 #[derive(Debug, Default)]
 struct Progress {
     claim_at: Option<Instant>,
+    claim_limit: ClaimLimit,
     timeout_at: Option<Instant>,
     shrink_at: Option<Instant>,
     gather_until: Option<Instant>,
@@ -317,7 +319,7 @@ impl Subscription {
             returned: state.returned.drain(..count).collect(),
             surplus,
             kept,
-            wanted,
+            wanted: wanted.min(progress.claim_limit.0),
             is_cancelled,
             changes: (left == 0).then_some(state.changes),
         })
@@ -334,11 +336,13 @@ impl Subscription {
             || request.returned.iter().any(|(_, it)| !matches!(it, Settlement::Reject { .. }));
         let take = self.take(request, shares, has_returned);
         let rows = if progress.has_failed {
-            self.session.turn(Lane::Consuming).await.take(Box::pin(take)).await?
+            self.session.turn(Lane::Consuming).await.take(Box::pin(take)).await
         } else {
-            take.await?
+            take.await
         };
-        if let Some((outlook, claimed)) = rows.split_last() {
+        let claimed = rows.as_ref().map_or(0, |it| it.len().saturating_sub(1));
+        progress.claim_limit.adapt(claimed, self.session.env.now() - now);
+        if let Some((outlook, claimed)) = rows?.split_last() {
             let now = self.session.env.now();
             self.buffer(claimed, now);
             let more_in = outlook.get::<_, Option<i64>>("more_in");
