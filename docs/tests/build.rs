@@ -51,7 +51,9 @@ fn modules_of_tutorial() -> String {
 
 fn modules_of_page(page: &str, examples: &[Example]) -> String {
     let Some(first) = examples.first() else { return String::new() };
-    let mut modules = String::new();
+    // Other tests can call what the first example makes public.
+    let mut modules =
+        format!("#[allow(unused_imports)] pub(crate) use {page}_line_{} as {page};\n", first.line);
     let mut combined = vec![first];
     for example in examples {
         let name = format!("{page}_line_{}", example.line);
@@ -81,7 +83,7 @@ fn module(name: &str, parts: &[&Example], runs_main: bool) -> String {
         code += "#[test] fn main_succeeds() { crate::run_alone(module_path!(), main); }\n";
     }
     let path = write(&format!("{name}.rs"), &code);
-    format!("#[path = {path:?}] mod {name};\n")
+    format!("#[path = {path:?}] pub(crate) mod {name};\n")
 }
 
 fn write(file: &str, code: &str) -> PathBuf {

@@ -9,6 +9,8 @@
 //! - The pages of the tutorial grow one program, which must answer their `curl` commands as they show.
 
 mod markdown;
+#[cfg(target_os = "linux")]
+mod nats;
 mod pages;
 #[cfg(target_os = "linux")]
 #[path = "../../examples/tests/common/mod.rs"]
@@ -19,7 +21,14 @@ mod transactions;
 mod tutorial;
 
 // Examples define functions for the reader to call, and are written for brevity.
-#[allow(dead_code, unused_qualifications, clippy::style, clippy::complexity, clippy::pedantic)]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    unused_qualifications,
+    clippy::style,
+    clippy::complexity,
+    clippy::pedantic
+)]
 mod examples {
     include!(concat!(env!("OUT_DIR"), "/examples.rs"));
 }

@@ -10,7 +10,10 @@ use std::{
 };
 
 use postrider::{StoredStatus, core::Env, prelude::*, work_queue::TaskQuery};
-use postrider_testkit::wait::{eventually, eventually_async};
+use postrider_testkit::{
+    nats::{Cluster, HELM_CHART},
+    wait::{eventually, eventually_async},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -77,13 +80,17 @@ async fn count(post: &Postrider, status: StoredStatus) -> usize {
     }
 }
 
+async fn record(
+    State(all): State<Arc<Mutex<Vec<String>>>>,
+    event: OrderInvoiced,
+) -> anyhow::Result<()> {
+    all.lock().unwrap().push(event.number);
+    Ok(())
+}
+
 async fn stop_under_load(broker: &str, store: &str) {
     let post = Postrider::connect_with_store(broker, store).await.unwrap();
     let invoiced = Arc::new(Mutex::new(Vec::new()));
-    let record = async |State(all): State<Arc<Mutex<Vec<String>>>>, event: OrderInvoiced| {
-        all.lock().unwrap().push(event.number);
-        anyhow::Ok(())
-    };
     let audit = post.service("audit").state(invoiced.clone()).event(record).without_outbox();
     let audit = audit.start().await.unwrap();
     let (random, mut submitted, mut waiting) = (Env::simulated(1), 0, 0);
@@ -157,6 +164,51 @@ async fn repeats_nothing_on_nats() {
 #[ignore = "needs servers"]
 async fn repeats_nothing_on_postgres() {
     repeats_nothing(Protocol::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs servers"]
+async fn a_rolling_restart_of_nats_repeats_nothing() {
+    let cluster = Cluster::start_with(HELM_CHART).await;
+    with_database(async |store| {
+        let post = Postrider::connect_with_store(&cluster.url(), &store).await.unwrap();
+        let invoiced = Arc::new(Mutex::new(Vec::new()));
+        let audit = post.service("audit").state(invoiced.clone()).event(record).without_outbox();
+        let (audit, program) = (audit.start().await.unwrap(), start(&[], &cluster.url(), &store));
+        let (process, ending) = (program.id().unwrap(), tokio::spawn(end_of(program)));
+        let submit = async |number: usize| {
+            post.submit(&WriteInvoice { number: number.to_string(), cents: 1_250 }).await.unwrap()
+        };
+        let (mut tasks, has_restarted) = (vec![submit(0).await], std::cell::Cell::new(false));
+        eventually(|| invoiced.lock().unwrap().len(), |it| *it == 1).await;
+        let restarting = async {
+            cluster.restart_gracefully().await;
+            has_restarted.set(true);
+        };
+        tokio::join!(restarting, async {
+            while !has_restarted.get() {
+                tasks.push(submit(tasks.len()).await);
+                sleep(Duration::from_millis(50)).await;
+            }
+        });
+        let distinct = || BTreeSet::from_iter(&*invoiced.lock().unwrap()).len();
+        eventually(distinct, |it| *it == tasks.len()).await;
+        for queue in ["write_invoice", "audit.events"] {
+            let info = async || post.transport().queue_info(queue).await.unwrap().unwrap();
+            eventually_async(info, |it| (it.ready, it.unsettled) == (0, Some(0))).await;
+        }
+        assert_eq!(invoiced.lock().unwrap().len(), tasks.len(), "an event was repeated");
+        terminate(process);
+        let (has_succeeded, printed) = ending.await.unwrap();
+        assert!(
+            has_succeeded
+                && printed.contains("connection replaced")
+                && !printed.contains("connection lost"),
+            "{printed}"
+        );
+        assert!(audit.stop().await.is_clean());
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -44,7 +44,7 @@ pub(crate) const SCHEMES: &[&str] = &[
 /// `postgres://user:password@host/database`, or `postgresql://`, uses PostgreSQL as the broker. The same URL can serve as
 /// the [`store`](crate::store()). The tables are created if they are missing.
 ///
-/// `nats://user:password@a:4222,b:4222` uses NATS JetStream. `nats::Nats::connect` lists its parameters.
+/// `nats://user:password@a:4222,b:4222` uses NATS JetStream, and so does `tls://`. `nats::Nats::connect` lists its parameters.
 ///
 /// `sqlite:shop.db` uses a file, which the processes of one machine can share. It is created if it is missing, and can also be
 /// the store.
@@ -130,7 +130,9 @@ async fn open(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
             Ok(Arc::new(crate::connect_other::postgres(&url, options).await?))
         }
         #[cfg(feature = "nats")]
-        "nats" => Ok(Arc::new(crate::connect_other::nats(url, options).await?)),
+        "nats" | "tls" | "ws" | "wss" => {
+            Ok(Arc::new(crate::connect_other::nats(url, options).await?))
+        }
         #[cfg(feature = "sqlite")]
         "sqlite" => {
             #[allow(unused_mut, reason = "depends on the features")]
@@ -162,7 +164,7 @@ fn unsupported(scheme: &str) -> Error {
         "amqp" | "amqps" => Some("amqp091"),
         "amqp10" | "amqp10s" => Some("amqp10"),
         "postgres" | "postgresql" => Some("postgres"),
-        "nats" => Some("nats"),
+        "nats" | "tls" => Some("nats"),
         "sqlite" => Some("sqlite"),
         _ => None,
     };

@@ -8,7 +8,8 @@ use postrider_transport_nats::{self as nats, Nats};
 use postrider_transport_postgres::{self as postgres, Postgres};
 
 #[cfg(feature = "nats")]
-pub(crate) async fn nats(url: &str, options: Options) -> Result<Nats> {
+pub(crate) async fn nats(url: &str, mut options: Options) -> Result<Nats> {
+    let provisioned = std::mem::take(&mut options.provisioned);
     check(&options, "NATS", |option| match option {
         "tls" => "set `ca_certificate`, `client_certificate` and `client_key` in the URL",
         "credentials" => "put them into the URL, or set `creds` there",
@@ -16,12 +17,13 @@ pub(crate) async fn nats(url: &str, options: Options) -> Result<Nats> {
         "max_message_size" => "change `max_payload` of the server",
         _ => "remove it",
     })?;
-    let own = nats::Options::default()
+    let mut own = nats::Options::default()
         .with_env(options.env.clone())
         .with_operation_timeout(options.operation_timeout)
         .with_max_reconnect_pause(options.max_reconnect_pause)
         .with_wait_for_broker(options.wait_for_broker)
         .with_refusal_timeout(options.refusal_timeout);
+    own.provisioned = provisioned;
     Nats::connect_with(url, own).await
 }
 

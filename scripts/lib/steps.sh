@@ -3,7 +3,7 @@
 
 declare -A tiers=(
     [ci]="checks build workspace servers cluster"
-    [full]="patterns load faults programs campaigns kills other-servers newest-postgres timed failover features packages"
+    [full]="patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats timed failover features packages"
     [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals"
 )
 
@@ -92,6 +92,12 @@ step_newest-postgres() {
     build
     POSTRIDER_DIFFERENTIAL_PROGRAMS=100 scripts/newest-postgres cargo nextest run "${nextest[@]}" --profile newest-postgres \
         --test store_behaviour --test server --test postgres_behaviour --test postgres_server
+}
+
+step_oldest-nats() {
+    start nats
+    provide POSTRIDER_NATS_SERVER scripts/oldest-nats
+    run oldest-nats
 }
 
 step_timed() {

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Result, Transport};
 use serde_json::Value;
 
-pub use self::server::{Cluster, PROGRAM, Server};
+pub use self::server::{Cluster, HELM_CHART, PROGRAM, Server};
 use crate::{
     harness::{BrokerHarness, Clock, ConnectOptions, Connection, Fault, TestBroker},
     proxy::{Direction, FaultProxy},

@@ -24,7 +24,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -35,7 +35,7 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{ReadHalf, WriteHalf},
     },
-    sync::{Notify, watch},
+    sync::{Mutex, Notify, watch},
     task::JoinHandle,
     time,
 };
@@ -60,6 +60,7 @@ struct State {
     to_client: Flow,
     delay: Duration,
     drip: bool,
+    bytes_per_second: Option<u32>,
     refuse: bool,
     heartbeat: Option<u16>,
     idle_timeout: Option<Duration>,
@@ -101,12 +102,22 @@ impl State {
     }
 }
 
+/// What all connections of a proxy share.
+#[derive(Debug, Default)]
+struct Shared {
+    connections: AtomicUsize,
+    /// For each direction.
+    bytes: [AtomicU64; 2],
+    /// For each direction. Connections take turns while the proxy is throttled.
+    turns: [Mutex<()>; 2],
+}
+
 /// TCP proxy on a free port of 127.0.0.1. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
     state: watch::Sender<State>,
-    connections: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
     accept_task: JoinHandle<()>,
 }
 
@@ -120,10 +131,9 @@ impl FaultProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let state = watch::Sender::new(State::default());
-        let connections = Arc::new(AtomicUsize::new(0));
-        let accept_task =
-            tokio::spawn(accept(listener, server, state.subscribe(), connections.clone()));
-        Ok(Self { address, state, connections, accept_task })
+        let shared = Arc::<Shared>::default();
+        let accept_task = tokio::spawn(accept(listener, server, state.subscribe(), shared.clone()));
+        Ok(Self { address, state, shared, accept_task })
     }
 
     /// Address for clients.
@@ -135,7 +145,18 @@ impl FaultProxy {
     /// Number of open connections.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.connections.load(Ordering::Acquire)
+        self.shared.connections.load(Ordering::Acquire)
+    }
+
+    /// Number of bytes that it has forwarded in one direction.
+    #[must_use]
+    pub fn bytes(&self, direction: Direction) -> u64 {
+        self.shared.bytes[direction as usize].load(Ordering::Acquire)
+    }
+
+    /// Limits each direction to this speed, which all connections share.
+    pub fn throttle(&self, bytes_per_second: u32) {
+        self.state.send_modify(|state| state.bytes_per_second = Some(bytes_per_second.max(1)));
     }
 
     /// Closes all connections.
@@ -216,7 +237,7 @@ async fn accept(
     listener: TcpListener,
     server: SocketAddr,
     state: watch::Receiver<State>,
-    connections: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
 ) {
     loop {
         let Ok((client, _)) = listener.accept().await else { continue };
@@ -224,14 +245,14 @@ async fn accept(
         if refuse {
             continue;
         }
-        let (state, connections) = (state.clone(), connections.clone());
+        let (state, shared) = (state.clone(), shared.clone());
         tokio::spawn(async move {
-            connections.fetch_add(1, Ordering::AcqRel);
+            shared.connections.fetch_add(1, Ordering::AcqRel);
             // If the server refuses the connection, dropping `client` closes it.
             if let Ok(upstream) = TcpStream::connect(server).await {
-                forward(client, upstream, state, closes).await;
+                forward(client, upstream, state, closes, &shared).await;
             }
-            connections.fetch_sub(1, Ordering::AcqRel);
+            shared.connections.fetch_sub(1, Ordering::AcqRel);
         });
     }
 }
@@ -242,6 +263,7 @@ async fn forward(
     mut server: TcpStream,
     mut state: watch::Receiver<State>,
     closes: u64,
+    shared: &Shared,
 ) {
     // Otherwise the kernel would join single bytes.
     let _best_effort = (client.set_nodelay(true), server.set_nodelay(true));
@@ -250,8 +272,8 @@ async fn forward(
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
         tokio::select! {
-            () = copy(from_client, to_server, Direction::ToServer, state.clone(), &traffic) => Close::Cut,
-            () = copy(from_server, to_client, Direction::ToClient, state.clone(), &traffic) => Close::Cut,
+            () = copy(from_client, to_server, Direction::ToServer, state.clone(), &traffic, shared) => Close::Cut,
+            () = copy(from_server, to_client, Direction::ToClient, state.clone(), &traffic, shared) => Close::Cut,
             Some(()) = silence(&traffic, idle_timeout) => Close::Cut,
             how = closed(state.clone(), closes) => how,
         }
@@ -292,6 +314,7 @@ async fn copy(
     direction: Direction,
     mut state: watch::Receiver<State>,
     traffic: &Notify,
+    shared: &Shared,
 ) {
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
@@ -310,8 +333,17 @@ async fn copy(
         if !now.delay.is_zero() {
             time::sleep(now.delay).await;
         }
-        let piece = if now.drip { 1 } else { count };
+        let piece = if now.drip {
+            1
+        } else {
+            now.bytes_per_second.map_or(count, |it| it.div_ceil(50) as usize)
+        };
         for bytes in buffer[..count].chunks(piece) {
+            if let Some(speed) = now.bytes_per_second {
+                let _turn = shared.turns[direction as usize].lock().await;
+                time::sleep(Duration::from_secs(bytes.len() as u64) / speed).await;
+            }
+            shared.bytes[direction as usize].fetch_add(bytes.len() as u64, Ordering::AcqRel);
             if to.write_all(bytes).await.is_err() {
                 return;
             }

@@ -16,7 +16,10 @@ use postrider_core::{
     window::MAX_WAIT,
 };
 use tokio::{
-    sync::{mpsc::UnboundedSender, oneshot},
+    sync::{
+        mpsc::{UnboundedSender, error::SendError},
+        oneshot,
+    },
     time::Instant,
 };
 
@@ -41,6 +44,13 @@ pub(crate) async fn flush(commands: &UnboundedSender<Command>) {
     let _dropped = done.await;
 }
 
+/// Where settlements go after the announced end of a connection.
+#[derive(Debug, Default)]
+pub(crate) struct Heir {
+    feed: Option<Arc<Feed>>,
+    waiting: Vec<(u64, Settlement)>,
+}
+
 /// The task that fills a buffer during one connection.
 #[derive(Debug)]
 pub(crate) struct Feed {
@@ -56,6 +66,7 @@ pub(crate) struct Feed {
     pub(crate) is_stopped: AtomicBool,
     /// Whether the application has settled a message in a way that a lost connection would undo.
     pub(crate) has_settled: AtomicBool,
+    pub(crate) heir: Mutex<Heir>,
 }
 
 impl Feed {
@@ -71,6 +82,28 @@ impl Feed {
         }
     }
 
+    /// Returns whether the heir has the settlement already.
+    pub(crate) fn bequeath(&self, tag: u64, settlement: Settlement) -> bool {
+        let heir = &mut *lock(&self.heir);
+        match &heir.feed {
+            Some(feed) => feed.settle(tag, settlement),
+            None => heir.waiting.push((tag, settlement)),
+        }
+        heir.feed.is_some()
+    }
+
+    pub(crate) fn set_heir(&self, feed: Arc<Self>) {
+        let heir = &mut *lock(&self.heir);
+        heir.waiting.drain(..).for_each(|(tag, settlement)| feed.settle(tag, settlement));
+        heir.feed = Some(feed);
+    }
+
+    fn settle_late(&self, tag: u64, settlement: Settlement) {
+        if self.loss.notice().is_none() || !self.bequeath(tag, settlement) {
+            self.events.send(TransportEvent::StaleSettlement { queue: self.queue.to_string() });
+        }
+    }
+
     fn stop(&self) {
         self.is_stopped.store(true, Relaxed);
         self.send(Command::Stop);
@@ -80,7 +113,7 @@ impl Feed {
 impl SettlementSink for Feed {
     fn settle(&self, tag: u64, settlement: Settlement) {
         if self.loss.is_set() {
-            self.events.send(TransportEvent::StaleSettlement { queue: self.queue.to_string() });
+            self.settle_late(tag, settlement);
         } else {
             match settlement {
                 Settlement::Abandon => {
@@ -89,7 +122,12 @@ impl SettlementSink for Feed {
                 Settlement::Release => {}
                 _ => self.has_settled.store(true, Relaxed),
             }
-            self.send(Command::Settle(tag, settlement));
+            if let Err(SendError(Command::Settle(tag, settlement))) =
+                self.commands.send(Command::Settle(tag, settlement))
+                && self.loss.is_set()
+            {
+                self.settle_late(tag, settlement);
+            }
         }
         self.unsettled.fetch_sub(1, Relaxed);
     }

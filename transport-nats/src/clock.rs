@@ -72,6 +72,11 @@ impl Clock {
         (self.bounds()[0] - time).to_std().unwrap_or_default()
     }
 
+    /// The time after which a time of the server has certainly passed.
+    pub(crate) fn until(&self, time: DateTime<Utc>) -> Option<Duration> {
+        (time - self.bounds()[0]).to_std().ok()
+    }
+
     /// A time of the server that is at least `delay` from now.
     pub(crate) fn after(&self, delay: Duration) -> DateTime<Utc> {
         self.bounds()[1] + delay

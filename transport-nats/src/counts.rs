@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use async_nats::{HeaderMap, RequestErrorKind, Subscriber};
+use async_nats::{HeaderMap, RequestErrorKind};
 use futures_util::{StreamExt, future::join_all};
 use postrider_core::{QueueInfo, Result};
 use serde_json::json;
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::{
     lease::ping_subject,
-    link::{REQUEST_TIMEOUT, count, unavailable},
+    link::{Inbox, REQUEST_TIMEOUT, count, unavailable},
     session::{Session, no_queue},
     streams::{self, Outlet},
     view::KnownQueue,
@@ -21,7 +21,7 @@ use crate::{
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Answers how many messages of a queue this session holds.
-pub(crate) async fn answer_pings(session: &Session, mut pings: Subscriber) {
+pub(crate) async fn answer_pings(session: &Session, mut pings: Inbox) {
     while let Some(ping) = pings.next().await {
         let feeds = session.feeds();
         let held: usize = feeds
@@ -30,22 +30,58 @@ pub(crate) async fn answer_pings(session: &Session, mut pings: Subscriber) {
             .map(|it| it.held.load(Relaxed))
             .sum();
         if let Some(reply) = ping.reply {
-            session.link.send(reply, held.to_string().into());
+            session.link.control().send(reply, held.to_string().into());
         }
     }
 }
 
 pub(crate) async fn queue_info(session: &Session, name: &str) -> Result<Option<QueueInfo>> {
-    match session.look_up("queue_info", name).await? {
+    let known = session
+        .catalog
+        .view()
+        .queue(name)
+        .filter(|it| !it.queue.exclusive && session.catalog.is_quiet(Some(&it.record.id)));
+    let known = match known {
+        Some(known) if is_still_empty(session, &known).await => {
+            let mut info = QueueInfo::new(0, active_consumers(session, &known));
+            info.unsettled = Some(0);
+            return Ok(Some(info));
+        }
+        Some(known) => {
+            session.flush(name).await;
+            Some(known)
+        }
+        None => session.look_up("queue_info", name).await?,
+    };
+    match known {
         Some(known) if known.queue.exclusive => Ok(session.temporary(name).map(|it| it.info())),
-        Some(known) => count_stream(session, &known).await,
+        Some(known) => {
+            let info = count_stream(session, &known).await?;
+            known.was_empty.store(
+                info.as_ref().is_some_and(|it| (it.ready, it.unsettled) == (0, Some(0))),
+                Relaxed,
+            );
+            Ok(info)
+        }
         None => Ok(None),
     }
 }
 
+/// This answer has a fifth of the size of the consumer's state.
+async fn is_still_empty(session: &Session, known: &KnownQueue) -> bool {
+    known.was_empty.load(Relaxed) && matches!(session.link.next(&known.stream, 1).await, Ok(None))
+}
+
+fn active_consumers(session: &Session, known: &KnownQueue) -> u32 {
+    session.catalog.view().consumers(&known.record.id).filter(|it| it.1.stopped.is_none()).count()
+        as u32
+}
+
 async fn count_stream(session: &Session, known: &KnownQueue) -> Result<Option<QueueInfo>> {
     let (link, id) = (&session.link, &known.record.id);
-    let Some(state) = Outlet::new(&known.stream, id).ensure(link).await? else { return Ok(None) };
+    let Some(state) = Outlet::of_queue(link, &known.stream, id).ensure(link).await? else {
+        return Ok(None);
+    };
     let consumers: Vec<_> =
         session.catalog.view().consumers(id).map(|(_, it)| it.clone()).collect();
     let delivered = count(&state["num_ack_pending"]);
@@ -60,8 +96,10 @@ async fn count_stream(session: &Session, known: &KnownQueue) -> Result<Option<Qu
         Err(_) => delivered,
     });
     let held = held.fold(0, u64::saturating_add).min(delivered);
-    let active = consumers.iter().filter(|it| it.stopped.is_none()).count();
-    let mut info = QueueInfo::new(count(&state["num_pending"]) + delivered - held, active as u32);
+    let mut info = QueueInfo::new(
+        count(&state["num_pending"]) + delivered - held,
+        active_consumers(session, known),
+    );
     info.unsettled = Some(held);
     Ok(Some(info))
 }
@@ -88,7 +126,9 @@ pub(crate) async fn purge(session: &Session, name: &str) -> Result<u64> {
 /// Acknowledges up to `ready` messages, because a purge of the stream would also remove the unsettled ones.
 async fn drain(session: &Session, known: &KnownQueue, ready: u64) -> Result<u64> {
     let (link, inbox) = (&session.link, session.link.new_inbox());
-    let pull = format!("$JS.API.{}", Outlet::new(&known.stream, &known.record.id).path("MSG.NEXT"));
+    let outlet = Outlet::of_queue(link, &known.stream, &known.record.id);
+    outlet.ensure(link).await?;
+    let pull = link.url.api_subject(&outlet.path("MSG.NEXT"));
     let (mut messages, mut purged) = (link.subscribe(inbox.clone()).await?, 0);
     while purged < ready {
         let batch = (ready - purged).min((32 << 20) / link.max_payload() as u64).max(1);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use postrider_core::{Address, Env, Envelope, HeaderValue, Headers, Queue, Result, Verdict};
 
 use crate::{
+    letter::Letter,
     link::REQUEST_TIMEOUT,
-    outbox::Letter,
     router::Router,
     wire::{History, Parcel},
 };

@@ -36,7 +36,8 @@ pub(crate) async fn expire_due(session: &Session) {
 async fn expire_oldest(session: &Session, name: &str) -> Result<Option<Duration>> {
     let Some(known) = session.catalog.view().queue(name) else { return Ok(None) };
     let (link, began) = (&session.link, session.link.env.now());
-    let Some(state) = Outlet::new(&known.stream, &known.record.id).ensure(link).await? else {
+    let Some(state) = Outlet::of_queue(link, &known.stream, &known.record.id).ensure(link).await?
+    else {
         return Ok(None);
     };
     // No consumer admits a message that had expired before this count of the deliveries.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use postrider_core::Result;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -16,11 +16,24 @@ use crate::{
     lock::lock,
     revival::{ELECTION, restore_replicas},
     session::Session,
-    streams::{self, CLIENTS, DELAYED, SHARED, TOPOLOGY, drops_head, large_limit},
+    streams::{
+        self, CLIENTS, DELAYED, SHARED, StreamInfo, TOPOLOGY, drops_at_limit, drops_head,
+        large_limit, missing_setting, queue_config, shared_config,
+    },
     view::KnownQueue,
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
+
+/// The descriptions of all streams would be most of the traffic of an idle client.
+const IDLE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// A client is idle unless it has published so many messages since the last inspection, or has just started.
+const BUSY_MESSAGES: u64 = 20;
+const START_TIME: Duration = Duration::from_secs(30);
+
+/// Longer than the restart of a server.
+const MAX_OFFLINE: Duration = Duration::from_secs(300);
 
 const UNLISTED: &str =
     "has lost its bindings; restart its service, or delete the stream if that is retired";
@@ -29,10 +42,20 @@ const UNLISTED: &str =
 const USED_PART: u64 = 16;
 
 pub(crate) async fn watch(session: Arc<Session>) -> Result<()> {
+    let (env, router) = (&session.link.env, &session.router);
+    let (started, mut last, mut sent) = (env.now(), env.now(), 0);
     loop {
         let was_incomplete = session.catalog.is_incomplete.load(Relaxed);
         sleep(if was_incomplete { INTERVAL / 10 } else { INTERVAL }).await;
-        let is_complete = inspect(&session).await?;
+        let is_due = router.has_delayed.swap(false, Relaxed)
+            || router.outbox.sent() >= sent + BUSY_MESSAGES
+            || !(started + START_TIME..last + IDLE_INTERVAL).contains(&env.now());
+        if !(is_due || was_incomplete || session.reports.has_trouble()) {
+            continue;
+        }
+        (last, sent) = (env.now(), router.outbox.sent());
+        let mut weak = Vec::new();
+        let is_complete = inspect(&session, &mut weak).await?;
         // The bindings of a queue follow its record.
         if was_incomplete && is_complete {
             sleep(MARGIN).await;
@@ -44,13 +67,64 @@ pub(crate) async fn watch(session: Arc<Session>) -> Result<()> {
         if is_complete && session.is_oldest() {
             let queues: Vec<_> = session.catalog.view().queues.values().cloned().collect();
             for known in queues.iter().filter(|it| !it.queue.exclusive) {
-                inspect_queue(&session, known).await;
+                inspect_queue(&session, known, &mut weak).await;
             }
+            report_replicas(&session, &weak);
         }
     }
 }
 
-async fn inspect_queue(session: &Session, KnownQueue { queue, stream, .. }: &KnownQueue) {
+/// Reports a setting that an operator has changed. Adds a stream with too few replicas to `weak`.
+fn check_stream(
+    session: &Session,
+    stream: &str,
+    info: &StreamInfo,
+    wanted: &Value,
+    weak: &mut Vec<String>,
+) {
+    if let Some(setting) = missing_setting(&info.0["config"], wanted) {
+        session.reports.add_obstacle(format!("the stream {stream} needs {setting}"));
+    }
+    // A single leaf node has its own name as that of a cluster.
+    let cluster = &info.0["cluster"];
+    if info.replicas() < wanted_replicas(session)
+        && cluster["name"].is_string()
+        && cluster["name"] != cluster["leader"]
+    {
+        weak.push(stream.to_owned());
+    }
+    for server in
+        info.followers().filter(|it| it["offline"] == true).filter_map(|it| it["name"].as_str())
+    {
+        session.reports.suspect_obstacle(
+            format!("streams lack their replica on the server {server}; start or replace it"),
+            MAX_OFFLINE,
+        );
+    }
+}
+
+fn wanted_replicas(session: &Session) -> u64 {
+    session.link.url.replicas.unwrap_or(3)
+}
+
+/// In one report, because after the growth of a single server they all have too few.
+fn report_replicas(session: &Session, weak: &[String]) {
+    let Some(first) = weak.iter().min() else { return };
+    let streams = match weak.len() {
+        1 => format!("the stream {first} has"),
+        all => format!("{all} streams, such as {first}, have"),
+    };
+    let wanted = wanted_replicas(session);
+    session.reports.add_obstacle(format!(
+        "{streams} fewer than {wanted} replicas; use `nats stream edit --replicas {wanted}`, or set `replicas` in the URL"
+    ));
+}
+
+async fn inspect_queue(
+    session: &Session,
+    KnownQueue { queue, stream, .. }: &KnownQueue,
+    weak: &mut Vec<String>,
+) {
     // The publishers may have ended, or be plain clients.
     if queue.message_ttl.is_some() {
         session.router.expires_in(&queue.name, Duration::ZERO);
@@ -59,11 +133,11 @@ async fn inspect_queue(session: &Session, KnownQueue { queue, stream, .. }: &Kno
     let Ok(Ok(Some(info))) = timeout(MARGIN, streams::find(&session.link, stream)).await else {
         return;
     };
+    check_stream(session, stream, &info, &queue_config(&session.link.names, queue), weak);
     let has = |limit: &str| count(&info.0["config"][limit]) > 0;
-    let drops_old = info.0["config"]["discard"] == "old" && !drops_head(queue);
     if has("max_age")
         || has("max_msgs_per_subject")
-        || (drops_old && (has("max_msgs") || has("max_bytes")))
+        || (drops_at_limit(&info.0["config"]) && !drops_head(queue))
     {
         session.reports.add_obstacle(format!(
             "the stream {stream} can drop unhandled messages; limit it only by max_msgs or max_bytes, with `discard: new`"
@@ -72,14 +146,17 @@ async fn inspect_queue(session: &Session, KnownQueue { queue, stream, .. }: &Kno
 }
 
 /// Returns whether the catalog is complete. Fails if a shared stream was replaced: the next session creates and reads it again.
-pub(crate) async fn inspect(session: &Session) -> Result<bool> {
+pub(crate) async fn inspect(session: &Session, weak: &mut Vec<String>) -> Result<bool> {
     for purpose in SHARED {
         let (stream, has_shrunk) =
             (session.link.names.stream(purpose), session.catalog.checkpoint(purpose));
         let found = streams::find(&session.link, &stream)
             .await?
-            .filter(|it| it.id() == session.streams[purpose]);
-        let is_current = |info: &streams::StreamInfo| !session.link.is_cluster || info.has_leader();
+            // Without a consumer, a stream loses its ID with its metadata.
+            .filter(|it| {
+                it.id() == session.streams[purpose] || !(it.is_own() || it.is_work_queue())
+            });
+        let is_current = |info: &StreamInfo| !session.link.is_cluster || info.has_leader();
         let Some(info) = found.filter(|it| {
             !(matches!(purpose, TOPOLOGY | CLIENTS) && is_current(it) && has_shrunk(it))
         }) else {
@@ -87,6 +164,7 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
                 "the stream {stream} was deleted, purged or restored"
             )));
         };
+        check_stream(session, &stream, &info, &shared_config(&session.link.names, purpose), weak);
         let leaderless = format!("the stream {stream} has no leader; start all its servers");
         if is_current(&info) {
             session.reports.withdraw_obstacles(|it| it == leaderless);
@@ -94,9 +172,10 @@ pub(crate) async fn inspect(session: &Session) -> Result<bool> {
             session.reports.suspect_obstacle(leaderless, ELECTION);
         }
         if purpose == DELAYED {
-            let is_limited = ["max_msgs", "max_bytes", "max_age"]
-                .iter()
-                .any(|it| count(&info.0["config"][it]) > 0);
+            let config = &info.0["config"];
+            let is_limited = drops_at_limit(config)
+                || count(&config["max_age"]) + count(&config["max_msgs_per_subject"]) > 0;
+            session.router.has_schedules.store(config["allow_msg_schedules"] == true, Relaxed);
             session.router.are_delays_limited.store(is_limited, Relaxed);
             if is_limited {
                 session.reports.add_obstacle(format!("the stream {stream} has a limit, at which it would drop delayed messages; remove it"));
@@ -132,7 +211,7 @@ pub(crate) async fn watch_missed_events(session: Arc<Session>) -> Result<()> {
             session.catalog.refresh().await?;
             let is_bound = session.catalog.view().has_queue(&known.queue.name, &known.record.id);
             let cause = format!(
-                "the stream {stream} was deleted, so its queue misses events; restart its service, or call `Transport::remove` if that is retired"
+                "the stream {stream} was deleted, so its queue misses events; restart its service, or use `postrider topology remove` if that is retired"
             );
             if is_bound && !matches!(found, Ok(Ok(Some(_)))) {
                 session.reports.add_obstacle(cause);
@@ -160,6 +239,7 @@ async fn unlisted_stream(session: &Session) -> Result<Option<String>> {
                 && let Ok(Some(info)) = streams::find(link, name).await
                 // A declaration creates the stream, its record, and then its consumer.
                 && count(&info.0["state"]["consumer_count"]) > 0
+                && streams::id_of_consumer(link, name).await?.is_some()
             {
                 // The queue may just have been declared, or deleted.
                 session.catalog.refresh().await?;
@@ -197,6 +277,9 @@ async fn set_large_limit(session: &Session, queue: &str) -> Result<()> {
     else {
         return Ok(());
     };
+    if !info.is_managed(&session.link) {
+        return Ok(());
+    }
     let (used, mut config) = (count(&info.0["state"]["bytes"]), info.0["config"].take());
     if used >= limit / USED_PART && count(&config["max_bytes"]) == 0 {
         // The server would delete what exceeds a new limit.

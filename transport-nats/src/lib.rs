@@ -1,6 +1,6 @@
 //! NATS JetStream as a broker for Postrider.
 //!
-//! [`Nats`] keeps each durable queue in a work-queue stream, on NATS 2.15 or later. It supports all that the patterns need,
+//! [`Nats`] keeps each durable queue in a work-queue stream, on NATS 2.12.8 or later. It supports all that the patterns need,
 //! except priorities.
 //!
 //! # Example
@@ -15,18 +15,28 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Any NATS client can then publish to the subject `postrider.queue.send_email`.
+//! Any NATS client can then publish to the subject `postrider.queue.send_email`. [`Import`] and [`Export`] connect the
+//! subjects of other programs.
 
+mod bridge;
 mod buffer;
+mod calls;
 mod catalog;
 mod client;
 mod clock;
+mod congestion;
 mod counts;
+mod credentials;
 mod dead_letter;
+mod definitions;
 mod expiry;
+mod export;
+mod handover;
 mod header_json;
+mod import;
 mod inspection;
 mod lease;
+mod letter;
 mod link;
 mod lock;
 mod names;
@@ -42,15 +52,24 @@ mod reports;
 mod revival;
 mod router;
 mod session;
+mod slots;
 mod streams;
 mod subscription;
 mod supervisor;
 mod temporary;
 mod topology;
 mod transport;
+mod twins;
 mod upkeep;
 mod url;
 mod view;
 mod wire;
 
-pub use self::{options::Options, transport::Nats};
+pub use self::{
+    definitions::definitions,
+    export::Export,
+    import::{Import, SUBJECT},
+    options::Options,
+    publisher::DEDUPLICATION_ID,
+    transport::Nats,
+};

@@ -6,12 +6,23 @@ use percent_encoding::percent_decode_str;
 use postrider_core::Address;
 use uuid::Uuid;
 
+/// Exchanges, durable queues and their bindings.
+pub(crate) const TOPOLOGY: &str = "topology";
+/// Consumers and exclusive queues.
+pub(crate) const CLIENTS: &str = "clients";
+pub(crate) const LEASES: &str = "leases";
+/// The counts of messages that have returned to their queues.
+pub(crate) const RETURNS: &str = "returns";
+pub(crate) const DELAYED: &str = "delayed";
+/// What plain clients publish to exchanges.
+pub(crate) const EXCHANGE: &str = "exchange";
+
 /// The name of a stream is that of a folder, which has at most 255 bytes.
 const MAX_TOKEN_BYTES: usize = 150;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Names {
-    root: String,
+    pub(crate) root: String,
 }
 
 /// Returns a name as one token of a subject. A dot becomes `~`, and another special byte `=XX`.
@@ -27,13 +38,17 @@ pub(crate) fn token(name: &str) -> String {
     if token.is_empty() { "=".to_owned() } else { token }
 }
 
-fn name_of(token: &str) -> String {
+pub(crate) fn name_of(token: &str) -> String {
     let encoded = token.replace('%', "%25").replace('=', "%").replace('~', ".");
     if token == "=" {
         String::new()
     } else {
         percent_decode_str(&encoded).decode_utf8_lossy().into()
     }
+}
+
+pub(crate) fn short_hash(text: &str) -> String {
+    format!("{:016x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).as_u64_pair().0)
 }
 
 /// Returns the last tokens of a subject, if they are numbers. Splitting bytes is faster than splitting text.
@@ -46,9 +61,18 @@ pub(crate) fn last_numbers<const N: usize>(subject: &str) -> Option<[u64; N]> {
     Some(numbers)
 }
 
-/// Whether a reply address is the subject of a plain client.
-pub(crate) fn is_inbox(queue: &str) -> bool {
-    queue.starts_with("_INBOX.") && queue.split('.').all(|word| token(word) == word)
+/// Whether it has only letters, digits, `_` and `-` between its dots.
+pub(crate) fn is_plain_subject(subject: &str) -> bool {
+    subject.split('.').all(|word| token(word) == word)
+}
+
+/// Whether a reply address is the subject of a plain client. `_R_` leads to another account.
+///
+/// Any other subject would let a caller publish with the permissions of the service.
+pub(crate) fn is_inbox(queue: &str, own_prefix: &str) -> bool {
+    let has_prefix = |prefix| queue.strip_prefix(prefix).is_some_and(|it| it.starts_with('.'));
+    (queue.starts_with("_INBOX") || has_prefix("_R_") || has_prefix(own_prefix))
+        && is_plain_subject(queue)
 }
 
 impl Names {
@@ -68,6 +92,12 @@ impl Names {
 
     pub(crate) fn stream(&self, purpose: &str) -> String {
         format!("{}_{purpose}", self.root)
+    }
+
+    /// Whether a stream has the transport's own records, instead of messages.
+    pub(crate) fn has_records(&self, stream: &str) -> bool {
+        let purpose = stream.strip_prefix(&self.root).and_then(|it| it.strip_prefix('_'));
+        matches!(purpose, Some(TOPOLOGY | CLIENTS | LEASES | RETURNS))
     }
 
     pub(crate) fn queue_subject(&self, queue: &str) -> String {

@@ -18,6 +18,8 @@ pub struct Options {
     /// How long attempts to reconnect may be refused before [`Health::is_refused`](postrider_core::Health::is_refused) is
     /// set, and a service is no longer live. Default: 60 seconds. `refusal_timeout` in the URL replaces it, in seconds.
     pub refusal_timeout: Duration,
+    /// Whether an operator creates all [streams](crate::definitions()). Default: false. In the URL: `topology=provisioned`.
+    pub provisioned: bool,
 }
 
 impl Default for Options {
@@ -28,6 +30,7 @@ impl Default for Options {
             operation_timeout: Duration::from_secs(30),
             wait_for_broker: Duration::ZERO,
             refusal_timeout: REFUSAL_TIMEOUT,
+            provisioned: false,
         }
     }
 }

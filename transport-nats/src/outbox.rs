@@ -1,7 +1,7 @@
 //! Sends the copies of messages to their streams, and combines the answers into verdicts.
 //!
-//! A copy is sent again only if it was certainly not stored. In a queue with a single active consumer, each key has one copy
-//! on its way, because a new leader could otherwise store a message whose predecessor was lost.
+//! A copy is sent again only if it was certainly not stored, or its stream would drop the repetition. In a queue with a single
+//! active consumer, each key has one copy on its way, because a new leader could otherwise store a message whose predecessor was lost.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque, hash_map::Entry},
@@ -10,23 +10,24 @@ use std::{
     time::Duration,
 };
 
-use async_nats::{Message, Subject, Subscriber};
+use async_nats::{Message, Subject};
 use bytes::BytesMut;
 use chrono::{DateTime, Utc};
 use futures_util::StreamExt;
-use postrider_core::{Confirm, ConfirmSender, Overflow, Result, Verdict, flush::Unconfirmed};
+use postrider_core::{Overflow, Result, Verdict};
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit},
+    sync::Notify,
     time::{Instant, sleep},
 };
 
 use crate::{
-    link::{Answer, Link, code},
+    letter::Letter,
+    link::{Answer, Inbox, Link, code, with_advice},
     lock::lock,
-    names::last_numbers,
+    names::{last_numbers, short_hash},
     streams::{self, DELAYED},
     view::KnownQueue,
-    wire::Parcel,
+    wire::DUE,
 };
 
 /// The part of the server's `max_payload` that publishers leave for the headers of retries and dead letters.
@@ -35,79 +36,10 @@ pub(crate) const RESERVE_BYTES: usize = 4 << 10;
 /// For the headers that control the server.
 const CONTROL_BYTES: usize = 1 << 10;
 
+/// Half of the default duplicate window.
+const MAX_REPEAT_TIME: Duration = Duration::from_secs(60);
+
 const RESEND_PAUSE: Duration = Duration::from_millis(100);
-
-/// A message to publish. Its verdict is set when the last of its copies drops it.
-#[derive(Debug)]
-pub(crate) struct Letter {
-    pub(crate) parcel: Parcel,
-    pub(crate) delay: Duration,
-    /// The only queue for it, whatever its address.
-    pub(crate) queue: Option<String>,
-    /// Set if the transport moves a message. A stream drops a repetition within two minutes.
-    pub(crate) origin: Option<String>,
-    /// The queues in which a dead letter would circulate.
-    pub(crate) avoids: Vec<String>,
-    pub(crate) deadline: Instant,
-    pub(crate) permits: [Option<OwnedSemaphorePermit>; 2],
-    /// The worst verdict so far, and the number of missing ones.
-    outcome: Mutex<(Verdict, usize)>,
-    confirm: Option<ConfirmSender>,
-}
-
-impl Letter {
-    pub(crate) fn new(parcel: Parcel, deadline: Instant) -> (Self, Confirm) {
-        let (sender, confirm) = Confirm::pending();
-        let letter = Self {
-            delay: parcel.envelope.delay,
-            parcel,
-            queue: None,
-            origin: None,
-            avoids: Vec::new(),
-            deadline,
-            permits: [None, None],
-            outcome: Mutex::new((Verdict::Unroutable, 1)),
-            confirm: Some(sender),
-        };
-        (letter, confirm)
-    }
-
-    pub(crate) fn count_in(&mut self, unconfirmed: &Unconfirmed) {
-        self.confirm = self.confirm.take().map(|it| it.counted_in(unconfirmed));
-    }
-
-    /// Whether a publisher has sent it to an exchange. The transport keeps what it moves itself until a queue has it.
-    fn is_event(&self) -> bool {
-        self.origin.is_none() && !self.parcel.envelope.address.exchange_name().is_empty()
-    }
-
-    pub(crate) fn add_verdict(&self, verdict: Verdict) {
-        let rank = |verdict: &Verdict| match verdict {
-            Verdict::Unroutable => 0,
-            Verdict::Accepted => 1,
-            Verdict::Unknown(_) => 2,
-            Verdict::Rejected(_) => 3,
-            Verdict::TooLarge(_) => 4,
-        };
-        let mut outcome = lock(&self.outcome);
-        outcome.1 -= 1;
-        if rank(&verdict) > rank(&outcome.0) {
-            outcome.0 = verdict;
-        }
-    }
-}
-
-impl Drop for Letter {
-    fn drop(&mut self) {
-        let verdict = match &*lock(&self.outcome) {
-            (verdict, 0) => verdict.clone(),
-            _ => Verdict::Unknown("the connection to NATS has ended".into()),
-        };
-        if let Some(confirm) = self.confirm.take() {
-            confirm.resolve(verdict);
-        }
-    }
-}
 
 #[derive(Debug)]
 pub(crate) enum Destination {
@@ -116,7 +48,8 @@ pub(crate) enum Destination {
     Inbox(Subject),
     Delayed {
         subject: Subject,
-        target: String,
+        /// `None` in a stream without schedules.
+        target: Option<String>,
         at: DateTime<Utc>,
     },
 }
@@ -125,8 +58,12 @@ pub(crate) enum Destination {
 struct Copy {
     letter: Arc<Letter>,
     to: Destination,
-    /// `None` while it is certainly not stored.
+    /// `None` while no attempt is on its way.
     sent: Option<Instant>,
+    /// The ID by which its stream drops a repetition, and the time of its first attempt.
+    id: Option<(String, Instant)>,
+    /// Whether an attempt has got no answer.
+    may_be_stored: bool,
 }
 
 impl Copy {
@@ -143,6 +80,22 @@ impl Copy {
             Destination::Delayed { .. } => Some(link.names.stream(DELAYED)),
             _ => None,
         }
+    }
+
+    /// In a cluster, each lasting message gets one, because a leader that steps down can store it without a confirm.
+    fn new_id(&self, link: &Link, number: u64) -> Option<String> {
+        let Letter { origin, deduplication_id, parcel, .. } = &*self.letter;
+        let own = match (&self.to, deduplication_id) {
+            (Destination::Inbox(_), _) => return None,
+            (Destination::Queue(known), _) if known.queue.exclusive => return None,
+            // All queues share this stream.
+            (Destination::Delayed { subject, target, .. }, Some(id)) => {
+                Some(short_hash(target.as_deref().unwrap_or(subject)) + id)
+            }
+            (_, id) => id.clone(),
+        };
+        let is_needed = link.is_cluster && parcel.envelope.message.durable;
+        origin.clone().or(own).or_else(|| is_needed.then(|| format!("{}.{number}", link.id)))
     }
 
     /// What the copies have in common whose order must survive a fault.
@@ -186,12 +139,14 @@ pub(crate) struct Outbox {
     /// The copies that the thread of the session has not seen yet. Locked after `state`.
     new: Mutex<Vec<Copy>>,
     arrived: Notify,
+    /// New copies wait while it is locked.
+    pub(crate) gate: tokio::sync::Mutex<()>,
 }
 
 impl Outbox {
     pub(crate) fn new(link: Arc<Link>) -> Self {
-        let (state, new, arrived) = Default::default();
-        Self { inbox: link.new_inbox(), link, state, new, arrived }
+        let (state, new, arrived, gate) = Default::default();
+        Self { inbox: link.new_inbox(), link, state, new, arrived, gate }
     }
 
     pub(crate) fn push(
@@ -199,11 +154,17 @@ impl Outbox {
         letter: Letter,
         destinations: impl ExactSizeIterator<Item = Destination>,
     ) {
-        lock(&letter.outcome).1 = destinations.len();
+        letter.expect_verdicts(destinations.len());
         let (letter, mut new) = (Arc::new(letter), lock(&self.new));
         let is_first = new.is_empty();
         if !self.link.loss.is_set() {
-            new.extend(destinations.map(|to| Copy { letter: letter.clone(), to, sent: None }));
+            new.extend(destinations.map(|to| Copy {
+                letter: letter.clone(),
+                to,
+                sent: None,
+                id: None,
+                may_be_stored: false,
+            }));
         }
         drop(new);
         if is_first {
@@ -216,6 +177,7 @@ impl Outbox {
         let mut batch = Vec::new();
         loop {
             self.arrived.notified().await;
+            let _open = self.gate.lock().await;
             let mut state = lock(&self.state);
             std::mem::swap(&mut batch, &mut *lock(&self.new));
             for copy in batch.drain(..) {
@@ -239,15 +201,21 @@ impl Outbox {
                 format!("it has over {max} bytes with its headers; raise max_payload of NATS");
             return self.finish(state, &copy, &Verdict::TooLarge(why.into()));
         }
-        if let Some(origin) = &copy.letter.origin {
-            headers.insert("Nats-Msg-Id", &**origin);
+        let now = self.link.env.now();
+        copy.id = copy.id.take().or_else(|| Some((copy.new_id(&self.link, state.last)?, now)));
+        if let Some((id, _)) = &copy.id {
+            headers.insert("Nats-Msg-Id", &**id);
         }
         let is_answered = match &copy.to {
             Destination::Queue(known) => {
                 !known.queue.exclusive || known.queue.overflow == Overflow::RejectPublish
             }
             Destination::Inbox(_) => false,
-            Destination::Delayed { target, at, .. } => {
+            Destination::Delayed { target: None, at, .. } => {
+                headers.insert(DUE, at.to_rfc3339());
+                true
+            }
+            Destination::Delayed { target: Some(target), at, .. } => {
                 headers.insert("Nats-Schedule", format!("@at {}", at.to_rfc3339()));
                 headers.insert("Nats-Schedule-Target", &**target);
                 true
@@ -259,12 +227,15 @@ impl Outbox {
         if !is_answered {
             self.link.send(reply, "{}".into());
         }
-        copy.sent = Some(self.link.env.now());
+        copy.sent = Some(now);
         state.open.insert(state.last, copy);
     }
 
     fn finish(&self, state: &mut State, copy: &Copy, verdict: &Verdict) {
-        copy.letter.add_verdict(verdict.clone());
+        copy.letter.add_verdict(match verdict {
+            Verdict::Rejected(why) if copy.may_be_stored => Verdict::Unknown(why.clone()),
+            _ => verdict.clone(),
+        });
         let Some(Entry::Occupied(mut waiting)) =
             copy.order().map(|order| state.behind.entry(order))
         else {
@@ -295,6 +266,27 @@ impl Outbox {
                 self.finish(&mut state, &copy, &verdict);
             }
         }
+    }
+
+    /// Sends the copies with an ID again whose answer `is_lost`, by the time of their last attempt.
+    pub(crate) fn repeat(&self, is_lost: impl Fn(Instant) -> bool) {
+        let (now, mut state) = (self.link.env.now(), lock(&self.state));
+        let is_due = |copy: &Copy| {
+            copy.sent.is_some_and(&is_lost)
+                && copy.id.as_ref().is_some_and(|it| now < it.1 + MAX_REPEAT_TIME)
+        };
+        for (_, copy) in state.open.extract_if(.., |_, copy| is_due(copy)).collect::<Vec<_>>() {
+            self.send(&mut state, Copy { may_be_stored: true, ..copy });
+        }
+    }
+
+    /// The number of attempts so far.
+    pub(crate) fn sent(&self) -> u64 {
+        lock(&self.state).last
+    }
+
+    pub(crate) fn awaits_answers(&self) -> bool {
+        lock(&self.state).open.values().any(|it| it.sent.is_some())
     }
 
     /// Gives up the copies that are late. `is_lost` decides about one that was sent at some time, and may be for a queue.
@@ -332,7 +324,7 @@ impl Outbox {
         lock(&self.new).clear();
     }
 
-    pub(crate) async fn receive(self: Arc<Self>, answers: Subscriber) {
+    pub(crate) async fn receive(self: Arc<Self>, answers: Inbox) {
         let mut batches = answers.ready_chunks(256);
         while let Some(batch) = batches.next().await {
             let mut state = lock(&self.state);
@@ -359,7 +351,11 @@ impl Outbox {
                 Verdict::TooLarge(why.to_owned().into())
             }
             (Some((code, why)), stream) if !code::PASSING.contains(&code) => Verdict::Rejected(
-                format!("{why} in {}", stream.as_deref().unwrap_or(copy.subject())).into(),
+                with_advice(
+                    &format!("{why} in {}", stream.as_deref().unwrap_or(copy.subject())),
+                    code,
+                )
+                .into(),
             ),
             // Another subscriber of the subject has answered.
             (None, _) if status.is_none() => return drop(state.open.insert(number, copy)),

@@ -2,8 +2,8 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use postrider_core::{
-    Capabilities, Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result,
-    connection::send_batch,
+    Capabilities, Confirm, Envelope, Error, ErrorKind, HeaderValue, Publisher, PublisherOptions,
+    Result, connection::send_batch,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -11,12 +11,29 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::{outbox::Letter, router::Sequence, supervisor::Handle, wire::Parcel};
+use crate::{
+    letter::Letter,
+    router::Sequence,
+    supervisor::Handle,
+    wire::{Parcel, quoted},
+};
+
+/// The name of a header whose text becomes the `Nats-Msg-Id` of a message.
+///
+/// A queue confirms and drops a second message with the same text within the duplicate window of its stream, by default two
+/// minutes. The text has 1 to 128 bytes; publishing fails with `Invalid` otherwise. Handlers do not see the header, and retries
+/// are not affected.
+pub const DEDUPLICATION_ID: &str = "nats-deduplication-id";
+
+const MAX_ID_BYTES: usize = 128;
 
 /// The unit in which large bodies are counted.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// 16 MiB for all publishers of a transport, because the renewal of its lease waits behind them.
+/// How much more a page counts until the link has proved fast. A message would reach its timeout behind the others.
+const SLOW_WEIGHT: usize = 8;
+
+/// 16 MiB for all publishers of a transport.
 pub(crate) const MAX_UNCONFIRMED_PAGES: usize = 4 << 10;
 
 #[derive(Debug)]
@@ -71,21 +88,39 @@ impl NatsPublisher {
         })
     }
 
-    async fn send_checked(&self, envelope: Envelope) -> Result<Confirm> {
+    fn check(&self, envelope: &Envelope) -> Result<()> {
+        let is_valid = |id: &HeaderValue| {
+            id.as_text().is_some_and(|it| (1..=MAX_ID_BYTES).contains(&it.len()))
+        };
+        if !envelope.message.headers.get(DEDUPLICATION_ID).is_none_or(is_valid) {
+            let why = format!(
+                "the header {DEDUPLICATION_ID} must be a text of 1 to {MAX_ID_BYTES} bytes"
+            );
+            return Err(Error::new(ErrorKind::Invalid, "publish", why));
+        }
+        envelope.check("publish", &self.capabilities)
+    }
+
+    async fn send_checked(&self, mut envelope: Envelope) -> Result<Confirm> {
         // A publisher that never has to wait must not starve other tasks.
         coop::consume_budget().await;
         let client = &self.handle.0;
         let deadline = client.options.env.deadline(self.timeout);
-        let pages = (envelope.message.body.len() / PAGE_BYTES).min(MAX_UNCONFIRMED_PAGES);
+        let mut pages = envelope.message.body.len() / PAGE_BYTES;
+        if pages > 0 && client.current_session().is_none_or(|it| !it.link.is_fast()) {
+            pages *= SLOW_WEIGHT;
+        }
         let permits = [
             acquire(&self.window.0, 1, deadline).await?,
-            acquire(&self.pages, pages, deadline).await?,
+            acquire(&self.pages, pages.min(MAX_UNCONFIRMED_PAGES), deadline).await?,
         ];
         let session = match client.current_session() {
             Some(session) => session,
             None => Box::pin(client.session("publish", deadline)).await?,
         };
+        let id = envelope.message.headers.remove(DEDUPLICATION_ID);
         let (mut letter, confirm) = Letter::new(Parcel::new(envelope), deadline);
+        letter.deduplication_id = id.and_then(|it| it.as_text().map(quoted));
         letter.permits = permits;
         letter.count_in(&client.unconfirmed);
         session.router.post(letter, Some(&self.sequence));
@@ -96,12 +131,12 @@ impl NatsPublisher {
 #[async_trait]
 impl Publisher for NatsPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
-        envelope.check("publish", &self.capabilities)?;
+        self.check(&envelope)?;
         self.send_checked(envelope).await
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
-        envelopes.iter().try_for_each(|it| it.check("publish", &self.capabilities))?;
+        envelopes.iter().try_for_each(|it| self.check(it))?;
         send_batch(envelopes, |envelope| self.send_checked(envelope)).await
     }
 

@@ -4,13 +4,14 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use postrider_core::{MissingResource, Queue, Result, Target, Topology, TransportEvent};
+use postrider_core::{Escaped, MissingResource, Queue, Result, Target, Topology, TransportEvent};
 use tokio::time::timeout;
 
 use crate::{
     buffer::Buffer,
     client::{Client, LostQueue, VANISHED_TIME},
-    lease::ping_subject,
+    lease::{MARGIN, ping_subject},
+    link::Notice,
     lock::lock,
     removal::clear_owner,
     session::Session,
@@ -47,6 +48,13 @@ pub(crate) fn remember(client: &Client, lost: &Session) {
 pub(crate) async fn succeed(client: &Client, session: &Arc<Session>, lost: &Session) -> Result<()> {
     let link = &session.link;
     Buffer::share_newest(client.buffers());
+    if lost.link.loss.notice() == Some(Notice::Restart) && !is_recent(lost) {
+        // All deliveries are overdue, and the other clients need time to claim theirs.
+        *lock(&session.first_pull) = session
+            .link
+            .env
+            .deadline(client.options.max_reconnect_pause.min(ACK_WAIT) + 2 * MARGIN);
+    }
     return_unsettled(session, lost).await;
     for purpose in
         [DELAYED, EXCHANGE].into_iter().filter(|it| lost.streams[it] != session.streams[it])
@@ -63,19 +71,34 @@ pub(crate) async fn succeed(client: &Client, session: &Arc<Session>, lost: &Sess
     clear_owner(session, &lost.link.id).await
 }
 
+/// Whether the server cannot have delivered the messages of a lost session to another consumer.
+fn is_recent(lost: &Session) -> bool {
+    lost.link.env.now() < lost.lease.renewed() + ACK_WAIT * 3 / 4
+}
+
+/// Takes over the deliveries of a session whose end was announced.
+pub(crate) async fn inherit(session: &Arc<Session>, lost: &Session) {
+    let has_restarted = lost.link.loss.notice() == Some(Notice::Restart);
+    let legacies = std::mem::take(&mut *lock(&lost.legacies));
+    let passing = legacies
+        .into_iter()
+        .map(|it| it.pass_to(session.clone(), has_restarted || is_recent(lost)));
+    for error in join_all(passing).await.into_iter().filter_map(Result::err) {
+        tracing::warn!(error = %Escaped(&error), "deliveries of the last connection not taken over; they are repeated");
+    }
+}
+
 /// Spares the messages of the lost session the rest of their `ack_wait`.
 async fn return_unsettled(session: &Session, lost: &Session) {
     let (link, unsettled) = (&session.link, std::mem::take(&mut *lock(&lost.unsettled)));
-    // Later, the server may have delivered them to another consumer.
-    let is_recent = || link.env.now() < lost.lease.renewed() + ACK_WAIT * 3 / 4;
-    if unsettled.is_empty() || !is_recent() {
+    if unsettled.is_empty() || !is_recent(lost) {
         return;
     }
     // If the server still has the old connection, this waits for the end of its requests. The lookups then remove those.
     let _unanswered =
         link.request(ping_subject(link, &lost.link.id), Bytes::new(), PULL_TIME).await;
     let returning = unsettled.into_iter().map(async |(outlet, replies)| {
-        if timeout(PULL_TIME / 4, outlet.ensure(link)).await.is_ok() && is_recent() {
+        if timeout(PULL_TIME / 4, outlet.ensure(link)).await.is_ok() && is_recent(lost) {
             replies.into_iter().for_each(|it| link.send(it, "-NAK".into()));
         }
     });

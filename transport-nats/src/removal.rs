@@ -1,12 +1,12 @@
 //! Deletes queues, exchanges and bindings, and what an ended connection has left.
 
 use futures_util::future::try_join_all;
-use postrider_core::{ErrorKind, Result, Target, Topology};
+use postrider_core::{Error, ErrorKind, Result, Target, Topology};
 use serde_json::{Value, json};
 
 use crate::{
     catalog::Key,
-    lease::{self, Standing},
+    lease::Standing,
     link::code,
     lock::lock,
     record::{QueueRecord, Record, Source},
@@ -36,6 +36,18 @@ pub(crate) async fn remove(session: &Session, topology: &Topology) -> Result<()>
         .iter()
         .map(|it| session.known("remove", &it.name))
         .collect::<Result<Vec<_>>>()?;
+    for known in queues.iter().flatten().filter(|it| !it.queue.exclusive) {
+        if streams::find(&session.link, &known.stream)
+            .await?
+            .is_some_and(|it| !it.is_managed(&session.link))
+        {
+            let why = format!(
+                "the stream {} belongs to an operator; delete it with the tool that manages it, and then remove the queue",
+                known.stream
+            );
+            return Err(Error::new(ErrorKind::Unauthorized, "remove", why));
+        }
+    }
     for binding in &topology.bindings {
         let Some(key) = target_key(session, "remove", &binding.target)? else { continue };
         let unbinding = catalog.update(&key, |record| {
@@ -95,7 +107,11 @@ async fn delete_unbound(session: &Session, mut removed: Vec<Source>) -> Result<(
                 .map(Record::Exchange)
         };
         if unused.is_some() {
-            removed.extend(delete_exchange(session, &source.exchange, unused).await?);
+            match delete_exchange(session, &source.exchange, unused).await {
+                // An unused exchange does less harm than a worker that cannot empty a full disk.
+                Err(error) if error.kind() == ErrorKind::Rejected => {}
+                sources => removed.extend(sources?),
+            }
             session.catalog.refresh().await?;
         }
     }
@@ -138,7 +154,7 @@ async fn delete_stream(
 ) -> Result<bool> {
     let (link, name) = (&session.link, &queue.arguments.name);
     if let Some(other) = queue.remover.as_ref().filter(|it| **it != link.id)
-        && lease::examine(link, other).await? != Standing::Ended
+        && session.lease.examine(link, other).await? != Standing::Ended
     {
         return Ok(false);
     }
@@ -161,7 +177,7 @@ async fn delete_stream(
         ),
         None => {}
     }
-    let delayed = json!({ "filter": link.names.delayed("queue", name) + ".*" });
+    let delayed = json!({ "filter": link.names.delayed("queue", name) + ".>" });
     link.api(format!("STREAM.PURGE.{}", link.names.stream(DELAYED)), delayed)
         .await?
         .unless(code::NO_STREAM)?;

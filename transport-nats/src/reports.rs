@@ -64,6 +64,12 @@ impl Reports {
         lock(&self.obstacles).retain(|cause, _| !is_outdated(cause));
     }
 
+    /// Whether a cause must be looked at again soon.
+    pub(crate) fn has_trouble(&self) -> bool {
+        let is_recent = |(_, last): &(_, Instant)| self.env.now() < *last + REPORT_TIME;
+        self.obstacle().is_some() || lock(&self.suspicions).values().any(is_recent)
+    }
+
     pub(crate) fn obstacle(&self) -> Option<String> {
         let (now, obstacles) = (self.env.now(), lock(&self.obstacles));
         let causes: Vec<_> =

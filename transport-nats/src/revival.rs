@@ -1,4 +1,4 @@
-//! Replaces the streams in memory when a cluster has lost them.
+//! Replaces the streams in memory when a cluster has lost them, or cannot write to them. The new ones are on files.
 //!
 //! A server that restarts has an empty copy of such a stream, and its vote counts only if all servers vote. Without this, one
 //! dead server and one restart would stop all clients, although a majority has every message.
@@ -7,7 +7,7 @@ use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use postrider_core::Result;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -31,22 +31,18 @@ pub(crate) struct Revival {
     leaderless: HashMap<String, (Instant, Instant)>,
 }
 
-fn followers(info: &StreamInfo) -> impl Iterator<Item = &Value> {
-    info.0["cluster"]["replicas"].as_array().into_iter().flatten()
-}
-
 /// Whether at least half of the servers of `stream` are on this side of any partition.
 ///
 /// The leader of `witness` says which servers are here. It needs a majority itself, because one that is cut off takes up to
 /// 20 seconds to step down.
 fn has_no_leader_elsewhere(stream: &StreamInfo, witness: &StreamInfo) -> bool {
-    let active = followers(witness).filter(|it| {
+    let active = witness.followers().filter(|it| {
         it["current"] == true && Duration::from_nanos(count(&it["active"])) < MAX_SILENCE
     });
     let here: Vec<_> =
         active.map(|it| &it["name"]).chain([&witness.0["cluster"]["leader"]]).collect();
     // The server that has described the stream is not in its list.
-    let replicas_here = 1 + followers(stream).filter(|it| here.contains(&&it["name"])).count();
+    let replicas_here = 1 + stream.followers().filter(|it| here.contains(&&it["name"])).count();
     witness.has_leader()
         && 2 * here.len() as u64 > witness.replicas()
         && 2 * replicas_here as u64 >= stream.replicas()
@@ -54,7 +50,7 @@ fn has_no_leader_elsewhere(stream: &StreamInfo, witness: &StreamInfo) -> bool {
 
 /// Asks only once, because a repetition could reach the next stream of that name.
 async fn delete(link: &Link, stream: &str) -> bool {
-    let subject = format!("$JS.API.STREAM.DELETE.{stream}");
+    let subject = link.url.api_subject(&format!("STREAM.DELETE.{stream}"));
     let reply = link.request(subject.into(), Bytes::new(), INTERVAL).await;
     reply.ok().and_then(|it| Answer::parse(&it.payload)).is_some_and(|it| it.refusal().is_none())
 }
@@ -87,6 +83,7 @@ impl Revival {
         let Some(info) = streams::find(link, stream).await? else { return Ok(Duration::ZERO) };
         let (now, earlier) = (link.env.now(), self.leaderless.remove(info.id()));
         let is_lost = info.is_in_memory()
+            && info.is_managed(link)
             && !info.has_leader()
             && on_files.is_some_and(|it| has_no_leader_elsewhere(&info, &it));
         if !is_lost {
@@ -98,14 +95,35 @@ impl Revival {
     }
 }
 
-/// Gives the streams in memory as many replicas as the catalog has. They have fewer if they were created without a server.
+/// Deletes the streams in memory if they have never worked, as in a cluster without memory storage. Returns whether it has.
+pub(crate) async fn delete_unwritable_streams(link: &Link) -> Result<bool> {
+    /// Such a cluster accepts a message while it has none.
+    const MAX_ACCEPTED: u64 = 100;
+    let mut has_deleted = false;
+    for stream in VOLATILE.into_iter().rev().map(|purpose| link.names.stream(purpose)) {
+        let Some(info) = streams::find(link, &stream).await?.filter(StreamInfo::is_in_memory)
+        else {
+            continue;
+        };
+        if !link.is_cluster
+            || !info.is_managed(link)
+            || count(&info.0["state"]["last_seq"]) > MAX_ACCEPTED
+        {
+            break;
+        }
+        has_deleted |= delete(link, &stream).await;
+    }
+    Ok(has_deleted)
+}
+
+/// Gives the volatile streams as many replicas as the catalog has. They have fewer if they were created without a server.
 pub(crate) async fn restore_replicas(link: &Link) -> Result<()> {
     let Some(on_files) = streams::find(link, &link.names.stream(TOPOLOGY)).await? else {
         return Ok(());
     };
     for stream in VOLATILE.map(|purpose| link.names.stream(purpose)) {
         if let Some(mut info) = streams::find(link, &stream).await?
-            && info.is_in_memory()
+            && info.is_managed(link)
             && info.replicas() < on_files.replicas()
         {
             let mut config = info.0["config"].take();

@@ -22,10 +22,12 @@ use tokio::{
 
 use crate::{
     catalog::Catalog,
+    letter::Letter,
     link::Link,
     lock::lock,
     names::is_inbox,
-    outbox::{Destination, Letter, Outbox},
+    outbox::{Destination, Outbox},
+    slots::{self, slot_of},
     streams::large_limit,
     view::KnownQueue,
     wire::Parcel,
@@ -51,6 +53,10 @@ pub(crate) struct Router {
     pub(crate) grown: Mutex<HashSet<String>>,
     /// Whether a new delayed message could push out another.
     pub(crate) are_delays_limited: AtomicBool,
+    /// Without schedules, a delayed message goes to the relay at once, which returns it until it is due.
+    pub(crate) has_schedules: AtomicBool,
+    /// Whether it has delayed a message since the last inspection.
+    pub(crate) has_delayed: AtomicBool,
 }
 
 type Waiting = (Letter, Option<Sequence>, Arc<()>);
@@ -68,7 +74,7 @@ fn only_queue(letter: &Letter) -> Option<&str> {
 }
 
 impl Router {
-    pub(crate) fn new(link: Arc<Link>, catalog: Arc<Catalog>) -> Self {
+    pub(crate) fn new(link: Arc<Link>, catalog: Arc<Catalog>, has_schedules: bool) -> Self {
         let (waiting, arrived, unrouted, expiries, grown, are_delays_limited) = Default::default();
         Self {
             outbox: Arc::new(Outbox::new(link.clone())),
@@ -80,6 +86,8 @@ impl Router {
             expiries,
             grown,
             are_delays_limited,
+            has_schedules: has_schedules.into(),
+            has_delayed: false.into(),
         }
     }
 
@@ -147,7 +155,7 @@ impl Router {
             let queue = self.catalog.view().queue(&name);
             return match queue {
                 Some(queue) => self.send_to_queue(letter, queue),
-                None if is_inbox(&name) && letter.delay.is_zero() => {
+                None if is_inbox(&name, &self.link.url.inbox_prefix) && letter.delay.is_zero() => {
                     self.outbox.push(letter, once(Destination::Inbox(name.into())));
                 }
                 None => letter.add_verdict(Verdict::Unroutable),
@@ -213,9 +221,16 @@ impl Router {
         }
         let (start, at) =
             (self.link.names.delayed(kind, name), self.link.clock.after(letter.delay));
-        // A second schedule with the same subject would replace the first.
-        let subject = format!("{start}.{}", self.link.env.new_id().simple()).into();
+        let due = format!("{start}.due");
+        let (subject, target) = if self.has_schedules.load(Relaxed) {
+            // A second schedule with the same subject would replace the first.
+            let id = self.link.env.new_id().simple();
+            (format!("{start}.{}.{id}", slots::tokens(slot_of(at))), Some(due))
+        } else {
+            (due, None)
+        };
+        self.has_delayed.store(true, Relaxed);
         self.outbox
-            .push(letter, once(Destination::Delayed { subject, target: start + ".due", at }));
+            .push(letter, once(Destination::Delayed { subject: subject.into(), target, at }));
     }
 }

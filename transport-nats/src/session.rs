@@ -2,33 +2,48 @@
 
 use std::{
     collections::HashMap,
+    fmt,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use async_nats::Subject;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use postrider_core::{Confirm, Error, ErrorKind, Result};
-use tokio::{runtime::Handle, sync::mpsc::UnboundedSender, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::mpsc::UnboundedSender,
+    time::{Instant, timeout},
+};
 
 use crate::{
     buffer::{Command, Feed, flush},
     catalog::Catalog,
+    congestion,
     lease::Lease,
+    letter::Letter,
     link::{Link, REQUEST_TIMEOUT},
     lock::lock,
-    outbox::Letter,
     reports::Reports,
     router::Router,
-    streams::{self, EXCHANGE, Outlet, SHARED, VOLATILE},
+    streams::{self, DELAYED, EXCHANGE, Outlet, SHARED, VOLATILE},
     temporary::Temporary,
-    url::Url,
+    twins,
     view::KnownQueue,
     wire::Parcel,
 };
 
 /// Settlements can wait for long, for example for a dead-letter queue without a leader.
 const MAX_FLUSH: Duration = Duration::from_secs(2);
+
+/// What a subscription leaves to the next session.
+pub(crate) trait Legacy: fmt::Debug + Send {
+    fn pass_to(
+        self: Box<Self>,
+        heir: Arc<Session>,
+        may_return: bool,
+    ) -> BoxFuture<'static, Result<()>>;
+}
 
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -39,7 +54,6 @@ pub(crate) struct Session {
     pub(crate) reports: Arc<Reports>,
     /// Its tasks end with the session.
     pub(crate) runtime: Handle,
-    pub(crate) replicas: Option<u64>,
     /// The IDs of the [`SHARED`] streams.
     pub(crate) streams: HashMap<&'static str, String>,
     pub(crate) temporary: Mutex<HashMap<String, Arc<Temporary>>>,
@@ -47,6 +61,9 @@ pub(crate) struct Session {
     pub(crate) changing: tokio::sync::Mutex<()>,
     /// After its end, the subjects that settle the messages that it held.
     pub(crate) unsettled: Mutex<Vec<(Outlet, Vec<Subject>)>>,
+    pub(crate) legacies: Mutex<Vec<Box<dyn Legacy>>>,
+    /// Its subscriptions request no messages before this time.
+    pub(crate) first_pull: Mutex<Instant>,
     feeds: Mutex<Vec<Weak<Feed>>>,
 }
 
@@ -60,37 +77,37 @@ pub(crate) fn deleted(name: &str) -> Error {
 }
 
 impl Session {
-    pub(crate) async fn open(
-        link: Arc<Link>,
-        url: &Url,
-        reports: Arc<Reports>,
-    ) -> Result<Arc<Self>> {
+    pub(crate) async fn open(link: Arc<Link>, reports: Arc<Reports>) -> Result<Arc<Self>> {
+        twins::prevent(&link).await?;
         let ensure = async |purpose| {
             let config = streams::shared_config(&link.names, purpose);
             // The supervisor repeats the whole attempt.
             let (stream, patience) = (link.names.stream(purpose), Duration::ZERO);
-            let info = streams::ensure(&link, &stream, url.replicas, patience, config).await?;
-            Result::Ok((purpose, info.id().to_owned()))
+            let info = streams::ensure(&link, &stream, patience, config).await?;
+            Result::Ok((purpose, info))
         };
         // These come first, because the others would accept fewer replicas in a cluster that is still starting.
         let on_files = SHARED.into_iter().filter(|it| !VOLATILE.contains(it));
-        let mut streams = HashMap::from_iter(try_join_all(on_files.map(ensure)).await?);
+        let mut streams = HashMap::<_, _>::from_iter(try_join_all(on_files.map(ensure)).await?);
         streams.extend(try_join_all(VOLATILE.map(ensure)).await?);
         link.check_inboxes().await?;
         let catalog = Arc::new(Catalog::new(link.clone()));
         let announcements = link.subscribe(link.names.subject("changed.>")).await?;
+        catalog.greet();
         catalog.refresh().await?;
-        let router = Arc::new(Router::new(link.clone(), catalog.clone()));
+        let has_schedules = streams[DELAYED].0["config"]["allow_msg_schedules"] == true;
+        let router = Arc::new(Router::new(link.clone(), catalog.clone(), has_schedules));
         let answers = link.subscribe(format!("{}.*", router.outbox.inbox)).await?;
         let session = Arc::new(Self {
-            lease: Lease::take(&link, url.heartbeat).await?,
+            lease: Lease::take(&link).await?,
+            first_pull: Mutex::new(link.env.now()),
             link,
             catalog,
             router: router.clone(),
             reports,
             runtime: Handle::current(),
-            replicas: url.replicas,
-            streams,
+            legacies: Mutex::default(),
+            streams: streams.iter().map(|(purpose, it)| (*purpose, it.id().to_owned())).collect(),
             temporary: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             unsettled: Mutex::default(),
@@ -101,6 +118,9 @@ impl Session {
         session.spawn(|it| async move { it.router.outbox.send_new().await });
         session.spawn(|it| async move { it.catalog.follow(announcements).await });
         session.spawn(|it| async move { it.lease.keep(&it.link).await });
+        session.spawn(|it| async move { it.catalog.store_deferred().await });
+        session.spawn(|it| async move { twins::watch(&it.link, &it.reports).await });
+        session.spawn(|it| congestion::watch(it.link.clone()));
         Ok(session)
     }
 
@@ -135,7 +155,7 @@ impl Session {
         commands: UnboundedSender<Command>,
     ) -> Arc<Feed> {
         let (events, loss) = (self.reports.events.clone(), self.link.loss.clone());
-        let (unsettled, held, is_stopped, has_settled) = Default::default();
+        let (unsettled, held, is_stopped, has_settled, heir) = Default::default();
         let feed = Arc::new(Feed {
             queue,
             queue_id,
@@ -146,6 +166,7 @@ impl Session {
             held,
             is_stopped,
             has_settled,
+            heir,
         });
         let mut feeds = lock(&self.feeds);
         feeds.retain(|it| it.strong_count() > 0);

@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, thread, time::Duration};
 
+use async_nats::ServerAddr;
 use futures_util::future::join_all;
 use postrider_core::{
     Error, ErrorKind, Escaped, Result, TransportEvent,
@@ -19,12 +20,13 @@ use tokio::{
 use crate::{
     buffer::{Command, flush},
     client::{Client, Status},
-    link::{Link, REQUEST_TIMEOUT, is_about_limit, unavailable},
+    handover,
+    link::{Link, NO_QUORUM, REQUEST_TIMEOUT, is_about_limit, unavailable},
     lock::lock,
     options::Options,
-    recovery::{remember, restore, succeed},
+    recovery::{inherit, remember, restore, succeed},
     removal::clear_owner,
-    revival::Revival,
+    revival::{Revival, delete_unwritable_streams},
     session::Session,
     upkeep,
     url::Url,
@@ -38,6 +40,9 @@ const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// A server outside the majority accepts connections, and then answers no request.
 const TIME_FOR_ONE_OF_SEVERAL: Duration = Duration::from_secs(4);
+
+/// Of a session's start, with some to spare.
+const ROUND_TRIPS: u32 = 100;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -62,6 +67,7 @@ pub(crate) async fn start(url: Url, options: Options) -> Result<(Handle, usize)>
         pacing: Pacing::new(client.options.max_reconnect_pause),
         pause: None,
         client,
+        servers: url.servers.clone(),
         url,
         last: None,
         epoch: 0,
@@ -92,6 +98,8 @@ pub(crate) async fn start(url: Url, options: Options) -> Result<(Handle, usize)>
 struct Supervisor {
     client: Arc<Client>,
     url: Url,
+    /// Includes the announced ones.
+    servers: Vec<ServerAddr>,
     /// The caller that waits for the first session, and its deadline.
     first: Option<(oneshot::Sender<Result<usize>>, Instant)>,
     last: Option<Arc<Session>>,
@@ -142,7 +150,10 @@ impl Supervisor {
         let session = match client.shutdown.run_until_cancelled(Box::pin(self.open())).await {
             Some(Ok(session)) => session,
             // A shared stream has just been deleted. That is no refusal, because the next attempt creates it.
-            Some(Err(error)) if error.kind() == ErrorKind::NotFound => {
+            Some(Err(error))
+                if error.kind() == ErrorKind::NotFound
+                    && (self.first.is_none() || !self.url.is_provisioned) =>
+            {
                 return self.failed(unavailable(error.to_string()));
             }
             Some(Err(error)) => return self.failed(error),
@@ -168,27 +179,32 @@ impl Supervisor {
             () = self.serve(&session) => {}
         }
         session.router.clear();
+        self.servers = self.url.with_announced(&link.main().info());
         self.pause = self.pacing.after_loss(link.env.now() - opened);
         self.last = Some(session);
     }
 
     async fn open(&mut self) -> Result<Arc<Session>> {
-        let (client, servers) = (&self.client, self.url.servers.len());
+        let (client, servers) = (&self.client, self.servers.len());
         let (env, rounds) = (&client.options.env, (self.failures / servers).min(16) as u32);
         if let Some(pause) = self.pause.take() {
             sleep(jittered(env, pause)).await;
         }
         self.next_server = (self.next_server + 1) % servers;
-        let link =
-            Arc::new(Link::connect(&self.url, &self.url.servers[self.next_server], env).await?);
+        let link = Link::connect(&self.url, &self.servers[self.next_server], env).await?;
         self.has_reached_server = true;
         let opening = async {
             let session = loop {
                 tokio::select! {
-                    session = Session::open(link.clone(), &self.url, client.reports.clone()) => break session?,
+                    session = Session::open(link.clone(), client.reports.clone()) => break session?,
                     () = self.revival.delete_lost_streams(&link, self.url.heartbeat) => {}
                 }
             };
+            if session.lease.refusal().is_some() && delete_unwritable_streams(&link).await? {
+                return Err(unavailable(
+                    "the servers have no memory storage; moving two streams to files",
+                ));
+            }
             if let Some(lost) = &self.last {
                 succeed(client, &session, lost).await?;
             }
@@ -201,8 +217,8 @@ impl Supervisor {
                 Err(Error::new(if is_denied { ErrorKind::Unauthorized } else { ErrorKind::Unavailable }, "connect", cause))
             }
             session = opening => session,
-            () = sleep(TIME_FOR_ONE_OF_SEVERAL * (rounds + 1)), if servers > 1 => {
-                Err(unavailable(format!("{} does not answer. Does a majority of the servers run?", link.node)))
+            () = sleep(TIME_FOR_ONE_OF_SEVERAL * (rounds + 1) + link.round_trip * ROUND_TRIPS), if servers > 1 => {
+                Err(unavailable(format!("{} does not answer. {NO_QUORUM}", link.main().node)))
             }
         }
     }
@@ -210,7 +226,7 @@ impl Supervisor {
     fn failed(&mut self, error: Error) {
         let (client, now) = (&self.client, self.client.options.env.now());
         self.failures += 1;
-        let ends_round = self.failures.is_multiple_of(self.url.servers.len());
+        let ends_round = self.failures.is_multiple_of(self.servers.len());
         self.pause = ends_round.then(|| self.pacing.after_failure());
         if let Some((_, deadline)) = &self.first {
             let is_outage = error.kind() == ErrorKind::Unavailable;
@@ -222,7 +238,7 @@ impl Supervisor {
             let is_of_server = is_answer || earlier.is_some();
             // A cluster that accepts connections may be electing its leaders.
             let has_hope =
-                self.failures < self.url.servers.len() || (self.may_be_electing && now < *deadline);
+                self.failures < self.servers.len() || (self.may_be_electing && now < *deadline);
             let error = earlier.unwrap_or(error);
             if let Some((caller, _)) = self.first.take_if(|_| !(is_outage && has_hope)) {
                 client.shutdown.cancel();
@@ -244,10 +260,17 @@ impl Supervisor {
 
     /// Never returns.
     async fn serve(&mut self, session: &Arc<Session>) {
-        let (client, node) = (&self.client, &session.link.node);
+        let (client, node) = (&self.client, &session.link.main().node.clone());
+        session.spawn(|it| handover::watch(client.clone(), it));
         (self.epoch, self.failures, self.error_of_server) = (self.epoch + 1, 0, None);
         let changed = lock(&client.history).connected(Some(node));
-        let mut restoring = Box::pin(restore(client, session));
+        let lost = self.last.clone();
+        let mut restoring = Box::pin(async {
+            if let Some(lost) = lost {
+                inherit(session, &lost).await;
+            }
+            restore(client, session).await
+        });
         let outcome = timeout(GRACE_PERIOD, &mut restoring).await;
         client.status.send_replace(Status::Up(session.clone()));
         if let Some((caller, _)) = self.first.take() {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use async_nats::{Message, Subscriber};
+use async_nats::Message;
 use futures_util::StreamExt;
 use postrider_core::{Address, Overflow, Queue, QueueInfo, Settlement};
 use tokio::{
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     buffer::{Buffer, Command, Item},
     dead_letter::{self, Reason},
-    link::Link,
+    link::{Inbox, Link},
     lock::lock,
     reports::Reports,
     router::{Router, time_to_live},
@@ -108,11 +108,7 @@ impl Temporary {
     }
 
     /// Runs until the queue is deleted or unused.
-    pub(crate) async fn run(
-        &self,
-        mut messages: Subscriber,
-        mut commands: UnboundedReceiver<Command>,
-    ) {
+    pub(crate) async fn run(&self, mut messages: Inbox, mut commands: UnboundedReceiver<Command>) {
         loop {
             let next = self.advance();
             tokio::select! {

@@ -77,6 +77,17 @@ pub(crate) async fn existing(
     Ok(exists.then(|| known.queue.clone()))
 }
 
+/// Idle services declare their bindings again and again. This answer is a sixth of the stream's description.
+async fn still_has_stream(session: &Session, name: &str) -> bool {
+    let known = session
+        .catalog
+        .view()
+        .queue(name)
+        .filter(|it| !it.queue.exclusive && session.catalog.is_quiet(None));
+    let Some(known) = known else { return false };
+    session.link.next(&known.stream, 1 << 62).await.is_ok()
+}
+
 pub(crate) async fn plan(
     session: &Session,
     operation: &'static str,
@@ -107,6 +118,7 @@ pub(crate) async fn plan(
     for binding in &topology.bindings {
         if let Target::Queue(name) = &binding.target
             && checked.insert(name)
+            && !still_has_stream(session, name).await
             && existing(session, operation, name).await?.is_none()
         {
             return Err(missing_end(binding));
@@ -202,24 +214,22 @@ async fn declare_queue(session: &Arc<Session>, wanted: &Queue) -> Result<()> {
         .with_context("queue", wanted.name.clone()))
 }
 
-/// The stream decides between concurrent declarations, and the record follows it.
+/// The stream decides between concurrent declarations, and the record follows it. For an operator's stream, the record decides.
 async fn declare_stream(session: &Session, wanted: &Queue) -> Result<bool> {
     let (link, catalog) = (&session.link, &session.catalog);
     if catalog.view().queues.get(&*wanted.name).is_some_and(|it| it.record.remover.is_some()) {
         return Ok(false);
     }
     let stream = link.names.queue_stream(&wanted.name);
-    let info = streams::ensure(
-        link,
-        &stream,
-        session.replicas,
-        REQUEST_TIMEOUT,
-        streams::queue_config(&link.names, wanted),
-    )
-    .await?;
+    let mut config = streams::queue_config(&link.names, wanted);
+    if link.url.has_stable_names {
+        // A late acknowledgement for an earlier stream of this name then matches no message.
+        config["first_seq"] = link.clock.after(Duration::ZERO).timestamp_micros().into();
+    }
+    let info = streams::ensure(link, &stream, REQUEST_TIMEOUT, config).await?;
     let mut new = QueueRecord {
         id: info.id().to_owned(),
-        arguments: info.arguments(),
+        arguments: info.arguments().unwrap_or_else(|| Arguments::of(wanted)),
         ..QueueRecord::default()
     };
     check_same(wanted, &new.arguments)?;
@@ -228,7 +238,9 @@ async fn declare_stream(session: &Session, wanted: &Queue) -> Result<bool> {
     new.declaration = link.env.random() as u32;
     let key = catalog.queue_key(&new);
     let updating = catalog.update(&key, |record| match record {
-        Some(Record::Queue(old)) if old.remover.is_some() || (old.id == new.id && !restarts) => {}
+        Some(Record::Queue(old))
+            if old.remover.is_some()
+                || (old.id == new.id && (!restarts || old.arguments != new.arguments)) => {}
         Some(Record::Queue(old)) => {
             **old = QueueRecord { sources: std::mem::take(&mut old.sources), ..new.clone() }
         }
@@ -242,9 +254,14 @@ async fn declare_stream(session: &Session, wanted: &Queue) -> Result<bool> {
         {
             true
         }
-        record => matches!(record?, Some(Record::Queue(it)) if it.remover.is_none()),
+        record => match record? {
+            Some(Record::Queue(it)) if it.remover.is_none() => {
+                check_same(wanted, &it.arguments).map(|()| true)?
+            }
+            _ => false,
+        },
     };
-    Ok(is_recorded && Outlet::new(&stream, &new.id).ensure(link).await?.is_some())
+    Ok(is_recorded && Outlet::of_queue(link, &stream, &new.id).ensure(link).await?.is_some())
 }
 
 async fn declare_exclusive(session: &Arc<Session>, wanted: &Queue) -> Result<bool> {

@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use crate::{
+    bridge,
     buffer::{Buffer, Command, Item},
     client::{Client, Status},
     counts,
@@ -27,7 +28,7 @@ use crate::{
     outbox::RESERVE_BYTES,
     publisher::{MAX_UNCONFIRMED_PAGES, NatsPublisher},
     record::ExchangeRecord,
-    removal, subscription,
+    subscription,
     supervisor::{self, Handle},
     topology,
     url::Url,
@@ -35,7 +36,8 @@ use crate::{
 
 /// A transport whose broker is NATS with JetStream.
 ///
-/// It has one connection and one thread, however many publishers and consumers use it.
+/// It has one connection and one thread, however many publishers and consumers use it. It opens a second connection on a
+/// slow link, and to replace the first.
 pub struct Nats {
     handle: Arc<Handle>,
     capabilities: Capabilities,
@@ -46,15 +48,22 @@ impl Nats {
     /// Connects with the default [`Options`], and creates the shared streams if they are missing. Cancellation safe.
     ///
     /// The URL is `nats://user:password@a:4222,b:4222/namespace`, or `nats://token@…`. Only one server is required.
-    /// Programs in different namespaces share nothing.
+    /// `tls://` requires TLS. Programs in different namespaces share nothing.
     ///
     /// | parameter | meaning | default |
     /// |---|---|---|
     /// | `creds` | the path of a `.creds` file | none |
+    /// | `nkey` | the path of a file with the seed of a user | none |
     /// | `tls` | `required`, or `first` for a server with `handshake_first` | as the server demands |
     /// | `ca_certificate` | the path of the trusted authorities, as PEM; requires TLS | those of the platform |
     /// | `client_certificate`, `client_key` | the paths of the client's identity; require TLS | none |
     /// | `replicas` | of new streams, 1 to 5 | 3 in a cluster, otherwise 1 |
+    /// | `max_bytes` | of each new stream, such as `64MB` | none; `32MB` if the account requires it |
+    /// | `topology` | `provisioned`: it creates, changes and deletes no stream | |
+    /// | `consumer_names` | `stable`: the new consumer of a queue is named `workers` | |
+    /// | `domain` | the JetStream domain | that of the server |
+    /// | `servers` | `announced`: it also uses the servers that a cluster announces | |
+    /// | `inbox_prefix` | the start of the subjects for answers | `_INBOX` |
     /// | `heartbeat` | half the time after which a silent connection is given up, 1 to 60 seconds | 3 |
     /// | `connection_name` | the name in the tools of NATS | `postrider` |
     /// | `wait_for_broker`, `refusal_timeout` | those [`Options`], in seconds | 0, 60 |
@@ -64,7 +73,9 @@ impl Nats {
     /// - `Invalid`: the URL is invalid, or one of its files is unreadable
     /// - `Unavailable`: no server answers, or a limit on connections is reached
     /// - `Unauthorized`: the credentials or a certificate are refused, or the user lacks a permission
-    /// - `Unsupported`: the server is older than 2.15, or has no JetStream for this account
+    /// - `Unsupported`: the server is older than 2.12.8, or has no JetStream for this account; a stream lacks a setting, or
+    ///   another JetStream has this namespace
+    /// - `NotFound`: a provisioned topology lacks a shared stream
     /// - `Rejected`: a limit of the server or the account forbids a stream or a consumer
     pub async fn connect(url: &str) -> Result<Self> {
         Self::connect_with(url, Options::default()).await
@@ -76,7 +87,8 @@ impl Nats {
     ///
     /// As [`connect`](Self::connect).
     pub async fn connect_with(url: &str, mut options: Options) -> Result<Self> {
-        let url = Url::parse(url)?;
+        let mut url = Url::parse(url)?;
+        url.is_provisioned |= options.provisioned;
         options.refusal_timeout = url.refusal_timeout.unwrap_or(options.refusal_timeout);
         let patience = url.wait_for_broker.unwrap_or(options.wait_for_broker);
         let connect = || supervisor::start(url.clone(), options.clone());
@@ -105,7 +117,11 @@ impl Nats {
     async fn exchange(&self, operation: &'static str, name: &str) -> Result<Option<Exchange>> {
         check_name(operation, name)?;
         let finding = self.client().run(operation, name.to_owned(), |session, name| async move {
-            session.catalog.refresh().await?;
+            if !(session.catalog.is_quiet(None)
+                && session.catalog.view().exchanges.contains_key(&name))
+            {
+                session.catalog.refresh().await?;
+            }
             Ok(session.catalog.view().exchanges.get(&name).map(ExchangeRecord::exchange))
         });
         finding.await
@@ -182,7 +198,7 @@ impl Transport for Nats {
         wanted.check()?;
         self.client()
             .run("declare", wanted.clone(), |it, wanted| async move {
-                topology::declare(&it, &wanted).await
+                bridge::declare(&it, &wanted).await
             })
             .await
     }
@@ -209,7 +225,7 @@ impl Transport for Nats {
         unwanted.queues.iter().try_for_each(|it| check_name("remove", &it.name))?;
         let removing = self.client().run("remove", unwanted.clone(), |session, unwanted| {
             self.client().forget(&unwanted);
-            async move { removal::remove(&session, &unwanted).await }
+            async move { bridge::remove(&session, unwanted).await }
         });
         removing.await
     }

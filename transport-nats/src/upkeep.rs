@@ -1,7 +1,7 @@
 //! What other brokers do by themselves, and each client does here: timeouts, expiry, and cleaning up after dead clients.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -10,17 +10,18 @@ use postrider_core::Result;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
+    bridge,
     counts::answer_pings,
     expiry::expire_due,
     inspection,
-    lease::{self, Standing, ping_subject},
+    lease::{Standing, ping_subject},
     overdue,
     record::QueueRecord,
     relay,
     removal::{clear_owner, delete_queue},
     reports::RETRY_PAUSE,
     session::Session,
-    streams::{DELAYED, EXCHANGE},
+    streams::{self, DELAYED, EXCHANGE},
 };
 
 const TICK: Duration = Duration::from_millis(200);
@@ -39,17 +40,24 @@ pub(crate) async fn start(session: &Arc<Session>) -> Result<()> {
     });
     // Before the first count of consumers, for a command that is the only client.
     let _later = timeout(2 * SECOND, clear_dead_clients(session)).await;
-    session.catalog.is_incomplete.store(!inspection::inspect(session).await?, Relaxed);
+    session
+        .catalog
+        .is_incomplete
+        .store(!inspection::inspect(session, &mut Vec::new()).await?, Relaxed);
     tokio::try_join!(relay::start(session, DELAYED), relay::start(session, EXCHANGE))?;
     session.spawn(watch_outbox);
     session.spawn(inspection::watch);
     session.spawn(inspection::watch_missed_events);
     session.spawn(overdue::watch);
+    session.spawn(bridge::watch);
     session.spawn(delete_unused_queues);
     session.spawn(|it| async move {
         loop {
             sleep(SECOND).await;
             clear_dead_clients(&it).await?;
+            if let Some(why) = it.lease.refusal() {
+                it.reports.add_obstacle(format!("the storage is full: {why}"));
+            }
         }
     });
     session.spawn(|it| async move {
@@ -69,9 +77,11 @@ async fn watch_outbox(session: Arc<Session>) -> Result<()> {
         if let Ok(Ok(subject)) = timeout(TICK, denials.recv()).await {
             outbox.deny(&subject);
         }
-        let (now, answered) = (link.env.now(), session.lease.renewed());
+        let (now, answered) = (link.caught_up(), session.lease.renewed().min(link.caught_up()));
+        let is_overtaken = |sent| link.is_cluster && answered > sent + MAX_OVERTAKING;
+        outbox.repeat(is_overtaken);
         outbox.expire(|sent, queue| {
-            (link.is_cluster && answered > sent + MAX_OVERTAKING)
+            is_overtaken(sent)
                 || (now > sent + SECOND
                     && queue.is_some_and(|it| {
                         !session.catalog.view().has_queue(&it.queue.name, &it.record.id)
@@ -94,7 +104,7 @@ async fn clear_dead_clients(session: &Session) -> Result<()> {
             .collect()
     };
     for owner in others {
-        match lease::examine(&session.link, &owner).await? {
+        match session.lease.examine(&session.link, &owner).await? {
             Standing::Alive => break,
             Standing::Late => {}
             Standing::Ended => clear_owner(session, &owner).await?,
@@ -120,14 +130,24 @@ fn unused_queues(session: &Session) -> Vec<(QueueRecord, Duration)> {
 
 async fn delete_unused_queues(session: Arc<Session>) -> Result<()> {
     let mut since = HashMap::<(String, u32), Instant>::new();
+    let mut of_operator = HashSet::new();
     loop {
         sleep(TICK).await;
         let (now, earlier) = (session.link.env.now(), std::mem::take(&mut since));
         for (queue, time) in unused_queues(&session) {
             let key = (queue.id.clone(), queue.declaration);
             let start = earlier.get(&key).copied().unwrap_or(now);
-            if now < start + time {
+            if now < start + time || of_operator.contains(&queue.id) {
                 since.insert(key, start);
+                continue;
+            }
+            let found = streams::find(
+                &session.link,
+                &session.link.names.queue_stream(&queue.arguments.name),
+            )
+            .await;
+            if matches!(found, Ok(Some(it)) if !it.is_managed(&session.link)) {
+                of_operator.insert(queue.id);
                 continue;
             }
             session.catalog.refresh().await?;

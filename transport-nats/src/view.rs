@@ -3,7 +3,7 @@
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, HashMap, HashSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use async_nats::Subject;
@@ -20,6 +20,8 @@ pub(crate) struct KnownQueue {
     pub(crate) queue: Queue,
     pub(crate) subject: Subject,
     pub(crate) stream: String,
+    /// When it was last counted.
+    pub(crate) was_empty: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -72,7 +74,13 @@ impl View {
                 self.bindings.take();
                 self.queues.insert(
                     name.clone(),
-                    Arc::new(KnownQueue { record: (**record).clone(), queue, subject, stream }),
+                    Arc::new(KnownQueue {
+                        record: (**record).clone(),
+                        queue,
+                        subject,
+                        stream,
+                        was_empty: false.into(),
+                    }),
                 );
             }
         }
@@ -116,6 +124,12 @@ impl View {
         queue_id: &str,
     ) -> impl Iterator<Item = (&u64, &ConsumerRecord)> {
         self.consumers.get(queue_id).into_iter().flatten()
+    }
+
+    /// Whether a consumer has outlived its queue. Relays have none.
+    pub(crate) fn has_orphans(&self, is_relay: impl Fn(&str) -> bool) -> bool {
+        let queues: HashSet<_> = self.queues.values().map(|it| &it.record.id).collect();
+        self.consumers.keys().any(|id| !queues.contains(id) && !is_relay(id))
     }
 
     pub(crate) fn exchange_of(&self, source: &Source) -> Option<&ExchangeRecord> {

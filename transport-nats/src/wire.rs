@@ -34,6 +34,9 @@ const HEADERS: &str = "Postrider-Headers";
 const HISTORY: &str = "Postrider-History";
 const MALFORMED: &str = "Postrider-Malformed";
 
+/// When a delayed message without a schedule is due.
+pub(crate) const DUE: &str = "Postrider-Due";
+
 /// The size of a list of further headers at the start of the body.
 const PREFIX: &str = "Postrider-Prefix";
 
@@ -109,7 +112,7 @@ fn json_text(value: &serde_json::Value) -> String {
     value.to_string().replace("Nats-", r"Nats\u002d")
 }
 
-fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     if is_plain(text) && !text.starts_with('"') { text.to_owned() } else { json_text(&json!(text)) }
 }
 
@@ -289,7 +292,7 @@ impl Reader {
                     .extend(typed.iter().map(|(name, value)| (name.to_owned(), value.clone())));
             }
             PREFIX => return None,
-            _ if name.starts_with("Nats-") => {}
+            _ if name.starts_with("Nats-") || name == DUE => {}
             _ => self.headers.push((name.to_owned(), value.to_owned().into())),
         }
         Some(())

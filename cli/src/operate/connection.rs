@@ -106,7 +106,8 @@ pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
 
 fn as_argument(option: &str, url: &str) -> Option<String> {
     let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
-    let has_token = |scheme: &str| scheme.to_ascii_lowercase().ends_with("nats");
+    let has_token =
+        |scheme: &str| ["nats", "tls"].iter().any(|it| scheme.to_ascii_lowercase().ends_with(it));
     // Parameters can be percent-encoded.
     let parameters = url.split_once('?').map_or("", |(_, parameters)| parameters);
     let has_password = !url.starts_with("sqlite:")

@@ -20,6 +20,7 @@ mod projections;
 mod publish;
 mod queue_kind;
 mod relocate;
+mod retire;
 mod running;
 mod sagas;
 mod schedules;
@@ -77,7 +78,7 @@ pub(crate) enum Command {
     Tail(tail::Arguments),
     /// List the programs that share a store, and move work between them
     Tenants(tenants::Arguments),
-    /// Show and export the queues of a service, or migrate those of a subscription
+    /// Show and export the queues of a service, migrate those of a subscription, or remove one
     #[command(subcommand)]
     Topology(topology::Command),
     /// Print what a running service sends and handles, as AsyncAPI 3

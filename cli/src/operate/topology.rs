@@ -3,7 +3,7 @@ use std::{collections::BTreeMap, env, time::Duration};
 use clap::{Args, Subcommand};
 use postrider::{
     Defaults, Naming,
-    core::{Queue, Topology},
+    core::{Overflow, Queue, Topology},
     delay_topology,
     message::NameTemplate,
     pubsub::Migration,
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::{
     admin::read,
     connection::{BrokerOption, as_postgres_url},
+    retire,
 };
 use crate::Result;
 
@@ -26,10 +27,12 @@ pub(crate) enum Command {
         /// Address of the service's admin endpoint, such as 127.0.0.1:8080
         address: String,
     },
-    /// Print the topology of running services as definitions that RabbitMQ imports. PostgreSQL cannot use them
+    /// Print the topology of running services as definitions that RabbitMQ imports, or as streams of NATS
     Export(Export),
     /// Move the events of a stopped subscription after a change of `ordered_by_key`
     Migrate(Migrate),
+    /// Remove a retired queue with its bindings
+    Remove(retire::Arguments),
 }
 
 #[derive(Args)]
@@ -46,6 +49,9 @@ pub(crate) struct Export {
     /// Add the delay queues for priorities from 5, which RabbitMQ 4.0 to 4.2 needs
     #[arg(long)]
     two_priorities: bool,
+    /// Print the streams for this URL of NATS instead, with its namespace, `replicas` and `max_bytes`
+    #[arg(long, value_name = "URL", conflicts_with_all = ["vhost", "delay", "two_priorities"])]
+    nats: Option<String>,
 }
 
 #[derive(Args)]
@@ -84,12 +90,16 @@ fn parse_delay(text: &str) -> std::result::Result<(String, Duration), &'static s
 pub(crate) async fn run(command: Command) -> Result<String> {
     match command {
         Command::Plan { address } => read(&address, "plan"),
+        Command::Export(Export { addresses, nats: Some(url), .. }) => {
+            export_streams(&addresses, &url)
+        }
+        Command::Remove(arguments) => retire::run(arguments).await,
         Command::Export(arguments) => export(arguments),
         Command::Migrate(arguments) => migrate(arguments).await,
     }
 }
 
-fn export(Export { addresses, vhost, mut delay, two_priorities }: Export) -> Result<String> {
+fn export(Export { addresses, vhost, mut delay, two_priorities, .. }: Export) -> Result<String> {
     // No error, because the export may prepare a move to RabbitMQ.
     if env::var("POSTRIDER_BROKER").is_ok_and(|url| as_postgres_url(&url).is_some()) {
         eprintln!(
@@ -113,6 +123,33 @@ fn export(Export { addresses, vhost, mut delay, two_priorities }: Export) -> Res
         all[list] = merge(&parts, list, &vhost)?.into();
     }
     Ok(format!("{all:#}\n"))
+}
+
+fn export_streams(addresses: &[String], url: &str) -> Result<String> {
+    let mut parts = Vec::new();
+    for address in addresses {
+        let part: Value = serde_json::from_str(&read(address, "definitions")?)
+            .map_err(|error| format!("{address} has not sent definitions: {error}"))?;
+        parts.extend([part["operations"].clone(), part]);
+    }
+    // The other arguments of a queue are no settings of its stream.
+    let with_limits = |definition: &Value| {
+        let (mut queue, arguments) =
+            (Queue::durable(definition["name"].as_str()?.to_owned()), &definition["arguments"]);
+        [queue.max_length, queue.max_length_bytes] =
+            ["x-max-length", "x-max-length-bytes"].map(|it| arguments[it].as_u64());
+        let rejects = arguments["x-overflow"] == Overflow::RejectPublish.to_string();
+        Some(queue.with_overflow(if rejects {
+            Overflow::RejectPublish
+        } else {
+            Overflow::DropHead
+        }))
+    };
+    let topology = merge(&parts, "queues", "/")?
+        .iter()
+        .filter_map(with_limits)
+        .fold(Topology::new(), Topology::queue);
+    Ok(postrider::nats::definitions(&topology, url)?)
 }
 
 /// RabbitMQ would import only the first of two definitions with the same name.

@@ -1,4 +1,4 @@
-//! Exports a topology, imports it into RabbitMQ, and uses it without the configure permission.
+//! Exports a topology, imports it into RabbitMQ or NATS, and uses it without creating queues.
 
 use std::{env, fmt::Debug, sync::Arc, time::Duration};
 
@@ -10,6 +10,7 @@ use postrider::{
     routing::{Condition, Route, Router},
     store::InMemoryStore,
 };
+use postrider_testkit::nats::Server;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::{
@@ -17,7 +18,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{fail, run};
+use crate::{fail, output, run};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -313,6 +314,41 @@ async fn the_command_in_the_error_migrates_a_subscription() {
     assert_eq!(run(&words), "migrated; moves of events: 1\n");
     let _running = bus.subscribe(unordered()).await.unwrap();
     Handled(handled).expect(&[("ledger", 1)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a server"]
+async fn a_service_runs_on_its_exported_streams_until_it_is_retired() {
+    let server = Server::start("").await;
+    let url = format!("{}/shop?replicas=1&topology=provisioned", server.url());
+    let in_memory = postrider::connect("memory://streams").await.unwrap();
+    let service =
+        shop(&in_memory).await.0.admin("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+    let exported =
+        run(&["topology", "export", &service.admin_address().unwrap().to_string(), "--nats", &url]);
+    let operator = async_nats::connect(server.url()).await.unwrap();
+    for config in serde_json::from_str::<Vec<Value>>(&exported).unwrap() {
+        let subject = format!("$JS.API.STREAM.CREATE.{}", config["name"].as_str().unwrap());
+        operator.request(subject, config.to_string().into()).await.unwrap();
+    }
+
+    let transport = postrider::connect(&url).await.unwrap();
+    let (service, mut log) = shop(&transport).await;
+    let service = service.start().await.unwrap();
+    fails_three_times(&transport, &transport, &mut log).await;
+    let status = async || String::from_utf8(output(&["status", "--broker", &url]).stdout).unwrap();
+    until(status, |it| it.contains("shop.billing")).await;
+
+    let remove = ["topology", "remove", "shop.billing", "--broker", &url, "--discard"];
+    assert!(fail(1, &remove).contains("is in use"));
+    service.stop().await;
+    assert!(fail(1, &remove[..5]).contains("--discard"));
+    assert!(fail(1, &remove).contains("belongs to an operator"));
+    operator
+        .request("$JS.API.STREAM.DELETE.postrider-shop_queue_shop~billing", "".into())
+        .await
+        .unwrap();
+    assert!(run(&remove).contains("are removed"));
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod postgres;
 mod postgres_guide;
 mod processes;
 mod protobuf;
+mod slow_link;
 mod step_saga;
 mod store_faults;
 mod tag_producers;

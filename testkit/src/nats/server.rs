@@ -28,6 +28,9 @@ use crate::{
 /// The variable with the path of `nats-server`.
 pub const PROGRAM: &str = "POSTRIDER_NATS_SERVER";
 
+/// The defaults of the official Helm chart that differ from those of the server.
+pub const HELM_CHART: &str = "jetstream { max_memory_store: 0, max_file_store: 10Gi }\nlame_duck_grace_period: '10s'\nlame_duck_duration: '30s'";
+
 /// The ports of a server, after the one that reserves them.
 const CLIENTS: u16 = 1;
 const MONITOR: u16 = 2;
@@ -51,6 +54,31 @@ impl Server {
         server.configure(config);
         server.restart().await;
         server
+    }
+
+    /// Starts a hub and a leaf node, each with its `config`, and waits until they are connected through the returned proxy.
+    pub async fn start_hub_and_leaf(configs: [&str; 2]) -> ([Self; 2], FaultProxy) {
+        let [hub, leaf] = [(); 2].map(|()| Self::reserve());
+        let proxy = FaultProxy::start(hub.port(ROUTES)).await.expect("a proxy");
+        let (listen, remote) = (hub.port(ROUTES), proxy.address());
+        hub.configure(&format!(
+            "server_name: hub\nleafnodes {{ listen: '{listen}', advertise: '{remote}' }}\n{}",
+            configs[0]
+        ));
+        leaf.configure(&format!(
+            "server_name: leaf\nleafnodes {{ remotes: [{{ url: 'nats://{remote}' }}] }}\n{}",
+            configs[1]
+        ));
+        hub.restart().await;
+        leaf.restart().await;
+        for server in [&hub, &leaf] {
+            eventually_async(
+                async || server.monitor("leafz").await,
+                |it| it["leafs"][0]["subscriptions"].as_u64() > Some(0),
+            )
+            .await;
+        }
+        ([hub, leaf], proxy)
     }
 
     fn reserve() -> Self {
@@ -114,11 +142,20 @@ impl Server {
 
     /// Shuts it down, and keeps its data.
     pub async fn stop(&self) {
+        self.end_with("INT").await;
+    }
+
+    /// Puts it into lame-duck mode, and waits until it has ended.
+    pub async fn stop_gracefully(&self) {
+        self.end_with("USR2").await;
+    }
+
+    async fn end_with(&self, signal: &str) {
         let Some(mut child) = self.process.lock().await.take() else { return };
         let id = child.id().expect("NATS runs");
         Command::new("sh")
             .arg("-c")
-            .arg(format!("kill -INT {id}"))
+            .arg(format!("kill -{signal} {id}"))
             .status()
             .await
             .expect("a signal");
@@ -154,6 +191,11 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the servers, and waits until they have a leader.
     pub async fn start() -> Self {
+        Self::start_with("").await
+    }
+
+    /// As [`start`](Self::start), and adds `config` to the configuration of each server.
+    pub async fn start_with(config: &str) -> Self {
         let (nodes, mut routes) = ([(); 3].map(|()| Server::reserve()), Vec::new());
         for (from, node) in nodes.iter().enumerate() {
             let mut urls = Vec::new();
@@ -165,7 +207,7 @@ impl Cluster {
             // With their true addresses, the nodes would find a way around the proxies.
             let (listen, closed) = (node.port(ROUTES), node.port(CLOSED));
             node.configure(&format!(
-                "server_name: n{from}\ncluster {{ name: test, listen: '{listen}', advertise: '{closed}', routes: {urls:?} }}"
+                "server_name: n{from}\ncluster {{ name: test, listen: '{listen}', advertise: '{closed}', routes: {urls:?} }}\n{config}"
             ));
         }
         join_all(nodes.iter().map(Server::restart)).await;
@@ -190,6 +232,15 @@ impl Cluster {
         };
         let of_all = async || join_all(self.nodes.iter().map(counts)).await;
         eventually_async(of_all, |all| all.iter().all(|it| it.is_some() && *it == all[0])).await;
+    }
+
+    /// Restarts one server after the other in lame-duck mode, as Kubernetes does.
+    pub async fn restart_gracefully(&self) {
+        for node in &self.nodes {
+            self.wait_for_replicas().await;
+            node.stop_gracefully().await;
+            node.restart().await;
+        }
     }
 
     /// Stops all data between one node and the others. Clients still reach it.

@@ -3,18 +3,30 @@
 //! The server announces each change, and a client applies it to its [`View`]. Announcements can be late or lost, so a
 //! decision that needs the latest state follows a [`Catalog::refresh`].
 
-use std::sync::{
-    Arc, Mutex, MutexGuard,
-    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+mod unstored;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-use async_nats::{HeaderMap, Message, Subscriber};
+use async_nats::{HeaderMap, Message};
 use futures_util::{StreamExt, future::try_join_all};
 use postrider_core::{Error, ErrorKind, Result};
-use tokio::sync::watch;
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
+pub(crate) use self::unstored::is_settled;
+use self::unstored::{FIRST_RANK, Unstored};
 use crate::{
-    link::{Link, REQUEST_TIMEOUT, Stored, count, unavailable},
+    lease,
+    link::{Inbox, Link, REQUEST_TIMEOUT, Stored, count, unavailable},
     lock::lock,
     names::token,
     record::{QueueRecord, Record},
@@ -27,6 +39,11 @@ const KEEP_DELETIONS: &str = "5m";
 
 /// The number of concurrent requests that read a long run of records.
 const READERS: u64 = 32;
+
+/// After this time without a change, lookups rely on the announcements. They still refresh the view as often.
+const QUIET_TIME: Duration = Duration::from_secs(20);
+
+const FOUND_SILENT: &str = "another client has found this connection silent";
 
 /// The place of a record: its stream and its subject.
 #[derive(Debug, Clone)]
@@ -45,6 +62,14 @@ pub(crate) struct Catalog {
     pub(crate) lacks_bindings: AtomicBool,
     /// Whether an exchange was created although the view had it, as after a purge. The old bindings then match nothing.
     is_suspect: AtomicBool,
+    /// The latest changes: of consumers by the ID of their queue, and of the topology under the empty one.
+    changed: Mutex<HashMap<String, Instant>>,
+    refreshed: Mutex<Instant>,
+    /// The changes of this client that wait for room, by their subjects.
+    unstored: Mutex<HashMap<String, Unstored>>,
+    /// Held while one of them is changed or stored.
+    storing: tokio::sync::Mutex<()>,
+    greeted: Notify,
 }
 
 fn parse(subject: &str, body: &[u8]) -> Result<Record> {
@@ -56,7 +81,13 @@ fn parse(subject: &str, body: &[u8]) -> Result<Record> {
 
 impl Catalog {
     pub(crate) fn new(link: Arc<Link>) -> Self {
+        let (unstored, storing, greeted) = Default::default();
         Self {
+            changed: Mutex::default(),
+            refreshed: Mutex::new(link.env.now()),
+            unstored,
+            storing,
+            greeted,
             link,
             view: Mutex::default(),
             applied: Default::default(),
@@ -91,16 +122,42 @@ impl Catalog {
         self.key(TOPOLOGY, "exchange", name)
     }
 
+    /// Whether `record` is another client's deletion of a record of this one.
+    fn ends_own(&self, view: &View, subject: &str, record: &Record) -> bool {
+        let own = &*self.link.id;
+        matches!(record, Record::Deleted { by } if by != own)
+            && view.records.get(subject).is_some_and(|(_, old)| old.owner() == Some(own))
+    }
+
+    /// Call this before `record` is applied.
+    fn note_change(&self, view: &View, subject: &str, record: &Record) {
+        let id = match view.records.get(subject).map_or(record, |it| &it.1) {
+            Record::Consumer(consumer) => consumer.queue_id.clone(),
+            Record::Deleted { .. } => return,
+            exclusive if exclusive.owner().is_some() => return,
+            _ => String::new(),
+        };
+        let (now, mut changed) = (self.link.env.now(), lock(&self.changed));
+        if changed.len() == changed.capacity() {
+            changed.retain(|_, at| now <= *at + QUIET_TIME);
+        }
+        changed.insert(id, now);
+    }
+
+    /// Whether a lookup of an exchange, or of the durable queue with this ID, needs no refresh. Idle services make several each second.
+    pub(crate) fn is_quiet(&self, queue_id: Option<&str>) -> bool {
+        let (now, changed) = (self.link.env.now(), lock(&self.changed));
+        let is_old = |id| changed.get(id).is_none_or(|at| now > *at + QUIET_TIME);
+        is_old("") && queue_id.is_none_or(is_old) && now < *lock(&self.refreshed) + QUIET_TIME
+    }
+
     /// Applies a run of records at once, because a part of it may lack one that was replaced meanwhile.
     fn apply(&self, table: &str, records: impl IntoIterator<Item = (String, u64, Record)>) {
-        let (mut view, applied, own) = (self.view(), self.applied(table), &*self.link.id);
+        let (mut view, applied) = (self.view(), self.applied(table));
         for (subject, sequence, record) in records {
             // The next connection restores its queues from this view.
-            if matches!(&record, Record::Deleted { by } if by != own)
-                && sequence > applied.load(Relaxed)
-                && view.records.get(&subject).is_some_and(|(_, old)| old.owner() == Some(own))
-            {
-                self.link.loss.set("another client has found this connection silent");
+            if sequence > applied.load(Relaxed) && self.ends_own(&view, &subject, &record) {
+                self.link.loss.set(FOUND_SILENT);
             }
             if !self.link.loss.is_set() && applied.fetch_max(sequence, Relaxed) < sequence {
                 if let (Record::Exchange(new), Some((_, Record::Exchange(old)))) =
@@ -108,6 +165,7 @@ impl Catalog {
                 {
                     self.is_suspect.fetch_or(new.id != old.id, Relaxed);
                 }
+                self.note_change(&view, &subject, &record);
                 view.apply(&self.link.names, subject, sequence, record);
                 self.changes.send_replace(());
             }
@@ -117,6 +175,7 @@ impl Catalog {
     /// Adds all changes to the view that were confirmed before this call.
     pub(crate) async fn refresh(&self) -> Result<()> {
         tokio::try_join!(self.refresh_table(TOPOLOGY), self.refresh_table(CLIENTS))?;
+        *lock(&self.refreshed) = self.link.env.now();
         if self.is_suspect.load(Relaxed) {
             let (stream, has_shrunk) =
                 (self.link.names.stream(TOPOLOGY), self.checkpoint(TOPOLOGY));
@@ -130,6 +189,10 @@ impl Catalog {
 
     async fn refresh_table(&self, table: &str) -> Result<()> {
         let stream = self.link.names.stream(table);
+        // This answer is smaller than the newest record.
+        if self.link.next(&stream, self.applied(table).load(Relaxed) + 1).await?.is_none() {
+            return Ok(());
+        }
         let newest = self.link.last(&stream, ">").await?.map(|it| it.sequence);
         let from = self.applied(table).load(Relaxed) + 1;
         if newest.is_some_and(|newest| newest < from) {
@@ -161,9 +224,20 @@ impl Catalog {
     }
 
     /// Applies the announced changes.
-    pub(crate) async fn follow(&self, mut announcements: Subscriber) -> Result<()> {
+    pub(crate) async fn follow(&self, mut announcements: Inbox) -> Result<()> {
         while let Some(Message { subject, headers, payload, .. }) = announcements.next().await {
-            let table = if subject.split('.').nth(2) == Some(CLIENTS) { CLIENTS } else { TOPOLOGY };
+            let table = match subject.split('.').nth(2) {
+                Some(CLIENTS) => CLIENTS,
+                Some(TOPOLOGY) => TOPOLOGY,
+                Some("alive") => {
+                    lease::note_renewal(&self.link, &payload);
+                    continue;
+                }
+                _ => {
+                    self.receive_unstored(&payload).await?;
+                    continue;
+                }
+            };
             let sequence =
                 headers.and_then(|it| it.get("Nats-Sequence")?.as_str().parse().ok()).unwrap_or(0);
             let (next, subject) =
@@ -184,7 +258,7 @@ impl Catalog {
         let records = view
             .records
             .values()
-            .filter(|(_, it)| it.owner().is_some() == (table == CLIENTS))
+            .filter(|(rank, it)| *rank < FIRST_RANK && it.owner().is_some() == (table == CLIENTS))
             .count();
         let applied = self.applied(table).load(Relaxed);
         // A deletion leaves a message for minutes, so the stream never has fewer.
@@ -202,29 +276,66 @@ impl Catalog {
     ) -> Result<Option<Record>> {
         let (link, deadline) = (&self.link, self.link.env.deadline(REQUEST_TIMEOUT));
         while link.env.now() < deadline {
-            let stored = link.last(&link.names.stream(table), subject).await?;
-            let old = stored.as_ref().map(|it| parse(subject, &it.body)).transpose()?;
-            let old = old.filter(|it| !matches!(it, Record::Deleted { .. }));
-            let (mut new, mut headers) = (old.clone(), HeaderMap::new());
+            let _storing = match self.deferred(subject) {
+                Some(_) => Some(self.storing.lock().await),
+                None => None,
+            };
+            let deferred = self.deferred(subject);
+            let is_deferred = deferred.is_some();
+            let found = match deferred {
+                Some(found) => Some(found),
+                None => self.read_one(table, subject).await?,
+            };
+            let base = found.as_ref().map_or(0, |it| it.0);
+            let old = found.map(|it| it.1).filter(|it| !matches!(it, Record::Deleted { .. }));
+            let old = if *table == CLIENTS && !is_deferred {
+                self.latest(subject, base, old)
+            } else {
+                old
+            };
+            let mut new = old.clone();
             change(&mut new);
             if new == old {
                 return Ok(new);
             }
-            let written = new.clone().unwrap_or_else(|| {
-                headers.insert("Nats-TTL", KEEP_DELETIONS);
-                Record::Deleted { by: link.id.clone() }
-            });
-            let (expected, body) =
-                (stored.map_or(0, |it| it.sequence), serde_json::json!(written).to_string());
-            if body.len() + 1_024 > link.max_payload() {
-                let why = format!("the bindings of {subject} exceed the server's max_payload");
-                return Err(Error::new(ErrorKind::Invalid, "declare", why));
+            let record = new.clone().unwrap_or_else(|| Record::Deleted { by: link.id.clone() });
+            if !is_deferred && !self.would_overtake(subject, &record) {
+                match self.write(subject, base, &record).await {
+                    Ok(true) => return Ok(new),
+                    Ok(false) => continue,
+                    Err(error) if *table == CLIENTS && error.kind() == ErrorKind::Rejected => {}
+                    Err(error) => return Err(error),
+                }
+                // The announcement of `base` must not replace it, nor it a concurrent change.
+                self.refresh_table(CLIENTS).await?;
+                if self.deferred(subject).is_some() {
+                    continue;
+                }
             }
-            if link.replace(subject, expected, headers, body.into()).await?.is_some() {
-                return Ok(new);
-            }
+            self.defer(subject, base, old.as_ref(), record);
+            return Ok(new);
         }
         Err(unavailable(format!("other clients keep changing {subject}")))
+    }
+
+    async fn read_one(&self, table: &str, subject: &str) -> Result<Option<(u64, Record)>> {
+        let stored = self.link.last(&self.link.names.stream(table), subject).await?;
+        stored.map(|it| Ok((it.sequence, parse(subject, &it.body)?))).transpose()
+    }
+
+    /// Returns false unless the subject still had the message `expected`.
+    async fn write(&self, subject: &str, expected: u64, record: &Record) -> Result<bool> {
+        let (mut headers, body) = (HeaderMap::new(), serde_json::json!(record).to_string());
+        if matches!(record, Record::Deleted { .. }) {
+            headers.insert("Nats-TTL", KEEP_DELETIONS);
+        }
+        if body.len() + 1_024 > self.link.max_payload() {
+            let why = format!("the bindings of {subject} exceed the server's max_payload");
+            return Err(Error::new(ErrorKind::Invalid, "declare", why));
+        }
+        // Its announcement can be later than the next lookup.
+        self.note_change(&self.view(), subject, record);
+        Ok(self.link.replace(subject, expected, headers, body.into()).await?.is_some())
     }
 
     /// As [`update`](Self::update), unless the queue is gone.

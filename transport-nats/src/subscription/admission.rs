@@ -52,6 +52,8 @@ pub(super) struct Order {
     pub(super) returned: HashSet<u64>,
     /// The latest gaps. A leader that was replaced can overlook a message, which must not count as handled.
     skipped: VecDeque<Range<u64>>,
+    /// The number of the last admitted delivery, unless that was a repeated one.
+    number: Option<u64>,
     is_searching: bool,
     /// The number of searches at this position.
     searches: u32,
@@ -59,23 +61,26 @@ pub(super) struct Order {
     missing: usize,
 }
 
-/// Returns the first unacknowledged message from `from` on, or `end`.
+/// Returns the first unacknowledged message from `from` on, or `end`. `known` is the number of those that are not missing.
 async fn search(
     link: &Link,
     outlet: &Outlet,
     mut from: u64,
     end: u64,
     searches: u32,
+    known: usize,
 ) -> Result<u64> {
-    if searches > 0 {
+    if searches > 0 || outlet.is_foreign() {
         sleep(SEARCH_PAUSE * searches.min(SEARCHES_BEFORE_REPORT)).await;
         // A stream removes a message some time after its acknowledgement.
-        from = outlet
-            .ensure(link)
-            .await?
-            .map_or(from, |it| from.max(count(&it["ack_floor"]["stream_seq"]) + 1));
+        let state = outlet.ensure(link).await?.unwrap_or_default();
+        from = from.max(count(&state["ack_floor"]["stream_seq"]) + 1);
+        // Another program's stream also keeps the acknowledged messages.
+        if outlet.is_foreign() && searches > 1 && count(&state["num_ack_pending"]) <= known as u64 {
+            return Ok(end);
+        }
     }
-    Ok(link.next(&outlet.stream, from).await?.map_or(end, |it| it.sequence.min(end)))
+    Ok(outlet.next(link, from).await?.map_or(end, |it| it.sequence.min(end)))
 }
 
 impl Subscription {
@@ -143,13 +148,15 @@ impl Subscription {
             if let Some(order) = &mut self.order {
                 (order.position, order.newest) =
                     (order.position.max(sequence), order.newest.max(held.time));
-                order.searches = 0;
+                (order.searches, order.number) = (0, (held.deliveries == 1).then(|| held.number()));
             }
             let (queue, is_relay) = (&self.source.queue, self.source.is_relay);
             let ttl = time_to_live(queue, &held.parcel).filter(|_| !is_relay);
             let is_expired =
                 |ttl: Duration| self.session.link.clock.age(held.time) > ttl.max(MIN_TTL);
-            if let Some(why) = held.rejection.clone() {
+            if let Some(rest) = held.due.and_then(|it| self.session.link.clock.until(it)) {
+                self.release(sequence, rest);
+            } else if let Some(why) = held.rejection.clone() {
                 self.dead_letter(sequence, Reason::Rejected(&why));
             } else if ttl.is_some_and(is_expired) {
                 self.dead_letter(sequence, Reason::Expired);
@@ -159,7 +166,7 @@ impl Subscription {
             } else {
                 held.is_out = true;
                 let origin =
-                    is_relay.then(|| (held.subject.clone(), held.id(&self.source.outlet.id)));
+                    is_relay.then(|| (held.subject.clone(), held.id(&self.source.origin())));
                 items.push(Item {
                     tag: sequence,
                     parcel: held.parcel.clone(),
@@ -193,11 +200,18 @@ impl Subscription {
         let Some(order) = self.order.as_mut().filter(|it| sequence > it.position + 1) else {
             return true;
         };
+        // A filter leaves gaps between the sequence numbers, but not between those of the deliveries.
+        let follows =
+            |it: &Held| it.deliveries == 1 && it.number() == order.number.unwrap_or(0) + 1;
+        if self.source.outlet.is_foreign() && self.held.get(&sequence).is_some_and(follows) {
+            return true;
+        }
         if !std::mem::replace(&mut order.is_searching, true) {
             let (link, outlet) = (self.session.link.clone(), self.source.outlet.clone());
             let (from, searches) = (order.position + 1, order.searches);
+            let known = self.held.len() + order.returned.len();
             self.requests.push(Box::pin(async move {
-                Ok(match search(&link, &outlet, from, sequence, searches).await {
+                Ok(match search(&link, &outlet, from, sequence, searches, known).await {
                     Err(error) if error.kind() == ErrorKind::NotFound => Done::Checked(None),
                     next => Done::Found(next.unwrap_or(from)),
                 })

@@ -8,15 +8,16 @@ use std::time::Duration;
 use async_nats::{HeaderMap, Message, Subject};
 use chrono::{DateTime, Utc};
 use futures_util::future::try_join_all;
-use postrider_core::{Address, Result};
+use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::Source;
 use crate::{
     link::{Answer, Link},
     names::last_numbers,
     streams::RETURNS,
-    wire::{History, Parcel, decode_relayed},
+    wire::{DUE, History, Parcel},
 };
 
 /// Identifies a stored message. A stream from a backup uses sequence numbers again, but not with the same time.
@@ -24,6 +25,7 @@ pub(crate) fn stored_id(stream_id: &str, sequence: u64, time: DateTime<Utc>) -> 
     format!("{stream_id}.{sequence}-{}", time.timestamp_micros())
 }
 
+#[derive(Debug)]
 pub(super) struct Held {
     pub(super) parcel: Parcel,
     pub(super) subject: Subject,
@@ -32,6 +34,8 @@ pub(super) struct Held {
     pub(super) sequence: u64,
     pub(super) deliveries: u32,
     pub(super) time: DateTime<Utc>,
+    /// Of a delayed message without a schedule.
+    pub(super) due: Option<DateTime<Utc>>,
     /// The start of its `ack_wait`.
     pub(super) renewed: Instant,
     /// Whether the history includes the earlier deliveries from this stream.
@@ -51,23 +55,19 @@ pub(super) struct Return {
 }
 
 impl Held {
-    /// Without a `queue`, the subject has the address.
     pub(super) fn new(
         Message { subject, reply, headers, payload, .. }: Message,
-        queue: Option<&str>,
+        source: &Source,
         now: Instant,
     ) -> Option<Self> {
         let reply = reply?;
         let [deliveries, sequence, _, time, _] = last_numbers(&reply)?;
         let time = DateTime::from_timestamp_nanos(time.cast_signed());
         let deliveries = deliveries.try_into().unwrap_or(u32::MAX);
-        let parcel = match queue {
-            Some(queue) => {
-                Parcel::decode(Address::queue(queue.to_owned()), headers.as_ref(), payload)
-            }
-            None => decode_relayed(&subject, headers.as_ref(), payload),
-        };
-        let is_counted = deliveries <= 1 || queue.is_none();
+        let parcel = source.decode(&subject, headers.as_ref(), payload, (sequence, time));
+        let is_delayed = source.is_relay && source.import.is_none() && subject.ends_with(".due");
+        let due = headers.filter(|_| is_delayed).and_then(|it| it.get(DUE)?.as_str().parse().ok());
+        let is_counted = deliveries <= 1 || source.is_relay;
         Some(Self {
             parcel,
             subject,
@@ -75,6 +75,7 @@ impl Held {
             sequence,
             deliveries,
             time,
+            due,
             renewed: now,
             is_counted,
             is_out: false,

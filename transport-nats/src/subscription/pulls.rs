@@ -2,16 +2,24 @@
 
 use std::{sync::Arc, time::Duration};
 
-use async_nats::{HeaderMap, Message, Subject, Subscriber};
+use async_nats::{HeaderMap, Message, Subject};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use postrider_core::Result;
 use tokio::time::Instant;
 
-use crate::{link::Link, names::last_numbers, streams::Outlet};
+use crate::{
+    link::{Inbox, Link},
+    names::last_numbers,
+    streams::Outlet,
+};
 
 /// A leader that fails forgets its requests, so this time also limits the pause after an election.
 pub(crate) const EXPIRES: Duration = Duration::from_secs(2);
+
+/// For a consumer that has had no message for so long. The end of each request costs traffic.
+const IDLE_EXPIRES: Duration = Duration::from_secs(8);
+const IDLE_TIME: Duration = Duration::from_secs(20);
 
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -19,6 +27,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// The server closes a connection to which it owes 64 MiB.
 const MAX_BYTES: usize = 2 << 20;
+
+/// Until the link has proved fast. The server also closes a connection that takes 10 seconds for what it owes.
+const SLOW_BYTES: usize = 16 << 10;
+
+/// Requests grow with the messages that have arrived, because [`Pulls::close`] costs a message for each open place.
+const FIRST_BATCH: usize = 32;
 
 /// The most notices that follow the last message.
 const MAX_NOTICES: usize = 16;
@@ -37,8 +51,11 @@ pub(super) struct Pulls {
     subject: Subject,
     inbox: String,
     /// `None` after the last message.
-    subscriber: Option<Subscriber>,
-    received: u64,
+    subscriber: Option<Inbox>,
+    received: usize,
+    last_message: Instant,
+    /// The number of empty messages that end it, and the connection that has sent them.
+    gap: (u64, Option<u64>),
     max_batch: usize,
     pub(super) requested: usize,
     /// The end of all requests.
@@ -47,38 +64,60 @@ pub(super) struct Pulls {
 }
 
 impl Pulls {
-    pub(super) async fn open(link: Arc<Link>, outlet: &Outlet) -> Result<Self> {
+    pub(super) async fn open(
+        link: Arc<Link>,
+        outlet: &Outlet,
+        paused_until: Instant,
+    ) -> Result<Self> {
         let (inbox, now) = (link.new_inbox(), link.env.now());
         Ok(Self {
             subscriber: Some(link.subscribe(format!("{inbox}.*")).await?),
-            subject: format!("$JS.API.{}", outlet.path("MSG.NEXT")).into(),
+            subject: link.url.api_subject(&outlet.path("MSG.NEXT")).into(),
             link,
             inbox,
             received: 0,
+            last_message: now,
+            gap: (0, None),
             max_batch: 1_000,
             requested: 0,
             expires: now,
-            paused_until: now,
+            paused_until,
         })
+    }
+
+    /// A consumer that was created again may have another name.
+    pub(super) fn follow(&mut self, outlet: &Outlet) {
+        self.subject = self.link.url.api_subject(&outlet.path("MSG.NEXT")).into();
+    }
+
+    pub(super) const fn note_message(&mut self, now: Instant) {
+        self.last_message = now;
     }
 
     /// Lets up to `room` messages be on their way.
     pub(super) fn request(&mut self, room: usize, now: Instant) {
-        let batch = room.min(self.max_batch).saturating_sub(self.requested);
+        let max = self.max_batch.min(self.received.saturating_mul(4).max(FIRST_BATCH));
+        let batch = room.min(max).saturating_sub(self.requested);
         if batch == 0 || batch < self.requested || now < self.paused_until {
             return;
         }
-        let (expires, bytes) = (EXPIRES.as_nanos(), MAX_BYTES + self.link.max_payload());
+        if self.requested > 0 && self.link.is_congested() {
+            return;
+        }
+        let time = if now > self.last_message + IDLE_TIME { IDLE_EXPIRES } else { EXPIRES };
+        let bytes = if self.link.is_fast() { MAX_BYTES } else { SLOW_BYTES };
+        let (expires, bytes) = (time.as_nanos(), bytes + self.link.max_payload());
         let body = format!(r#"{{"batch":{batch},"expires":{expires},"max_bytes":{bytes}}}"#);
         // A refusal has no count.
         let reply = format!("{}.{batch}", self.inbox);
         self.link.send_request(self.subject.clone(), reply.into(), HeaderMap::new(), body.into());
-        (self.requested, self.expires) = (self.requested + batch, now + EXPIRES);
+        (self.requested, self.expires) = (self.requested + batch, self.expires.max(now + time));
     }
 
     /// Forgets the requests that have ended without a notice. Returns whether there were any.
-    pub(super) fn expire(&mut self, now: Instant) -> bool {
-        now > self.expires + GRACE && std::mem::take(&mut self.requested) > 0
+    pub(super) fn expire(&mut self) -> bool {
+        self.link.caught_up() > self.expires + GRACE + self.link.round_trip
+            && std::mem::take(&mut self.requested) > 0
     }
 
     pub(super) const fn is_closed(&self) -> bool {
@@ -89,15 +128,22 @@ impl Pulls {
     ///
     /// NATS cannot cancel a request, and a plain end would lose them until their `ack_wait`. So server and client agree on a
     /// last message, and empty ones fill the gap.
-    pub(super) async fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         let rest = self.requested + MAX_NOTICES;
         match &mut self.subscriber {
             Some(subscriber) if self.requested > 0 => {
-                let _lost = subscriber.unsubscribe_after(self.received + rest as u64).await;
-                let subject = Subject::from(format!("{}.0", self.inbox));
-                (0..rest).for_each(|_| self.link.send(subject.clone(), Bytes::new()));
+                self.gap = (subscriber.end_after(rest as u64), None);
+                self.fill_gap();
             }
             _ => self.subscriber = None,
+        }
+    }
+
+    /// Once for each connection, because a new one may have missed them.
+    pub(super) fn fill_gap(&mut self) {
+        if self.gap.1.replace(self.link.changes()) != self.gap.1 && !self.is_closed() {
+            let subject = Subject::from(format!("{}.0", self.inbox));
+            (0..self.gap.0).for_each(|_| self.link.send(subject.clone(), Bytes::new()));
         }
     }
 
@@ -108,9 +154,9 @@ impl Pulls {
             (self.subscriber, self.requested) = (None, 0);
             return Pulled::Closed;
         };
-        self.received += 1;
         if message.reply.is_some() {
             self.requested = self.requested.saturating_sub(1);
+            self.received = self.received.saturating_add(1);
             return Pulled::Message(message);
         }
         let rest =

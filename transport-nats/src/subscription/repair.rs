@@ -6,19 +6,19 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures_util::FutureExt;
-use postrider_core::{Address, Result};
+use postrider_core::Result;
 use serde_json::{Value, json};
 
 use super::{
+    Source,
     held::stored_id,
     task::{Done, Subscription},
 };
 use crate::{
+    letter::Letter,
     link::{REQUEST_TIMEOUT, count},
-    outbox::Letter,
     session::Session,
-    streams::Outlet,
-    wire::{Parcel, decode_relayed, parse_headers},
+    wire::parse_headers,
 };
 
 /// A message that no client can read is soon among the oldest of its queue.
@@ -28,16 +28,15 @@ impl Subscription {
     /// The next such message would end the repair with its connection. So if the last repair has not finished, requests
     /// wait for this one. A relay does not know that, but has few messages to examine.
     pub(super) fn start_repair(&mut self, state: Value) {
-        let (session, outlet) = (self.session.clone(), self.source.outlet.clone());
-        let queue = (!self.source.is_relay).then(|| self.buffer.queue.to_string());
+        let (session, source) = (self.session.clone(), self.source.clone());
         let buffer = self.buffer.clone();
         self.is_repairing = buffer.needs_repair.swap(true, Relaxed) || self.source.is_relay;
         // In a task, so that a consumer that stops does not leave both a message and its replacement.
         let repairing = tokio::spawn(async move {
-            if let Err(error) = repair(&session, &outlet, queue, &state).await {
+            if let Err(error) = repair(&session, &source, &state).await {
                 session.reports.add_obstacle(format!(
                     "cannot replace unreadable messages in {}: {}",
-                    outlet.stream,
+                    source.outlet.stream,
                     error.message()
                 ));
             }
@@ -48,19 +47,17 @@ impl Subscription {
 }
 
 /// Examines the messages that were delivered and not acknowledged, and those that follow an unreadable one.
-async fn repair(
-    session: &Session,
-    outlet: &Outlet,
-    queue: Option<String>,
-    state: &Value,
-) -> Result<()> {
-    let link = &session.link;
+async fn repair(session: &Session, source: &Source, state: &Value) -> Result<()> {
+    let (link, outlet) = (&session.link, &source.outlet);
+    let queue = (!source.is_relay).then(|| source.queue.name.to_string());
+    // Another program's messages must stay, and only delivered ones can be acknowledged.
+    let end = if outlet.is_foreign() { count(&state["delivered"]["stream_seq"]) } else { u64::MAX };
     let mut from = count(&state["ack_floor"]["stream_seq"]) + 1;
     let mut left = count(&state["num_ack_pending"]).min(MAX_EXAMINED);
     // A steady supply of them must not keep the consumer waiting.
     let mut backlog = count(&state["num_ack_pending"]) + count(&state["num_pending"]);
     while left.min(backlog) > 0
-        && let Some(stored) = link.next(&outlet.stream, from).await?
+        && let Some(stored) = outlet.next(link, from).await?.filter(|it| it.sequence <= end)
     {
         (from, left, backlog) = (stored.sequence + 1, left - 1, backlog - 1);
         let (readable, false) = parse_headers(&stored.headers) else { continue };
@@ -74,16 +71,24 @@ async fn repair(
             stored.sequence,
             "a message has unreadable headers; replacing it"
         );
-        let parcel = match queue.clone() {
-            Some(queue) => Parcel::decode(Address::queue(queue), Some(&readable), stored.body),
-            None => decode_relayed(&stored.subject, Some(&readable), stored.body),
-        };
+        let parcel = source.decode(
+            &stored.subject,
+            Some(&readable),
+            stored.body,
+            (stored.sequence, stored.time),
+        );
         let (mut letter, confirm) = Letter::new(parcel, link.env.deadline(REQUEST_TIMEOUT));
         letter.origin = Some(stored_id(&outlet.id, stored.sequence, stored.time));
         // With a delay, because a full queue has room only after the deletion.
         (letter.queue, letter.delay) = (queue.clone(), Duration::from_millis(100));
         session.router.post(letter, None);
         confirm.await.into_result()?;
+        if outlet.is_foreign() {
+            let _next_time = link
+                .request(outlet.reply(stored.sequence, 1), "+ACK".into(), REQUEST_TIMEOUT)
+                .await;
+            continue;
+        }
         link.api(
             format!("STREAM.MSG.DELETE.{}", outlet.stream),
             json!({ "seq": stored.sequence, "no_erase": true }),

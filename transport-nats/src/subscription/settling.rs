@@ -28,6 +28,14 @@ const KEEP: &str = "";
 /// A settlement that is lost only delays or repeats its message.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
+pub(super) fn nak(delay: Duration) -> Bytes {
+    if delay.is_zero() {
+        "-NAK".into()
+    } else {
+        format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).into()
+    }
+}
+
 impl Subscription {
     pub(super) fn settle(&mut self, tag: u64, settlement: Settlement) {
         let Some(held) = self.held.get_mut(&tag).filter(|it| it.is_out) else { return };
@@ -55,18 +63,19 @@ impl Subscription {
     }
 
     fn acknowledge(&mut self, tag: u64) {
-        let Some(Held { reply, .. }) = self.held.remove(&tag) else { return };
+        let Some(Held { reply, time, .. }) = self.held.remove(&tag) else { return };
         self.window.note_acknowledged();
+        self.recent_acks.all.push((tag, time));
         self.acks.push((tag, reply));
     }
 
     /// In the order of the stream, because the server removes its first message faster than any other.
     pub(super) fn send_acks(&mut self) {
         self.acks.sort_unstable_by_key(|it| it.0);
-        if let Some((_, last)) = self.acks.last() {
-            self.last_ack = Some(last.clone());
-        }
-        self.acks.drain(..).for_each(|(_, reply)| self.session.link.send(reply, ACK.into()));
+        let Some((_, last)) = self.acks.last() else { return };
+        self.last_ack = Some(last.clone());
+        let socket = self.session.link.control();
+        self.acks.drain(..).for_each(|(_, reply)| socket.send(reply, ACK.into()));
     }
 
     /// Stores the counts of a message if they matter, and yields the command that returns it after `delay`.
@@ -89,14 +98,7 @@ impl Subscription {
             {
                 tracing::warn!(error = %Escaped(&error), "counts of a returned message not stored; it counts as after a crash");
             }
-            (
-                tag,
-                if delay.is_zero() {
-                    "-NAK".into()
-                } else {
-                    format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).into()
-                },
-            )
+            (tag, nak(delay))
         }
     }
 
@@ -203,7 +205,7 @@ impl Subscription {
         let Some((subject, last)) = commands.pop() else { return };
         commands
             .into_iter()
-            .for_each(|(subject, command)| self.session.link.send(subject, command));
+            .for_each(|(subject, command)| self.session.link.control().send(subject, command));
         self.confirm(subject, last, Vec::new());
     }
 

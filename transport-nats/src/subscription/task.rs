@@ -25,14 +25,15 @@ use tokio::{
 
 use super::{
     Source,
+    acks::RecentAcks,
     admission::Order,
     held::{Held, Return},
     pulls::{Pulled, Pulls},
+    under_way::UnderWay,
 };
 use crate::{
     buffer::{Buffer, Command, Feed},
-    catalog::Key,
-    lock::lock,
+    catalog::{Key, is_settled},
     record::Record,
     session::{Session, deleted},
     streams::ACK_WAIT,
@@ -42,6 +43,9 @@ const TICK: Duration = Duration::from_millis(250);
 
 /// Requests for messages may fail for this time before that is reported. An election takes less.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Between the checks of a consumer that had no backlog at the last one.
+const IDLE_CHECK: Duration = Duration::from_secs(120);
 
 /// The result of a request to the server.
 pub(super) enum Done {
@@ -53,6 +57,13 @@ pub(super) enum Done {
     Checked(Option<Value>),
     /// The same, for a single active consumer that takes over.
     Activated(Option<Value>),
+    /// The same, for the latest acknowledgements.
+    Leader {
+        state: Value,
+        is_last: bool,
+    },
+    /// The same, for the messages on a slow link.
+    Delivered(Option<Value>),
     Repaired,
     Nothing,
 }
@@ -62,6 +73,7 @@ pub(super) struct Subscription {
     pub(super) source: Source,
     pub(super) buffer: Arc<Buffer>,
     pub(super) feed: Arc<Feed>,
+    pub(super) commands: UnboundedReceiver<Command>,
     pub(super) pulls: Pulls,
     pub(super) window: Window,
     /// Its record, and the first sequence number of that.
@@ -81,6 +93,8 @@ pub(super) struct Subscription {
     /// The acknowledgements to send, with their sequence numbers.
     pub(super) acks: Vec<(u64, Subject)>,
     pub(super) last_ack: Option<Subject>,
+    pub(super) recent_acks: RecentAcks,
+    pub(super) under_way: UnderWay,
     flushes: Vec<oneshot::Sender<()>>,
     failing_since: Option<Instant>,
     /// The time of the last message or check, and the number of the consumer's deliveries if messages were waiting then.
@@ -98,8 +112,10 @@ impl Subscription {
         session: Arc<Session>,
         source: Source,
         (buffer, feed): (Arc<Buffer>, Arc<Feed>),
+        commands: UnboundedReceiver<Command>,
         pulls: Pulls,
         key: Key,
+        state: &Value,
     ) -> Self {
         let rank = session.catalog.view().records.get(&key.1).map_or(0, |it| it.0);
         let max = if allows_growth(&source.queue) { buffer.max_prefetch } else { buffer.prefetch };
@@ -107,6 +123,9 @@ impl Subscription {
             order: source.queue.single_active_consumer.then(Order::default),
             window: Window::new(buffer.prefetch, max, session.link.env.now()),
             idle: (session.link.env.now(), None),
+            recent_acks: RecentAcks::new(&session.link, state),
+            under_way: UnderWay::default(),
+            commands,
             session,
             source,
             buffer,
@@ -132,7 +151,7 @@ impl Subscription {
         }
     }
 
-    pub(super) async fn run(mut self, mut commands: UnboundedReceiver<Command>) -> Result<()> {
+    pub(super) async fn run(mut self) -> Result<()> {
         let (mut changes, mut ticks, mut batch) =
             (self.session.catalog.changes.subscribe(), interval(TICK), Vec::new());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -146,7 +165,7 @@ impl Subscription {
                     self.complete(done.inspect_err(|_| self.feed.doubt_settlements())?);
                 }
                 Some(first) = self.settling.next() => self.settled(first),
-                _ = commands.recv_many(&mut batch, 1_024) => for command in batch.drain(..) {
+                _ = self.commands.recv_many(&mut batch, 1_024) => for command in batch.drain(..) {
                     self.obey(command).await;
                 },
                 first = self.pulls.next() => self.pulled(first),
@@ -192,19 +211,28 @@ impl Subscription {
                     if is_finished { Vec::new() } else { std::mem::take(&mut self.flushes) };
                 self.confirm(subject, "+ACK".into(), flushes);
             }
-            None if is_finished => return false,
+            None if is_finished => return self.review_last_acks(),
             None => self.flushes.clear(),
         }
         true
     }
 
     fn read_view(&mut self) {
-        let (view, Source { outlet, queue, is_relay }) =
+        let (view, Source { outlet, queue, is_relay, .. }) =
             (self.session.catalog.view(), &self.source);
         self.is_gone |= !is_relay && !view.has_queue(&queue.name, &outlet.id);
+        // It changes when an unstored record is stored.
+        self.record.1 = view.records.get(&self.record.0.1).map_or(self.record.1, |it| it.0);
+        let is_first = view.consumers(&outlet.id).next().is_some_and(|it| *it.0 == self.record.1);
         let is_active = self.order.is_none()
-            || view.consumers(&outlet.id).next().is_some_and(|it| *it.0 == self.record.1);
+            || (is_first && (self.is_active || is_settled(&self.session.link, self.record.1)));
         drop(view);
+        if self.is_active && !is_active && !self.is_stopped {
+            self.session
+                .link
+                .loss
+                .set("another consumer has become active while the storage was full");
+        }
         if !std::mem::replace(&mut self.is_active, is_active) && is_active && self.order.is_some() {
             self.unconfirmed += 1;
             self.look_up(Done::Activated);
@@ -212,7 +240,7 @@ impl Subscription {
     }
 
     /// Reads the state of the consumer, and restores one that an operator has deleted.
-    fn look_up(&self, done: fn(Option<Value>) -> Done) {
+    pub(super) fn look_up(&self, done: fn(Option<Value>) -> Done) {
         let (link, outlet) = (self.session.link.clone(), self.source.outlet.clone());
         self.requests.push(Box::pin(async move {
             Ok(done(outlet.ensure(&link).await.unwrap_or(Some(Value::Null))))
@@ -220,16 +248,22 @@ impl Subscription {
     }
 
     fn tick(&mut self) {
-        let (link, now) = (&self.session.link, self.session.link.env.now());
+        let (socket, now) = (self.session.link.control(), self.session.link.env.now());
+        if !self.is_active {
+            self.read_view();
+        }
+        self.review_acks(now);
+        self.look_for_under_way(now);
+        self.pulls.fill_gap();
         for held in self.held.values_mut().filter(|it| now >= it.renewed + ACK_WAIT / 4) {
-            link.send(held.reply.clone(), "+WPI".into());
+            socket.send(held.reply.clone(), "+WPI".into());
             held.renewed = now;
         }
         if self.window.min < self.window.max {
             let kept = self.window.size(now).saturating_sub(self.feed.unsettled.load(Relaxed));
             self.buffer.take_surplus(kept, now).into_iter().for_each(|tag| self.return_unread(tag));
         }
-        if self.pulls.expire(now) {
+        if self.pulls.expire() {
             self.failed("its consumer does not answer");
         } else if self.is_repairing && now > self.idle.0 + PATIENCE {
             self.report("it is being searched for unreadable headers");
@@ -241,7 +275,7 @@ impl Subscription {
 
     fn pulled(&mut self, first: Pulled) {
         let (mut next, now) = (Some(first), self.session.link.env.now());
-        let (mut messages, mut bytes) = (0, 0);
+        let (mut messages, mut bytes, sent) = (0, 0, self.session.link.caught_up());
         while let Some(pulled) = next {
             match pulled {
                 Pulled::Refused(why) => self.failed(&why),
@@ -254,13 +288,16 @@ impl Subscription {
                 Pulled::Message(message) => {
                     (self.failing_since, self.idle) = (None, (now, None));
                     (messages, bytes) = (messages + 1, bytes + message.length);
-                    let queue = (!self.source.is_relay).then_some(&*self.buffer.queue);
-                    Held::new(message, queue, now).into_iter().for_each(|held| self.receive(held));
+                    if let Some(held) = Held::new(message, &self.source, sent) {
+                        self.under_way.arrived = held.sequence;
+                        self.receive(held);
+                    }
                 }
             }
             next = self.pulls.next().now_or_never();
         }
         if messages > 0 {
+            self.pulls.note_message(now);
             self.window.note_claimed(messages, bytes);
         }
     }
@@ -292,6 +329,10 @@ impl Subscription {
         if std::mem::replace(&mut self.idle.1, deliveries) == deliveries && has_backlog {
             self.report("its consumer is paused, or has reached max_ack_pending");
         }
+        if state["num_pending"] == 0 && state["paused"] != true && !self.is_repairing {
+            self.idle.0 = self.session.link.env.deadline(IDLE_CHECK - PATIENCE);
+        }
+        self.pulls.follow(&self.source.outlet);
         self.is_checking = false;
     }
 
@@ -306,6 +347,8 @@ impl Subscription {
                 self.unconfirmed -= 1;
                 self.recall(&state);
             }
+            Done::Leader { state, is_last } => self.found_leader(&state, is_last),
+            Done::Delivered(state) => self.renew_under_way(&state.unwrap_or_default()),
             Done::Repaired => self.is_repairing = false,
             Done::Nothing => {}
         }
@@ -338,7 +381,7 @@ impl Subscription {
         if session.link.is_cluster && self.pulls.requested > 0 {
             let _any = timeout(TICK, outlet.ensure(&session.link)).await;
         }
-        self.pulls.close().await;
+        self.pulls.close();
         for tag in self.buffer.take_unread() {
             self.settle(tag, Settlement::Release);
         }
@@ -351,15 +394,6 @@ impl Subscription {
                 });
                 stopping.await.map(|_| Done::Nothing)
             }));
-        }
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        if !self.held.is_empty() {
-            let replies = self.held.values().map(|it| it.reply.clone()).collect();
-            lock(&self.session.unsettled).push((self.source.outlet.clone(), replies));
         }
     }
 }

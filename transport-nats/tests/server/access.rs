@@ -1,31 +1,16 @@
 use std::{fs, process::Command};
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use nkeys::KeyPair;
 use postrider_core::{ErrorKind, Queue, Transport, Verdict};
 use postrider_testkit::nats::Server;
 use postrider_transport_nats::Nats;
-use serde_json::{Value, json};
 use tokio::{
     io::{AsyncWriteExt, copy, sink},
     net::TcpListener,
 };
 
-use crate::support::{consume, event, publish, start, take, to, topology, verdict};
-
-async fn works(url: &str) -> Nats {
-    let transport = Nats::connect(url).await.unwrap();
-    transport.declare(&topology(&[Queue::durable("q")])).await.unwrap();
-    publish(&transport, event("q", "hello")).await;
-    assert_eq!(take(&mut consume(&transport, "q").await).await, "hello");
-    transport
-}
-
-async fn is_refused(url: &str, kind: ErrorKind, cause: &str) {
-    let error = Nats::connect(url).await.unwrap_err();
-    let text = format!("{error} {error:?}");
-    assert!(error.kind() == kind && text.contains(cause) && !text.contains("s3cret"), "{text}");
-}
+use crate::jwt::Operator;
+use crate::support::{event, is_refused, publish, start, to, topology, verdict, works};
 
 #[tokio::test]
 async fn logs_in_with_a_password_or_a_token() {
@@ -41,38 +26,14 @@ async fn logs_in_with_a_password_or_a_token() {
     }
 }
 
-fn jwt(issuer: &KeyPair, subject: &KeyPair, kind: &str, mut claims: Value) -> String {
-    (claims["type"], claims["version"]) = (json!(kind), json!(2));
-    let claims = json!({ "iss": issuer.public_key(), "sub": subject.public_key(), "nats": claims });
-    let parts = [json!({ "typ": "JWT", "alg": "ed25519-nkey" }), claims];
-    let signed = parts.map(|it| BASE64_URL_SAFE_NO_PAD.encode(it.to_string())).join(".");
-    format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(issuer.sign(signed.as_bytes()).unwrap()))
-}
-
 #[tokio::test]
 async fn logs_in_with_a_creds_file_to_an_account_without_memory() {
-    let (operator, user) = (KeyPair::new_operator(), KeyPair::new_user());
-    let [system, account] = [(); 2].map(|()| KeyPair::new_account());
-    let limits = json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1, "disk_storage": -1, "streams": -1, "consumer": -1 });
-    let config = format!(
-        "operator: {}\nsystem_account: {1}\nresolver: MEMORY\nresolver_preload {{ {1}: {2}, {3}: {4} }}",
-        jwt(&operator, &operator, "operator", json!({})),
-        system.public_key(),
-        jwt(&operator, &system, "account", json!({})),
-        account.public_key(),
-        jwt(&operator, &account, "account", json!({ "limits": limits })),
-    );
-    let (server, folder) = (Server::start(&config).await, tempfile::tempdir().unwrap());
+    let operator = Operator::new();
+    let (server, folder) = (Server::start(&operator.config).await, tempfile::tempdir().unwrap());
     let path = folder.path().join("ann.creds");
     let url = format!("{}?creds={}", server.url(), path.display());
     is_refused(&url, ErrorKind::Invalid, "ann.creds").await;
-    let blocks = [
-        ("NATS USER JWT", jwt(&account, &user, "user", limits)),
-        ("USER NKEY SEED", user.seed().unwrap()),
-    ];
-    let text = blocks
-        .map(|(name, text)| format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n"))
-        .join("\n");
+    let text = operator.credentials(600);
     for saved in [
         text.clone(),
         format!("\u{feff}{}", text.replace('\n', "\r\n")),
@@ -102,12 +63,14 @@ async fn verifies_certificates_and_never_falls_back_to_plain_text() {
             "nats://localhost:{port}?tls={mode}&client_certificate={at}/client.pem&client_key={at}/client.key"
         );
         works(&format!("{url}&ca_certificate={at}/ca.pem")).await;
+        works(&format!("{url}&ca_certificate={at}/ca.pem").replace("nats://", "tls://")).await;
         is_refused(&url, ErrorKind::Unauthorized, "certificate").await;
     }
     let plain = Server::start("").await;
     let error =
         Nats::connect(&format!("{}?ca_certificate={at}/ca.pem", plain.url())).await.unwrap_err();
     assert!(error.to_string().contains("TLS"), "{error}");
+    is_refused(&format!("tls://{}", plain.address()), ErrorKind::Unauthorized, "TLS").await;
 }
 
 #[tokio::test]
@@ -154,7 +117,7 @@ async fn refuses_an_old_server() {
         client.write_all(b"INFO {\"version\":\"2.9.10\",\"jetstream\":true}\r\nPONG\r\n").await?;
         copy(&mut client, &mut sink()).await
     });
-    is_refused(&url, ErrorKind::Unsupported, "is NATS 2.9.10; Postrider needs 2.15").await;
+    is_refused(&url, ErrorKind::Unsupported, "is NATS 2.9.10; Postrider needs 2.12").await;
 }
 
 #[tokio::test]
@@ -167,4 +130,23 @@ async fn skips_a_server_that_is_down_and_keeps_namespaces_apart() {
     let second = works(&format!("{0},{1},{0}/second", down.url(), server.url())).await;
     assert_eq!((&*first.virtual_host(), &*second.virtual_host()), ("/", "second"));
     assert_eq!(first.queue_info("q").await.unwrap().unwrap().ready, 1);
+}
+
+#[tokio::test]
+async fn logs_in_with_an_nkey_and_keeps_to_its_own_inboxes() {
+    let (user, folder) = (KeyPair::new_user(), tempfile::tempdir().unwrap());
+    let permissions =
+        "publish: ['postrider.>', '$JS.>', 'ann.in.>'], subscribe: ['postrider.>', 'ann.in.>']";
+    let config = format!(
+        "authorization {{ users: [{{ nkey: {}, permissions: {{ {permissions} }} }}] }}",
+        user.public_key()
+    );
+    let (server, path) = (Server::start(&config).await, folder.path().join("ann.nk"));
+    let url = format!("{}?nkey={}", server.url(), path.display());
+    fs::write(&path, user.public_key()).unwrap();
+    is_refused(&url, ErrorKind::Invalid, "no seed").await;
+    fs::write(&path, format!("\u{feff}{}\r\n{}\r\n", user.seed().unwrap(), user.public_key()))
+        .unwrap();
+    is_refused(&url, ErrorKind::Unauthorized, "_INBOX").await;
+    works(&format!("{url}&inbox_prefix=ann.in")).await;
 }

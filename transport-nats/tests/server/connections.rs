@@ -5,11 +5,7 @@ use postrider_testkit::{nats::Server, wait::eventually};
 use postrider_transport_nats::{Nats, Options};
 use tokio::time::timeout;
 
-use crate::support::{SECOND, request, start, stream_config, topology};
-
-fn account(settings: &str) -> String {
-    format!("accounts {{ shop {{ {settings}, users: [{{ user: ann }}] }} }}\nno_auth_user: ann")
-}
+use crate::support::{SECOND, account, request, start, stream_config, topology};
 
 #[tokio::test]
 async fn waits_for_the_server_as_the_url_says() {

@@ -1,10 +1,10 @@
-use postrider_core::{DeadLetter, Overflow, Queue, Transport, Verdict};
-use postrider_testkit::wait::eventually_async;
+use postrider_core::{DeadLetter, ErrorKind, Overflow, Queue, Transport, Verdict};
+use postrider_testkit::{nats::Server, wait::eventually_async};
 use postrider_transport_nats::Nats;
 
 use crate::support::{
-    SECOND, consume, event, limit_stream, next, publish, reports, start, stream_config, take, to,
-    topology, verdict,
+    SECOND, account, consume, event, is_refused, limit_stream, next, publish, reports, start,
+    stream_config, take, to, topology, verdict,
 };
 
 fn with_dead_letters(name: &'static str) -> Queue {
@@ -79,35 +79,6 @@ async fn a_rejected_message_is_not_delivered_again_while_its_dead_letter_waits()
 }
 
 #[tokio::test]
-async fn a_new_worker_empties_a_full_store_and_gets_the_messages_that_fell_due() {
-    let of_account = "accounts { shop { jetstream { max_file: 1MB }, users: [{ user: ann }] } }\nno_auth_user: ann";
-    tokio::join!(
-        empty_full_store("jetstream { max_file_store: 1MB }"),
-        empty_full_store(of_account)
-    );
-}
-
-async fn empty_full_store(config: &str) {
-    let queues = [Queue::durable("q")];
-    let ((server, transport), mut accepted) = (start(config, &queues).await, 1);
-    publish(&transport, to("q", vec![1; 1_000]).after(2 * SECOND)).await;
-    for size in [100_000, 5_000, 100] {
-        while verdict(&transport, to("q", vec![0; size])).await.is_accepted() {
-            accepted += 1;
-        }
-    }
-    assert!(matches!(verdict(&transport, to("q", vec![0; 100])).await, Verdict::Rejected(_)));
-    tokio::time::sleep(3 * SECOND).await;
-    let worker = Nats::connect(&server.url()).await.unwrap();
-    worker.declare(&topology(&queues)).await.unwrap();
-    let (mut consumer, mut delayed) = (consume(&worker, "q").await, 0);
-    for _ in 0..accepted {
-        delayed += take(&mut consumer).await[0];
-    }
-    assert_eq!(delayed, 1);
-}
-
-#[tokio::test]
 async fn a_large_limit_reserves_storage_only_when_its_queue_grows() {
     let queues = ["a", "b", "c"].map(|it| Queue::durable(it).with_max_length_bytes(256 << 20));
     let (server, transport) = start("jetstream { max_file_store: 400MB }", &queues).await;
@@ -127,4 +98,43 @@ async fn works_below_the_limits_of_the_server_for_consumers() {
     let (_server, transport) = start(config, &[Queue::durable("q")]).await;
     publish(&transport, to("q", "x").after(SECOND / 10)).await;
     assert_eq!(take(&mut consume(&transport, "q").await).await, "x");
+}
+
+#[tokio::test]
+async fn an_account_that_requires_limits_keeps_all_delayed_messages() {
+    let (server, _default) =
+        start(&account("jetstream { max_bytes_required: true }"), &[Queue::durable("q")]).await;
+    let transport = Nats::connect(&format!("{}/small?max_bytes=1MB", server.url())).await.unwrap();
+    transport.declare(&topology(&[Queue::durable("q")])).await.unwrap();
+    let (began, mut accepted) = (transport.env().now(), Vec::new());
+    for number in 0..20 {
+        match verdict(&transport, to("q", vec![number; 200_000]).after(4 * SECOND)).await {
+            Verdict::Accepted => accepted.push(number),
+            Verdict::Rejected(why) if why.contains("maximum bytes") => break,
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!((5..20).contains(&accepted.len()), "{accepted:?}");
+    let mut consumer = consume(&transport, "q").await;
+    while !accepted.is_empty() {
+        let delivery = next(&mut consumer).await;
+        assert!(
+            transport.env().now() >= began + 4 * SECOND && delivery.message().headers.is_empty()
+        );
+        accepted.retain(|it| *it != delivery.message().body[0]);
+        delivery.ack();
+    }
+}
+
+#[tokio::test]
+async fn an_error_about_a_limit_names_the_setting_that_helps() {
+    let server =
+        Server::start(&account("jetstream { max_file: 50MB, disk_max_stream_bytes: 70MB }")).await;
+    for (rest, setting) in [
+        ("a?replicas=3", "`replicas=1`"),
+        ("b?max_bytes=80MB", "lower `max_bytes`"),
+        ("c?max_bytes=60MB", "`max_file`"),
+    ] {
+        is_refused(&format!("{}/{rest}", server.url()), ErrorKind::Rejected, setting).await;
+    }
 }

@@ -174,7 +174,7 @@ async fn a_paused_consumer_shows() {
     reports(&transport, "postrider_queue_q delivers nothing").await;
 }
 
-async fn change_consumer(server: &Server, verb: &str, body: &'static str) {
+pub(crate) async fn change_consumer(server: &Server, verb: &str, body: &'static str) {
     let names = request(server, "$JS.API.CONSUMER.NAMES.postrider_queue_q", "").await;
     let name = names["consumers"][0].as_str().unwrap();
     request(server, &format!("$JS.API.CONSUMER.{verb}.postrider_queue_q.{name}"), body).await;

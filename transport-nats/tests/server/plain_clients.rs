@@ -1,8 +1,8 @@
 use std::collections::HashSet;
 
-use postrider_core::{Address, Queue, Transport};
+use postrider_core::{Address, Envelope, Message, Queue, Transport};
 use postrider_testkit::{nats::Server, wait::eventually_async};
-use postrider_transport_nats::Nats;
+use postrider_transport_nats::{DEDUPLICATION_ID, Nats};
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use crate::support::{
@@ -41,7 +41,8 @@ async fn an_event_for_a_missing_exchange_shows() {
 async fn unreadable_headers_mark_their_message_and_stop_no_queue() {
     let (server, transport) = start("", &[Queue::durable("q")]).await;
     let (mut consumer, mut socket) = (consume(&transport, "q").await, raw_client(&server).await);
-    for (subject, line) in [("queue.q", &b"city: K\xf6ln"[..]), ("exchange.events.q", b"no colon")]
+    for (subject, line) in
+        [("postrider.queue.q", &b"city: K\xf6ln"[..]), ("postrider.exchange.events.q", b"no colon")]
     {
         send_raw(&mut socket, subject, line, "bad").await;
         let delivery = next(&mut consumer).await;
@@ -62,7 +63,7 @@ async fn a_backlog_with_unreadable_headers_is_worked_off() {
     let mut socket = raw_client(&server).await;
     for number in 0..300 {
         let line = if number % 2 == 0 { "no colon" } else { "city: Bonn" };
-        send_raw(&mut socket, "queue.q", line.as_bytes(), &number.to_string()).await;
+        send_raw(&mut socket, "postrider.queue.q", line.as_bytes(), &number.to_string()).await;
     }
     let ready = async || transport.queue_info("q").await.unwrap().unwrap().ready;
     eventually_async(ready, |it| *it == 300).await;
@@ -73,17 +74,50 @@ async fn a_backlog_with_unreadable_headers_is_worked_off() {
     }
 }
 
-async fn raw_client(server: &Server) -> TcpStream {
+#[tokio::test]
+async fn a_request_gets_the_reply_of_a_method_or_the_reason() {
+    let (server, transport) = start("", &[Queue::durable("rpc_greeter")]).await;
+    limit_stream(&server, "postrider_queue_rpc_greeter", 1).await;
+    let (mut consumer, subject) =
+        (consume(&transport, "rpc_greeter").await, "postrider.call.greeter.say.hello");
+    let serving = async {
+        let call = next(&mut consumer).await;
+        assert_eq!(call.message().message_type.as_deref(), Some("say.hello"));
+        assert_eq!(request(&server, subject, "{}").await["code"], "UNAVAILABLE");
+        let inbox = Address::queue(call.message().reply_to.clone().unwrap());
+        publish(&transport, Envelope::new(inbox, Message::new(r#"{"data":7}"#))).await;
+    };
+    assert_eq!(tokio::join!(request(&server, subject, "{}"), serving).0["data"], 7);
+}
+
+#[tokio::test]
+async fn the_duplicate_window_drops_a_repetition_but_no_retry() {
+    let (_server, transport) = start("", &[Queue::durable("q"), Queue::durable("other")]).await;
+    for (queue, id, delay) in [("q", "a\r\n", 0), ("q", "b", 1), ("other", "b", 1)] {
+        let mut envelope = to(queue, id).after(delay * SECOND / 10);
+        envelope.message.headers.set(DEDUPLICATION_ID, id);
+        publish(&transport, envelope.clone()).await;
+        publish(&transport, envelope).await;
+        let mut consumer = consume(&transport, queue).await;
+        let first = next(&mut consumer).await;
+        assert!(first.message().headers.is_empty());
+        first.retry(SECOND / 5);
+        let second = next(&mut consumer).await;
+        assert_eq!(second.info().failures, 1);
+        second.ack();
+    }
+}
+
+pub(crate) async fn raw_client(server: &Server) -> TcpStream {
     let mut socket = TcpStream::connect(server.address()).await.unwrap();
     socket.write_all(b"CONNECT {\"headers\":true}\r\n").await.unwrap();
     socket
 }
 
 /// `line` is a header, which need not be valid.
-async fn send_raw(socket: &mut TcpStream, subject: &str, line: &[u8], body: &str) {
+pub(crate) async fn send_raw(socket: &mut TcpStream, subject: &str, line: &[u8], body: &str) {
     let headers = [b"NATS/1.0\r\n", line, b"\r\n\r\n"].concat();
-    let command =
-        format!("HPUB postrider.{subject} {} {}\r\n", headers.len(), headers.len() + body.len());
+    let command = format!("HPUB {subject} {} {}\r\n", headers.len(), headers.len() + body.len());
     socket
         .write_all(&[command.as_bytes(), &headers, body.as_bytes(), b"\r\n"].concat())
         .await

@@ -1,13 +1,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, stream::BoxStream};
 use postrider_core::{
-    Address, Binding, Consumer, ConsumerOptions, Delivery, Envelope, Exchange, Message,
-    PublisherOptions, Queue, Topology, Transport, Verdict,
+    Address, Binding, Consumer, ConsumerOptions, Delivery, Envelope, ErrorKind, Exchange, Message,
+    PublisherOptions, Queue, Topology, Transport, TransportEvent, Verdict,
 };
 use postrider_testkit::{
     nats::Server,
-    wait::{TIMEOUT, eventually},
+    proxy::FaultProxy,
+    wait::{TIMEOUT, eventually, eventually_async},
 };
 use postrider_transport_nats::Nats;
 use serde_json::Value;
@@ -87,8 +89,61 @@ pub(crate) async fn stream_config(server: &Server, stream: &str) -> Value {
     request(server, &format!("$JS.API.STREAM.INFO.{stream}"), "").await["config"].take()
 }
 
-pub(crate) async fn limit_stream(server: &Server, stream: &str, messages: u64) {
+pub(crate) async fn edit_stream(server: &Server, stream: &str, setting: &str, value: Value) {
     let mut config = stream_config(server, stream).await;
-    config["max_msgs"] = messages.into();
+    config[setting] = value;
     request(server, &format!("$JS.API.STREAM.UPDATE.{stream}"), config.to_string()).await;
+}
+
+pub(crate) async fn limit_stream(server: &Server, stream: &str, messages: u64) {
+    edit_stream(server, stream, "max_msgs", messages.into()).await;
+}
+
+pub(crate) async fn create_stream(server: &Server, config: &Value) {
+    request(
+        server,
+        &format!("$JS.API.STREAM.CREATE.{}", config["name"].as_str().unwrap()),
+        config.to_string(),
+    )
+    .await;
+}
+
+/// Waits until all messages of a queue are acknowledged.
+pub(crate) async fn empties(transport: &Nats, queue: &str) {
+    let count = async || {
+        transport.queue_info(queue).await.ok().flatten().map(|it| (it.ready, it.unsettled))
+    };
+    eventually_async(count, |it| *it == Some((0, Some(0)))).await;
+}
+
+pub(crate) async fn through_proxy(server: &Server, query: &str) -> (FaultProxy, Nats) {
+    let proxy = FaultProxy::start(server.address()).await.unwrap();
+    let transport = Nats::connect(&format!("nats://{}{query}", proxy.address())).await.unwrap();
+    (proxy, transport)
+}
+
+/// Returns the causes of the lost connections among the events so far.
+pub(crate) fn losses(events: &mut BoxStream<'static, TransportEvent>) -> Vec<String> {
+    let events = std::iter::from_fn(|| events.next().now_or_never().flatten());
+    events
+        .filter_map(|it| if let TransportEvent::Lost { cause } = it { Some(cause) } else { None })
+        .collect()
+}
+
+pub(crate) fn account(settings: &str) -> String {
+    format!("accounts {{ shop {{ {settings}, users: [{{ user: ann }}] }} }}\nno_auth_user: ann")
+}
+
+pub(crate) async fn works(url: &str) -> Nats {
+    let transport = Nats::connect(url).await.unwrap();
+    transport.declare(&topology(&[Queue::durable("q")])).await.unwrap();
+    publish(&transport, event("q", "hello")).await;
+    assert_eq!(take(&mut consume(&transport, "q").await).await, "hello");
+    transport
+}
+
+pub(crate) async fn is_refused(url: &str, kind: ErrorKind, cause: &str) {
+    let error = Nats::connect(url).await.unwrap_err();
+    let text = format!("{error} {error:?}");
+    assert!(error.kind() == kind && text.contains(cause) && !text.contains("s3cret"), "{text}");
 }

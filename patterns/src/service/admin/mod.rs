@@ -21,7 +21,10 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::bounded_listener::BoundedListener;
-use super::{asyncapi::AsyncApi, definitions::to_json, health::ServiceMonitor, plan::ServicePlan};
+use super::{
+    asyncapi::AsyncApi, definitions::to_json, health::ServiceMonitor, plan::ServicePlan,
+    remote::wire::Link,
+};
 use crate::consumer::{Defaults, RetryPolicy};
 
 /// Time to finish the current responses when the service stops.
@@ -93,7 +96,8 @@ impl Endpoint {
 }
 
 /// Includes the event exchange, which publishers need, although they are no parts. `retry_delays` has the longest delay of
-/// each queue in milliseconds, from which the command-line tool derives the delay queues.
+/// each queue in milliseconds, from which the command-line tool derives the delay queues. `operations` has the queues of
+/// `postrider status`.
 fn definitions(plan: &ServicePlan, transport: &Arc<dyn Transport>) -> Value {
     let events = Exchange::topic(Defaults::of(transport).naming.event_exchange());
     let mut json = to_json(&plan.topology().exchange(events), "/");
@@ -103,6 +107,7 @@ fn definitions(plan: &ServicePlan, transport: &Arc<dyn Transport>) -> Value {
         part.queues.iter().filter(move |_| !delay.is_zero()).map(move |queue| (queue, millis))
     });
     json["retry_delays"] = delays.collect();
+    json["operations"] = to_json(&Link::new(transport).shared(), "/");
     json
 }
 

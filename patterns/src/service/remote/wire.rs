@@ -124,7 +124,7 @@ impl Link {
     }
 
     /// What all instances and tools share. The queues are replicated, so that they survive a node.
-    fn shared(&self) -> Topology {
+    pub(crate) fn shared(&self) -> Topology {
         let exchange = self.naming.operations_exchange();
         // Before RabbitMQ 4.3, each read would count toward a delivery limit.
         let catalogue = Queue::durable(self.catalogue_queue())

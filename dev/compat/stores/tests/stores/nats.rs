@@ -52,11 +52,13 @@ async fn written_today() -> Dump {
 fn without_ids(subject: &str) -> String {
     let is_id =
         |word: &str| word.len() >= 16 && word.bytes().all(|it| b"0123456789abcdef-".contains(&it));
-    subject
-        .split('.')
-        .map(|word| if is_id(word) { "*" } else { word })
-        .collect::<Vec<_>>()
-        .join(".")
+    let mut words: Vec<_> =
+        subject.split('.').map(|word| if is_id(word) { "*" } else { word }).collect();
+    // The due time of a delayed message is part of its ID. Releases read only its target.
+    if words[1] == "delayed" {
+        words.drain(4..words.len() - 1);
+    }
+    words.join(".")
 }
 
 /// Returns lines such as `postrider.topology.queue.limited: arguments.expires = 172800000`.
