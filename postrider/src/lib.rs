@@ -37,7 +37,7 @@
 //! | `amqp10` | `amqp10://user:password@host/vhost` | RabbitMQ 4 and others over AMQP 1.0 |
 //! | `postgres` | `postgres://user:password@host/database` | PostgreSQL 15 or later |
 //! | `tls` with one of these | `amqps://…`, `amqp10s://…`, `postgres://…?sslmode=verify-full` | the same with TLS |
-//! | `nats` | `nats://user:password@host` | NATS 2.12.8 or later with JetStream, also with TLS |
+//! | `nats` | `nats://user:password@host` | NATS 2.12 or later with JetStream, also with TLS |
 //!
 //! `sqlite` and `postgres` add databases to [`store()`], and `admin` the HTTP endpoint of a [`Service`].
 //! `opentelemetry` and `metrics` export traces and metrics. `schemars` adds JSON Schemas to the AsyncAPI document of a

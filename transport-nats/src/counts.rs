@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed, time::Duration
 use async_nats::{HeaderMap, RequestErrorKind};
 use futures_util::{StreamExt, future::join_all};
 use postrider_core::{QueueInfo, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
@@ -77,6 +77,19 @@ fn active_consumers(session: &Session, known: &KnownQueue) -> u32 {
         as u32
 }
 
+/// Returns the number of messages that the consumer with this `state` has never delivered.
+async fn undelivered(session: &Session, known: &KnownQueue, state: &Value) -> Result<u64> {
+    let counted = count(&state["num_pending"]);
+    if !session.link.main().may_miscount() {
+        return Ok(counted);
+    }
+    let Some(info) = streams::find(&session.link, &known.stream).await? else { return Ok(counted) };
+    let [stored, last] = ["messages", "last_seq"].map(|it| count(&info.0["state"][it]));
+    // The stream may still have acknowledged messages, and lack expired ones.
+    let others = stored.saturating_sub(count(&state["num_ack_pending"]));
+    Ok(others.min(last.saturating_sub(count(&state["delivered"]["stream_seq"]))).max(counted))
+}
+
 async fn count_stream(session: &Session, known: &KnownQueue) -> Result<Option<QueueInfo>> {
     let (link, id) = (&session.link, &known.record.id);
     let Some(state) = Outlet::of_queue(link, &known.stream, id).ensure(link).await? else {
@@ -97,7 +110,7 @@ async fn count_stream(session: &Session, known: &KnownQueue) -> Result<Option<Qu
     });
     let held = held.fold(0, u64::saturating_add).min(delivered);
     let mut info = QueueInfo::new(
-        count(&state["num_pending"]) + delivered - held,
+        undelivered(session, known, &state).await? + delivered - held,
         active_consumers(session, known),
     );
     info.unsettled = Some(held);

@@ -1,6 +1,6 @@
 //! NATS JetStream as a broker for Postrider.
 //!
-//! [`Nats`] keeps each durable queue in a work-queue stream, on NATS 2.12.8 or later. It supports all that the patterns need,
+//! [`Nats`] keeps each durable queue in a work-queue stream, on NATS 2.12 or later. It supports all that the patterns need,
 //! except priorities.
 //!
 //! # Example

@@ -73,7 +73,7 @@ impl Nats {
     /// - `Invalid`: the URL is invalid, or one of its files is unreadable
     /// - `Unavailable`: no server answers, or a limit on connections is reached
     /// - `Unauthorized`: the credentials or a certificate are refused, or the user lacks a permission
-    /// - `Unsupported`: the server is older than 2.12.8, or has no JetStream for this account; a stream lacks a setting, or
+    /// - `Unsupported`: the server is older than 2.12, or has no JetStream for this account; a stream lacks a setting, or
     ///   another JetStream has this namespace
     /// - `NotFound`: a provisioned topology lacks a shared stream
     /// - `Rejected`: a limit of the server or the account forbids a stream or a consumer

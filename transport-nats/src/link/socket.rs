@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{credentials::Credentials, url::Url};
 
-/// Servers before 2.12 ignore the settings for delays, and the first ones of 2.12 miscount the messages of a consumer.
-const MIN_VERSION: (i64, i64, i64) = (2, 12, 8);
+/// Earlier servers accept the settings for delays, and ignore them.
+const MIN_VERSION: (i64, i64) = (2, 12);
 
 /// Windows and prefetches limit the channels of the library, which drops messages if one is full.
 const UNLIMITED: usize = 1 << 28;
@@ -120,12 +120,10 @@ impl Socket {
             });
         let node = format!("{}:{}", server.host(), server.port());
         let nats = options.connect(server).await.map_err(|error| not_connected(&node, &error))?;
-        let (major, minor, patch) = MIN_VERSION;
-        if !nats.is_server_compatible(major, minor, patch) {
+        let (major, minor) = MIN_VERSION;
+        if !nats.is_server_compatible(major, minor, 0) {
             let version = nats.server_info().version;
-            let why = format!(
-                "{node} is NATS {version}; Postrider needs {major}.{minor}.{patch} or later"
-            );
+            let why = format!("{node} is NATS {version}; Postrider needs {major}.{minor} or later");
             return Err(Error::new(ErrorKind::Unsupported, "connect", why));
         }
         Ok(Arc::new(Self { nats, server: server.clone(), node, credentials, loss }))
@@ -133,6 +131,11 @@ impl Socket {
 
     pub(crate) fn info(&self) -> ServerInfo {
         self.nats.server_info()
+    }
+
+    /// Whether the server's count of a consumer's waiting messages can be too low, after consumers have come and gone.
+    pub(crate) fn may_miscount(&self) -> bool {
+        !self.nats.is_server_compatible(2, 15, 0)
     }
 
     /// The bytes that it has received and sent.
