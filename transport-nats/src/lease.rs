@@ -163,7 +163,7 @@ impl Lease {
         if lock(&link.unstored_leases).get(owner).is_some_and(|end| link.caught_up() < *end) {
             return Ok(Standing::Late);
         }
-        // This client may be too new to have heard of that lease.
+        // This client may be too new to have received that lease.
         let was_full = lock(&self.refusal).as_ref().is_some_and(|it| now < it.0 + AFTERMATH);
         let lease = match read(link, owner).await? {
             Some(lease) if !lease.body.is_empty() => lease,

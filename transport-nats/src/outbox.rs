@@ -268,7 +268,7 @@ impl Outbox {
         }
     }
 
-    /// Sends the copies with an ID again whose answer `is_lost`, by the time of their last attempt.
+    /// Repeats the unanswered copies that have an ID. `is_lost` decides by the time of the last attempt.
     pub(crate) fn repeat(&self, is_lost: impl Fn(Instant) -> bool) {
         let (now, mut state) = (self.link.env.now(), lock(&self.state));
         let is_due = |copy: &Copy| {

@@ -49,7 +49,10 @@ mod tests {
     fn a_few_patterns_cover_a_span() {
         assert_eq!(tokens((7 << 15) + (1 << 10) + 66), "7.1.2.2");
         let span = (1 << 15) - 1..(2 << 15) + 33;
-        assert_eq!(Vec::from_iter(patterns(span)), ["0.31.31.31", "1.*.*.*", "2.0.0.*", "2.0.1.0"]);
+        assert_eq!(
+            patterns(span).collect::<Vec<_>>(),
+            ["0.31.31.31", "1.*.*.*", "2.0.0.*", "2.0.1.0"]
+        );
         assert_eq!(patterns(5..5).next(), None);
     }
 }

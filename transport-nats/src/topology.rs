@@ -14,12 +14,14 @@ use tokio::{sync::mpsc::unbounded_channel, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    export::Export,
+    import::Import,
     link::{REQUEST_TIMEOUT, unavailable},
     lock::lock,
     record::{Arguments, ExchangeRecord, QueueRecord, Record, Source},
     removal::{delete_queue, target_key},
     session::Session,
-    streams::{self, Outlet, drops_head},
+    streams::{self, Outlet, TOPOLOGY, drops_head},
     temporary::Temporary,
 };
 
@@ -156,7 +158,12 @@ pub(crate) async fn declare(session: &Arc<Session>, topology: &Topology) -> Resu
     for Step { entity, action } in &plan.steps {
         match entity {
             Entity::Exchange(exchange) if *action == Action::Create => {
-                declare_exchange(session, exchange).await?;
+                match declare_exchange(session, exchange).await {
+                    Err(error) if error.kind() == ErrorKind::Rejected && may_wait(exchange) => {
+                        session.catalog.defer_exchange(exchange).await?;
+                    }
+                    declared => declared?,
+                }
             }
             Entity::Queue(queue)
                 if *action == Action::Create || queue.auto_delete || queue.expires.is_some() =>
@@ -178,6 +185,11 @@ pub(crate) async fn declare(session: &Arc<Session>, topology: &Topology) -> Resu
         bind(session, &bindings).await?;
     }
     Ok(())
+}
+
+/// Whether an exchange can wait for room in the catalog. An import or export must last once it is declared.
+fn may_wait(exchange: &Exchange) -> bool {
+    Import::of_exchange(&exchange.name).is_none() && Export::of_exchange(&exchange.name).is_none()
 }
 
 async fn declare_exchange(session: &Session, wanted: &Exchange) -> Result<()> {
@@ -226,7 +238,9 @@ async fn declare_stream(session: &Session, wanted: &Queue) -> Result<bool> {
         // A late acknowledgement for an earlier stream of this name then matches no message.
         config["first_seq"] = link.clock.after(Duration::ZERO).timestamp_micros().into();
     }
-    let info = streams::ensure(link, &stream, REQUEST_TIMEOUT, config).await?;
+    let info = streams::ensure(link, &stream, REQUEST_TIMEOUT, config)
+        .await
+        .map_err(|error| error.with_context("queue", wanted.name.clone()))?;
     let mut new = QueueRecord {
         id: info.id().to_owned(),
         arguments: info.arguments().unwrap_or_else(|| Arguments::of(wanted)),
@@ -310,6 +324,14 @@ async fn declare_exclusive(session: &Arc<Session>, wanted: &Queue) -> Result<boo
 async fn bind(session: &Session, bindings: &[&Binding]) -> Result<()> {
     let key = target_key(session, "declare", &bindings[0].target)?
         .ok_or_else(|| missing_end(bindings[0]))?;
+    let mut ends =
+        bindings.iter().map(|it| session.catalog.exchange_key(&it.exchange)).chain([key.clone()]);
+    if key.0 == TOPOLOGY && !ends.all(|it| session.catalog.is_stored(&it)) {
+        let why =
+            "the storage of NATS has no room for a new exchange; empty a queue, or raise its limit";
+        return Err(Error::new(ErrorKind::Rejected, "declare", why)
+            .with_context("binding", bindings[0].to_string()));
+    }
     let mut wanted = Vec::new();
     for &binding in bindings {
         let id = session.catalog.view().exchanges.get(&*binding.exchange).map(|it| it.id.clone());

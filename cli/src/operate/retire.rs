@@ -29,7 +29,7 @@ pub(crate) async fn run(Arguments { broker, queue, discard }: Arguments) -> Resu
 }
 
 async fn remove(transport: &dyn Transport, queue: String, discard: bool) -> Result<String> {
-    let (info, name) = (transport.queue_info(&queue).await?, printable(&queue).to_string());
+    let (info, name) = (transport.queue_info(&queue).await?, printable(&queue));
     if let Some(why) = objection(info.as_ref(), discard) {
         return Err(format!("the queue '{name}' {why}").into());
     }

@@ -52,6 +52,9 @@ pub(crate) struct Export {
     /// Print the streams for this URL of NATS instead, with its namespace, `replicas` and `max_bytes`
     #[arg(long, value_name = "URL", conflicts_with_all = ["vhost", "delay", "two_priorities"])]
     nats: Option<String>,
+    /// Add the stream of a queue that is no part of the services; once for each
+    #[arg(long, requires = "nats")]
+    queue: Vec<String>,
 }
 
 #[derive(Args)]
@@ -90,8 +93,8 @@ fn parse_delay(text: &str) -> std::result::Result<(String, Duration), &'static s
 pub(crate) async fn run(command: Command) -> Result<String> {
     match command {
         Command::Plan { address } => read(&address, "plan"),
-        Command::Export(Export { addresses, nats: Some(url), .. }) => {
-            export_streams(&addresses, &url)
+        Command::Export(Export { addresses, nats: Some(url), queue, .. }) => {
+            export_streams(&addresses, queue, &url)
         }
         Command::Remove(arguments) => retire::run(arguments).await,
         Command::Export(arguments) => export(arguments),
@@ -125,7 +128,7 @@ fn export(Export { addresses, vhost, mut delay, two_priorities, .. }: Export) ->
     Ok(format!("{all:#}\n"))
 }
 
-fn export_streams(addresses: &[String], url: &str) -> Result<String> {
+fn export_streams(addresses: &[String], further: Vec<String>, url: &str) -> Result<String> {
     let mut parts = Vec::new();
     for address in addresses {
         let part: Value = serde_json::from_str(&read(address, "definitions")?)
@@ -148,6 +151,7 @@ fn export_streams(addresses: &[String], url: &str) -> Result<String> {
     let topology = merge(&parts, "queues", "/")?
         .iter()
         .filter_map(with_limits)
+        .chain(further.into_iter().map(Queue::durable))
         .fold(Topology::new(), Topology::queue);
     Ok(postrider::nats::definitions(&topology, url)?)
 }

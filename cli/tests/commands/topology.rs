@@ -6,7 +6,7 @@ use postrider::{
     Context, DeadLetters, ErrorKind, Event, EventBus, HandlerError, OutboxRelay, RetryPolicy,
     RpcClient, RpcServer, Service, Store, SubmitOptions, Subscription, Task, Transport, WorkQueue,
     Worker,
-    core::{Env, Exchange, Topology},
+    core::{Env, Exchange, Queue, Topology},
     routing::{Condition, Route, Router},
     store::InMemoryStore,
 };
@@ -324,8 +324,15 @@ async fn a_service_runs_on_its_exported_streams_until_it_is_retired() {
     let in_memory = postrider::connect("memory://streams").await.unwrap();
     let service =
         shop(&in_memory).await.0.admin("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
-    let exported =
-        run(&["topology", "export", &service.admin_address().unwrap().to_string(), "--nats", &url]);
+    let exported = run(&[
+        "topology",
+        "export",
+        &service.admin_address().unwrap().to_string(),
+        "--nats",
+        &url,
+        "--queue",
+        "extra",
+    ]);
     let operator = async_nats::connect(server.url()).await.unwrap();
     for config in serde_json::from_str::<Vec<Value>>(&exported).unwrap() {
         let subject = format!("$JS.API.STREAM.CREATE.{}", config["name"].as_str().unwrap());
@@ -333,6 +340,7 @@ async fn a_service_runs_on_its_exported_streams_until_it_is_retired() {
     }
 
     let transport = postrider::connect(&url).await.unwrap();
+    transport.declare(&Topology::new().queue(Queue::durable("extra"))).await.unwrap();
     let (service, mut log) = shop(&transport).await;
     let service = service.start().await.unwrap();
     fails_three_times(&transport, &transport, &mut log).await;

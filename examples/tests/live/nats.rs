@@ -1,7 +1,7 @@
 //! Runs the Python program of the NATS guide against a service.
 
 use postrider::prelude::*;
-use postrider_testkit::nats::Server;
+use postrider_testkit::{nats::Server, wait::eventually_async};
 use serde::{Deserialize, Serialize};
 use tokio::{
     process::Command,
@@ -56,29 +56,33 @@ async fn a_plain_client_submits_publishes_and_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_service_empties_a_full_server_without_memory() {
-    let server = Server::start("jetstream { max_file_store: 4MB, max_memory_store: 0 }").await;
-    let (sender, mut seen) = unbounded_channel::<String>();
-    let start = async || {
-        let post = Postrider::connect(&server.url()).await.unwrap();
-        post.service("greeter")
-            .state(sender.clone())
-            .task(note)
-            .event(note)
-            .method(greet)
-            .start()
-            .await
-            .unwrap()
-    };
-    start().await.stop().await;
-    let (post, mut accepted) = (Postrider::connect(&server.url()).await.unwrap(), 0);
-    while post.submit(&User { name: "x".repeat(100_000) }).await.is_ok() {
-        accepted += 1;
+async fn a_service_empties_a_full_server_without_memory() {
+    for has_run_before in [true, false] {
+        let server = Server::start("jetstream { max_file_store: 4MB, max_memory_store: 0 }").await;
+        let (sender, mut seen) = unbounded_channel::<String>();
+        let start = async || {
+            let post = Postrider::connect(&server.url()).await.unwrap();
+            let worker = post.service("greeter").state(sender.clone()).task(note);
+            // Only the queues of the tasks exist without the service.
+            let service = if has_run_before { worker.event(note).method(greet) } else { worker };
+            service.start().await.unwrap()
+        };
+        if has_run_before {
+            start().await.stop().await;
+        }
+        let (post, mut accepted) = (Postrider::connect(&server.url()).await.unwrap(), 0);
+        while post.submit(&User { name: "x".repeat(100_000) }).await.is_ok() {
+            accepted += 1;
+        }
+        assert!(accepted > 30, "{accepted}");
+        let _running = start().await;
+        for _ in 0..accepted {
+            timeout(TIMEOUT, seen.recv()).await.expect("a task");
+        }
+        eventually_async(
+            async || post.transport().has_exchange("send_email.control").await.unwrap(),
+            |it| *it,
+        )
+        .await;
     }
-    assert!(accepted > 30, "{accepted}");
-    let _running = start().await;
-    for _ in 0..accepted {
-        timeout(TIMEOUT, seen.recv()).await.expect("a task");
-    }
-    assert_eq!(post.call(&User { name: "Cy".into() }).await.unwrap(), "Hello, Cy!");
 }

@@ -2,20 +2,22 @@
 //!
 //! A client that cannot store such a record applies it to its view, and publishes it to the other clients. It repeats that until
 //! the record is stored.
+//!
+//! A first worker also needs a new exchange for its exclusive queue. That stays in its own view, so no lasting binding refers to it.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, Exchange, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{Catalog, FOUND_SILENT, parse};
+use super::{Catalog, FOUND_SILENT, Key, parse};
 use crate::{
     link::{Link, unavailable},
     lock::lock,
-    names::CLIENTS,
-    record::Record,
+    names::{CLIENTS, TOPOLOGY, short_hash},
+    record::{ExchangeRecord, Record},
 };
 
 /// The rank of an unstored record is this plus its time in microseconds, so it follows all sequence numbers.
@@ -23,7 +25,7 @@ pub(super) const FIRST_RANK: u64 = 1 << 62;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// All clients have heard of a record after this time.
+/// All clients have received a record after this time.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
 
 /// For the deletion of a record that was never stored.
@@ -36,10 +38,20 @@ pub(super) struct Unstored {
     base: u64,
     rank: u64,
     record: Record,
-    /// The owner of what it replaces. A deletion does not apply to the next owner of a name.
+    /// The owner of the replaced record. A deletion does not apply to the next owner of a name.
     former_owner: Option<String>,
     #[serde(skip)]
     repetitions: u32,
+}
+
+impl Unstored {
+    fn table(&self) -> &'static str {
+        if self.subject.split('.').nth(1) == Some(TOPOLOGY) { TOPOLOGY } else { CLIENTS }
+    }
+
+    const fn is_deletion(&self) -> bool {
+        matches!(self.record, Record::Deleted { .. })
+    }
 }
 
 fn new_rank(link: &Link) -> u64 {
@@ -56,12 +68,35 @@ impl Catalog {
         self.link.control().send(self.link.names.subject("changed.unstored").into(), body);
     }
 
+    fn share(&self, unstored: &Unstored) {
+        if unstored.table() == CLIENTS {
+            self.publish(serde_json::json!(unstored).to_string().into());
+        }
+    }
+
+    /// Keeps a new exchange that the catalog has no room for.
+    pub(crate) async fn defer_exchange(&self, wanted: &Exchange) -> Result<()> {
+        let subject = self.exchange_key(&wanted.name).1;
+        let base = match self.read_one(TOPOLOGY, &subject).await? {
+            Some((_, Record::Exchange(_))) => return Ok(()),
+            deleted => deleted.map_or(0, |it| it.0),
+        };
+        // Clients that do this together must agree on the ID, which their bindings have.
+        let id = short_hash(&format!("{subject} {base}"));
+        self.defer(&subject, base, None, Record::Exchange(ExchangeRecord::new(wanted, id)));
+        Ok(())
+    }
+
+    pub(crate) fn is_stored(&self, Key(_, subject): &Key) -> bool {
+        self.deferred(subject).is_none()
+    }
+
     /// Asks the other clients for their unstored records.
     pub(crate) fn greet(&self) {
         self.publish(Bytes::new());
     }
 
-    /// Returns what has become of the message `base` through changes that only the views have.
+    /// Returns the record in the message `base`, with the unstored changes of other clients.
     pub(super) fn latest(
         &self,
         subject: &str,
@@ -93,7 +128,7 @@ impl Catalog {
             former_owner,
             repetitions: 0,
         };
-        self.publish(serde_json::json!(unstored).to_string().into());
+        self.share(&unstored);
         self.apply_unstored(unstored.clone());
         lock(&self.unstored).insert(subject.to_owned(), unstored);
     }
@@ -133,13 +168,13 @@ impl Catalog {
         if is_known {
             return Ok(());
         }
-        // It may have been stored and deleted meanwhile.
+        // It may have been stored and deleted since it was published.
         let applied = self.applied(CLIENTS).load(Relaxed);
         let stored = self.link.last(&self.link.names.stream(CLIENTS), subject).await?;
         if stored.is_none_or(|it| it.sequence == unstored.base)
             && applied == self.applied(CLIENTS).load(Relaxed)
         {
-            lock(&self.unstored).retain(|own, it| own != subject || it.record.owner().is_some());
+            lock(&self.unstored).retain(|own, it| own != subject || !it.is_deletion());
             self.apply_unstored(unstored);
         }
         Ok(())
@@ -151,11 +186,11 @@ impl Catalog {
             let _storing = self.storing.lock().await;
             lock(&self.unstored).retain(|_, it| {
                 it.repetitions = it.repetitions.saturating_add(1);
-                it.record.owner().is_some() || it.base > 0 || it.repetitions < MAX_REPETITIONS
+                !it.is_deletion() || it.base > 0 || it.repetitions < MAX_REPETITIONS
             });
             let mut all: Vec<_> = lock(&self.unstored).values().cloned().collect();
             all.sort_by_key(|it| it.rank);
-            all.iter().for_each(|it| self.publish(serde_json::json!(it).to_string().into()));
+            all.iter().for_each(|it| self.share(it));
             for unstored in all {
                 match self.store(&unstored).await {
                     Ok(true) => drop(lock(&self.unstored).remove(&unstored.subject)),
@@ -168,20 +203,21 @@ impl Catalog {
     }
 
     /// Returns whether it needs no further attempt.
-    async fn store(&self, Unstored { subject, base, record, .. }: &Unstored) -> Result<bool> {
+    async fn store(&self, unstored: &Unstored) -> Result<bool> {
+        let (Unstored { subject, base, record, .. }, table) = (unstored, unstored.table());
         if self.would_overtake(subject, record) {
             return Ok(false);
         }
-        let stored = self.link.last(&self.link.names.stream(CLIENTS), subject).await?;
+        let stored = self.link.last(&self.link.names.stream(table), subject).await?;
         let is_done = match stored {
             Some(newer) if newer.sequence != *base => {
-                if record.owner().is_some() && parse(subject, &newer.body)? != *record {
+                if !unstored.is_deletion() && parse(subject, &newer.body)? != *record {
                     return Err(unavailable(format!("another client has taken over {subject}")));
                 }
                 true
             }
             stored => self.write(subject, stored.map_or(0, |it| it.sequence), record).await?,
         };
-        self.refresh_table(CLIENTS).await.map(|()| is_done)
+        self.refresh_table(table).await.map(|()| is_done)
     }
 }

@@ -41,7 +41,7 @@ pub(crate) enum Speed {
     Unknown,
     /// Megabytes pass in a moment.
     Fast,
-    /// What was sent after `caught_up` may still be on its way.
+    /// Data that was sent after `caught_up` may still be in flight.
     Congested {
         caught_up: Instant,
     },

@@ -84,7 +84,7 @@ pub(crate) async fn ensure(
         }
         if link.url.is_provisioned {
             let why = format!(
-                "the topology is provisioned, but lacks the stream {stream}; create the streams of `postrider topology export --nats`"
+                "the topology is provisioned, but lacks the stream {stream}; create the streams of `postrider topology export --nats`, with `--queue` for a queue that it omits"
             );
             return Err(Error::new(ErrorKind::NotFound, "declare", why));
         }

@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The server closes a connection to which it owes 64 MiB.
 const MAX_BYTES: usize = 2 << 20;
 
-/// Until the link has proved fast. The server also closes a connection that takes 10 seconds for what it owes.
+/// Until the link has proved fast. The server also closes a connection that needs over 10 seconds for its pending data.
 const SLOW_BYTES: usize = 16 << 10;
 
 /// Requests grow with the messages that have arrived, because [`Pulls::close`] costs a message for each open place.

@@ -1,4 +1,4 @@
-//! Keeps the server from delivering again what is still crossing a slow link.
+//! Keeps the server from redelivering the messages that are still crossing a slow link.
 //!
 //! A subscription does not know those messages yet. So it renews all recent deliveries, including those to other workers.
 

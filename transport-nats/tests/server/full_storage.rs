@@ -1,4 +1,4 @@
-use postrider_core::{Queue, Transport, Verdict};
+use postrider_core::{Env, Queue, Transport, Verdict};
 use postrider_testkit::{
     nats::{Cluster, Server},
     proxy::Direction,
@@ -30,12 +30,30 @@ async fn fill(transport: &Nats) -> usize {
     accepted
 }
 
+/// As earlier releases do.
+async fn delay_without_a_slot(url: &str) {
+    let (client, mut headers) = (
+        async_nats::connect(url.split(',').next().unwrap()).await.unwrap(),
+        async_nats::HeaderMap::new(),
+    );
+    headers.insert(
+        "Nats-Schedule",
+        format!("@at {}", (Env::system().timestamp() + 2 * SECOND).to_rfc3339()),
+    );
+    headers.insert("Nats-Schedule-Target", "postrider.delayed.queue.q.due");
+    client
+        .request_with_headers("postrider.delayed.queue.q.1", headers, vec![1; 1_000].into())
+        .await
+        .unwrap();
+}
+
 async fn empty_full_store(url: String) {
     let (transport, queues) =
         (Nats::connect(&url).await.unwrap(), topology(&[Queue::durable("q")]));
     transport.declare(&queues).await.unwrap();
     publish(&transport, to("q", vec![1; 1_000]).after(2 * SECOND)).await;
-    let accepted = 1 + fill(&transport).await;
+    delay_without_a_slot(&url).await;
+    let accepted = 2 + fill(&transport).await;
     sleep(3 * SECOND).await;
     let worker = Nats::connect(&url).await.unwrap();
     worker.declare(&queues).await.unwrap();
@@ -43,7 +61,7 @@ async fn empty_full_store(url: String) {
     for _ in 0..accepted {
         delayed += take(&mut consumer).await[0];
     }
-    assert_eq!(delayed, 1);
+    assert_eq!(delayed, 2);
 }
 
 #[tokio::test]
