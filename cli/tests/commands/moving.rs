@@ -62,6 +62,9 @@ async fn continues_after_a_failure_and_keeps_the_file() {
         let command = ["move", &file, "--store", url, "--broker", url];
         assert!(fail(1, &command).contains("stop all of them first"));
         old.transport().close(TIMEOUT).await.unwrap();
+        // A client of stored tasks writes to its store in the background.
+        let store = old.store().unwrap().clone();
+        drop((old, publisher));
         let contents =
             || ["shop.db", "shop.db-wal"].map(|name| fs::read(folder.path().join(name)).unwrap());
         let before = contents();
@@ -100,7 +103,7 @@ async fn continues_after_a_failure_and_keeps_the_file() {
         );
         service.stop().await;
 
-        old.commit(Changes::new().item(ItemChange::put("order", "8", ""))).await.unwrap();
+        store.commit(Changes::new().item(ItemChange::put("order", "8", ""))).await.unwrap();
         assert!(fail(1, &command).contains("has run on the file since"));
     })
     .await;
