@@ -175,7 +175,7 @@ async fn a_rolling_restart_of_nats_repeats_nothing() {
         let invoiced = Arc::new(Mutex::new(Vec::new()));
         let audit = post.service("audit").state(invoiced.clone()).event(record).without_outbox();
         let (audit, program) = (audit.start().await.unwrap(), start(&[], &cluster.url(), &store));
-        let (process, ending) = (program.id().unwrap(), tokio::spawn(end_of(program)));
+        let (process, ending) = (program.id().unwrap(), tokio::spawn(program.wait_with_output()));
         let submit = async |number: usize| {
             post.submit(&WriteInvoice { number: number.to_string(), cents: 1_250 }).await.unwrap()
         };
@@ -199,7 +199,9 @@ async fn a_rolling_restart_of_nats_repeats_nothing() {
         }
         assert_eq!(invoiced.lock().unwrap().len(), tasks.len(), "an event was repeated");
         terminate(process);
-        let (has_succeeded, printed) = ending.await.unwrap();
+        let output = timeout(TIMEOUT, ending).await.unwrap().unwrap().unwrap();
+        let (has_succeeded, printed) =
+            (output.status.success(), String::from_utf8_lossy(&output.stdout));
         assert!(
             has_succeeded
                 && printed.contains("connection replaced")

@@ -134,10 +134,11 @@ impl Lease {
             let (renewed, limit) = (self.renewed(), 2 * self.heartbeat);
             *lock(&link.loss.lease_end) = Some(renewed + limit);
             sleep((self.heartbeat / 3).saturating_sub(link.env.now() - renewed)).await;
-            let late = |_| {
-                unavailable(format!("the lease of the connection was not renewed for {limit:?}"))
-            };
-            timeout_at(renewed + limit, self.renew(link)).await.map_err(late)??;
+            if let Ok(renewal) = timeout_at(renewed + limit, self.renew(link)).await {
+                renewal?;
+            } else if link.loss.is_due() {
+                return Ok(());
+            }
         }
     }
 

@@ -5,13 +5,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::lock::lock;
 
-/// Why a server ends a connection on purpose.
+/// The causes of a loss after which the next session inherits the deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notice {
     /// Lame-duck mode.
     Restart,
     /// Of the credentials.
     Expiry,
+    /// The lease has ended in a cluster. A busy server can restart without handing over the lead of that stream.
+    Election,
 }
 
 /// The end of a connection.
@@ -19,11 +21,16 @@ pub(crate) enum Notice {
 pub(crate) struct Loss {
     cause: OnceLock<String>,
     notice: Mutex<Option<Notice>>,
+    is_in_cluster: bool,
     signal: CancellationToken,
     pub(crate) lease_end: Mutex<Option<Instant>>,
 }
 
 impl Loss {
+    pub(crate) fn new(is_in_cluster: bool) -> Self {
+        Self { is_in_cluster, ..Self::default() }
+    }
+
     pub(crate) fn set(&self, cause: impl Into<String>) {
         self.cause.get_or_init(|| cause.into());
         self.signal.cancel();
@@ -47,6 +54,7 @@ impl Loss {
     /// Whether other clients may have taken over. A process that was frozen can get here before any timer.
     pub(crate) fn is_due(&self) -> bool {
         if lock(&self.lease_end).is_some_and(|end| !end.into_std().elapsed().is_zero()) {
+            self.set_notice(self.notice().or(self.is_in_cluster.then_some(Notice::Election)));
             self.set("the lease of the connection was not renewed in time");
         }
         self.is_set()

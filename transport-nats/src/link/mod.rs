@@ -147,7 +147,7 @@ impl Link {
             round_trip: (env.now() - began).min(url.heartbeat / 3),
             speed: Mutex::new(Speed::Unknown),
             unstored_leases: Mutex::default(),
-            loss: Arc::default(),
+            loss: Arc::new(Loss::new(info.cluster.is_some())),
             denials,
         });
         link.end_with_main();

@@ -96,6 +96,13 @@ impl Subscription {
             new.parcel.history = new.parcel.history.delivered();
         }
         let sequence = new.sequence;
+        // After a long election, this comes before the repeated acknowledgement.
+        if new.deliveries > 1
+            && self.session.link.is_cluster
+            && self.recent_acks.all.contains(&(sequence, new.time))
+        {
+            return self.acks.push((sequence, new.reply));
+        }
         let is_reused = match self.held.get_mut(&sequence) {
             // Its `ack_wait` has passed, for example during an election.
             Some(held) if held.time == new.time => {

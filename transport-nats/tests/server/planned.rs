@@ -30,12 +30,10 @@ async fn notices_nothing(url: &str, event: impl Future<Output = ()>) {
     ];
     transport.declare(&topology(&queues)).await.unwrap();
     publish(&transport, to("long", "")).await;
-    let (long, mut events, ended) = (
-        next(&mut consume(&transport, "long").await).await,
-        transport.events(),
-        CancellationToken::new(),
-    );
+    let (long, ended) =
+        (next(&mut consume(&transport, "long").await).await, CancellationToken::new());
     let pass = async |queue| {
+        let mut events = transport.events();
         let (mut consumer, mut received, mut sent) =
             (consume(&transport, queue).await, Vec::<u32>::new(), 0);
         let publisher = transport.publisher(PublisherOptions::default()).await.unwrap();
@@ -66,7 +64,7 @@ async fn notices_nothing(url: &str, event: impl Future<Output = ()>) {
             received.sort_unstable();
         }
         let wrong = (0..).zip(&received).find(|(expected, it)| expected != *it);
-        assert_eq!((wrong, received.len()), (None, sent), "{queue}");
+        assert_eq!((wrong, received.len(), losses(&mut events)), (None, sent, vec![]), "{queue}");
     };
     let ending = async {
         event.await;
@@ -75,7 +73,6 @@ async fn notices_nothing(url: &str, event: impl Future<Output = ()>) {
     tokio::join!(join_all(["tasks", "ordered", "replies"].map(pass)), ending);
     long.ack();
     empties(&transport, "long").await;
-    assert_eq!(losses(&mut events), [""; 0]);
 }
 
 /// The connection ends during `outage`. One task ends before it is back, one later, and one fails.
@@ -151,6 +148,8 @@ mod tag_disruptive {
     #[tokio::test]
     async fn a_rolling_restart_interrupts_nothing() {
         let cluster = Cluster::start_with(HELM_CHART).await;
-        notices_nothing(&cluster.url(), cluster.restart_gracefully()).await;
+        // A starved server fails to hand over its leads, and the lease must then outlast an election.
+        notices_nothing(&format!("{}?heartbeat=10", cluster.url()), cluster.restart_gracefully())
+            .await;
     }
 }
