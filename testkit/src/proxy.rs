@@ -22,6 +22,7 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    panic::AssertUnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -109,7 +110,7 @@ struct Shared {
     /// For each direction.
     bytes: [AtomicU64; 2],
     /// For each direction. Connections take turns while the proxy is throttled.
-    turns: [Mutex<()>; 2],
+    turns: AssertUnwindSafe<[Mutex<()>; 2]>,
 }
 
 /// TCP proxy on a free port of 127.0.0.1. Dropping it closes all connections.
