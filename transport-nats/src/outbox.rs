@@ -17,6 +17,7 @@ use futures_util::StreamExt;
 use postrider_core::{Overflow, Result, Verdict};
 use tokio::{
     sync::Notify,
+    task::yield_now,
     time::{Instant, sleep},
 };
 
@@ -38,6 +39,9 @@ const CONTROL_BYTES: usize = 1 << 10;
 
 /// Half of the default duplicate window.
 const MAX_REPEAT_TIME: Duration = Duration::from_secs(60);
+
+/// The copies that are encoded without yielding. The same thread must renew the lease.
+const MAX_BATCH: usize = 128;
 
 const RESEND_PAUSE: Duration = Duration::from_millis(100);
 
@@ -137,7 +141,7 @@ pub(crate) struct Outbox {
     pub(crate) inbox: String,
     state: Mutex<State>,
     /// The copies that the thread of the session has not seen yet. Locked after `state`.
-    new: Mutex<Vec<Copy>>,
+    new: Mutex<VecDeque<Copy>>,
     arrived: Notify,
     /// New copies wait while it is locked.
     pub(crate) gate: tokio::sync::Mutex<()>,
@@ -178,18 +182,29 @@ impl Outbox {
         loop {
             self.arrived.notified().await;
             let _open = self.gate.lock().await;
-            let mut state = lock(&self.state);
-            std::mem::swap(&mut batch, &mut *lock(&self.new));
-            for copy in batch.drain(..) {
-                match copy.order().map(|order| state.behind.entry(order)) {
-                    Some(Entry::Occupied(waiting)) => waiting.into_mut().push_back(copy),
-                    first => {
-                        first.map(Entry::or_default);
-                        self.send(&mut state, copy);
-                    }
+            if self.send_batch(&mut batch) {
+                self.arrived.notify_one();
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Returns whether further copies may wait. `batch` only saves an allocation.
+    fn send_batch(&self, batch: &mut Vec<Copy>) -> bool {
+        let (mut state, mut new) = (lock(&self.state), lock(&self.new));
+        let waiting = new.len();
+        batch.extend(new.drain(..waiting.min(MAX_BATCH)));
+        drop(new);
+        for copy in batch.drain(..) {
+            match copy.order().map(|order| state.behind.entry(order)) {
+                Some(Entry::Occupied(waiting)) => waiting.into_mut().push_back(copy),
+                first => {
+                    first.map(Entry::or_default);
+                    self.send(&mut state, copy);
                 }
             }
         }
+        waiting >= MAX_BATCH
     }
 
     fn send(&self, state: &mut State, mut copy: Copy) {
