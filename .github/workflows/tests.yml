@@ -1,4 +1,5 @@
 # Only calls the steps of scripts/test: `ci` for each change, and `full` for a tag or on request.
+# `packages` also runs weekly, because a new version of a dependency can break new projects at any time.
 name: tests
 
 on:
@@ -7,6 +8,8 @@ on:
     branches: [main]
     tags: ["*"]
   workflow_dispatch:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -22,9 +25,11 @@ jobs:
       - id: plan
         env:
           WITH_FULL: ${{ github.event_name == 'workflow_dispatch' || github.ref_type == 'tag' }}
+          IS_WEEKLY: ${{ github.event_name == 'schedule' }}
         run: |
           tiers=(ci)
           if [[ $WITH_FULL == true ]]; then tiers+=(full); fi
+          if [[ $IS_WEEKLY == true ]]; then tiers=(packages); fi
           missing=$(scripts/test --missing "${tiers[@]}")
           echo "steps=$(jq --raw-input --null-input --compact-output '[inputs]' <<<"$missing")" >>"$GITHUB_OUTPUT"
 

@@ -50,6 +50,7 @@ impl Encryption {
 
 pub(crate) fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
     let provider = CryptoProvider::get_default().cloned();
+    #[allow(deprecated, reason = "the other provider needs a large build of C code")]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
     let unusable = |error: rustls::Error| invalid(format!("cannot configure TLS: {error}"));
     let config = ClientConfig::builder_with_provider(provider)

@@ -24,6 +24,7 @@ pub(crate) type Tls = MakeRustlsConnect;
 
 pub(crate) fn connector(url: &Url) -> Result<Tls> {
     let provider = CryptoProvider::get_default().cloned();
+    #[allow(deprecated, reason = "the other provider needs a large build of C code")]
     let provider = provider.unwrap_or_else(|| Arc::new(crypto::ring::default_provider()));
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

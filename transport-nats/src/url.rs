@@ -259,6 +259,7 @@ impl Url {
         // The library lets rustls choose a provider, which panics if another crate has enabled a second one.
         // A provider that the program has installed stays.
         if self.requires_tls || server.tls_required() {
+            #[allow(deprecated, reason = "the other provider needs a large build of C code")]
             let _ = ring::default_provider().install_default();
         }
         options = options.custom_inbox_prefix(&self.inbox_prefix);

@@ -231,6 +231,7 @@ impl TlsClient {
         for broker in self.brokers() {
             let certificate = CertificateDer::from_pem_slice(broker.file("expired.pem").as_bytes());
             let key = PrivateKeyDer::from_pem_slice(broker.file("expired.key").as_bytes());
+            #[allow(deprecated, reason = "the other provider needs a large build of C code")]
             let provider = Arc::new(rustls::crypto::ring::default_provider());
             let config = ServerConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()
