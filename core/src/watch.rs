@@ -57,6 +57,11 @@ impl<T> Sender<T> {
         self.inner.receiver_count()
     }
 
+    /// As [`watch::Sender::closed`].
+    pub async fn closed(&self) {
+        self.inner.closed().await;
+    }
+
     /// As [`watch::Sender::send_replace`].
     pub fn send_replace(&self, value: T) -> T {
         let previous = self.inner.send_replace(value);

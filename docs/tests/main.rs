@@ -11,6 +11,8 @@
 mod markdown;
 #[cfg(target_os = "linux")]
 mod nats;
+#[cfg(unix)]
+mod one_file;
 mod pages;
 #[cfg(target_os = "linux")]
 #[path = "../../examples/tests/common/mod.rs"]
@@ -34,9 +36,12 @@ mod examples {
 }
 
 use std::{
-    env,
+    env, fs,
+    path::Path,
     process::{Command, ExitCode, Termination},
 };
+
+use postrider::sqlite::rusqlite::Connection;
 
 /// Runs the `main` of an example in a process of its own, because log subscribers and the names of
 /// in-memory brokers are global.
@@ -57,4 +62,15 @@ fn run_alone<T: Termination>(module: &str, main: fn() -> T) {
         .unwrap();
     let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && printed.contains(" 1 passed;"), "{printed}");
+    for file in fs::read_dir(&folder).unwrap().map(|it| it.unwrap().path()) {
+        if file.extension() == Some("db".as_ref()) {
+            assert_complete_without_its_log(&file);
+        }
+    }
+}
+
+fn assert_complete_without_its_log(database: &Path) {
+    let alone = fs::read(database).unwrap();
+    Connection::open(database).unwrap().execute_batch("pragma wal_checkpoint").unwrap();
+    assert!(alone == fs::read(database).unwrap(), "the log of {database:?} has more");
 }

@@ -22,9 +22,9 @@ async fn add(saga: Saga, Order(first): Order) -> Result<i64, HandlerError> {
     Ok(first + saga.receive::<Order>().await.0.0)
 }
 
-/// Defines `joins`, for one kind of pool.
+/// Defines `joins`, for one kind of pool. `$ending` is SQL that ends a transaction.
 macro_rules! joins {
-    ($pool:ty) => {
+    ($pool:ty, $ending:literal) => {
         /// `other` is another database with the tables of a store.
         async fn joins(url: &str, other: &str) {
             let (post, pool) = (Postrider::open(url).await.unwrap(), <$pool>::connect(url).await.unwrap());
@@ -69,6 +69,13 @@ macro_rules! joins {
             assert!(matches!(&error, postrider::PublishError::Transport(it) if it.kind() == ErrorKind::Conflict), "{error}");
             tx.rollback().await.unwrap();
 
+            let mut tx = pool.begin().await.unwrap();
+            let _may_fail = sqlx::raw_sql($ending).execute(&mut *tx).await;
+            let error = post.in_transaction(&mut tx).start_saga("4", &Order(4)).await.unwrap_err();
+            assert!(error.to_string().contains("the transaction has ended"), "{error}");
+            drop(tx);
+            assert!(post.saga::<Order>("4").status().await.is_err());
+
             for has_tables in [false, true] {
                 if has_tables {
                     postrider::store(other).await.unwrap();
@@ -84,14 +91,13 @@ macro_rules! joins {
 mod sqlite {
     use super::*;
 
-    joins!(sqlx::SqlitePool);
+    joins!(sqlx::SqlitePool, "insert or rollback into orders (rowid) values (1)");
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn messages_are_sent_only_after_the_commit() {
         let folder = tempfile::tempdir().unwrap();
-        let [own, other] = ["own.db", "other.db"].map(|name| folder.path().join(name));
-        std::fs::write(&other, "").unwrap();
-        joins(&format!("sqlite:{}", own.display()), &format!("sqlite:{}", other.display())).await;
+        let url = |name| format!("sqlite://{}/{name}?mode=rwc", folder.path().display());
+        joins(&url("our%20shop.db"), &url("other.db")).await;
     }
 }
 
@@ -102,7 +108,7 @@ mod postgres {
     use super::*;
     use crate::servers::with_database;
 
-    joins!(sqlx::PgPool);
+    joins!(sqlx::PgPool, "rollback");
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs PostgreSQL"]

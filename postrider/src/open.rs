@@ -44,7 +44,7 @@ async fn open(url: &str) -> Result<Arc<dyn Store>> {
         "memory" => Ok(Arc::new(InMemoryStore::default())),
         #[cfg(feature = "sqlite")]
         "sqlite" => {
-            let path = postrider_sqlite::path_of(url)?;
+            let path = postrider_sqlite::file_of(url)?;
             Ok(Arc::new(postrider_store_sqlite::SqliteStore::open(path).await?))
         }
         #[cfg(feature = "postgres")]
@@ -88,7 +88,7 @@ mod tests {
     #[cfg(feature = "sqlite")]
     #[tokio::test]
     async fn rejects_options_and_missing_paths_of_sqlite() {
-        for url in ["sqlite:", "sqlite:shop.db?mode=rwc"] {
+        for url in ["sqlite:", "sqlite:shop.db?mode=ro"] {
             assert_eq!(store(url).await.unwrap_err().kind(), ErrorKind::Invalid);
         }
     }

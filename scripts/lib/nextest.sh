@@ -5,7 +5,7 @@ nextest=(--workspace --locked --user-config-file=none)
 
 # What needs root on Debian.
 servers_of_root=' 3.10 proton cluster pgbouncer '
-tests_of_root='test(/tag_(foreign|pgbouncer|own_postgres|shifted_clock|browser|small_disk)::|^cluster::tag_cluster|fault=NodeOutage/)
+tests_of_root='test(/tag_(foreign|pgbouncer|own_postgres|shifted_clock|browser|root|small_disk)::|^cluster::tag_cluster|fault=NodeOutage/)
     | test(/no_job_stops_in_silence|ends_as_process_one/)'
 
 # Sets `targets` to the options of Cargo that select the test targets with `test = false`. All their tests need servers.

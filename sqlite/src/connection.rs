@@ -5,7 +5,7 @@ use std::{path::Path, thread, time::Duration};
 use postrider_core::{Error, ErrorKind, Result};
 use rusqlite::{Connection, OptionalExtension, config::DbConfig};
 
-use crate::error::explain;
+use crate::{error::explain, log};
 
 /// The maximum wait for a lock of another process, in milliseconds.
 const MAX_LOCK_WAIT: i32 = 5_000;
@@ -27,6 +27,8 @@ pub fn open(path: &Path) -> Result<Connection> {
             .with_context("path", path.display().to_string()));
     }
     connection.pragma_update(None, "synchronous", "full").map_err(failed)?;
+    // On macOS, a plain flush leaves the data in the cache of the drive.
+    set(&connection, "pragma fullfsync = on").map_err(failed)?;
     connection.set_prepared_statement_cache_capacity(64);
     // Otherwise SQLite compiles some statements again for each new value.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(failed)?;
@@ -42,6 +44,7 @@ pub fn prepare_for_writing(connection: &Connection) -> Result<()> {
         "pragma cache_size = -4096",
         // In pages. A checkpoint copies each page once, however many commits have changed it.
         "pragma wal_autocheckpoint = 4000",
+        &format!("pragma journal_size_limit = {}", log::MAX_BYTES),
     ];
     let applied = settings.into_iter().try_for_each(|sql| set(connection, sql));
     applied.and(overwrite_free_pages(connection, false)).map_err(|error| explain("open", &error))
@@ -60,6 +63,15 @@ pub fn set(connection: &Connection, pragma: &str) -> rusqlite::Result<()> {
 
 /// Moves the log into the file and empties it, unless another connection keeps using it.
 pub fn clear_log(connection: &mut Connection) {
+    if !truncate_log(connection) {
+        tracing::debug!(
+            "log not emptied; erased events stay in it until later writes replace them"
+        );
+    }
+}
+
+/// Returns whether it has emptied the log.
+pub(crate) fn truncate_log(connection: &mut Connection) -> bool {
     // All writes wait meanwhile, and a backup may read for minutes.
     let wait_briefly = |attempt| attempt < MAX_READER_WAIT && wait_for_lock(attempt);
     let cleared = connection.busy_handler(Some(wait_briefly as fn(i32) -> bool)).and_then(|()| {
@@ -67,11 +79,7 @@ pub fn clear_log(connection: &mut Connection) {
         let is_busy = connection.query_row(sql, [], |row| row.get::<_, bool>(0));
         connection.busy_handler(Some(wait_for_lock as fn(i32) -> bool)).and(is_busy)
     });
-    if !matches!(cleared, Ok(false)) {
-        tracing::debug!(
-            "log not emptied; erased events stay in it until later writes replace them"
-        );
-    }
+    matches!(cleared, Ok(false))
 }
 
 /// Returns the new journal mode.

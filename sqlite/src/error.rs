@@ -1,9 +1,18 @@
 use postrider_core::{Error, ErrorKind};
-use rusqlite::ErrorCode;
+use rusqlite::{ErrorCode, ffi};
+
+/// SQLite's codes for a file that was deleted or renamed while it was open. It uses them only in a few cases.
+const GONE: i32 = ffi::SQLITE_READONLY_DBMOVED;
+const GONE_DURING_COMMIT: i32 = ffi::SQLITE_IOERR_VNODE;
 
 /// Converts an error of SQLite.
 #[must_use]
 pub fn explain(operation: &'static str, error: &rusqlite::Error) -> Error {
+    if is_gone(error) {
+        let is_unknown = extended_code(error) == Some(GONE_DURING_COMMIT);
+        let kind = if is_unknown { ErrorKind::Unknown } else { ErrorKind::Closed };
+        return Error::new(kind, operation, error.to_string()).with_outage_mark(true);
+    }
     let (kind, reason) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
             (ErrorKind::Unavailable, "another process or connection keeps the file locked")
@@ -49,10 +58,35 @@ pub fn is_disk_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::DiskFull)
 }
 
+/// Whether the database was deleted or replaced, so that only a restart helps.
+#[must_use]
+pub fn is_gone(error: &rusqlite::Error) -> bool {
+    matches!(extended_code(error), Some(GONE | GONE_DURING_COMMIT))
+}
+
+fn extended_code(error: &rusqlite::Error) -> Option<i32> {
+    error.sqlite_error().map(|it| it.extended_code)
+}
+
+pub(crate) fn gone(cause: &str) -> rusqlite::Error {
+    failure(GONE, cause.to_owned())
+}
+
+pub(crate) fn gone_during_commit(cause: &rusqlite::Error) -> rusqlite::Error {
+    failure(GONE_DURING_COMMIT, format!("the changes may be stored or not, because {cause}"))
+}
+
+pub(crate) fn locked(holder: Option<String>) -> rusqlite::Error {
+    let by = holder.map(|it| format!(" by {it}")).unwrap_or_default();
+    failure(ffi::SQLITE_BUSY, format!("database is locked{by}"))
+}
+
+fn failure(code: i32, message: String) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(code), Some(message))
+}
+
 #[cfg(test)]
 mod tests {
-    use rusqlite::ffi;
-
     use super::*;
 
     #[test]
@@ -61,6 +95,8 @@ mod tests {
             (ffi::SQLITE_BUSY, ErrorKind::Unavailable, true),
             (ffi::SQLITE_FULL, ErrorKind::Unavailable, true),
             (ffi::SQLITE_IOERR, ErrorKind::Unknown, true),
+            (GONE, ErrorKind::Closed, true),
+            (GONE_DURING_COMMIT, ErrorKind::Unknown, true),
             (ffi::SQLITE_READONLY, ErrorKind::Unauthorized, true),
             (ffi::SQLITE_CANTOPEN, ErrorKind::Invalid, true),
             (ffi::SQLITE_NOTADB, ErrorKind::Invalid, true),

@@ -7,13 +7,45 @@
 
 pub mod connection;
 mod error;
+mod file;
+mod handle;
+mod identity;
+mod locks;
+mod log;
 mod migrations;
+mod notes;
+mod owner;
+mod reserve;
+mod stalls;
+mod thread;
+mod turns;
 mod url;
 mod version;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use postrider_core::Env;
+
 pub use self::{
-    error::{explain, is_disk_full},
+    error::{explain, is_disk_full, is_gone},
+    file::OpenFile,
+    handle::{Handle, Turn},
     migrations::Migrations,
-    url::path_of,
+    owner::give_to_owner_of,
+    reserve::Reserve,
+    thread::Thread,
+    url::{file_of, path_of},
     version::check_version,
 };
+
+/// A second in the unit of [`now`].
+const SECOND: i64 = 1_000_000;
+
+/// Returns the microseconds since 1970. Unlike an instant, processes can compare them.
+fn now() -> i64 {
+    Env::system().timestamp().timestamp_micros()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

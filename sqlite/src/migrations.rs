@@ -3,7 +3,7 @@ use std::path::Path;
 use postrider_core::{Error, ErrorKind, Result};
 use rusqlite::Connection;
 
-use crate::{connection::open, error::explain};
+use crate::{error::explain, handle::Handle};
 
 /// The scripts that create and update a set of tables.
 #[derive(Debug)]
@@ -45,7 +45,8 @@ impl Migrations {
         if !path.exists() {
             return Ok(self.scripts.len());
         }
-        let version = version(&open(path)?, self.table).map_err(|error| explain("read", &error))?;
+        let connection = Handle::open(path)?;
+        let version = version(&connection, self.table).map_err(|error| explain("read", &error))?;
         Ok(self.scripts.len().saturating_sub(version.applied))
     }
 }
@@ -93,6 +94,7 @@ mod tests {
     use std::{sync::Barrier, thread};
 
     use super::*;
+    use crate::connection::open;
 
     const SCRIPTS: &[&str] = &[
         "create table postrider_migrations (version int); insert into postrider_migrations (version) values (1)",

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::Changes;
 use postrider_postgres::Failure;
-use sqlx::{AssertSqlSafe, Postgres, Transaction};
+use sqlx::{AssertSqlSafe, Executor, Postgres, Transaction};
 use tokio_postgres::error::SqlState;
 
 use crate::{PostgresStore, to_json};
@@ -27,7 +27,9 @@ impl PostgresStore {
     ///
     /// # Errors
     ///
-    /// `Mismatch` if the transaction is on another database, and those of [`Store::commit`](postrider_patterns::Store::commit).
+    /// - `Invalid` if the transaction has ended
+    /// - `Mismatch` if the transaction is on another database
+    /// - those of [`Store::commit`](postrider_patterns::Store::commit)
     pub async fn apply_in(
         &self,
         transaction: &mut Transaction<'_, Postgres>,
@@ -43,6 +45,9 @@ impl PostgresStore {
             Some(known) => known,
             None => self.read_identity().await?,
         };
+        // It fails after a `rollback` or `commit` in the user's SQL, where the changes would be committed at once.
+        let check_open = sqlx::raw_sql("savepoint postrider; release savepoint postrider");
+        transaction.execute(check_open).await.map_err(|error| explain(&error, &own))?;
         loop {
             let query = sqlx::query_scalar(AssertSqlSafe(&*sql)).bind(&changes).bind(&own);
             let found: String =
@@ -80,6 +85,11 @@ fn explain(error: &sqlx::Error, own: &str) -> Error {
     match SqlState::from_code(&error.code().unwrap_or_default()) {
         SqlState::INVALID_SCHEMA_NAME | SqlState::UNDEFINED_FUNCTION => {
             mismatch("a database without the tables of the store", own)
+        }
+        SqlState::NO_ACTIVE_SQL_TRANSACTION => {
+            let why =
+                "the transaction has ended by a `rollback` or `commit` in its SQL; begin a new one";
+            Error::new(ErrorKind::Invalid, "commit", why).with_outage_mark(false)
         }
         code => Failure::Rejected(code, error.message().to_owned()).explain("commit"),
     }

@@ -1,24 +1,32 @@
 //! Commits calls together, so that they share one wait for the disk, but not their failures.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use chrono::{DateTime, Utc};
 use postrider_core::Env;
-use postrider_sqlite::{connection, is_disk_full};
-use rusqlite::{Connection, ErrorCode, ffi};
+use postrider_sqlite::{Handle, Reserve, connection, is_disk_full};
+use rusqlite::{ErrorCode, ffi};
 use tokio::sync::watch;
 
 use crate::{
     Transaction,
     call::{Call, Origin},
+    watchdog::Attempts,
 };
+
+/// The maximum wait for the lock of another connection.
+const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// The connection that writes.
 pub(crate) struct Committer {
-    connection: Connection,
+    connection: Handle,
+    attempts: Arc<Attempts>,
     state: Arc<State>,
     work: watch::Sender<()>,
     last_disk_full: watch::Sender<Option<DateTime<Utc>>>,
@@ -51,8 +59,13 @@ enum Failure {
 }
 
 impl Committer {
-    #[allow(unused_mut, clippy::let_unit_value, reason = "differs between versions of rusqlite")]
-    pub(crate) fn new(mut connection: Connection, work: watch::Sender<()>) -> Self {
+    #[allow(clippy::let_unit_value, reason = "differs between versions of rusqlite")]
+    pub(crate) fn new(
+        mut handle: Handle,
+        work: watch::Sender<()>,
+        attempts: Arc<Attempts>,
+    ) -> Self {
+        let connection = handle.connection_mut();
         let state = Arc::new(State::default());
         let (on_commit, on_rollback) = (Arc::clone(&state), Arc::clone(&state));
         // Turns the commits of a call into rollbacks: its own `commit`, and each statement after a rollback.
@@ -60,7 +73,7 @@ impl Committer {
         let _ = connection.commit_hook(Some(move || !on_commit.may_commit.load(Relaxed)));
         let _ =
             connection.rollback_hook(Some(move || on_rollback.is_rolled_back.store(true, Relaxed)));
-        Self { connection, state, work, last_disk_full: watch::Sender::default() }
+        Self { connection: handle, attempts, state, work, last_disk_full: watch::Sender::default() }
     }
 
     pub(crate) fn last_disk_full(&self) -> watch::Receiver<Option<DateTime<Utc>>> {
@@ -70,19 +83,31 @@ impl Committer {
     /// Commits and finishes the calls. If there are several, they must be able to run again.
     pub(crate) fn run(&mut self, calls: Vec<Box<dyn Call>>) {
         self.run_with(Savepoints::ForUsers, calls);
+        self.connection.tend_log();
     }
 
     fn run_with(&mut self, savepoints: Savepoints, mut calls: Vec<Box<dyn Call>>) {
+        self.attempts.begin();
+        let turn = self.connection.begin_writing(LOCK_WAIT);
+        let is_locked_out = turn.as_ref().is_err_and(connection::is_locked);
         let tx = Transaction::new(&self.connection);
-        let committed = self.commit(&tx, savepoints, &mut calls);
-        if !self.connection.is_autocommit() {
-            // If it fails too, the next transaction reports the reason.
-            let _ = self.execute("rollback");
-        }
+        let committed = turn.map_err(Failure::File).and_then(|_turn| {
+            let committed = self.commit(&tx, savepoints, &mut calls);
+            if !self.connection.is_autocommit() {
+                // If it fails too, the next transaction reports the reason.
+                let _ = self.execute("rollback");
+            }
+            committed
+        });
+        self.attempts.end(is_locked_out);
+        let committed =
+            committed.and_then(|()| self.connection.check_commit().map_err(Failure::File));
         if tx.is_disk_full()
             || matches!(&committed, Err(Failure::Call(error) | Failure::File(error)) if is_disk_full(error))
         {
             self.last_disk_full.send_replace(Some(Env::system().timestamp()));
+            // A worker of stored tasks must commit before the broker has anything to write.
+            Reserve::of(self.connection.file().path()).spend_if_full();
         }
         let failure = match committed {
             Ok(()) => {
@@ -90,7 +115,7 @@ impl Committer {
                     self.work.send_replace(());
                 }
                 if tx.erases() {
-                    connection::clear_log(&mut self.connection);
+                    connection::clear_log(self.connection.connection_mut());
                 }
                 None
             }
@@ -109,13 +134,13 @@ impl Committer {
         }
     }
 
+    /// Runs the calls in the open transaction, and commits it.
     fn commit(
         &self,
         tx: &Transaction<'_>,
         savepoints: Savepoints,
         calls: &mut [Box<dyn Call>],
     ) -> Result<(), Failure> {
-        self.execute("begin immediate").map_err(Failure::File)?;
         self.state.is_rolled_back.store(false, Relaxed);
         if let [call] = calls {
             if !call.run(tx) {

@@ -5,23 +5,33 @@ use rusqlite::{Connection, OptionalExtension, Result, Row, params};
 
 use crate::to_integer;
 
-pub(crate) const DUE: &str =
-    "select due, key from postrider_items where kind = ?1 and due <= ?2 order by due, key limit ?3";
+pub(crate) const DUE: &str = "select due, key from postrider_items
+    where kind = ?1 and due <= ?2 and (due <= ?4 or owner is null) order by due, key limit ?3";
 
 const DUE_IN_LANE: &str = "select due, key from postrider_items
-    where kind = ?1 and due <= ?2 and tenant = ?4 and lane = ?5 order by due, key limit ?3";
+    where kind = ?1 and due <= ?2 and (due <= ?4 or owner is null) and tenant = ?5 and lane = ?6
+    order by due, key limit ?3";
 
 /// SQLite uses a partial index only if the statement repeats its condition literally.
 pub(crate) const DUE_SAGAS_IN_LANE: &str =
     "select due, key from postrider_items indexed by postrider_items_lane
-    where kind = 'saga' and due <= ?2 and tenant = ?4 and lane = ?5 order by due, key limit ?3";
+    where kind = 'saga' and due <= ?2 and (due <= ?4 or owner is null) and tenant = ?5 and lane = ?6
+    order by due, key limit ?3";
 
-/// Returns the keys of the items that are due at `now`, the longest due first. Without `lanes`, looks in all of them.
+/// The latest due times that have come, in microseconds since 1970.
+#[derive(Clone, Copy)]
+pub(crate) struct Due {
+    pub(crate) now: i64,
+    /// For items with an owner. It is earlier than `now` if their leases could not be renewed.
+    pub(crate) leases_end: i64,
+}
+
+/// Returns the keys of the items that are due, the longest due first. Without `lanes`, looks in all of them.
 pub(crate) fn due_keys(
     connection: &Connection,
     kind: &str,
     lanes: Option<&[Lane]>,
-    now: i64,
+    Due { now, leases_end }: Due,
     max: usize,
 ) -> Result<Vec<String>> {
     let limit = to_integer(max as u64);
@@ -31,7 +41,7 @@ pub(crate) fn due_keys(
         let sql = if kind == "saga" { DUE_SAGAS_IN_LANE } else { DUE_IN_LANE };
         let mut statement = connection.prepare_cached(sql)?;
         for Lane { tenant, name, .. } in lanes {
-            let values = params![kind, now, limit, tenant.as_str(), name];
+            let values = params![kind, now, limit, leases_end, tenant.as_str(), name];
             due.extend(statement.query_map(values, read)?.collect::<Result<Vec<_>>>()?);
         }
         due.sort_unstable();
@@ -39,7 +49,9 @@ pub(crate) fn due_keys(
         due.dedup();
     } else {
         let mut statement = connection.prepare_cached(DUE)?;
-        due = statement.query_map(params![kind, now, limit], read)?.collect::<Result<_>>()?;
+        due = statement
+            .query_map(params![kind, now, limit, leases_end], read)?
+            .collect::<Result<_>>()?;
     }
     Ok(due.into_iter().take(max).map(|(_, key)| key).collect())
 }

@@ -119,6 +119,7 @@ mod saga_groups;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod transaction;
+mod watchdog;
 mod writer;
 
 use std::{any::Any, path::Path, sync::Arc, time::Duration};
@@ -131,7 +132,7 @@ use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
     QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
 };
-use postrider_sqlite::connection;
+use postrider_sqlite::{Handle, OpenFile};
 use rusqlite::{OptionalExtension, params};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -146,6 +147,7 @@ use self::{
     migrations::TABLES,
     readers::Readers,
     transaction::{read_event, read_item},
+    watchdog::Watchdog,
     writer::Writer,
 };
 
@@ -159,6 +161,9 @@ pub mod reexports {
 ///
 /// All writes share one thread, which commits those that arrive at the same time together. If one of them fails, the
 /// others are still committed.
+///
+/// If the file is deleted or replaced while the store is open, all calls fail with `Closed`. Dropping the store blocks until
+/// its commits are moved from the log into the file.
 #[derive(Debug)]
 pub struct SqliteStore {
     writer: Writer,
@@ -166,9 +171,8 @@ pub struct SqliteStore {
     lookups: Lookups,
     last_disk_full: watch::Receiver<Option<DateTime<Utc>>>,
     work: watch::Sender<()>,
-    /// Canonical.
-    #[cfg(feature = "sqlx09")]
-    path: std::path::PathBuf,
+    watchdog: Watchdog,
+    file: Arc<OpenFile>,
 }
 
 impl SqliteStore {
@@ -182,30 +186,24 @@ impl SqliteStore {
     pub async fn open(path: impl AsRef<Path> + Send) -> Result<Self> {
         let path = path.as_ref().to_owned();
         postrider_sqlite::check_version();
-        let work = watch::Sender::default();
-        #[allow(unused_variables, reason = "depends on the features")]
-        let (connection, readers, lookups, path) = readers::run_blocking("open", move || {
-            let connection = connection::open(&path)?;
+        readers::run_blocking("open", move || {
+            let connection = Handle::open_for_writing(&path)?;
             TABLES.apply(&connection)?;
-            connection::prepare_for_writing(&connection)?;
-            Ok((
-                connection,
-                Readers::open(&path)?,
-                Lookups::start(&path)?,
-                path.canonicalize().unwrap_or(path),
-            ))
+            let file = Arc::clone(connection.file());
+            let watchdog = Watchdog::start(Arc::clone(&file))?;
+            let work = watch::Sender::default();
+            let committer = Committer::new(connection, work.clone(), watchdog.attempts());
+            Ok(Self {
+                readers: Readers::open(&path)?,
+                lookups: Lookups::start(&path)?,
+                last_disk_full: committer.last_disk_full(),
+                writer: Writer::start(committer)?,
+                work,
+                watchdog,
+                file,
+            })
         })
-        .await?;
-        let committer = Committer::new(connection, work.clone());
-        Ok(Self {
-            last_disk_full: committer.last_disk_full(),
-            writer: Writer::start(committer)?,
-            readers,
-            lookups,
-            work,
-            #[cfg(feature = "sqlx09")]
-            path,
-        })
+        .await
     }
 
     /// Returns the `SqliteStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.
@@ -400,6 +398,15 @@ impl Store for SqliteStore {
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {
         *self.last_disk_full.borrow()
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        let holder = self.watchdog.is_long_stall().then(|| self.file.writer())?;
+        Some(format!("the file is locked by {}", holder.as_deref().unwrap_or("a transaction")))
+    }
+
+    fn stalled_for(&self, recovery: Duration) -> Duration {
+        self.file.stalled_for(recovery)
     }
 
     fn backend(&self) -> Option<&dyn Any> {

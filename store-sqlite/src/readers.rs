@@ -4,7 +4,7 @@ use std::{
 };
 
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_sqlite::{connection, explain};
+use postrider_sqlite::{Handle, explain};
 use rusqlite::Connection;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
@@ -13,13 +13,13 @@ const CONNECTIONS: usize = 4;
 /// Connections for reading, which do not wait for writes.
 #[derive(Debug)]
 pub(crate) struct Readers {
-    idle: Arc<Mutex<Vec<Connection>>>,
+    idle: Arc<Mutex<Vec<Handle>>>,
     permits: Arc<Semaphore>,
 }
 
 impl Readers {
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        let idle = (0..CONNECTIONS).map(|_| connection::open(path)).collect::<Result<_>>()?;
+        let idle = (0..CONNECTIONS).map(|_| Handle::open(path)).collect::<Result<_>>()?;
         Ok(Self {
             idle: Arc::new(Mutex::new(idle)),
             permits: Arc::new(Semaphore::new(CONNECTIONS)),
@@ -34,11 +34,11 @@ impl Readers {
         let idle = Arc::clone(&self.idle);
         run_blocking("read", move || {
             let connection = lock(&idle).pop();
-            let Some(connection) = connection else { return Err(failed("read")) };
-            let result = query(&connection).map_err(|error| explain("read", &error));
+            let Some(mut connection) = connection else { return Err(failed("read")) };
+            let result = connection.check_before_reading().and_then(|()| query(&connection));
             lock(&idle).push(connection);
             drop(permit);
-            result
+            result.map_err(|error| explain("read", &error))
         })
         .await
     }

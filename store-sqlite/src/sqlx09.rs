@@ -22,6 +22,7 @@ impl SqliteStore {
     ///
     /// # Errors
     ///
+    /// - `Invalid` if the transaction has ended, as after an error with `on conflict rollback`
     /// - `Mismatch` if the transaction is on another file
     /// - `Unsupported` for erased streams, which only the store's own connection overwrites
     /// - those of [`Store::commit`](postrider_patterns::Store::commit)
@@ -35,7 +36,9 @@ impl SqliteStore {
             let why = "streams cannot be erased in a transaction of sqlx; commit the erasure with the store";
             return Err(Error::new(ErrorKind::Unsupported, "commit", why));
         }
+        self.file.check().map_err(|error| postrider_sqlite::explain("commit", &error))?;
         let connection: &mut SqliteConnection = transaction;
+        check_open(connection).await?;
         let mut savepoint = connection.begin().await.map_err(explain)?;
         // A write comes first, because SQLite does not wait for the lock in a transaction that has read.
         let locked =
@@ -44,15 +47,14 @@ impl SqliteStore {
         let sql = "select file from pragma_database_list where name = 'main'";
         let file: String =
             sqlx::query_scalar(sql).fetch_one(&mut *savepoint).await.map_err(explain)?;
-        if Path::new(&file) != self.path
-            && fs::canonicalize(&file).ok().as_ref() != Some(&self.path)
-        {
+        let own = self.file.path();
+        if Path::new(&file) != own && fs::canonicalize(&file).ok().as_deref() != Some(own) {
             let found = if file.is_empty() {
                 "a database in memory".to_owned()
             } else {
                 format!("the file '{file}'")
             };
-            let own = self.path.display();
+            let own = own.display();
             let why = format!(
                 "the transaction is on {found}, but the store is in '{own}'. Connect your pool to that file"
             );
@@ -62,6 +64,23 @@ impl SqliteStore {
         changes::write(&mut *savepoint, changes).await?;
         savepoint.commit().await.map_err(explain)
     }
+}
+
+/// After a rollback by SQLite, a savepoint would begin a new transaction, and its release would commit the changes.
+async fn check_open(connection: &mut SqliteConnection) -> Result<()> {
+    // sqlx does not reveal the state of the connection, but `begin` fails within a transaction.
+    match sqlx::query("begin; rollback").execute(connection).await {
+        Err(error) if code_of(&error) == Some(ffi::SQLITE_ERROR) => Ok(()),
+        Err(error) => Err(explain(error)),
+        Ok(_) => {
+            let why = "the transaction has ended, for example by an error with `on conflict rollback`; begin a new one";
+            Err(Error::new(ErrorKind::Invalid, "commit", why).with_outage_mark(false))
+        }
+    }
+}
+
+fn code_of(error: &sqlx::Error) -> Option<i32> {
+    error.as_database_error()?.code()?.parse().ok()
 }
 
 fn query<'a>(sql: &'static str, values: &[ValueRef<'_>]) -> Query<'a, Sqlite, SqliteArguments> {
@@ -93,8 +112,7 @@ impl Statements for SqliteConnection {
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
 fn explain(error: sqlx::Error) -> Error {
-    let code = error.as_database_error().and_then(|it| it.code()?.parse().ok());
-    match code {
+    match code_of(&error) {
         Some(ffi::SQLITE_BUSY_SNAPSHOT) => Error::new(
             ErrorKind::Unavailable,
             "commit",

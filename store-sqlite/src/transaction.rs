@@ -3,8 +3,10 @@ use std::{cell::Cell, ops::Deref, time::Duration};
 use chrono::DateTime;
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::store::{Changes, EventRecord, Item, Lane, StoredEvent, Tenant};
-use postrider_sqlite::{connection, explain, is_disk_full};
+use postrider_patterns::store::{
+    Changes, EventRecord, Item, LEASE_RECOVERY, Lane, StoredEvent, Tenant,
+};
+use postrider_sqlite::{Handle, connection, explain, is_disk_full};
 use rusqlite::{
     Connection, ErrorCode, OptionalExtension, Params, Row, params, params_from_iter,
     types::{ToSqlOutput, ValueRef},
@@ -20,7 +22,7 @@ use crate::{
 /// A transaction of [`SqliteStore::transaction`](crate::SqliteStore::transaction). It dereferences to a [`Connection`].
 #[derive(Debug)]
 pub struct Transaction<'a> {
-    connection: &'a Connection,
+    connection: &'a Handle,
     creates_work: Cell<bool>,
     erases: Cell<bool>,
     writes: Cell<u64>,
@@ -28,7 +30,7 @@ pub struct Transaction<'a> {
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) const fn new(connection: &'a Connection) -> Self {
+    pub(crate) const fn new(connection: &'a Handle) -> Self {
         Self {
             connection,
             creates_work: Cell::new(false),
@@ -100,7 +102,9 @@ impl<'a> Transaction<'a> {
         max: usize,
     ) -> Result<Vec<Item>> {
         let now = Env::system().timestamp().timestamp_micros();
-        let keys = lanes::due_keys(self, kind, lanes, now, max);
+        let stalled_for = self.connection.file().stalled_for(LEASE_RECOVERY);
+        let leases_end = now - i64::try_from(stalled_for.as_micros()).unwrap_or_default();
+        let keys = lanes::due_keys(self, kind, lanes, lanes::Due { now, leases_end }, max);
         let (due, owner) = (due_after(lease), owner.into_bytes());
         let sql = "update postrider_items set version = version + 1, due = ?3, owner = ?4
             where kind = ?1 and key = ?2 returning key, version, data, due, owner";

@@ -1,6 +1,7 @@
-use std::{collections::VecDeque, fmt, sync::Arc, thread};
+use std::{collections::VecDeque, fmt, sync::Arc};
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, Result};
+use postrider_sqlite::Thread;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
@@ -17,6 +18,8 @@ pub(crate) struct Writer {
     calls: mpsc::Sender<Queued>,
     /// Limits the calls that have left the channel, and wait for a transaction of their own.
     places: Arc<Semaphore>,
+    /// After `calls`, whose drop stops it.
+    _thread: Thread,
 }
 
 enum Queued {
@@ -27,11 +30,8 @@ enum Queued {
 impl Writer {
     pub(crate) fn start(committer: Committer) -> Result<Self> {
         let (calls, received) = mpsc::channel(MAX_GROUP);
-        let thread = thread::Builder::new().name("postrider-sqlite".to_owned());
-        thread.spawn(move || write(committer, received)).map_err(|error| {
-            Error::new(ErrorKind::Unavailable, "open", "cannot start a thread").with_source(error)
-        })?;
-        Ok(Self { calls, places: Arc::new(Semaphore::new(MAX_GROUP)) })
+        let thread = Thread::spawn("postrider-sqlite", move || write(committer, received))?;
+        Ok(Self { calls, places: Arc::new(Semaphore::new(MAX_GROUP)), _thread: thread })
     }
 
     /// Runs `change` in one transaction with the calls that have arrived during the last commit. It runs again if
@@ -75,7 +75,7 @@ impl fmt::Debug for Writer {
 }
 
 /// Alternates between a group and a single call, so that a group waits for at most one of these.
-fn write(mut committer: Committer, mut calls: mpsc::Receiver<Queued>) {
+fn write(mut committer: Committer, mut calls: mpsc::Receiver<Queued>) -> Committer {
     let mut singles = VecDeque::new();
     loop {
         let mut group = Vec::new();
@@ -84,7 +84,7 @@ fn write(mut committer: Committer, mut calls: mpsc::Receiver<Queued>) {
             match if is_idle { calls.blocking_recv() } else { calls.try_recv().ok() } {
                 Some(Queued::Grouped(call)) => group.push(call),
                 Some(Queued::Alone(call, place)) => singles.push_back((call, place)),
-                None if is_idle => return,
+                None if is_idle => return committer,
                 None => break,
             }
         }

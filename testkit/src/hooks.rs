@@ -205,6 +205,10 @@ impl<H: Hooks> Store for HookedStore<H> {
         self.inner.obstacle()
     }
 
+    fn stalled_for(&self, recovery: Duration) -> Duration {
+        self.inner.stalled_for(recovery)
+    }
+
     fn supports(&self, feature: StoreFeature) -> bool {
         self.inner.supports(feature)
     }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use postrider_core::{ConfirmSender, Envelope, EventSender, Result};
+use postrider_sqlite::Thread;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::{
@@ -52,10 +53,22 @@ pub(crate) struct Work {
 pub(crate) struct Status {
     /// Why nothing can be written.
     pub(crate) blocker: Option<String>,
+    pub(crate) fault: Option<Fault>,
     /// Whether messages are rejected for lack of space.
     pub(crate) is_full: bool,
     pub(crate) is_lost: bool,
     pub(crate) has_stopped: bool,
+}
+
+/// Why the file cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// Not even settlements fit on the disk.
+    NoSpace,
+    /// The file is damaged or read-only, or its disk fails.
+    Broken(String),
+    /// It was deleted or replaced. Only a restart helps.
+    Gone,
 }
 
 #[derive(Debug, Default)]
@@ -109,12 +122,15 @@ impl Mailbox {
     }
 }
 
-/// Stops the thread when the transport, its publishers and its consumers are dropped.
+/// Stops the thread and waits for it when the transport, its publishers and its consumers are dropped.
 #[derive(Debug)]
-pub(crate) struct Owner(pub(crate) Arc<Mailbox>);
+pub(crate) struct Owner {
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) _thread: Thread,
+}
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        self.0.stop();
+        self.mailbox.stop();
     }
 }

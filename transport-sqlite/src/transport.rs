@@ -25,7 +25,7 @@ use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 use crate::{
     broker::{Outcome, Tx, sessions::End},
     engine, lock,
-    mailbox::{Call, Mailbox, Owner},
+    mailbox::{Call, Fault, Mailbox, Owner},
     migrations::TABLES,
     options::Options,
     publisher::SqlitePublisher,
@@ -42,6 +42,9 @@ const MAX_STOP_TIME: Duration = Duration::from_secs(3);
 ///
 /// It has one thread and one connection, however many publishers and consumers use it. What arrives while it waits for the disk
 /// shares the next commit. The processes that use a file must run on one machine.
+///
+/// Dropping it, with its publishers and consumers, blocks until the file is closed. [`close`](Transport::close) waits for that
+/// without blocking.
 pub struct Sqlite {
     client: Arc<Client>,
     url: String,
@@ -64,7 +67,7 @@ pub(crate) fn closed(operation: &'static str) -> Error {
 
 impl Client {
     pub(crate) fn mailbox(&self) -> &Arc<Mailbox> {
-        &self.owner.0
+        &self.owner.mailbox
     }
 
     pub(crate) fn unavailable(&self, operation: &'static str) -> Error {
@@ -101,11 +104,19 @@ impl Sqlite {
     ///
     /// As [`connect`](Self::connect).
     pub async fn connect_with(url: &str, options: Options) -> Result<Self> {
-        let path = postrider_sqlite::path_of(url)?.to_owned();
-        let url = format!("sqlite:{}", path.display());
-        let (owner, subscriptions) = (Owner(Arc::default()), Subscriptions::default());
-        let parts = (options.clone(), Arc::clone(&owner.0), Arc::clone(&subscriptions));
-        blocking(path, move |path| engine::start(&path, parts.0, parts.1, parts.2)).await?;
+        let path = postrider_sqlite::file_of(url)?;
+        let url = format!("sqlite:{}", postrider_sqlite::path_of(url)?.display());
+        let subscriptions = Subscriptions::default();
+        let start = {
+            let options = options.clone();
+            let subscriptions = Arc::clone(&subscriptions);
+            move |path: PathBuf| {
+                let mailbox = Arc::<Mailbox>::default();
+                let thread = engine::start(&path, options, Arc::clone(&mailbox), subscriptions)?;
+                Ok(Owner { mailbox, _thread: thread })
+            }
+        };
+        let owner = blocking(path, start).await?;
         let (capabilities, unconfirmed, is_closing) =
             (capabilities(), Unconfirmed::default(), AtomicBool::new(false));
         Ok(Self {
@@ -127,7 +138,7 @@ impl Sqlite {
     ///
     /// As [`connect`](Self::connect).
     pub async fn missing_migrations(url: &str) -> Result<usize> {
-        blocking(postrider_sqlite::path_of(url)?.to_owned(), |path| TABLES.missing(&path)).await
+        blocking(postrider_sqlite::file_of(url)?, |path| TABLES.missing(&path)).await
     }
 
     /// Ends the session of this transport, as another one does if this process is frozen. For tests.
@@ -313,16 +324,21 @@ impl Transport for Sqlite {
 
     fn health(&self) -> Health {
         let status = self.client.mailbox().status.borrow().clone();
-        let state = match (status.has_stopped, status.is_lost) {
-            (true, _) => ConnectionState::Closed,
-            (false, true) => ConnectionState::Reconnecting,
-            (false, false) => ConnectionState::Connected,
+        let state = match status.fault {
+            _ if status.has_stopped => ConnectionState::Closed,
+            Some(Fault::NoSpace) => ConnectionState::Blocked,
+            None if !status.is_lost => ConnectionState::Connected,
+            _ => ConnectionState::Reconnecting,
         };
         let mut health = Health::new(
             state,
             lock(&self.client.subscriptions).iter().filter_map(|it| it.health()).collect(),
         );
-        health.connect_error = status.blocker.clone().filter(|_| status.is_lost);
+        health.is_refused = status.fault == Some(Fault::Gone);
+        health.connect_error = match status.fault {
+            Some(Fault::Broken(cause)) => Some(cause),
+            fault => status.blocker.clone().filter(|_| status.is_lost || fault.is_some()),
+        };
         health.obstacle =
             status.blocker.or_else(|| status.is_full.then(|| engine::DISK_FULL.to_owned()));
         health

@@ -60,6 +60,9 @@ pub(crate) async fn repeat<E: Display, F: Future<Output = Result<(), E>>>(
     }
 }
 
+/// The maximum pause after a failed renewal.
+pub(crate) const RENEWAL_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
 /// Renews a `lease` while `work` runs. A slow renewal does not hold up the work.
 pub(crate) async fn renewing<T, E: Display, F: Future<Output = Result<(), E>>>(
     lease: Duration,
@@ -80,13 +83,16 @@ pub(crate) async fn keep_renewed<E: Display, F: Future<Output = Result<(), E>>>(
     failure: &str,
     renew: impl Fn() -> F,
 ) -> Infallible {
-    const RETRY_PAUSE: Duration = Duration::from_secs(1);
     let (failures, interval) = (Failures::default(), lease / 3);
+    let mut pause = sleep(interval);
     loop {
-        sleep(interval).await;
-        while failures.check(failure, renew().await).is_none() {
-            sleep(interval.min(RETRY_PAUSE)).await;
-        }
+        pause.await;
+        // It counts from before the renewal, whose lease may do so too.
+        let next = sleep(interval);
+        pause = match failures.check(failure, renew().await) {
+            Some(()) => next,
+            None => sleep(interval.min(RENEWAL_RETRY_PAUSE)),
+        };
     }
 }
 

@@ -15,7 +15,9 @@ use super::{
 use crate::{
     background::{boxed, spawn_boxed},
     error::HandlerError,
-    store::{Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY, with_clock_of},
+    store::{
+        LEASE_RECOVERY, Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY, with_clock_of,
+    },
 };
 
 const MIN_RETENTION: Duration = Duration::from_secs(1);
@@ -159,6 +161,10 @@ impl DurableIdempotencyStore {
         }));
     }
 
+    fn is_suspended(&self, key: &KeyState, now: Duration) -> bool {
+        key.is_suspended(now, || self.store.stalled_for(LEASE_RECOVERY))
+    }
+
     fn is_cleanup_due(&self) -> bool {
         let now = self.env.now();
         let mut next = self.next_cleanup.lock().unwrap_or_else(PoisonError::into_inner);
@@ -184,6 +190,10 @@ impl IdempotencyStore for DurableIdempotencyStore {
             // A result grows older while it is read.
             let max_age = claim.max_age.map(|age| age.saturating_add(self.env.now() - start));
             let claim = &Claim { max_age, ..*claim };
+            if key.as_ref().is_some_and(|it| it.owner != claim.owner && self.is_suspended(it, now))
+            {
+                return ClaimStatus::InProgress;
+            }
             key.iter_mut().for_each(|state| state.distrust_future(claim, now));
             KeyState::claim(key, claim, lease, now)
         };
@@ -222,7 +232,11 @@ impl IdempotencyStore for DurableIdempotencyStore {
     }
 
     async fn withdraw(&self, key: IdempotencyKey) -> Result<Withdrawal, HandlerError> {
-        self.update(key, KeyState::withdraw).await
+        let withdraw = |key: &mut Option<KeyState>, now| match key {
+            Some(state) if self.is_suspended(state, now) => Withdrawal::InProgress,
+            _ => KeyState::withdraw(key, now),
+        };
+        self.update(key, withdraw).await
     }
 
     fn for_tenant(&self, tenant: &Tenant) -> Option<Arc<dyn IdempotencyStore>> {

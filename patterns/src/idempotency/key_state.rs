@@ -80,6 +80,15 @@ impl KeyState {
         }
     }
 
+    /// Whether its lease has ended only because the store has been stalled for this time.
+    pub(super) fn is_suspended(
+        &self,
+        now: Duration,
+        stalled_for: impl FnOnce() -> Duration,
+    ) -> bool {
+        self.leased_until.is_some_and(|until| until <= now && now - until < stalled_for())
+    }
+
     fn is_leased(&self, now: Duration) -> bool {
         self.leased_until.is_some_and(|until| now < until)
     }

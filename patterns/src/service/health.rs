@@ -51,6 +51,8 @@ pub struct ServiceHealth {
     pub connect_error: Option<String>,
     /// Whether attempts to reconnect [have been refused](Health::is_refused) for a long time.
     pub is_refused: bool,
+    /// Whether a store cannot work again without a restart.
+    pub(super) has_closed_store: bool,
     /// Queues, exchanges, bindings and consumers that are not restored after a lost connection, and those for dead
     /// letters that are not restored after their deletion. Also a deleted exchange, until its consumers are bound again.
     pub missing: Vec<MissingResource>,
@@ -145,15 +147,17 @@ impl PartState {
 }
 
 impl ServiceHealth {
-    /// Returns whether the service works without a restart: no part is stalled or has ended, and the connection is not
-    /// [refused](Self::is_refused). Outages of the broker or a store, and missing resources, do not count.
+    /// Returns whether the service works without a restart: no part is stalled or has ended, the connection is not
+    /// [refused](Self::is_refused), and no store has lost its file. Outages of the broker or a store, and missing resources, do not count.
     #[must_use]
     pub fn is_live(&self) -> bool {
         let is_working =
             |state: &PartState| !matches!(state, PartState::Stalled | PartState::Ended(_));
         match self.phase {
             ServicePhase::Running => {
-                !self.is_refused && self.parts.iter().all(|part| is_working(&part.state))
+                !self.is_refused
+                    && !self.has_closed_store
+                    && self.parts.iter().all(|part| is_working(&part.state))
             }
             ServicePhase::Draining => true,
             ServicePhase::Stopped => false,
@@ -277,6 +281,7 @@ impl ServiceMonitor {
             node,
             connect_error,
             is_refused,
+            has_closed_store: self.inventory.has_closed_store(),
             missing,
             degraded,
             vanished: vanished.into_iter().collect(),

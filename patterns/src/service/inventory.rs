@@ -51,7 +51,7 @@ pub(super) struct QueueEntry {
 pub(super) struct StoreEntry {
     /// The names of the parts that need the store.
     pub(super) parts: Vec<String>,
-    probe: Sample<()>,
+    probe: Sample<bool>,
     pub(super) outbox: Sample<OutboxSnapshot>,
     absent_tenants: Sample<()>,
     clock: Sample<()>,
@@ -111,6 +111,10 @@ impl Inventory {
             problems.extend(queue.dead_letters.iter().flat_map(Sample::problems));
         }
         problems
+    }
+
+    pub(super) fn has_closed_store(&self) -> bool {
+        self.stores.iter().any(|store| store.probe.value() == Some(true))
     }
 
     /// Returns why a store of this part is unavailable.

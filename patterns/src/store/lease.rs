@@ -2,11 +2,11 @@ use std::{sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, ErrorKind, Escaped, Result};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Changes, Expected, Item, ItemChange, ItemQuery, Store};
+use super::{Changes, Expected, Item, ItemChange, ItemQuery, Store, stall::lapse};
 
 /// The time between attempts to acquire the lease, or to renew it after an error.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -109,12 +109,19 @@ impl Lease {
 
     /// Renews the lease. Returns when it is lost, at `end` at the latest if the store is unavailable.
     async fn keep(&self, mut end: Instant) {
+        let mut pause = self.duration / 3;
         loop {
-            sleep(self.duration / 3).await;
-            match timeout_at(end, self.renew()).await {
-                Ok(Some(next_end)) => end = next_end,
-                _ => return,
+            sleep(pause).await;
+            tokio::select! {
+                biased;
+                renewed = self.renew() => match renewed {
+                    Some(next_end) => end = next_end,
+                    None => return,
+                },
+                () = lapse(&*self.store, &self.env, end) => return,
             }
+            // A renewal that has waited for the store has used up a part of its lease.
+            pause = (self.duration / 3).min(end.saturating_duration_since(self.env.now()) / 2);
         }
     }
 

@@ -47,6 +47,7 @@ pub(crate) mod nulls;
 mod outbox_backlog;
 mod pages;
 mod saga_group;
+mod stall;
 mod stranded;
 mod takeover;
 mod tenant;
@@ -65,6 +66,9 @@ use uuid::Uuid;
 // For the command `backlog`.
 #[doc(hidden)]
 pub use self::kinds::{PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
+// For the claims of the SQLite store.
+#[doc(hidden)]
+pub use self::stall::LEASE_RECOVERY;
 pub use self::{
     changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
     envelope::encode_envelope,
@@ -83,6 +87,7 @@ pub(crate) use self::{
     lease::Lease,
     outbox_backlog::outbox_backlog,
     pages::visit_slowly,
+    stall::{lease_holds_until, leases_end},
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
@@ -129,6 +134,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// `Conflict` if a stream does not have the expected version, if a journal entry exists or its predecessor is missing, or if an item does not have the
     /// [expected](Expected) version, and the errors of [`Changes::check`]. Nothing is changed then.
+    ///
+    /// `Closed` if the store cannot work again without a restart. That ends the liveness of a [`Service`](crate::Service).
     async fn commit(&self, changes: Changes) -> Result<()>;
 
     /// Returns events of one stream or of all, in order. If a query without a stream returns an event, later queries
@@ -244,6 +251,15 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// session. A service reports it as a problem. A wrapper should forward it. Default: `None`.
     fn obstacle(&self) -> Option<String> {
         None
+    }
+
+    /// Returns how long ago a stall began, or zero if writes have been possible for `recovery` in total since its end. A stall
+    /// is a time in which no process can write, such as a long transaction in SQLite. Default: zero.
+    ///
+    /// Leases that were valid at its start do not end meanwhile. All processes must therefore get the same answer, and a wrapper
+    /// must forward it.
+    fn stalled_for(&self, _recovery: Duration) -> Duration {
+        Duration::ZERO
     }
 
     /// Whether the store has a feature. Default: none.

@@ -142,6 +142,7 @@ impl InTransaction<'_> {
     ///
     /// # Errors
     ///
+    /// - [`Invalid`](crate::ErrorKind::Invalid) if the transaction has ended, as after an error with `on conflict rollback`
     /// - [`Mismatch`](crate::ErrorKind::Mismatch) if the transaction is on another database than the store
     /// - [`Unsupported`](crate::ErrorKind::Unsupported) if the client has no store, or one of another kind
     /// - those of [`Store::commit`](crate::Store::commit)

@@ -1,14 +1,13 @@
 //! The connection of a transport, and its transactions.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, Weak},
+    time::Duration,
 };
 
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
-use postrider_sqlite::{connection, explain};
-use rusqlite::Connection;
+use postrider_sqlite::{Handle, connection};
 
 use crate::{
     broker::{Db, Outcome},
@@ -18,8 +17,8 @@ use crate::{
     migrations::TABLES,
 };
 
-/// How long one attempt to write waits for the lock, in milliseconds. Between attempts, the thread reads and keeps its session.
-const LOCK_WAIT: i32 = 50;
+/// How long one attempt to write waits for the lock. Between attempts, the thread reads and keeps its session.
+const LOCK_WAIT: Duration = Duration::from_millis(50);
 
 /// The transports of this process, which need not poll for each other's messages.
 static NEIGHBOURS: Mutex<Vec<(PathBuf, Weak<Mailbox>)>> = Mutex::new(Vec::new());
@@ -37,11 +36,10 @@ pub(super) enum Access {
 pub(super) struct File {
     /// Canonical.
     pub(super) path: PathBuf,
-    connection: Connection,
+    connection: Handle,
     env: Env,
     bell: Bell,
     mailbox: Weak<Mailbox>,
-    identity: Option<(u64, u64)>,
     is_durable: bool,
     data_version: i64,
 }
@@ -49,20 +47,13 @@ pub(super) struct File {
 impl File {
     pub(super) fn open(path: &Path, env: Env, mailbox: &Arc<Mailbox>) -> Result<Self> {
         postrider_sqlite::check_version();
-        #[allow(unused_mut, reason = "differs between versions of rusqlite")]
-        let mut connection = connection::open(path)?;
+        let connection = Handle::open_for_writing(path)?;
         TABLES.apply(&connection)?;
-        connection::prepare_for_writing(&connection)?;
-        let wait = |attempt| attempt < LOCK_WAIT && connection::wait_for_lock(attempt);
-        connection
-            .busy_handler(Some(wait as fn(i32) -> bool))
-            .map_err(|error| explain("open", &error))?;
-        let path = fs::canonicalize(path).map_err(|error| unusable(path, &error))?;
+        let path = connection.file().path().to_owned();
         let mut neighbours = lock(&NEIGHBOURS);
         neighbours.retain(|(_, it)| it.strong_count() > 0);
         neighbours.push((path.clone(), Arc::downgrade(mailbox)));
         Ok(Self {
-            identity: identity(&path),
             bell: Bell::of(&Folder::of(&path)),
             path,
             connection,
@@ -91,12 +82,19 @@ impl File {
             connection::set(&self.connection, pragma)?;
             self.is_durable = !self.is_durable;
         }
-        self.db().run(if access == Access::Read { "begin" } else { "begin immediate" }, [])?;
+        let turn = match access {
+            Access::Read => self.db().run("begin", []).map(|_| None)?,
+            _ => Some(self.connection.begin_writing(LOCK_WAIT)?),
+        };
         let db = self.db();
         let result = run(db).and_then(|value| db.run("commit", []).map(|_| value));
         if !self.connection.is_autocommit() {
             // If it fails too, the next transaction reports the reason.
             let _failed = db.run("rollback", []);
+        }
+        drop(turn);
+        if access == Access::Durable && result.is_ok() {
+            self.connection.check_commit()?;
         }
         if access != Access::Read && result.is_ok() {
             self.bell.ring();
@@ -115,12 +113,16 @@ impl File {
         version.is_none_or(|version| std::mem::replace(&mut self.data_version, version) != version)
     }
 
-    /// Whether the path leads to another file now, or to none. SQLite would go on writing to the old one.
-    pub(super) fn is_replaced(&self) -> bool {
-        identity(&self.path).map_or_else(
-            || matches!(self.path.try_exists(), Ok(false)),
-            |now| Some(now) != self.identity,
-        )
+    /// Fails if the file was deleted or replaced. Otherwise it shortens a long log.
+    pub(super) fn keep_up(&mut self) -> Outcome {
+        self.connection.check()?;
+        self.connection.tend_log();
+        Ok(())
+    }
+
+    /// Fails if the file was deleted or replaced.
+    pub(super) fn check(&mut self) -> Outcome {
+        Ok(self.connection.check_before_reading()?)
     }
 
     /// Returns the size of the free pages in bytes.
@@ -137,22 +139,10 @@ impl File {
     }
 }
 
-#[cfg(unix)]
-fn identity(path: &Path) -> Option<(u64, u64)> {
-    use std::os::unix::fs::MetadataExt;
-    fs::metadata(path).ok().map(|it| (it.dev(), it.ino()))
-}
-
-/// Elsewhere, an open file cannot be replaced.
-#[cfg(not(unix))]
-fn identity(_: &Path) -> Option<(u64, u64)> {
-    None
-}
-
 pub(super) fn unusable(path: &Path, error: &std::io::Error) -> Error {
     let (kind, why) = match error.kind() {
         std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem => {
-            (ErrorKind::Unauthorized, "the folder is read-only")
+            (ErrorKind::Unauthorized, "the folder is read-only; give it to the owner of the file")
         }
         std::io::ErrorKind::Unsupported => {
             (ErrorKind::Unsupported, "the file system has no locks; use a local disk")

@@ -1,19 +1,20 @@
 //! The thread of a transport. It does all that touches the file.
 
+mod failures;
 mod file;
 mod round;
 mod sleep;
 mod watch;
 
-use std::{mem, path::Path, sync::Arc, thread, time::Duration};
+use std::{mem, path::Path, sync::Arc, time::Duration};
 
-use postrider_core::{Env, Error, ErrorKind, Escaped, Result, TransportEvent, Verdict};
-use postrider_sqlite::{connection::is_locked, is_disk_full};
+use postrider_core::{Env, Result, TransportEvent, Verdict};
+use postrider_sqlite::{Reserve, Thread, connection::is_locked, is_disk_full};
 use tokio::time::Instant;
 
 use self::{
     file::{Access, File, unusable},
-    sleep::{MIN_POLL, Sleep},
+    sleep::Sleep,
     watch::Watch,
 };
 use crate::{
@@ -21,9 +22,9 @@ use crate::{
         Db, Failure, Outcome, Tx,
         sessions::{self, End},
     },
-    folder::{Folder, Presence, Reserve},
+    folder::{Folder, Presence},
     lock,
-    mailbox::{Mailbox, Work},
+    mailbox::{Fault, Mailbox, Work},
     options::Options,
     subscription::{Subscription, Subscriptions},
 };
@@ -32,12 +33,6 @@ pub(crate) const DISK_FULL: &str = "the disk is full, so new messages are reject
 
 /// The interval of signs of life, and of looks at those of others.
 const UPKEEP: Duration = Duration::from_secs(1);
-
-/// A lock that lasts so long shows in the health.
-const LONG_LOCK: Duration = Duration::from_secs(2);
-
-/// After another error of SQLite.
-const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long the thread tries to store the last work after it is told to stop.
 const STOP_TIME: Duration = Duration::from_millis(2_500);
@@ -64,7 +59,19 @@ struct Engine {
     sleep: Sleep,
     upkeep_at: Instant,
     failed_since: Option<Instant>,
-    is_replaced: bool,
+    /// Until when an error of the file or the disk ends the readiness, unless a write succeeds.
+    broken_until: Option<Instant>,
+    /// The last field, so that the file is closed before `close` returns.
+    _stopped: Stopped,
+}
+
+/// Reports the end of the thread when it is dropped.
+struct Stopped(Arc<Mailbox>);
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        self.0.set_status(|it| it.has_stopped = true);
+    }
 }
 
 /// Opens the file, and starts the thread.
@@ -73,12 +80,13 @@ pub(crate) fn start(
     options: Options,
     mailbox: Arc<Mailbox>,
     subscriptions: Subscriptions,
-) -> Result<()> {
+) -> Result<Thread> {
     let file = File::open(path, options.env.clone(), &mailbox)?;
     let (folder, now) = (Folder::of(&file.path), options.env.now());
     let presence = enter(&folder, &file)?;
     let engine = Engine {
-        reserve: Reserve::of(&folder),
+        _stopped: Stopped(Arc::clone(&mailbox)),
+        reserve: Reserve::of(&file.path),
         file,
         folder,
         presence,
@@ -95,12 +103,9 @@ pub(crate) fn start(
         sleep: Sleep::new(now),
         upkeep_at: now,
         failed_since: None,
-        is_replaced: false,
+        broken_until: None,
     };
-    let thread = thread::Builder::new().name("postrider-broker".to_owned());
-    thread.spawn(move || engine.run()).map(drop).map_err(|error| {
-        Error::new(ErrorKind::Unavailable, "open", "cannot start a thread").with_source(error)
-    })
+    Thread::spawn("postrider-broker", move || engine.run())
 }
 
 fn enter(folder: &Folder, file: &File) -> Result<Presence> {
@@ -118,7 +123,7 @@ fn begin(db: Db<'_>, session: i64) -> Outcome<Tx<'_>> {
 }
 
 impl Engine {
-    fn run(mut self) {
+    fn run(mut self) -> Self {
         let mut pause = Duration::ZERO;
         while !self.work.must_stop {
             let is_rung = self.mailbox.collect(&mut self.work, pause);
@@ -135,6 +140,7 @@ impl Engine {
                 break;
             }
         }
+        self
     }
 
     /// Stores the last work, and returns the unsettled messages.
@@ -145,7 +151,7 @@ impl Engine {
         if !self.has_session && !self.work.publishes.is_empty() {
             self.begin_session()?;
         }
-        while self.has_session && !self.is_replaced && self.write(&subscriptions)? {}
+        while self.has_session && self.write(&subscriptions)? {}
         let sessions = [Some(self.presence.session), self.lost];
         self.file.transaction(Access::Write, |db| {
             let mut tx = Tx::new(db, 0);
@@ -168,11 +174,7 @@ impl Engine {
             self.upkeep_at = now + UPKEEP;
             self.keep_up()?;
         }
-        self.is_replaced |= !self.work.publishes.is_empty() && self.file.is_replaced();
-        if self.is_replaced {
-            let why = "the file was deleted or replaced while the program was running; restart the program";
-            return Err(Error::new(ErrorKind::Unavailable, "commit", why).into());
-        }
+        self.file.check()?;
         // A failed step may not have read the last change.
         let has_changed = self.file.has_changed() || self.failed_since.is_some();
         let is_due =
@@ -189,6 +191,10 @@ impl Engine {
         }
         if matches!(written, Ok(true)) {
             self.sleep.active_at = now;
+        }
+        if self.broken_until.take_if(|until| matches!(written, Ok(true)) || *until <= now).is_some()
+        {
+            self.mailbox.set_status(|it| it.fault = None);
         }
         if matches!(written, Err(Failure::SessionLost)) {
             return written;
@@ -263,7 +269,10 @@ impl Engine {
     /// Reports that the file works again.
     fn recover(&mut self, subscriptions: &[Arc<Subscription>]) {
         if self.failed_since.take().is_some() {
-            self.mailbox.set_status(|it| it.blocker = None);
+            self.mailbox.set_status(|it| {
+                it.blocker = None;
+                it.fault.take_if(|fault| *fault == Fault::NoSpace);
+            });
         }
         let has_joined = |it: &Arc<Subscription>| it.progress().is_some() || it.is_cancelled();
         if self.has_session && self.lost.is_some() && subscriptions.iter().all(has_joined) {
@@ -275,11 +284,8 @@ impl Engine {
 
     fn keep_up(&mut self) -> Outcome {
         self.presence.beat();
-        self.is_replaced |= self.file.is_replaced();
-        if self.is_replaced {
-            return Ok(());
-        }
-        self.reserve.fill(self.presence.session);
+        self.file.keep_up()?;
+        self.reserve.fill();
         let is_full = self.reserve.is_spent();
         self.mailbox.set_status(|it| it.is_full = is_full);
         let sessions = self.file.transaction(Access::Read, sessions::all)?;
@@ -298,48 +304,6 @@ impl Engine {
         self.mailbox.set_status(|it| it.is_lost = true);
         self.mailbox.events.send(TransportEvent::Lost { cause });
         self.live_subscriptions().iter().for_each(|it| it.set_lost(false));
-    }
-
-    /// Returns the pause before the next attempt.
-    fn handle(&mut self, failure: Failure) -> Duration {
-        let now = self.options.env.now();
-        let lasted = now - *self.failed_since.get_or_insert(now);
-        let (blocker, pause) = match failure {
-            Failure::SessionLost => {
-                self.lose();
-                return Duration::ZERO;
-            }
-            Failure::Sql(error) if is_locked(&error) => {
-                let why = "another connection has kept the file locked for seconds, usually by a long write transaction";
-                ((lasted >= LONG_LOCK).then(|| why.to_owned()), MIN_POLL)
-            }
-            Failure::Sql(error) if is_disk_full(&error) => {
-                let was_spent = self.reserve.is_spent();
-                self.reserve.spend();
-                self.file.checkpoint();
-                self.mailbox.set_status(|it| it.is_full = true);
-                let why = "the disk is full, and the reserve is used up, so no message can be settled; free some space";
-                (
-                    (lasted >= LONG_LOCK).then(|| why.to_owned()),
-                    if was_spent { FAILURE_PAUSE } else { MIN_POLL },
-                )
-            }
-            failure => (Some(failure.explain("commit").message().to_owned()), FAILURE_PAUSE),
-        };
-        if let Some(cause) =
-            blocker.as_ref().filter(|_| self.mailbox.status.borrow().blocker != blocker)
-        {
-            tracing::warn!(cause = %Escaped(cause), "cannot write to the file of the broker; retrying");
-        }
-        let why = blocker.clone().unwrap_or_else(|| "the file is locked".to_owned());
-        for publish in mem::take(&mut self.work.publishes) {
-            match publish.deadline <= now.into_std() || self.is_replaced {
-                true => publish.confirm.resolve(Verdict::Rejected(why.clone().into())),
-                false => self.work.publishes.push_back(publish),
-            }
-        }
-        self.mailbox.set_status(|it| it.blocker = blocker);
-        pause
     }
 
     fn idle_time(&mut self) -> Duration {
@@ -369,6 +333,5 @@ impl Drop for Engine {
         self.work.calls.clear();
         mem::take(&mut *lock(&self.subscriptions)).iter().for_each(|it| it.set_lost(true));
         self.folder.forget(self.presence.session);
-        self.mailbox.set_status(|it| it.has_stopped = true);
     }
 }

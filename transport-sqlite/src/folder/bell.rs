@@ -13,7 +13,7 @@ pub(crate) struct Bell(PathBuf);
 
 impl Bell {
     pub(crate) fn of(folder: &Folder) -> Self {
-        Self(folder.0.join("bell"))
+        Self(folder.path.join("bell"))
     }
 
     pub(crate) fn ring(&self) {

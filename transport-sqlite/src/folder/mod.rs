@@ -2,38 +2,57 @@
 
 mod bell;
 mod presence;
-mod reserve;
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
+use postrider_sqlite::give_to_owner_of;
+
 pub(crate) use self::{
     bell::{Bell, Listener},
     presence::{Presence, Sign},
-    reserve::Reserve,
 };
 
 #[derive(Debug, Clone)]
-pub(crate) struct Folder(PathBuf);
+pub(crate) struct Folder {
+    path: PathBuf,
+    database: PathBuf,
+}
 
 impl Folder {
     /// `file` must be canonical, so that all processes find the same folder.
     pub(crate) fn of(file: &Path) -> Self {
         let mut name = file.as_os_str().to_owned();
         name.push("-broker");
-        Self(name.into())
+        Self { path: name.into(), database: file.to_owned() }
     }
 
+    /// Each user who can write beside the file must be able to write here, whoever has created the folder.
     fn create(&self) -> io::Result<()> {
-        match fs::create_dir(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            // Each user who can write beside the file must be able to write here.
-            created => created.map(|()| {
-                let _not_everywhere = fs::metadata(self.0.with_file_name(""))
-                    .and_then(|parent| fs::set_permissions(&self.0, parent.permissions()));
-            }),
+        match fs::create_dir(&self.path) {
+            Ok(()) => {
+                let _not_everywhere = fs::metadata(self.path.with_file_name(""))
+                    .and_then(|parent| fs::set_permissions(&self.path, parent.permissions()));
+            }
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            // An earlier release may have left it to root.
+            Err(_) if belongs_to_root(&self.path) => {}
+            Err(_) => return Ok(()),
         }
+        give_to_owner_of(&self.database, &self.path);
+        Ok(())
     }
+}
+
+#[cfg(unix)]
+fn belongs_to_root(path: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    fs::symlink_metadata(path).is_ok_and(|it| it.uid() == 0)
+}
+
+#[cfg(not(unix))]
+fn belongs_to_root(_: &Path) -> bool {
+    false
 }

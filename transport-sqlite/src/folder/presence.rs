@@ -5,13 +5,14 @@
 //! its sessions end without any effect on the original.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File, FileTimes, TryLockError},
     io,
     path::PathBuf,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
-use postrider_core::Escaped;
+use postrider_core::{Env, Escaped};
+use postrider_sqlite::give_to_owner_of;
 
 use super::Folder;
 
@@ -21,7 +22,6 @@ pub(crate) struct Presence {
     pub(crate) session: i64,
     path: PathBuf,
     file: File,
-    beats: u32,
 }
 
 /// What the file of a session shows.
@@ -35,7 +35,7 @@ pub(crate) enum Sign {
 
 impl Folder {
     fn lock_file(&self, session: i64) -> PathBuf {
-        self.0.join(format!("{session:016x}.lock"))
+        self.path.join(format!("{session:016x}.lock"))
     }
 
     pub(crate) fn enter(&self, session: i64) -> io::Result<Presence> {
@@ -43,7 +43,8 @@ impl Folder {
         let path = self.lock_file(session);
         let file = File::create(&path)?;
         file.lock()?;
-        Ok(Presence { session, path, file, beats: 0 })
+        give_to_owner_of(&self.database, &path);
+        Ok(Presence { session, path, file })
     }
 
     pub(crate) fn sign_of(&self, session: i64) -> Sign {
@@ -67,13 +68,12 @@ impl Folder {
 }
 
 impl Presence {
-    /// Changes the time of the file. It is a counter, in steps that coarse file systems keep.
-    pub(crate) fn beat(&mut self) {
-        self.beats = self.beats.wrapping_add(1);
-        let time = SystemTime::UNIX_EPOCH
-            + Duration::from_secs(1 << 30)
-            + Duration::from_secs(2) * (self.beats % 4_096);
-        if let Err(error) = self.file.set_modified(time) {
+    /// Gives the file the current time. That also keeps cleaners of old files away.
+    pub(crate) fn beat(&self) {
+        let now = SystemTime::from(Env::system().timestamp());
+        if let Err(error) =
+            self.file.set_times(FileTimes::new().set_modified(now).set_accessed(now))
+        {
             tracing::debug!(error = %Escaped(&error), "sign of life not written");
         }
     }

@@ -1,20 +1,23 @@
 //! Locks, backups, space and damage.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
 
 use futures_util::StreamExt;
 use postrider_core::{
-    Address, ConsumerOptions, Envelope, Message, PublisherOptions, Queue, Topology, Transport,
-    TransportEvent, Verdict,
+    Address, ConsumerOptions, Env, Envelope, ErrorKind, Message, PublisherOptions, Queue, Topology,
+    Transport, TransportEvent, Verdict,
 };
-use postrider_testkit::wait::until_ok;
+use postrider_testkit::wait::{eventually, until_ok};
 use postrider_transport_sqlite::{Options, Sqlite};
 use rusqlite::Connection;
 use tokio::time::{sleep, timeout};
 
 use crate::support::*;
 
-async fn wait_for_obstacle(transport: &Sqlite, text: Option<&str>) {
+pub(crate) async fn wait_for_obstacle(transport: &Sqlite, text: Option<&str>) {
     until_ok(TIMEOUT, async || match (transport.health().obstacle, text) {
         (None, None) => Ok(()),
         (Some(obstacle), Some(text)) if obstacle.contains(text) => Ok(()),
@@ -126,6 +129,45 @@ async fn a_deleted_file_accepts_no_messages() {
         matches!(send(&transport, "lost").await.await, Verdict::Rejected(why) if why.contains("deleted"))
     );
     wait_for_obstacle(&transport, Some("restart the program")).await;
+    assert!(!transport.health().is_ready() && transport.health().is_refused);
+    assert_eq!(transport.queue_info("jobs").await.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn a_damaged_file_ends_readiness_but_not_liveness() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shop.db");
+    let transport = open(&path).await;
+    publish(&transport, "before").await;
+    let user = Connection::open(&path).unwrap();
+    let damage = "pragma writable_schema = on;
+        update sqlite_master set rootpage = 99999 where name = 'postrider_broker_contents';
+        pragma schema_version = 99999";
+    user.execute_batch(damage).unwrap();
+    assert!(matches!(send(&transport, "lost").await.await, Verdict::Rejected(_)));
+    let health = eventually(|| transport.health(), |it| !it.is_ready()).await;
+    assert!(!health.is_refused && health.connect_error.is_some_and(|it| it.contains("damaged")));
+}
+
+#[tokio::test]
+async fn a_closed_transport_has_closed_its_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let transport = open(&folder.path().join("shop.db")).await;
+    publish(&transport, "job").await;
+    transport.close(TIMEOUT).await.unwrap();
+    eventually(|| folder.path().join("shop.db-wal").exists(), |exists| !exists).await;
+}
+
+#[tokio::test]
+async fn lock_files_look_new_to_cleaners() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = SystemTime::from(Env::system().timestamp());
+    let _transport = open(&folder.path().join("shop.db")).await;
+    let files = fs::read_dir(folder.path().join("shop.db-broker")).unwrap();
+    let lock =
+        files.map(|it| it.unwrap().path()).find(|it| it.extension() == Some("lock".as_ref()));
+    let modified = || fs::metadata(lock.as_ref().unwrap()).unwrap().modified().unwrap();
+    eventually(modified, |time| *time > start + Duration::from_millis(500)).await;
 }
 
 #[tokio::test]

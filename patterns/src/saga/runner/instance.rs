@@ -1,5 +1,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
     time::Duration,
 };
@@ -30,7 +31,7 @@ use super::{
     trace::{self, Trace},
 };
 use crate::{
-    background::{self, Failures, boxed},
+    background::{self, Failures, RENEWAL_RETRY_PAUSE, boxed},
     consumer::{Count, Counters},
     pubsub::EventBus,
     saga::{JournalEntry, SagaFunction, other_waits::Samples, patches, steps::Report},
@@ -322,14 +323,21 @@ impl Instance {
 
     async fn renew_leases(&self) {
         let failures = Failures::default();
+        let interval = self.options.lease / 3;
+        let mut pause = interval;
         loop {
             self.wait_for_sagas().await;
-            sleep(self.options.lease / 3).await;
+            sleep(mem::replace(&mut pause, interval)).await;
             // A stop waits for this token, because a late renewal would undo the handover.
             let _renewing = self.tasks.token();
             if self.slots.all().active > 0 {
+                let start = self.env.now();
                 let renewed = self.store.renew(UNFINISHED, self.owner, self.options.lease).await;
-                failures.check("leases of sagas not renewed", renewed);
+                pause = match failures.check("leases of sagas not renewed", renewed) {
+                    // Commits that have waited as long may have stored older leases since.
+                    Some(()) => interval.saturating_sub(self.env.now() - start),
+                    None => interval.min(RENEWAL_RETRY_PAUSE),
+                };
             }
         }
     }

@@ -17,7 +17,7 @@ use super::{
     lanes::{Lanes, function_of},
     requests,
     running::RunningSagas,
-    sagas_handle::SagasHandle,
+    sagas_handle::{self, SagasHandle},
     slots::CLIENT_NAME,
     steps::StepRunner,
     verify::verify,
@@ -267,7 +267,7 @@ impl Sagas {
             tasks.push(requests::consume(&instance, &transport).await?);
         }
         let running = RunningSagas::new(instance, tasks, hold);
-        started.send_replace(Some(running.clone()));
+        sagas_handle::share(started, &running);
         Ok(running)
     }
 

@@ -1,6 +1,7 @@
 use postrider_core::{Error, ErrorKind, Result, watch};
 
 use super::running::RunningSagas;
+use crate::background::spawn_boxed;
 
 /// Gives handlers access to [`Sagas`](super::Sagas) that their service starts later. Clones are cheap.
 ///
@@ -48,6 +49,25 @@ impl SagasHandle {
             let reason = "the sagas have not started; add them to the service, and check its error";
             Error::new(ErrorKind::Unavailable, "start", reason)
         })
+    }
+}
+
+/// Gives the started sagas to their handles, until the runtime ends.
+///
+/// A saga function can own a handle, and so itself. Its store would then never be closed.
+pub(super) fn share(handles: watch::Sender<Option<RunningSagas>>, sagas: &RunningSagas) {
+    struct Shared(watch::Sender<Option<RunningSagas>>);
+
+    impl Drop for Shared {
+        fn drop(&mut self) {
+            self.0.send_replace(None);
+        }
+    }
+
+    if handles.receiver_count() > 0 {
+        handles.send_replace(Some(sagas.clone()));
+        let shared = Shared(handles);
+        spawn_boxed(async move { shared.0.closed().await });
     }
 }
 

@@ -120,6 +120,7 @@ mod tests {
             node: None,
             connect_error: None,
             is_refused: false,
+            has_closed_store: false,
             phase: ServicePhase::Running,
             connection: ConnectionState::Connected,
             missing: Vec::new(),

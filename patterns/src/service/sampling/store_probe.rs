@@ -19,12 +19,19 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Longer than the pauses of sagas, relays and projections between their attempts.
 const FULL_FOR: TimeDelta = TimeDelta::seconds(15);
 
+/// Why a store cannot be used.
+struct Outage {
+    cause: String,
+    needs_restart: bool,
+}
+
 impl Sampler {
+    /// The value of the sample is whether the store needs a restart.
     pub(in crate::service) fn probe(
         &mut self,
         service: &str,
         store: &Arc<dyn Store>,
-    ) -> Sample<()> {
+    ) -> Sample<bool> {
         let (env, store) = (self.transport.env().clone(), Arc::clone(store));
         // Instances share the item, so that restarts leave nothing behind.
         let key = service[..service.floor_char_boundary(MAX_KEY_BYTES)].replace('\0', "");
@@ -32,26 +39,29 @@ impl Sampler {
             let (mut failing_since, mut is_down) = (None, false);
             loop {
                 let start = env.now();
-                let Err(cause) = check(&*store, &key, &env).await else {
+                let Err(Outage { cause, needs_restart }) = check(&*store, &key, &env).await else {
                     if is_down {
                         tracing::info!(service = key, "store available again");
                     }
                     (failing_since, is_down) = (None, false);
-let problem = store.obstacle().map(|cause| {
-let message = format!("work waits in the store: {}", brief(cause));
-Problem::new(Severity::Degraded, ProblemKind::Store, message)
-});
-output.send_replace(Reading::new((), problem));
+                    let problem = store.obstacle().map(|cause| {
+                        let message = format!("work waits in the store: {}", brief(cause));
+                        Problem::new(Severity::Degraded, ProblemKind::Store, message)
+                    });
+                    output.send_replace(Reading::new(false, problem));
                     sleep(INTERVAL).await;
                     continue;
                 };
                 if env.now() - *failing_since.get_or_insert(start) >= RETRY {
                     if !is_down {
-                        tracing::error!(service = key, cause = %Escaped(&cause), "store unavailable; not ready");
+                        tracing::error!(
+                            service = key, cause = %Escaped(&cause),
+                            "store unavailable; not ready"
+                        );
                     }
                     is_down = true;
                     let problem = Problem::new(Severity::Down, ProblemKind::Store, cause);
-                    output.send_replace(Reading { value: None, problems: vec![problem] });
+                    output.send_replace(Reading::new(needs_restart, [problem]));
                 }
                 sleep(RETRY).await;
             }
@@ -60,7 +70,7 @@ output.send_replace(Reading::new((), problem));
 }
 
 /// Writes and reads an item. A read alone would miss a full disk and a read-only database.
-async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), String> {
+async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), Outage> {
     // SQLite writes nothing for a row that stays the same.
     let item = ItemChange::put(PROBE, key, env.timestamp().to_rfc3339());
     let probe = async {
@@ -71,15 +81,18 @@ async fn check(store: &dyn Store, key: &str, env: &Env) -> Result<(), String> {
         }
         store.item(PROBE, key).await
     };
-    match timeout(TIMEOUT, probe).await {
+    let result = timeout(TIMEOUT, probe).await;
+    let needs_restart = matches!(&result, Ok(Err(error)) if error.kind() == ErrorKind::Closed);
+    let cause = match result {
         Ok(Ok(_)) if store.last_disk_full().is_some_and(|at| env.timestamp() - at < FULL_FOR) => {
-            Err("the store refuses changes, because its disk is full".to_owned())
+            "the store refuses changes, because its disk is full".to_owned()
         }
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(format!("the store is unavailable: {}", brief(error))),
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => format!("the store is unavailable: {}", brief(error)),
         Err(_) => {
             let cause = store.obstacle().map(|it| format!("; {}", brief(it))).unwrap_or_default();
-            Err(format!("the store has not answered for {} seconds{cause}", TIMEOUT.as_secs()))
+            format!("the store has not answered for {} seconds{cause}", TIMEOUT.as_secs())
         }
-    }
+    };
+    Err(Outage { cause, needs_restart })
 }

@@ -16,7 +16,11 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// It counts successful checks instead of time. During an outage of the store, no member can renew its lease.
 #[derive(Default)]
-pub(super) struct Absences(BTreeMap<(Tenant, String), (Item, Duration)>);
+pub(super) struct Absences {
+    unchanged: BTreeMap<(Tenant, String), (Item, Duration)>,
+    /// Checks succeed during a stall of the store, but renewals do not.
+    pub(super) stalled_for: Duration,
+}
 
 impl Absences {
     /// Notes the result of a check. `store_time` is known at the start of a part, which cannot wait for whole leases.
@@ -25,7 +29,7 @@ impl Absences {
         tenants: &BTreeMap<Tenant, Members>,
         store_time: Option<DateTime<Utc>>,
     ) {
-        let earlier = std::mem::take(&mut self.0);
+        let earlier = std::mem::take(&mut self.unchanged);
         for (tenant, members) in tenants {
             for member in &members.0 {
                 let key = (tenant.clone(), member.item.key.clone());
@@ -36,14 +40,19 @@ impl Absences {
                     }
                     _ => Duration::ZERO,
                 };
-                self.0.insert(key, (member.item.clone(), unchanged));
+                self.unchanged.insert(key, (member.item.clone(), unchanged));
             }
         }
     }
 
     pub(super) fn has_ended(&self, tenant: &Tenant, member: &Member) -> bool {
-        let unchanged = self.0.get(&(tenant.clone(), member.item.key.clone())).map(|it| it.1);
+        let unchanged =
+            self.unchanged.get(&(tenant.clone(), member.item.key.clone())).map(|it| it.1);
         member.has_stopped()
-            || member.record.lease.zip(unchanged).is_some_and(|(lease, time)| time >= lease)
+            || member
+                .record
+                .lease
+                .zip(unchanged)
+                .is_some_and(|(lease, time)| time.saturating_sub(self.stalled_for) >= lease)
     }
 }

@@ -21,9 +21,10 @@ use super::{
 use crate::{
     background::{Backoff, Failures, keep_renewed},
     store::{
-        Changes, Item, ItemChange, Lane, OutboxQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants,
-        encode,
+        Changes, Item, ItemChange, LEASE_RECOVERY, Lane, OutboxQuery, PRESENCE_INTERVAL, Store,
+        Tenant, Tenants, encode,
         kinds::{FINISHED_SAGA, MEMBER, PARKED_TASK, SAGA, SUCCESSOR},
+        leases_end,
         members::{Member, Members, PERMANENT, Record, has_unknown_parts},
         needs_polling,
     },
@@ -167,7 +168,8 @@ impl Candidate {
         }
         let store_time =
             if is_start && !others.is_empty() { self.store_time().await? } else { None };
-        progress.absences.update(&others, store_time);
+        progress.absences.update(&others, store_time.map(|it| leases_end(&*self.store, it)));
+        progress.absences.stalled_for = self.store.stalled_for(LEASE_RECOVERY);
         let (mut found, exhausted) = (Found::Nothing, std::mem::take(&mut progress.exhausted));
         for (from, members) in &others {
             let running = members.0.iter().filter(|it| !progress.absences.has_ended(from, it));
@@ -197,7 +199,7 @@ impl Candidate {
 
     async fn register(&self, members: &Members) -> Result<()> {
         let (tenant, mut changes) = (&self.identity.tenant, Changes::new());
-        let now = self.store.timestamp();
+        let now = leases_end(&*self.store, self.store.timestamp());
         for earlier in members.0.iter().filter(|it| it.record == self.record) {
             if earlier.has_stopped() || earlier.has_expired(now) {
                 changes = changes.item(ItemChange::delete(MEMBER, &earlier.item.key));

@@ -31,8 +31,9 @@ use super::{
 use crate::{
     background::{Backoff, boxed},
     store::{
-        Changes, Expected, Item, ItemChange, Store, decode, encode,
+        Changes, Expected, Item, ItemChange, LEASE_RECOVERY, Store, decode, encode,
         kinds::{LIMIT_BUCKET, LIMIT_GUARD},
+        lease_holds_until,
     },
 };
 
@@ -88,7 +89,7 @@ impl Buckets {
         let place = {
             let mut holdings = self.holdings();
             let holding = holdings.entry(bucket).or_insert_with(|| {
-                let holding = Arc::<Holding>::default();
+                let holding = Arc::new(Holding::new(&self.store));
                 self.tasks.spawn(boxed(Arc::clone(self).keep(bucket, Arc::clone(&holding))));
                 holding
             });
@@ -118,6 +119,8 @@ impl Buckets {
             None => (Usage::default(), Expected::Absent),
         };
         let (read_at, now) = (self.env.now(), self.env.timestamp().timestamp_millis());
+        let is_listed = usage.has_holder(self.worker);
+        usage.stalled_for = millis(self.store.stalled_for(LEASE_RECOVERY));
         let is_corrected = usage.advance_to(now);
         let held = place.0.state();
         let own = Own {
@@ -126,6 +129,7 @@ impl Buckets {
             starting: held.starting,
             starts: held.started.len(),
             revision: held.revision,
+            is_listed,
         };
         if let Some(limit) = &own.limit {
             usage.adopt(limit.bounds, now);
@@ -206,9 +210,13 @@ impl Buckets {
     }
 }
 
-/// Returns the changes that delete a bucket that was claimed because it is due.
-pub(super) fn delete(bucket: &Item) -> Result<Changes> {
-    let (guard, version) = decode::<Usage>(&bucket.data)?.guard;
+/// Returns the changes that delete a bucket that was claimed because it is due. There are none if a lease ends after `leases_end`.
+pub(super) fn delete(bucket: &Item, leases_end: DateTime<Utc>) -> Result<Changes> {
+    let usage = decode::<Usage>(&bucket.data)?;
+    if usage.is_held_after(leases_end.timestamp_millis()) {
+        return Ok(Changes::new());
+    }
+    let (guard, version) = usage.guard;
     Ok(Changes::new()
         .item(
             ItemChange::delete(LIMIT_BUCKET, &*bucket.key)
@@ -242,6 +250,8 @@ struct Own {
     /// The number of starts that were added to the usage.
     starts: usize,
     revision: u64,
+    /// Whether the stored usage had them.
+    is_listed: bool,
 }
 
 impl Own {
@@ -324,7 +334,12 @@ impl Turn<'_> {
         let mut held = holding.state();
         held.started.drain(..self.own.starts);
         held.stored_revision = self.own.revision;
-        held.epoch += u64::from(held.valid_until().is_none_or(|until| until <= env.now()));
+        let now = env.now();
+        // A release that knows no stalls may have given the slots to others.
+        let holds = |end| {
+            now < end || self.own.is_listed && lease_holds_until(&**store, end, now).is_some()
+        };
+        held.epoch += u64::from(!held.valid_until().is_some_and(holds));
         held.leased_at = Some(self.read_at);
         let Some(limit) = &self.own.limit else { return Ok(Vec::new()) };
         let permits = (0..permits).map(|_| Permit::new(holding, &mut held, limit, env)).collect();

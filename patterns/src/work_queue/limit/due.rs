@@ -12,14 +12,20 @@ use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Escaped, Result};
 use tokio::{sync::Notify, time::sleep};
 
-use super::{Limiter, buckets, drain::Drain, lines::NewLines, resumed, wrong_clock};
+use super::{
+    Limiter,
+    buckets::{self, Buckets},
+    drain::Drain,
+    lines::NewLines,
+    resumed, wrong_clock,
+};
 use crate::{
     background::boxed,
     consumer::Inlet,
     store::{
         Item, Tenants,
         kinds::{LIMIT_BUCKET, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
-        needs_polling,
+        leases_end, needs_polling,
     },
 };
 
@@ -169,8 +175,10 @@ async fn outlast_outage(limiter: &Limiter) {
 }
 
 async fn delete_buckets(limiter: &Limiter) -> Infallible {
-    let delete =
-        |bucket: Item| async move { limiter.buckets.store.commit(buckets::delete(&bucket)?).await };
+    let Buckets { store, env, .. } = &*limiter.buckets;
+    let delete = |bucket: Item| async move {
+        store.commit(buckets::delete(&bucket, leases_end(&**store, env.timestamp()))?).await
+    };
     loop {
         let idle = claim(limiter, (LIMIT_BUCKET, LEASE, MAX_CLAIMED), PAUSE, true).await;
         log(join_all(idle.into_iter().flatten().map(delete)).await);

@@ -15,10 +15,15 @@ use tokio::{
 };
 
 use super::Limit;
-use crate::{consumer::Context, error::HandlerError};
+use crate::{
+    consumer::Context,
+    error::HandlerError,
+    store::{Store, lease_holds_until},
+};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Holding {
+    store: Arc<dyn Store>,
     state: Mutex<Held>,
     pub(super) changed: Notify,
     /// Commits of one worker would only conflict with each other.
@@ -61,6 +66,15 @@ impl Held {
 }
 
 impl Holding {
+    pub(super) fn new(store: &Arc<dyn Store>) -> Self {
+        Self {
+            store: Arc::clone(store),
+            state: Mutex::default(),
+            changed: Notify::new(),
+            writing: Arc::default(),
+        }
+    }
+
     pub(super) fn state(&self) -> MutexGuard<'_, Held> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -123,7 +137,8 @@ impl Permit {
     }
 
     fn valid_until(&self, held: &Held) -> Option<Instant> {
-        held.valid_until().filter(|until| held.epoch == self.epoch && self.env.now() < *until)
+        let end = held.valid_until().filter(|_| held.epoch == self.epoch)?;
+        lease_holds_until(&*self.holding.store, end, self.env.now())
     }
 
     /// Returns `None` if the lease has lapsed.

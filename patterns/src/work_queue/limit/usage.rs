@@ -52,6 +52,9 @@ pub(super) struct Usage {
     starts: Vec<(i64, u32)>,
     /// The lines that take turns, the next one first, each with the time at which it loses its place.
     waiting: Vec<(String, i64)>,
+    /// Leases that have ended within this time still count, because they could not be renewed.
+    #[serde(skip)]
+    pub(super) stalled_for: i64,
 }
 
 /// The permits of one worker. It always writes their total, so that it can repeat a commit with an unknown result.
@@ -103,7 +106,8 @@ impl Usage {
     }
 
     fn expire(&mut self, now: i64) {
-        for holder in self.holders.extract_if(.., |it| it.until <= now).collect::<Vec<_>>() {
+        let leases_end = now.saturating_sub(self.stalled_for);
+        for holder in self.holders.extract_if(.., |it| it.until <= leases_end).collect::<Vec<_>>() {
             self.add_starts(holder.until, holder.starting);
         }
         self.starts.retain(|(until, _)| *until > now);
@@ -141,6 +145,14 @@ impl Usage {
     pub(super) fn hold(&mut self, holder: Holder) {
         self.holders.retain(|other| other.worker != holder.worker);
         self.holders.extend((holder.running > 0 || holder.starting > 0).then_some(holder));
+    }
+
+    pub(super) fn has_holder(&self, worker: Uuid) -> bool {
+        self.holders.iter().any(|it| it.worker == worker)
+    }
+
+    pub(super) fn is_held_after(&self, time: i64) -> bool {
+        self.holders.iter().any(|it| it.until > time)
     }
 
     fn held(&self, count: impl Fn(&Holder) -> u32) -> u32 {

@@ -21,6 +21,7 @@ use crate::{
     store::{
         Changes, ItemChange, ItemQuery, decode, encode, is_ahead,
         kinds::{TASK, TASK_WORKER},
+        leases_end,
     },
     work_queue::{TaskProgress, cancellation::CancelledTasks, report::within_bounds},
 };
@@ -37,12 +38,17 @@ pub(super) struct Presence {
     until: DateTime<Utc>,
     /// The progress of each run.
     runs: BTreeMap<u64, Option<(f64, String)>>,
+    /// For how long the worker has been unable to renew it.
+    #[serde(skip)]
+    stalled_for: TimeDelta,
 }
 
 impl Presence {
     pub(super) async fn read(records: &Records, worker: Uuid) -> Result<Self> {
         let item = records.store.item(TASK_WORKER, &worker.to_string()).await?;
-        item.map_or_else(|| Ok(Self::default()), |item| decode(&item.data))
+        let stored = item.map_or_else(|| Ok(Self::default()), |item| decode(&item.data))?;
+        let now = records.now();
+        Ok(Self { stalled_for: now - leases_end(&*records.store, now), ..stored })
     }
 
     /// Whether a handler that was recorded at `started` may still run.
@@ -52,7 +58,7 @@ impl Presence {
         started: DateTime<Utc>,
         now: DateTime<Utc>,
     ) -> bool {
-        let is_recent = |time| now - time < LEASE && !is_ahead(time, now);
+        let is_recent = |time| now - time < LEASE + self.stalled_for && !is_ahead(time, now);
         is_recent(started) || (is_recent(self.until - LEASE) && self.runs.contains_key(&holder.run))
     }
 
@@ -139,7 +145,7 @@ impl ActiveRuns {
             }
             state.runs.clone().into_iter().collect()
         };
-        let presence = Presence { until: now + LEASE, runs };
+        let presence = Presence { until: now + LEASE, runs, ..Presence::default() };
         let item = ItemChange::put(TASK_WORKER, self.worker.to_string(), encode(&presence)?);
         records.store.commit(Changes::new().item(item.due_at(presence.until + LEASE))).await?;
         *renewed = now;
