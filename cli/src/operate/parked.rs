@@ -81,6 +81,14 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
                 let others = "the others have run meanwhile, or their IDs are wrong";
                 return Err(format!("{dropped} of {} tasks dropped; {others}", ids.len()).into());
             }
+            if all && let Some(left) = parked.queues().await?.iter().find(|it| it.lane == *lane) {
+                let advice = "stop the workers of the queue, and repeat this";
+                let left = left.count;
+                return Err(format!(
+                    "{dropped} dropped, but {left} were parked meanwhile; {advice}"
+                )
+                .into());
+            }
             if json {
                 output::json(&json!({ "dropped": dropped }))
             } else {

@@ -1,9 +1,13 @@
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
-use postrider::consumer::Unhandled;
+use postrider::{Transport, consumer::Unhandled};
 use serde_json::json;
 
 use super::{connection::BrokerOption, output};
 use crate::Result;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -50,11 +54,35 @@ pub(crate) async fn run(Arguments { broker, json, command }: Arguments) -> Resul
         .into());
     }
     let unhandled = Unhandled::of(&transport, queue);
-    let (what, count) = match command {
-        Command::Count { .. } => ("waiting", unhandled.count().await?),
-        Command::Drop { .. } => ("dropped", unhandled.remove_all().await?),
-        Command::Requeue { .. } => ("requeued", unhandled.requeue().await?),
+    let (what, count, left) = match &command {
+        Command::Count { .. } => ("waiting", unhandled.count().await?, None),
+        Command::Drop { .. } => {
+            let (count, doubt) = unhandled.remove_all_or_explain().await?;
+            ("dropped", count, doubt.map(|why| format!("some may be left: {why}")))
+        }
+        Command::Requeue { .. } => {
+            let count = unhandled.requeue().await?;
+            ("requeued", count, left_in_room(&*transport, &unhandled).await?)
+        }
     };
-    transport.close(std::time::Duration::from_secs(5)).await?;
-    if json { output::json(&json!({ what: count })) } else { Ok(format!("{count} {what}\n")) }
+    transport.close(CLOSE_TIMEOUT).await?;
+    let text =
+        if json { output::json(&json!({ what: count }))? } else { format!("{count} {what}\n") };
+    let Some(left) = left else { return Ok(text) };
+    crate::print(&text)?;
+    Err(left.into())
+}
+
+async fn left_in_room(transport: &dyn Transport, unhandled: &Unhandled) -> Result<Option<String>> {
+    // Until then, the broker counts this command's own consumer and deliveries.
+    if let Some(flush) = transport.flush_pending(CLOSE_TIMEOUT) {
+        flush.await?;
+    }
+    let Some(room) = unhandled.info().await? else { return Ok(None) };
+    let advice = "stop the instances that lack the handler, and repeat this";
+    Ok(match room.ready + room.unsettled.unwrap_or(0) {
+        0 if room.unsettled.is_some() || room.consumers == 0 => None,
+        0 => Some(format!("some may be left, because an instance is reading them; {advice}")),
+        left => Some(format!("{left} are left, or wait again; {advice}")),
+    })
 }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::support::{
-    Created, Job, Log, Patterns, SECOND, World, eventually, eventually_async, sorted, tests,
-    wait_for_dead_letters,
+    Created, Job, Log, Patterns, SECOND, TestTransport, World, eventually, eventually_async, ready,
+    sorted, tests, wait_for_dead_letters,
 };
 
 tests! {
@@ -21,8 +21,11 @@ tests! {
         a_new_event_waits_for_the_next_release,
         a_canary_gets_all_of_its_tasks,
         a_canary_gets_the_partition_with_its_event,
+        dropping_waits_for_the_tasks_that_visit_an_instance,
         an_operator_counts_returns_and_drops_waiting_tasks;
     in_memory:
+        dropping_waits_for_visits_that_no_count_shows,
+        dropping_says_that_a_busy_queue_may_hold_more,
         a_slow_canary_keeps_its_tasks_unless_the_wait_is_set,
         an_instance_that_takes_turns_in_vain_calls_the_canary,
         waiting_tasks_stay_out_of_their_queue_and_are_not_lost,
@@ -196,7 +199,50 @@ async fn an_operator_counts_returns_and_drops_waiting_tasks(world: &World) {
     assert!(unhandled.requeue().await.unwrap() >= 18);
     eventually_async(async || unhandled.count().await.unwrap(), |it| *it == 0).await;
     set_aside().await;
-    assert!(unhandled.remove_all().await.unwrap() >= 18);
+    world.submit(&transport, 0..3).await;
+    let (removed, doubt) = unhandled.remove_all_or_explain().await.unwrap();
+    assert_eq!(doubt.is_none(), transport.capabilities().uncounted_release);
+    if doubt.is_none() {
+        // A stop can leave a scout in both queues.
+        assert!(removed >= 20, "{removed}");
+        let ready = async || ready(&*transport, &world.job_queue()).await;
+        eventually_async(ready, |it| *it == 3).await;
+    }
+}
+
+async fn dropping_waits_for_the_tasks_that_visit_an_instance(world: &World) {
+    drop_beside_an_instance(world, world.transport().await).await;
+}
+
+async fn dropping_waits_for_visits_that_no_count_shows(world: &World) {
+    drop_beside_an_instance(world, TestTransport::counting_only_ready(world.transport().await))
+        .await;
+}
+
+async fn drop_beside_an_instance(world: &World, operator: Arc<dyn Transport>) {
+    let transport = world.transport().await;
+    let old = old_worker(world).start(&transport).await.unwrap();
+    let unhandled = Unhandled::of(&operator, world.job_queue());
+    world.work_queue(&transport).await.submit_all(&novelties(10)).await.unwrap();
+    eventually_async(async || unhandled.count().await.unwrap(), |it| *it >= 9).await;
+    assert_eq!(unhandled.remove_all_or_explain().await.unwrap(), (10, None));
+    old.stop(30 * SECOND).await;
+}
+
+async fn dropping_says_that_a_busy_queue_may_hold_more(world: &World) {
+    let transport = world.transport().await;
+    let slow = world.worker().concurrency(1).prefetch(1).on(async |_: Job, _| {
+        sleep(100 * SECOND).await;
+        Ok(())
+    });
+    let _old = slow.start(&transport).await.unwrap();
+    world.work_queue(&transport).await.submit_all(&novelties(5)).await.unwrap();
+    world.submit(&transport, 0..1).await;
+    sleep(SECOND).await;
+    let unhandled = Unhandled::of(&transport, world.job_queue());
+    let (removed, doubt) = unhandled.remove_all_or_explain().await.unwrap();
+    assert_eq!(removed, 4);
+    assert!(doubt.unwrap().contains("too busy"));
 }
 
 type Events = Log<(&'static str, u64)>;

@@ -27,6 +27,7 @@ pub(crate) struct TestTransport {
     events: EventSender,
     missing: Mutex<Vec<MissingResource>>,
     has_fixed_timeout: bool,
+    counts_only_ready: bool,
     frozen: Mutex<Option<String>>,
     is_busy: Mutex<bool>,
     latency: Mutex<std::time::Duration>,
@@ -53,6 +54,13 @@ impl TestTransport {
         transport
     }
 
+    /// Counts neither unsettled nor delayed messages, as RabbitMQ.
+    pub(crate) fn counting_only_ready(inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
+        let mut transport = Self::new(inner);
+        Arc::get_mut(&mut transport).unwrap().counts_only_ready = true;
+        transport
+    }
+
     pub(crate) fn with_clock_behind(
         inner: Arc<dyn Transport>,
         time: std::time::Duration,
@@ -73,6 +81,7 @@ impl TestTransport {
             events: EventSender::default(),
             missing,
             has_fixed_timeout,
+            counts_only_ready: false,
             frozen: Mutex::default(),
             is_busy: Mutex::default(),
             latency: Mutex::default(),
@@ -226,7 +235,9 @@ impl Transport for TestTransport {
             tokio::time::sleep(std::time::Duration::from_millis(250)).await;
             return Ok(Some(QueueInfo::new(0, 0)));
         }
-        self.delayed(self.inner.queue_info(queue)).await
+        let info = self.delayed(self.inner.queue_info(queue)).await?;
+        let reduced = info.as_ref().map(|it| QueueInfo::new(it.ready, it.consumers));
+        Ok(if self.counts_only_ready { reduced } else { info })
     }
 
     async fn purge(&self, queue: &str) -> Result<u64> {

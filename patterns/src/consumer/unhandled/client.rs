@@ -3,10 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    ConsumerOptions, ErrorKind, Headers, PublisherExt, PublisherOptions, Result, Transport,
+    ConsumerOptions, Headers, PublisherExt, PublisherOptions, QueueInfo, Result, Transport,
 };
 use tokio::time::timeout;
 
+use super::removal::Removal;
 use crate::message::unhandled_queue;
 
 /// After this silence, other consumers have the remaining messages.
@@ -16,7 +17,7 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 /// `postrider unhandled`.
 ///
 /// They are in the queue `{queue}.postrider.unhandled`, which the first of them creates. A few at a time visit the consumers
-/// of their usual queue, and no method sees those. All methods return the errors of the transport.
+/// of their usual queue, and only [`remove_all`](Self::remove_all) sees those. All methods return the errors of the transport.
 ///
 /// # Example: give up the tasks of a release that was rolled back
 ///
@@ -50,19 +51,35 @@ impl Unhandled {
     ///
     /// See [`Unhandled`].
     pub async fn count(&self) -> Result<u64> {
-        Ok(self.transport.queue_info(&self.room).await?.map_or(0, |it| it.ready))
+        Ok(self.info().await?.map_or(0, |it| it.ready))
+    }
+
+    /// Returns the counts of the queue in which they wait. For the command line.
+    #[doc(hidden)]
+    pub async fn info(&self) -> Result<Option<QueueInfo>> {
+        self.transport.queue_info(&self.room).await
     }
 
     /// Deletes them for good, and returns their number. Stored tasks then end as lost. Not cancellation safe, but idempotent.
+    ///
+    /// It waits up to 30 seconds for those that visit their usual queue. If that queue is too busy or too long to be sure of
+    /// them, it logs a warning.
     ///
     /// # Errors
     ///
     /// See [`Unhandled`].
     pub async fn remove_all(&self) -> Result<u64> {
-        match self.transport.purge(&self.room).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
-            purged => purged,
+        let (removed, doubt) = self.remove_all_or_explain().await?;
+        if let Some(reason) = doubt {
+            tracing::warn!(queue = self.queue, reason, "messages without a handler may be left");
         }
+        Ok(removed)
+    }
+
+    /// As [`remove_all`](Self::remove_all), but also returns why some may be left. For the command line.
+    #[doc(hidden)]
+    pub async fn remove_all_or_explain(&self) -> Result<(u64, Option<&'static str>)> {
+        Removal::new(&*self.transport, &self.queue, &self.room).run().await
     }
 
     /// Moves them to their usual queue, for consumers that do not know the other one, and returns their number. If it is

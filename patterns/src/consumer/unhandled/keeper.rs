@@ -34,7 +34,7 @@ const PAUSE_FACTOR: u32 = 10;
 const SCOUT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(30));
 
 /// A scout is back in the room after this time.
-const SCOUT_TIME: Duration = Duration::from_secs(10);
+pub(super) const SCOUT_TIME: Duration = Duration::from_secs(10);
 
 /// If this many polls in a row find a consumer, it is handling messages. Fetching a scout takes less time.
 const TURN_LOOKS: u32 = 4;

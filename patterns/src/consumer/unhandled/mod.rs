@@ -11,6 +11,7 @@
 
 mod client;
 mod keeper;
+mod removal;
 mod room;
 
 pub use self::client::Unhandled;
