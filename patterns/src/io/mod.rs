@@ -17,7 +17,6 @@ mod shared_queue;
 pub(crate) mod standby;
 mod ttl;
 
-pub use self::publisher_middleware::PublisherMiddleware;
 pub(crate) use self::{
     adopt::is_limited,
     background_publisher::{BackgroundPublisher, ignore_unroutable},
@@ -27,10 +26,11 @@ pub(crate) use self::{
     exchange_watch::{ExchangeWatch, key as connection_key},
     instance_queue::InstanceQueue,
     need::{Need, naming_transport},
-    outbox::{OutboxOnly, UNDECLARED, for_outbox, from_outbox, to_outbox},
+    outbox::{OutboxOnly, UNDECLARED, for_outbox, from_outbox, to_broker, to_outbox},
     rebinding::keep_bound,
     recent_ids::RecentIds,
     sent_routes::SentRoutes,
     shared_queue::SharedQueue,
     ttl::TtlPublisher,
 };
+pub use self::{publisher_middleware::PublisherMiddleware, ttl::protect_delay};

@@ -6,6 +6,7 @@ use postrider_core::{
     connection::send_batch,
 };
 
+use super::protect_delay;
 use crate::store::{Changes, IN_MEMORY_HEADER, Origin, Tenant};
 
 /// When the delay of a stored message ends. A header, so that every store keeps it and older relays ignore it.
@@ -75,4 +76,16 @@ pub(crate) fn from_outbox(mut envelope: Envelope, env: &Env) -> Envelope {
     }
 
     envelope
+}
+
+/// Returns a message of the outbox as a relay publishes it on `transport`.
+pub(crate) fn to_broker(envelope: Envelope, env: &Env, transport: &dyn Transport) -> Envelope {
+    // Such a message has passed the check of `for_outbox`, though perhaps for another broker.
+    let was_checked = envelope.message.headers.get(DUE).is_some();
+    let envelope = from_outbox(envelope, env);
+    if was_checked && envelope.message.ttl.is_some() {
+        protect_delay(envelope, transport.capabilities())
+    } else {
+        envelope
+    }
 }

@@ -8,8 +8,8 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use chrono::DateTime;
 use futures_util::future::BoxFuture;
 use postrider_core::{
-    Confirm, ConnectionState, Env, Envelope, Error, ErrorKind, HeaderValue, Publisher,
-    PublisherOptions, Result, Transport,
+    Capabilities, Confirm, ConnectionState, Delay, Env, Envelope, Error, ErrorKind, HeaderValue,
+    Publisher, PublisherOptions, Result, Transport,
 };
 use tokio::{
     sync::Mutex,
@@ -27,6 +27,21 @@ const SLICE: Duration = Duration::from_millis(250);
 /// After this time without a task, the connection may have stalled unnoticed. With more tasks, the workers know their usual
 /// transit time.
 const TRUSTED_TIME: Duration = Duration::from_secs(1);
+
+/// Removes a time to live that would end the delay early on `broker`. A task still expires, because its worker checks that.
+///
+/// It is for a message that was stored while the program had another broker. A new one is refused instead.
+#[must_use]
+pub fn protect_delay(mut envelope: Envelope, broker: &Capabilities) -> Envelope {
+    let Envelope { message, delay, .. } = &mut envelope;
+    if !delay.is_zero() && broker.delayed_publish == Delay::Queues && message.ttl.take().is_some() {
+        let ends = [headers::EXPIRES_AT, headers::START_BY].into_iter();
+        if let Some(end) = ends.filter_map(|name| message.headers.get(name)?.as_int()).min() {
+            message.headers.set(headers::START_BY, end);
+        }
+    }
+    envelope
+}
 
 /// Passes all other messages through.
 #[derive(Debug)]

@@ -46,6 +46,8 @@ mod merge;
 mod names;
 mod overview;
 mod problems;
+#[doc(hidden)]
+pub mod relocation;
 mod repairs;
 mod store_problems;
 

@@ -8,8 +8,8 @@ use postrider_core::{
 use crate::{
     consumer::Defaults,
     io::{
-        ExchangeWatch, SentRoutes, TtlPublisher, UNDECLARED, declare_quietly, from_outbox,
-        ignore_unroutable,
+        ExchangeWatch, SentRoutes, TtlPublisher, UNDECLARED, declare_quietly, ignore_unroutable,
+        to_broker,
     },
     message::{Naming, RouteKind, headers::AGGREGATE_ID},
     store::OutboxMessage,
@@ -114,7 +114,7 @@ async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<
         let exchange = Exchange::topic(envelope.address.exchange_name().to_owned());
         Box::pin(outlet.declare(|_| Topology::new().exchange(exchange))).await?;
     }
-    let envelope = from_outbox(envelope, env);
+    let envelope = to_broker(envelope, env, &*outlet.transport);
 
     outlet.record_route(&envelope);
     // Including the default exchange, so that replies to clients that are gone are dropped.

@@ -59,5 +59,5 @@ pub use self::{
 };
 pub(crate) use self::{
     entry::{Trouble, Troubles},
-    run_time::visit_schedules,
+    run_time::{scheduled_envelope, visit_schedules},
 };

@@ -72,12 +72,16 @@ mod wire;
 mod worker;
 
 pub use handle::TaskHandle;
+pub(crate) use limit::parked_envelope;
 pub use limit::{Limit, ParkedPage, ParkedTask, ParkedTasks};
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
-pub(crate) use stored::{Form, Merger, oldest_unmerged, step_task, visit_waiting};
+pub(crate) use stored::{
+    Form, Merger, dispatched_envelopes, oldest_unmerged, step_task, unmerged_envelope,
+    visit_waiting,
+};
 pub use stored_submit::Submitted;
 pub use task::{Task, TaskWithResult};
 pub(crate) use topology::default_topology;

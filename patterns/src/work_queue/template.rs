@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::{SubmitOptions, Task, WorkQueue};
 use crate::{
     error::PublishError,
+    io::protect_delay,
     message::{headers, status_queue},
     store::Changes,
 };
@@ -57,6 +58,7 @@ impl WorkQueue {
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
         }
         let envelope = Envelope::new(Address::queue(queue), message.with_message_id(id));
-        self.inner.to_outbox(envelope.after(template.delay))
+        let broker = self.inner.transport.capabilities();
+        self.inner.to_outbox(protect_delay(envelope.after(template.delay), broker))
     }
 }

@@ -6,7 +6,7 @@
 mod runner;
 mod stored;
 
-pub(crate) use self::stored::visit_schedules;
+pub(crate) use self::stored::{scheduled_envelope, visit_schedules};
 pub(super) use self::{
     runner::Runner,
     stored::{Stored, StoredTask},

@@ -86,6 +86,11 @@ impl StoredTask {
     }
 }
 
+/// Returns the task in the item of a schedule that was set at run time.
+pub(crate) fn scheduled_envelope(item: &Item) -> Result<Option<Envelope>> {
+    Record::decode(Some(item))?.stored.map(|it| it.task.template()).transpose()
+}
+
 /// Visits the schedules of a tenant that were set at run time, each with the queue of its task, without a prefix.
 pub(crate) async fn visit_schedules(
     store: &dyn Store,

@@ -22,10 +22,11 @@ mod rules;
 mod usage;
 mod wrong_clock;
 
+pub(crate) use self::parked::parked_envelope;
 pub(super) use self::{
     admission::{Limited, Limiter},
     due::resume_parked,
-    parked::{parked_envelope, visit_parked},
+    parked::visit_parked,
     permit::Permit,
     rules::Rules,
 };

@@ -61,7 +61,7 @@ impl Parked {
 }
 
 /// Returns the message in the item of a parked or resumed task.
-pub(in crate::work_queue) fn parked_envelope(item: &Item) -> Result<Envelope> {
+pub(crate) fn parked_envelope(item: &Item) -> Result<Envelope> {
     decode_envelope(&decode::<Parked>(&item.data)?.envelope)
 }
 

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use futures_util::{TryFutureExt, future::join_all};
 use postrider_core::{
-    Env, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, Result, Transport,
+    Capabilities, Env, Envelope, Error, ErrorKind, Escaped, Publisher, PublisherExt, Result,
+    Transport,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
@@ -20,9 +21,9 @@ use super::{Tasks, record::Record, records::Records};
 use crate::{
     background::renewing,
     error::HandlerError,
-    io::TtlPublisher,
+    io::{TtlPublisher, protect_delay},
     store::{
-        Changes, Expected, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
+        Changes, Expected, Item, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
         encode_envelope,
         kinds::{TASK, TASK_DISPATCH},
         needs_polling, with_clock_of,
@@ -172,6 +173,7 @@ impl<'a> Dispatch<'a> {
     async fn resume(
         &self,
         publisher: &dyn Publisher,
+        broker: &Capabilities,
         records: &Records,
         clock: &Env,
     ) -> Result<()> {
@@ -183,7 +185,7 @@ impl<'a> Dispatch<'a> {
             }
             let waited = (records.now() - self.time).to_std().unwrap_or_default();
             let copy = envelope.clone().after(envelope.delay.saturating_sub(waited));
-            match publisher.publish(copy).await {
+            match publisher.publish(protect_delay(copy, broker)).await {
                 Ok(()) => tracing::debug!(task = task.id(), "task published from the store"),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     let error = HandlerError::from(error);
@@ -231,8 +233,15 @@ pub(super) async fn resume(
             let (time, envelopes) = (messages.time, &*messages.decode_envelopes()?);
             let dispatch =
                 Dispatch { store, key: item.key, owner, time, envelopes, has_key: false };
-            dispatch.during(dispatch.resume(publisher, records, clock)).await
+            dispatch
+                .during(dispatch.resume(publisher, transport.capabilities(), records, clock))
+                .await
         });
         join_all(resumed).await.into_iter().collect::<Result<()>>()?;
     }
+}
+
+/// Returns the messages in an item of the kind [`TASK_DISPATCH`].
+pub(crate) fn dispatched_envelopes(item: &Item) -> Result<Vec<Envelope>> {
+    decode::<Messages>(&item.data)?.decode_envelopes()
 }

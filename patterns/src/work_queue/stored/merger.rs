@@ -72,7 +72,7 @@ pub(in crate::work_queue) fn postpone(
         .item(item.due_at(DateTime::UNIX_EPOCH).in_lane(Lane::new(tenant.clone(), ""))))
 }
 
-pub(super) fn unmerged_envelope(item: &Item) -> Result<Envelope> {
+pub(crate) fn unmerged_envelope(item: &Item) -> Result<Envelope> {
     decode_envelope(&decode::<Unmerged>(&item.data)?.envelope)
 }
 

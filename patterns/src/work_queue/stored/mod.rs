@@ -43,8 +43,9 @@ pub(super) use self::{
     turns::Turns,
 };
 pub(crate) use self::{
+    dispatch::dispatched_envelopes,
     forms::{Form, visit_waiting},
-    merger::{Merger, oldest_unmerged},
+    merger::{Merger, oldest_unmerged, unmerged_envelope},
 };
 pub use self::{
     info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},

@@ -7,22 +7,24 @@ use std::sync::{
 
 use postrider_core::{Error, ErrorKind, Overflow, Queue};
 use postrider_patterns::{
-    CancelOutcome, Context, Deduplicate, ErrorClass, RetryPolicy, Store, StoredStatus, WorkQueue,
-    work_queue::TaskQuery,
+    CancelOutcome, Context, Deduplicate, ErrorClass, RetryPolicy, Schedule, Scheduler, Schedules,
+    Store, StoredStatus, WorkQueue, store::Tenant, work_queue::TaskQuery,
 };
 use postrider_testkit::harness::Fault;
+use postrider_transport_inmemory::Strictness;
 use tokio::time::{sleep, timeout};
 
 use super::{DAY, Setup, stored};
 use crate::support::{
-    Gate, HOUR, Job, Log, Patterns, SECOND, World, declare_queue, jobs, ready, test_store::Point,
-    tests, wait_until,
+    Gate, HOUR, Job, Log, Patterns, SECOND, World, declare_queue, eventually, jobs, ready,
+    test_store::Point, tests, wait_until,
 };
 
 tests! {
     in_memory:
         interrupted_submission_is_completed,
         interrupted_submission_keeps_its_order_in_an_outage,
+        tasks_stored_for_another_broker_keep_their_delay_and_time_to_live,
         completed_submission_is_not_repeated,
         refused_task_leaves_no_record,
         finished_task_does_not_run_again,
@@ -53,6 +55,42 @@ async fn interrupted_submission_is_completed(world: &World) {
         assert_eq!(setup.get(&task.id).await.status, StoredStatus::Done);
     }
     assert_eq!(setup.store.count_items("postrider.task_dispatch").await.unwrap(), 0);
+}
+
+/// As after a move from SQLite to RabbitMQ, which refuses a delay together with a time to live.
+async fn tasks_stored_for_another_broker_keep_their_delay_and_time_to_live(world: &World) {
+    let setup = Setup::new(world).await;
+    let connect = |store| WorkQueue::builder(&setup.transport).store(store).connect();
+    let frozen = setup.freezing_after(1);
+    let interrupted = connect(&frozen).await.unwrap();
+    let options = |ttl| stored().with_delay(HOUR).with_ttl(ttl);
+    timeout(SECOND, interrupted.submit_with(&Job { number: 0 }, options(SECOND)))
+        .await
+        .unwrap_err();
+    drop(interrupted);
+    let queue = connect(&setup.store).await.unwrap();
+    for ttl in [SECOND, 9 * HOUR] {
+        setup.store.commit(queue.outbox(&Job { number: 1 }, &options(ttl)).unwrap()).await.unwrap();
+    }
+    let schedules = Schedules::new(&setup.store, Tenant::of(&setup.transport));
+    let schedule = Schedule::every("job", 24 * HOUR);
+    schedules.set(&queue, schedule, &Job { number: 2 }, options(SECOND)).await.unwrap();
+    drop(queue);
+
+    world.memory_transport().broker().set_strictness(Strictness::Amqp091);
+    let strict = world.transport().await;
+    let worker = || world.worker().store(&setup.store).on(async |_: Job, _| Ok(()));
+    let _scheduler =
+        Scheduler::new(&setup.store).run_time_schedules().start(&strict).await.unwrap();
+    let early = worker().start(&strict).await.unwrap();
+    schedules.run_now("job").await.unwrap();
+    sleep(HOUR / 2).await;
+    assert_eq!((early.stats().acked, early.stats().dead_lettered), (0, 0));
+    early.stop(SECOND).await;
+    sleep(HOUR).await;
+    assert_eq!(ready(&*strict, &world.job_queue()).await, 4);
+    let late = worker().start(&strict).await.unwrap();
+    eventually(|| late.stats(), |it| (it.acked, it.dead_lettered) == (1, 3)).await;
 }
 
 async fn interrupted_submission_keeps_its_order_in_an_outage(world: &World) {

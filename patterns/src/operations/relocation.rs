@@ -1,0 +1,43 @@
+//! The messages in a store, as they will reach another broker. For `postrider move`; it is not a stable API.
+//!
+//! A message that cannot be decoded is left out, because no broker would receive it.
+
+use postrider_core::{Capabilities, Envelope, Transport};
+
+pub use crate::io::protect_delay;
+use crate::{
+    io::to_broker,
+    schedule::scheduled_envelope,
+    store::{
+        Item, decode_envelope,
+        kinds::{PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_MERGE},
+    },
+    work_queue::{dispatched_envelopes, parked_envelope, unmerged_envelope},
+};
+
+/// The kinds of items that contain messages, each with its name for an operator.
+pub const KINDS: [(&str, &str); 5] = [
+    (TASK_DISPATCH, "the debounced and unpublished tasks"),
+    (TASK_MERGE, "the committed tasks with a key"),
+    (PARKED_TASK, "the parked tasks"),
+    (RESUMED_TASK, "the parked tasks"),
+    (RUN_TIME_SCHEDULE, "the schedules"),
+];
+
+/// Returns the messages in an item of one of the [`KINDS`]. A parked task reaches the broker as a retry or a dead letter.
+#[must_use]
+pub fn messages_of_item(kind: &str, item: &Item, broker: &Capabilities) -> Vec<Envelope> {
+    let envelopes = match kind {
+        TASK_DISPATCH => dispatched_envelopes(item).unwrap_or_default(),
+        TASK_MERGE => unmerged_envelope(item).into_iter().collect(),
+        RUN_TIME_SCHEDULE => scheduled_envelope(item).into_iter().flatten().collect(),
+        _ => parked_envelope(item).into_iter().collect(),
+    };
+    envelopes.into_iter().map(|it| protect_delay(it, broker)).collect()
+}
+
+/// Returns the message in a row of the outbox.
+#[must_use]
+pub fn message_of_outbox(data: &[u8], transport: &dyn Transport) -> Option<Envelope> {
+    Some(to_broker(decode_envelope(data).ok()?, transport.env(), transport))
+}
