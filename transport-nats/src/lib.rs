@@ -65,6 +65,8 @@ mod url;
 mod view;
 mod wire;
 
+#[doc(hidden)]
+pub use self::publisher::checked_size;
 pub use self::{
     definitions::definitions,
     export::Export,

@@ -13,6 +13,7 @@ use tokio::{
 
 use crate::{
     letter::Letter,
+    outbox::RESERVE_BYTES,
     router::Sequence,
     supervisor::Handle,
     wire::{Parcel, quoted},
@@ -64,6 +65,33 @@ async fn acquire(
     permit.map(Result::ok).map_err(|_| Error::new(ErrorKind::Unavailable, "publish", why))
 }
 
+fn check(envelope: &Envelope, capabilities: &Capabilities) -> Result<()> {
+    let is_valid =
+        |id: &HeaderValue| id.as_text().is_some_and(|it| (1..=MAX_ID_BYTES).contains(&it.len()));
+    if !envelope.message.headers.get(DEDUPLICATION_ID).is_none_or(is_valid) {
+        let why =
+            format!("the header {DEDUPLICATION_ID} must be a text of 1 to {MAX_ID_BYTES} bytes");
+        return Err(Error::new(ErrorKind::Invalid, "publish", why));
+    }
+    envelope.check("publish", capabilities)
+}
+
+/// Returns the size of a message with its headers, or why a transport with these capabilities would not publish it. For
+/// `postrider move`; it is not a stable API.
+#[doc(hidden)]
+pub fn checked_size(envelope: &Envelope, capabilities: &Capabilities) -> Result<u64> {
+    check(envelope, capabilities)?;
+    let bytes = Parcel::new(envelope.clone()).encode().2 as u64;
+    match capabilities.max_message_size.map(|body| body + RESERVE_BYTES as u64) {
+        Some(max) if bytes > max => {
+            let why =
+                format!("it has {bytes} bytes with its headers; the broker accepts at most {max}");
+            Err(Error::new(ErrorKind::Invalid, "publish", why))
+        }
+        _ => Ok(bytes),
+    }
+}
+
 impl NatsPublisher {
     pub(crate) fn new(
         handle: Arc<Handle>,
@@ -86,19 +114,6 @@ impl NatsPublisher {
             pages,
             sequence: Sequence::default(),
         })
-    }
-
-    fn check(&self, envelope: &Envelope) -> Result<()> {
-        let is_valid = |id: &HeaderValue| {
-            id.as_text().is_some_and(|it| (1..=MAX_ID_BYTES).contains(&it.len()))
-        };
-        if !envelope.message.headers.get(DEDUPLICATION_ID).is_none_or(is_valid) {
-            let why = format!(
-                "the header {DEDUPLICATION_ID} must be a text of 1 to {MAX_ID_BYTES} bytes"
-            );
-            return Err(Error::new(ErrorKind::Invalid, "publish", why));
-        }
-        envelope.check("publish", &self.capabilities)
     }
 
     async fn send_checked(&self, mut envelope: Envelope) -> Result<Confirm> {
@@ -131,12 +146,12 @@ impl NatsPublisher {
 #[async_trait]
 impl Publisher for NatsPublisher {
     async fn send(&self, envelope: Envelope) -> Result<Confirm> {
-        self.check(&envelope)?;
+        check(&envelope, &self.capabilities)?;
         self.send_checked(envelope).await
     }
 
     async fn send_batch(&self, envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
-        envelopes.iter().try_for_each(|it| self.check(it))?;
+        envelopes.iter().try_for_each(|it| check(it, &self.capabilities))?;
         send_batch(envelopes, |envelope| self.send_checked(envelope)).await
     }
 

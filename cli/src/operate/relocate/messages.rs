@@ -1,121 +1,133 @@
-//! Declares the queues of the file on another broker, and publishes their messages in order.
+//! Publishes the messages of the file in order, and checks that the broker has kept them.
 
-use std::time::Duration;
+use std::{collections::HashMap, time::Duration};
 
 use indicatif::ProgressBar;
 use postrider::{
-    Transport,
-    core::{Capabilities, Delay, Envelope, Headers, Publisher, PublisherOptions, Topology},
+    Store, Transport,
+    core::{Envelope, Publisher, PublisherOptions},
     operations::explain,
-    transport_sqlite::snapshot::{Cursor, Snapshot, Waiting},
 };
+use tokio::time::sleep;
 
-use super::progress::Progress;
+use super::{
+    count_of_messages, fitting,
+    ledger::{BATCH, Entry, Ledger, Ledgers, held},
+    reader::Source,
+};
 use crate::Result;
 
-/// After a failure, at most one batch is published again.
-const BATCH: usize = 500;
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Returns the lines to print.
+/// The count of a broker can lag behind its confirms.
+const COUNTS: u32 = 10;
+const COUNT_PAUSE: Duration = Duration::from_millis(200);
+
+/// Messages for one queue.
+#[derive(Default)]
+struct Batch<'a> {
+    queue: &'a str,
+    entries: Vec<(u128, Entry)>,
+    envelopes: Vec<Envelope>,
+    bytes: usize,
+}
+
+/// Copies the messages that the ledgers lack. Returns the lines to print.
 pub(super) async fn copy(
-    file: &Snapshot,
-    topology: &Topology,
+    source: &Source,
+    ledgers: &mut Ledgers,
+    store: &dyn Store,
     transport: &dyn Transport,
-    progress: &Progress,
     bar: &ProgressBar,
 ) -> Result<String> {
-    declare_missing(transport, topology.clone()).await.map_err(|error| explain(&error))?;
-    let counts = topology
-        .queues
-        .iter()
-        .map(|it| file.count(&it.name))
-        .collect::<postrider::Result<Vec<_>>>()?;
-    bar.set_length(counts.iter().sum());
-    let (publisher, mut output) =
-        (transport.publisher(PublisherOptions::default()).await?, String::new());
-    for (queue, count) in topology.queues.iter().zip(counts).filter(|(_, count)| *count > 0) {
-        let copying =
-            copy_queue(file, &queue.name, (&*publisher, transport.capabilities()), progress, bar);
-        copying.await.map_err(|error| format!("queue '{}': {error}", queue.name))?;
-        output += &format!(
-            "queue '{}' has its {count} message{}\n",
-            queue.name,
-            if count == 1 { "" } else { "s" }
-        );
+    let mut notes = String::new();
+    let mut total = 0;
+    for queue in &source.topology.queues {
+        total += source.file.count(&queue.name)?;
+        let ledger = ledgers.entry(queue.name.to_string());
+        let ledger = ledger.or_insert_with(|| Ledger::new(&queue.name, transport.url()));
+        let Some(info) = transport.queue_info(&queue.name).await? else { continue };
+        ledger.is_consumed = info.consumers > 0;
+        ledger.record.surplus = held(&info).saturating_sub(ledger.entries.len() as u64);
+        if ledger.record.sent == 0 && held(&info) > 0 {
+            ledger.record.was_used = true;
+            notes +=
+                &format!("queue '{}' had {} before\n", queue.name, count_of_messages(held(&info)));
+        }
     }
+    bar.set_length(total);
+    let publisher = transport.publisher(PublisherOptions::default()).await?;
+    let mut counts = HashMap::<_, u64>::new();
+    let mut batch = Batch::default();
+    let mut messages = source.messages();
+    while let Some(found) = messages.read()? {
+        let queue = &*found.queue.name;
+        *counts.entry(queue).or_default() += 1;
+        bar.inc(1);
+        if ledgers.get(queue).is_some_and(|it| it.entries.contains_key(&found.id)) {
+            continue;
+        }
+        if batch.queue != queue || batch.entries.len() == BATCH || batch.bytes >= BATCH_BYTES {
+            batch.publish(&*publisher, ledgers, store).await?;
+            batch = Batch { queue, ..Batch::default() };
+        }
+        batch.bytes += found.envelope.message.body.len();
+        batch.entries.push((found.id, Entry::of(&found)));
+        batch.envelopes.push(fitting::copy_of(&found, transport.capabilities()));
+    }
+    batch.publish(&*publisher, ledgers, store).await?;
     bar.finish_and_clear();
-    transport.close(Duration::from_secs(10)).await?;
-    Ok(output)
+    let lines = source.topology.queues.iter().filter_map(|queue| {
+        let count = count_of_messages(*counts.get(&*queue.name)?);
+        Some(format!("queue '{}' has its {count}\n", queue.name))
+    });
+    Ok(lines.chain([notes]).collect())
 }
 
-/// An operator may have created some queues with other arguments.
-async fn declare_missing(
-    transport: &dyn Transport,
-    mut topology: Topology,
-) -> postrider::Result<()> {
-    for queue in std::mem::take(&mut topology.queues) {
-        if transport.queue_info(&queue.name).await?.is_none() {
-            topology.queues.push(queue);
-        }
-    }
-    transport.declare(&topology).await
-}
-
-async fn copy_queue(
-    file: &Snapshot,
-    queue: &str,
-    (publisher, capabilities): (&dyn Publisher, &Capabilities),
-    progress: &Progress,
-    bar: &ProgressBar,
-) -> Result<()> {
-    let (mut cursor, mut copied) = (Cursor::new(queue), progress.copied(queue).await?);
-    for _ in 0..copied {
-        file.next(&mut cursor)?;
-    }
-    bar.inc(copied);
-    loop {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < BATCH
-            && bytes < BATCH_BYTES
-            && let Some(waiting) = file.next(&mut cursor)?
-        {
-            bytes += waiting.envelope.message.body.len();
-            batch.push(adapt(waiting, queue, capabilities));
-        }
-        if batch.is_empty() {
-            return Ok(());
-        }
+impl Batch<'_> {
+    async fn publish(
+        self,
+        publisher: &dyn Publisher,
+        ledgers: &mut Ledgers,
+        store: &dyn Store,
+    ) -> Result<()> {
+        let Some(ledger) = ledgers.get_mut(self.queue) else { return Ok(()) };
+        let in_queue = |error| format!("queue '{}': {}", self.queue, explain(&error));
+        ledger.announce(store, self.entries.len()).await?;
+        let confirms = publisher.send_batch(self.envelopes).await.map_err(in_queue)?;
+        let mut confirmed = Vec::new();
         let mut result = Ok(());
-        for confirm in publisher.send_batch(batch).await.map_err(|error| explain(&error))? {
+        for (entry, confirm) in self.entries.into_iter().zip(confirms) {
+            // Those behind a refused message are published again, so that their order is restored.
             result = result.and(confirm.await.into_result());
-            copied += u64::from(result.is_ok());
-            bar.inc(result.is_ok().into());
+            confirmed.extend(result.is_ok().then_some(entry));
         }
-        progress.set_copied(queue, copied).await?;
-        result.map_err(|error| explain(&error))?;
+        ledger.add(store, &confirmed).await?;
+        Ok(result.map_err(in_queue)?)
     }
 }
 
-fn adapt(
-    Waiting { envelope, is_dead, .. }: Waiting,
-    queue: &str,
-    capabilities: &Capabilities,
-) -> Envelope {
-    let Envelope { address, message, delay, .. } = envelope;
-    let original = message.original_address(&address).unwrap_or(address);
-    let mut copy = match is_dead {
-        true => Envelope::new(original, message.republished(&Headers::new(), capabilities)),
-        false => message
-            .republished_to_queue(queue, &original, Headers::new(), capabilities)
-            .after(delay),
-    };
-    if capabilities.priority_levels == 0 {
-        copy.message.priority = None;
+/// A policy or a limit that no client can read may have dropped messages after their confirms.
+pub(super) async fn verify(ledgers: &Ledgers, transport: &dyn Transport) -> Result<()> {
+    for (queue, ledger) in ledgers.iter().filter(|(_, it)| !it.entries.is_empty()) {
+        for attempt in 1.. {
+            let missing = match transport.queue_info(queue).await? {
+                Some(info) if ledger.is_consumed || info.consumers > 0 => 0,
+                Some(info) => ledger.shortage(&info),
+                None => ledger.entries.len() as u64,
+            };
+            if missing == 0 {
+                break;
+            } else if attempt == COUNTS {
+                return Err(format!(
+                    "queue '{queue}' lacks {} that the broker has confirmed. Look for a length limit, a time to live or a \
+                     purge there. Correct the cause, and repeat this command with --restart",
+                    count_of_messages(missing)
+                )
+                .into());
+            }
+            sleep(COUNT_PAUSE).await;
+        }
     }
-    // It would end the delay. A task has its expiry in a header too.
-    if !delay.is_zero() && capabilities.delayed_publish == Delay::Queues {
-        copy.message.ttl = None;
-    }
-    copy
+    Ok(())
 }

@@ -1,16 +1,35 @@
 //! `postrider move`: copies a stopped program from its SQLite file to servers.
+//!
+//! It decides and checks everything before it writes. It then copies, and checks that the file has stayed as it was, and that
+//! the broker has kept what it has confirmed. A repeat trusts no earlier attempt: it compares the records of that with the file
+//! and with both servers.
 
+mod earlier;
+mod fitting;
+mod ledger;
+mod marker;
 mod messages;
-mod progress;
+mod obstacles;
+mod reader;
+mod rows;
 mod store;
+
+use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use postrider::{operations::explain, transport_sqlite::snapshot::Snapshot};
+use postrider::{Store, Transport, operations::explain, transport_sqlite::snapshot::Snapshot};
 
-use self::progress::Progress;
+use self::{
+    earlier::Review,
+    marker::{Earlier, Marker, Step},
+    reader::Source,
+    store::Target,
+};
 use super::connection::{BrokerOption, StoreOption, UsageError};
 use crate::Result;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -20,50 +39,103 @@ pub(crate) struct Arguments {
     store: StoreOption,
     #[command(flatten)]
     broker: BrokerOption,
+    /// Where the copies of an earlier attempt no longer match the file, delete them and copy again
+    #[arg(long)]
+    restart: bool,
+    /// Copy nothing again that an earlier attempt has copied, because your program has handled it on the servers
+    #[arg(long, conflicts_with = "restart")]
+    skip_copied: bool,
 }
 
-pub(crate) async fn run(Arguments { file, store, broker }: Arguments) -> Result<String> {
+/// What to do if the copies of an earlier attempt differ from the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDifference {
+    Refuse,
+    Restart,
+    Skip,
+}
+
+pub(crate) async fn run(arguments: Arguments) -> Result<String> {
+    let Arguments { file, store, broker, restart, skip_copied } = arguments;
+    let on_difference = match (restart, skip_copied) {
+        (true, _) => OnDifference::Restart,
+        (_, true) => OnDifference::Skip,
+        _ => OnDifference::Refuse,
+    };
     let reason =
         "the new store must be PostgreSQL; add --store postgres://USER:PASSWORD@HOST/DATABASE";
     let url = store.postgres_url().ok_or(UsageError(reason))?.to_owned();
     let snapshot = Snapshot::open(&file).map_err(|error| format!("{file}: {}", explain(&error)))?;
-    let topology = snapshot.topology()?;
-    if !topology.queues.is_empty() && broker.is_local() {
+    let source = Source { topology: snapshot.topology()?, file: snapshot };
+    if !source.topology.queues.is_empty() && broker.is_local() {
         return Err(UsageError("the file has queues; add --broker with the URL of a server").into());
     }
-    // Both servers must answer before anything is copied.
+    rows::check_tables(source.file.connection())?;
     store.clone().migrate().await?;
-    let transport = match topology.queues.is_empty() {
-        true => None,
-        false => Some(broker.clone().migrate().await.and(broker.connect().await)?),
+    let store = store.open().await?;
+    // Even without queues, the broker must be able to take the messages in the store.
+    let transport = if broker.is_local() {
+        None
+    } else {
+        broker.clone().migrate().await?;
+        Some(broker.connect().await?)
     };
-    let version = format!("{} {}", store::version(snapshot.connection())?, snapshot.version()?);
-    let (progress, mut output) = (Progress::new(store.open().await?), String::new());
-    match progress.version().await? {
-        None => {
-            let rows =
-                store::copy(snapshot.connection(), &url, &version, &bar("copying the store")?)
-                    .await?;
-            output += &format!("copied {rows} rows of the store\n");
-        }
-        Some(earlier) if earlier == version => output += "the store was copied before\n",
-        Some(_) => {
-            let reason = "this store was filled from another file, or the program has run on the file since. To begin again, \
-                          use an empty database and broker";
-            return Err(reason.into());
-        }
-    }
+    let moved = relocate(source, &url, &*store, transport.as_deref(), on_difference).await;
     if let Some(transport) = transport {
-        let copied =
-            messages::copy(&snapshot, &topology, &*transport, &progress, &bar("copying messages")?)
-                .await;
+        // All that counts was confirmed before.
+        let _late = transport.close(CLOSE_TIMEOUT).await;
+    }
+    moved
+}
+
+async fn relocate(
+    source: Source,
+    store_url: &str,
+    store: &dyn Store,
+    transport: Option<&dyn Transport>,
+    on_difference: OnDifference,
+) -> Result<String> {
+    let target = Target::new(store_url)?;
+    let earlier = Earlier::read(store).await?;
+    let found = target.contents().await?;
+    let mut marker = Marker::of(&source.file)?;
+    let step = marker.follow(earlier.as_ref(), &source.file, &found, on_difference)?;
+    let mut output = String::new();
+    let mut queues = None;
+    if let Some(transport) = transport {
+        let review = Review::of(&source, store, earlier.as_ref(), transport, on_difference).await?;
+        let missing = fitting::missing_topology(&source.topology, transport).await?;
+        obstacles::check(&source, &missing, &review, transport).await?;
+        // Before the declaration, after which nothing shows that a queue was missing.
+        let ledgers = review.apply(store, transport, &mut output).await?;
+        transport.declare(&missing).await.map_err(|error| explain(&error))?;
+        queues = Some((transport, ledgers));
+    }
+    if step == Step::Copy {
+        let bar = bar("copying the store")?;
+        let rows = target.replace(&found, source.file.connection(), &marker, &bar).await?;
+        output.insert_str(0, &format!("copied {rows} rows of the store\n"));
+    } else {
+        marker.write(store).await?;
+        output.insert_str(0, "the store was copied before\n");
+    }
+    if let Some((transport, mut ledgers)) = queues {
+        let bar = bar("copying messages")?;
+        let copied = messages::copy(&source, &mut ledgers, store, transport, &bar).await;
         output += &copied.map_err(|error| {
             format!("{error}. Correct the cause, and repeat this command; it continues")
         })?;
-        if transport.virtual_host() != "/" {
+        messages::verify(&ledgers, transport).await?;
+        if !source.topology.queues.is_empty() && transport.virtual_host() != "/" {
             output += "the program has another tenant on this broker; move its work with `postrider tenants reassign`\n";
         }
     }
+    source.file.finish().map_err(|error| {
+        let advice = "Stop all its processes, keep them from restarting, and repeat this command";
+        format!("{}, so the servers may lack its latest work. {advice}", explain(&error))
+    })?;
+    marker.is_finished = true;
+    marker.write(store).await?;
     Ok(output + "the file is unchanged. Your own tables in it were not copied\n")
 }
 
@@ -72,4 +144,15 @@ fn bar(title: &str) -> Result<ProgressBar> {
     let style =
         ProgressStyle::with_template(&format!("{title} {{wide_bar}} {{human_pos}}/{{human_len}}"))?;
     Ok(ProgressBar::no_length().with_style(style))
+}
+
+/// Returns 128 bits that stay the same in later releases.
+fn digest(hasher: &blake3::Hasher) -> u128 {
+    let mut bytes = [0; 16];
+    hasher.finalize_xof().fill(&mut bytes);
+    u128::from_le_bytes(bytes)
+}
+
+fn count_of_messages(count: u64) -> String {
+    format!("{count} message{}", if count == 1 { "" } else { "s" })
 }

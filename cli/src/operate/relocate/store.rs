@@ -1,177 +1,173 @@
 //! Copies the tables of the store in one transaction, with their versions and positions.
 
-use std::pin::pin;
+use std::{error::Error, iter::empty, pin::pin};
 
+use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
-use postrider::{
-    core::reexports::{chrono::DateTime, uuid::Uuid},
-    operations::explain,
-    sqlite::{
-        MIGRATIONS,
-        rusqlite::{Connection, Row},
-    },
-};
+use postrider::{operations::explain, sqlite::rusqlite::Connection};
 use postrider_postgres::{Hosts, Url};
-use tokio_postgres::{
-    binary_copy::BinaryCopyInWriter,
-    types::{ToSql, Type},
-};
+use tokio_postgres::{Transaction, binary_copy::BinaryCopyInWriter, types::Type};
 
-use super::progress;
+use super::{
+    marker::{self, Marker},
+    rows::{Digest, NOT_OF_MOVE, TABLES, Table, Value},
+};
 use crate::Result;
 
-struct Table {
-    name: &'static str,
-    columns: &'static [(&'static str, Type)],
-    /// The column whose numbers must never be used again.
-    sequence: Option<&'static str>,
+const NO_TIME_LIMITS: &str =
+    "set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0";
+
+/// The new store.
+pub(super) struct Target(Url);
+
+pub(super) struct Contents {
+    pub(super) rows: Digest,
+    /// As [`summary`](super::rows::summary).
+    pub(super) summary: String,
 }
 
-const TABLES: [Table; 4] = [
-    Table {
-        name: "events",
-        columns: &[
-            ("position", Type::INT8),
-            ("stream", Type::TEXT),
-            ("version", Type::INT8),
-            ("id", Type::UUID),
-            ("type", Type::TEXT),
-            ("type_version", Type::INT8),
-            ("time", Type::TIMESTAMPTZ),
-            ("data", Type::BYTEA),
-        ],
-        sequence: Some("position"),
-    },
-    Table {
-        name: "journal",
-        columns: &[("name", Type::TEXT), ("number", Type::INT8), ("data", Type::BYTEA)],
-        sequence: None,
-    },
-    Table {
-        name: "items",
-        columns: &[
-            ("kind", Type::TEXT),
-            ("key", Type::TEXT),
-            ("version", Type::INT8),
-            ("data", Type::BYTEA),
-            ("due", Type::TIMESTAMPTZ),
-            ("owner", Type::UUID),
-            ("tenant", Type::TEXT),
-            ("lane", Type::TEXT),
-        ],
-        sequence: None,
-    },
-    Table {
-        name: "outbox",
-        columns: &[
-            ("id", Type::INT8),
-            ("key", Type::TEXT),
-            ("data", Type::BYTEA),
-            ("tenant", Type::TEXT),
-        ],
-        sequence: Some("id"),
-    },
-];
-
-/// Returns a text that differs after a commit. Fails for tables of another release.
-pub(super) fn version(file: &Connection) -> Result<String> {
-    let sql = "select max(abs(version)) from postrider_migrations";
-    let applied: u32 =
-        file.query_row(sql, [], |row| row.get(0)).map_err(|_| "the file has no store")?;
-    if applied as usize != MIGRATIONS.len() {
-        let reason = "the store in the file is of another release. Use the tool of that release, or run `postrider migrate`";
-        return Err(reason.into());
+impl Target {
+    pub(super) fn new(url: &str) -> Result<Self> {
+        Ok(Self(Url::parse(url)?))
     }
-    let sql = "select format('%s %s %s %s',
-        (select count(*) || '/' || total(version) from postrider_items), (select count(*) from postrider_journal),
-        (select count(*) from postrider_outbox),
-        (select total(seq) from sqlite_sequence where name in ('postrider_events', 'postrider_outbox')))";
-    Ok(file.query_row(sql, [], |row| row.get(0))?)
-}
 
-/// Returns the number of rows. The new store must be empty, and receives `version` as its last row.
-pub(super) async fn copy(
-    file: &Connection,
-    url: &str,
-    version: &str,
-    bar: &ProgressBar,
-) -> Result<u64> {
-    let url = Url::parse(url)?;
-    let connection = Hosts::new(&url)?.connect().await;
-    let mut connection = connection.map_err(|failure| explain(&failure.explain("connect")))?;
-    let (transaction, in_schema) =
-        (connection.client.transaction().await?, |sql: &str| url.schema.rewrite(sql));
-    transaction
-        .batch_execute(
-            "set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0",
-        )
-        .await?;
-    let mut total = 0;
-    for Table { name, .. } in &TABLES {
-        transaction.batch_execute(&in_schema(&format!("lock table postrider.{name}"))).await?;
-        if !transaction
-            .query_typed(&in_schema(&format!("select from postrider.{name} limit 1")), &[])
-            .await?
-            .is_empty()
-        {
-            let reason = "the new store is not empty, and its data would be mixed with that of the file. Use another \
-                          database, or add `?schema=` to its URL";
-            return Err(reason.into());
+    fn in_schema(&self, sql: &str) -> String {
+        self.0.schema.rewrite(sql).to_string()
+    }
+
+    /// Each has a connection of its own, because the file can take long to read in between.
+    async fn in_transaction<T>(
+        &self,
+        work: impl AsyncFnOnce(&Transaction<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let connection = Hosts::new(&self.0)?.connect().await;
+        let mut connection = connection.map_err(|failure| explain(&failure.explain("connect")))?;
+        let done: Result<T> = async {
+            let transaction = connection.client.transaction().await?;
+            transaction.batch_execute(NO_TIME_LIMITS).await?;
+            let result = work(&transaction).await?;
+            transaction.commit().await?;
+            Ok(result)
         }
-        total += file.query_row(&format!("select count(*) from postrider_{name}"), [], |row| {
-            row.get::<_, i64>(0)
-        })?;
+        .await;
+        // The text of such an error lacks its cause.
+        done.map_err(|error| match error.downcast_ref::<tokio_postgres::Error>() {
+            Some(it) => format!("store: {}", it.source().unwrap_or(it)).into(),
+            None => error,
+        })
     }
-    bar.set_length(total.unsigned_abs());
-    for Table { name, columns, sequence } in &TABLES {
-        let (names, types): (Vec<_>, Vec<_>) = columns.iter().cloned().unzip();
-        let names = names.join(", ");
-        let sink = transaction
-            .copy_in(&in_schema(&format!("copy postrider.{name} ({names}) from stdin binary")))
-            .await?;
+
+    pub(super) async fn contents(&self) -> Result<Contents> {
+        self.in_transaction(async |transaction| {
+            let rows = self.digest(transaction).await?;
+            Ok(Contents { rows, summary: self.summary(transaction).await? })
+        })
+        .await
+    }
+
+    async fn digest(&self, transaction: &Transaction<'_>) -> Result<Digest> {
+        let mut digest = Digest::default();
+        for table in &TABLES {
+            let sql = self.in_schema(&table.select("postrider."));
+            let rows = transaction.query_typed_raw(&sql, empty::<(i32, Type)>()).await?;
+            let mut rows = pin!(rows);
+            while let Some(row) = rows.try_next().await? {
+                digest.add(&table.read_postgres(&row)?);
+            }
+        }
+        Ok(digest)
+    }
+
+    async fn summary(&self, transaction: &Transaction<'_>) -> Result<String> {
+        let last =
+            |name| format!("(select last_value - (not is_called)::int from postrider.{name})");
+        let sql = format!(
+            "select format('%s %s %s %s.0',
+                (select count(*) || '/' || coalesce(sum(version), 0) || '.0' from postrider.items where {NOT_OF_MOVE}),
+                (select count(*) from postrider.journal), (select count(*) from postrider.outbox), {} + {})",
+            last("events_position_seq"),
+            last("outbox_id_seq"),
+        );
+        let rows = transaction.query_typed(&self.in_schema(&sql), &[]).await?;
+        Ok(rows.first().ok_or("the store has returned no row")?.try_get(0)?)
+    }
+
+    /// Replaces the rows that were `found` with those of the file and its marker. Returns the number of rows.
+    pub(super) async fn replace(
+        &self,
+        found: &Contents,
+        file: &Connection,
+        marker: &Marker,
+        bar: &ProgressBar,
+    ) -> Result<u64> {
+        bar.set_length(marker.rows.count());
+        self.in_transaction(async |transaction| {
+            for Table { name, .. } in &TABLES {
+                transaction.batch_execute(&self.in_schema(&format!("lock table postrider.{name}"))).await?;
+            }
+            if self.digest(transaction).await? != found.rows {
+                return Err("another process is writing to the new store; stop it, and repeat this command".into());
+            }
+            for table in &TABLES {
+                let kept = if table.name == "items" { NOT_OF_MOVE } else { "true" };
+                let sql = format!("delete from postrider.{} where {kept}", table.name);
+                transaction.batch_execute(&self.in_schema(&sql)).await?;
+                let copied = self.copy(transaction, file, table, bar).await;
+                copied.map_err(|error| name_row(error, file, table))?;
+            }
+            let sql = self.in_schema(
+                "insert into postrider.items as item (kind, key, version, data) values ($1, '', 1, $2)
+                on conflict (kind, key) do update set version = item.version + 1, data = excluded.data",
+            );
+            let data = marker.encode()?;
+            transaction.query_typed(&sql, &[(&marker::KIND, Type::TEXT), (&data, Type::BYTEA)]).await?;
+            Ok(())
+        })
+        .await?;
+        bar.finish_and_clear();
+        Ok(marker.rows.count())
+    }
+
+    async fn copy(
+        &self,
+        transaction: &Transaction<'_>,
+        file: &Connection,
+        table: &Table,
+        bar: &ProgressBar,
+    ) -> Result<()> {
+        let Table { name, columns, sequence } = table;
+        let sql = format!("copy postrider.{name} ({}) from stdin binary", table.column_names());
+        let sink = transaction.copy_in(&self.in_schema(&sql)).await?;
+        let types: Vec<_> = columns.iter().map(|(_, kind)| kind.clone()).collect();
         let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
-        let mut select = file.prepare(&format!("select {names} from postrider_{name}"))?;
+        let mut select = file.prepare(&table.select("postrider_"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            let values = types
-                .iter()
-                .enumerate()
-                .map(|(column, kind)| value(row, column, kind))
-                .collect::<Result<Vec<_>>>()?;
-            writer.as_mut().write_raw(values).await?;
+            let values = table.read_sqlite(row)?;
+            writer.as_mut().write_raw(values.iter().map(Value::as_sql)).await?;
             bar.inc(1);
         }
         writer.finish().await?;
-        if let Some(column) = sequence {
-            let sql = format!(
-                "select ifnull(max(seq), 0) + 1 from sqlite_sequence where name = 'postrider_{name}'"
-            );
-            let next: i64 = file.query_row(&sql, [], |row| row.get(0))?;
-            transaction
-                .batch_execute(&in_schema(&format!(
-                    "alter table postrider.{name} alter {column} restart with {next}"
-                )))
-                .await?;
-        }
+        let Some(column) = sequence else { return Ok(()) };
+        let sql = format!(
+            "select ifnull(max(seq), 0) + 1 from sqlite_sequence where name = 'postrider_{name}'"
+        );
+        let next: i64 = file.query_row(&sql, [], |row| row.get(0))?;
+        let sql = format!("alter table postrider.{name} alter {column} restart with {next}");
+        Ok(transaction.batch_execute(&self.in_schema(&sql)).await?)
     }
-    let sql =
-        in_schema("insert into postrider.items (kind, key, version, data) values ($1, '', 1, $2)");
-    transaction
-        .query_typed(&sql, &[(&progress::KIND, Type::TEXT), (&version.as_bytes(), Type::BYTEA)])
-        .await?;
-    transaction.commit().await?;
-    bar.finish_and_clear();
-    Ok(total.unsigned_abs())
 }
 
-fn value(row: &Row<'_>, column: usize, kind: &Type) -> Result<Box<dyn ToSql + Sync>> {
-    Ok(match *kind {
-        Type::INT8 => Box::new(row.get::<_, i64>(column)?),
-        Type::TEXT => Box::new(row.get::<_, String>(column)?),
-        Type::UUID => Box::new(row.get::<_, Option<[u8; 16]>>(column)?.map(Uuid::from_bytes)),
-        Type::TIMESTAMPTZ => {
-            Box::new(row.get::<_, Option<i64>>(column)?.and_then(DateTime::from_timestamp_micros))
-        }
-        _ => Box::new(row.get::<_, Vec<u8>>(column)?),
-    })
+/// Finds the row for an error about a value, or about a limit such as the size of an index entry.
+fn name_row(error: Box<dyn Error>, file: &Connection, table: &Table) -> Box<dyn Error> {
+    let named = || {
+        let cause = error.downcast_ref::<tokio_postgres::Error>()?.as_db_error()?;
+        ["22", "23", "54"].iter().find(|class| cause.code().code().starts_with(**class))?;
+        // The context is "COPY items, line 7", in the language of the server.
+        let mut numbers = cause.where_()?.split(|it: char| !it.is_ascii_digit());
+        let line = numbers.find_map(|it| it.parse::<u64>().ok())?;
+        let sql = format!("{} limit 1 offset {}", table.select("postrider_"), line.checked_sub(1)?);
+        file.query_row(&sql, [], |row| Ok(table.refusal(row, &cause.message()))).ok()
+    };
+    named().map_or(error, Into::into)
 }

@@ -1,0 +1,272 @@
+//! Compares the messages that earlier attempts have copied with the file and with the broker.
+
+use std::collections::{BTreeMap, HashSet};
+
+use postrider::{
+    Store, Transport, core::QueueInfo, store::ItemQuery, transport_sqlite::snapshot::Cursor,
+};
+
+use super::{
+    OnDifference, count_of_messages,
+    ledger::{BATCH, Entry, Ledger, Ledgers, held, now},
+    marker::{self, Earlier},
+    reader::{Found, Source},
+};
+use crate::Result;
+
+const MAX_NAMED: usize = 5;
+const PAGE: usize = 100;
+
+/// What an attempt will do about the earlier ones. Nothing is written until [`apply`](Self::apply).
+pub(super) struct Review(BTreeMap<String, Copies>);
+
+/// The earlier copies in one queue.
+#[derive(Default)]
+struct Copies {
+    ledger: Ledger,
+    /// `None` if the broker lacks the queue.
+    info: Option<QueueInfo>,
+    /// Those whose originals have left the file.
+    stale: HashSet<u128>,
+    /// How many 0.1.4 has copied, if it is no longer known which.
+    unknown: u64,
+    /// Whether the stored ledger must be replaced.
+    is_changed: bool,
+    is_purged: bool,
+    note: Option<String>,
+}
+
+impl Review {
+    pub(super) async fn of(
+        source: &Source,
+        store: &dyn Store,
+        earlier: Option<&Earlier>,
+        transport: &dyn Transport,
+        on_difference: OnDifference,
+    ) -> Result<Self> {
+        let ledgers = Ledger::read_all(store).await?.into_iter();
+        let mut review = Self(
+            ledgers.map(|(name, ledger)| (name, Copies { ledger, ..Copies::default() })).collect(),
+        );
+        if let Some(Earlier::Summarized { queues, .. }) = earlier {
+            let is_file_same = *queues == source.file.version()?;
+            review.add_counted(source, store, transport.url(), is_file_same).await?;
+        }
+        review.find_stale(source)?;
+        for (name, copies) in &mut review.0 {
+            copies.info = transport.queue_info(name).await?;
+        }
+        review.resolve(transport.url(), on_difference)?;
+        Ok(review)
+    }
+
+    /// 0.1.4 has recorded only how many messages of a queue it has copied, from the first one.
+    async fn add_counted(
+        &mut self,
+        source: &Source,
+        store: &dyn Store,
+        broker: &str,
+        is_file_same: bool,
+    ) -> Result<()> {
+        let mut query = ItemQuery::new(marker::KIND, PAGE);
+        loop {
+            let page = store.items(&query).await?;
+            for item in page.iter().filter(|it| !it.key.is_empty()) {
+                let count: u64 = str::from_utf8(&item.data)?.parse()?;
+                let ledger = Ledger::new(&item.key, broker);
+                let mut copies = Copies { ledger, is_changed: true, ..Copies::default() };
+                copies.ledger.record.sent = count + BATCH as u64;
+                match source.topology.queues.iter().find(|it| is_file_same && it.name == item.key) {
+                    None => copies.unknown = count,
+                    Some(queue) => {
+                        let mut cursor = Cursor::new(&queue.name);
+                        for _ in 0..count {
+                            let waiting = source.file.next(&mut cursor)?.filter(|it| !it.is_dead);
+                            let found = waiting.map(|it| Found::new(queue, &it));
+                            copies.ledger.entries.extend(found.map(|it| (it.id, Entry::of(&it))));
+                        }
+                    }
+                }
+                self.0.insert(item.key.clone(), copies);
+            }
+            let Some(last) = page.get(PAGE - 1) else { return Ok(()) };
+            query.after.clone_from(&last.key);
+        }
+    }
+
+    fn find_stale(&mut self, source: &Source) -> Result<()> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let now = now();
+        for Copies { ledger, stale, .. } in self.0.values_mut() {
+            // A message that has expired in the file does so on the broker too.
+            stale
+                .extend(ledger.entries.iter().filter(|(_, it)| it.expires > now).map(|(id, _)| id));
+        }
+        let mut messages = source.messages();
+        while let Some(found) = messages.read()? {
+            if let Some(copies) = self.0.get_mut(&*found.queue.name) {
+                copies.stale.remove(&found.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the delayed messages that a broker does not count are still there. The other messages are the only evidence.
+    fn trusts_delays(&self, broker: &str) -> bool {
+        let all = || self.0.values().filter(|it| !it.ledger.entries.is_empty());
+        let is_witness =
+            |it: &Copies| it.info.as_ref().is_some_and(|info| it.ledger.countable(info) > 0);
+        all().all(|it| it.is_complete(broker)) && all().any(is_witness)
+    }
+
+    fn resolve(&mut self, broker: &str, on_difference: OnDifference) -> Result<()> {
+        let trusts_delays = self.trusts_delays(broker);
+        let mut differences = Vec::new();
+        for (name, copies) in &mut self.0 {
+            let Some(info) = copies.info.clone() else {
+                copies.forget(false);
+                continue;
+            };
+            let Some(difference) = copies.difference(&info, broker, trusts_delays) else {
+                continue;
+            };
+            match on_difference {
+                OnDifference::Refuse => differences.push(format!("queue '{name}' {difference}")),
+                OnDifference::Restart => {
+                    let has_delays =
+                        info.delayed.map_or(trusts_delays, |_| copies.is_complete(broker));
+                    copies.restart(&info, broker, has_delays)?;
+                }
+                OnDifference::Skip => copies.skip(),
+            }
+        }
+        if differences.is_empty() {
+            return Ok(());
+        }
+        let more = match differences.len().saturating_sub(MAX_NAMED) {
+            0 => String::new(),
+            more => format!("; and {more} more queues differ"),
+        };
+        differences.truncate(MAX_NAMED);
+        Err(format!(
+            "an earlier attempt has copied messages, but {}{more}. To empty these queues on the broker and copy them again, \
+             add --restart. If your program has handled the copies, or may do so, add --skip-copied",
+            differences.join("; ")
+        )
+        .into())
+    }
+
+    pub(super) fn is_copied(&self, found: &Found<'_>) -> bool {
+        self.0.get(&*found.queue.name).is_some_and(|it| it.ledger.entries.contains_key(&found.id))
+    }
+
+    pub(super) fn purges(&self, queue: &str) -> bool {
+        self.0.get(queue).is_some_and(|it| it.is_purged)
+    }
+
+    /// Purges queues, and stores the ledgers. Adds what the user must know to `output`.
+    pub(super) async fn apply(
+        self,
+        store: &dyn Store,
+        transport: &dyn Transport,
+        output: &mut String,
+    ) -> Result<Ledgers> {
+        let mut ledgers = Ledgers::new();
+        for (name, Copies { mut ledger, is_changed, is_purged, note, .. }) in self.0 {
+            if is_purged {
+                let purged = transport.purge(&name).await?;
+                if purged > 0 {
+                    *output +=
+                        &format!("deleted {} from queue '{name}'\n", count_of_messages(purged));
+                }
+                // The purge has also taken those that have become due since the review.
+                let now = now();
+                ledger.entries.retain(|_, it| it.due > now);
+            }
+            transport.url().clone_into(&mut ledger.record.broker);
+            if is_changed {
+                ledger.rewrite(store).await?;
+            }
+            output.extend(note.map(|it| format!("queue '{name}' {it}\n")));
+            ledgers.insert(name, ledger);
+        }
+        Ok(ledgers)
+    }
+}
+
+impl Copies {
+    fn is_complete(&self, broker: &str) -> bool {
+        self.ledger.record.broker == broker
+            && self.info.as_ref().is_some_and(|it| self.ledger.shortage(it) == 0)
+    }
+
+    fn difference(&self, info: &QueueInfo, broker: &str, trusts_delays: bool) -> Option<String> {
+        let Self { ledger, stale, unknown, .. } = self;
+        let shortage = ledger.shortage(info);
+        let uncountable = ledger.uncountable(info);
+        Some(if ledger.record.broker != broker && !ledger.entries.is_empty() {
+            format!("was filled at {}", ledger.record.broker)
+        } else if *unknown > 0 {
+            format!("has received {}, and the file has changed since", count_of_messages(*unknown))
+        } else if !stale.is_empty() {
+            format!(
+                "has received {} that the file no longer has",
+                count_of_messages(stale.len() as u64)
+            )
+        } else if shortage > 0 {
+            format!("lacks {shortage} of them")
+        } else if uncountable > 0 && !trusts_delays {
+            format!("may lack {uncountable} delayed ones, which this broker does not count")
+        } else {
+            return None;
+        })
+    }
+
+    /// With `keeps_delayed`, the delayed copies stay in the ledger, because a purge leaves them in the broker.
+    fn forget(&mut self, keeps_delayed: bool) {
+        let now = now();
+        let Self { ledger, stale, .. } = self;
+        ledger.entries.retain(|id, it| keeps_delayed && it.due > now && !stale.contains(id));
+        ledger.record.surplus = 0;
+        ledger.record.was_used = false;
+        ledger.record.sent = ledger.entries.len() as u64;
+        self.is_changed = true;
+    }
+
+    fn restart(&mut self, info: &QueueInfo, broker: &str, has_delays: bool) -> Result<()> {
+        let record = &self.ledger.record;
+        let is_own = record.broker == broker && !record.was_used && held(info) <= record.sent;
+        if info.consumers > 0 || (info.ready > 0 && !is_own) {
+            return Err(format!(
+                "queue '{}' has consumers, or messages that this move has not copied, so --restart does not empty it. Stop \
+                 its consumers and empty it yourself, or use an empty broker",
+                record.queue
+            )
+            .into());
+        }
+        let now = now();
+        let delayed = |ledger: &Ledger| ledger.entries.values().filter(|it| it.due > now).count();
+        let before = delayed(&self.ledger);
+        self.forget(has_delays);
+        let left = before.saturating_sub(delayed(&self.ledger));
+        if left > 0 && info.delayed != Some(0) {
+            self.note = Some(format!(
+                "may also receive {left} delayed copies of the earlier attempt, which cannot be deleted"
+            ));
+        }
+        self.is_purged = true;
+        Ok(())
+    }
+
+    fn skip(&mut self) {
+        self.ledger.entries.values_mut().for_each(|it| it.is_skipped = true);
+        if self.unknown > 0 {
+            let copied = count_of_messages(self.unknown);
+            self.note = Some(format!(
+                "is copied again, because it is unknown which {copied} it has received"
+            ));
+        }
+    }
+}

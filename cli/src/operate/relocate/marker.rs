@@ -1,0 +1,121 @@
+//! Records in the new store what it was filled with, and decides whether a repeat may keep or replace that.
+
+use postrider::{Changes, Store, store::ItemChange, transport_sqlite::snapshot::Snapshot};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    OnDifference,
+    rows::{self, Digest},
+    store::Contents,
+};
+use crate::Result;
+
+/// The item with the empty key is the marker. 0.1.4 has also counted the copied messages under the name of each queue.
+pub(super) const KIND: &str = "postrider.move";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Marker {
+    /// The canonical path.
+    file: String,
+    /// The rows of the store in the file.
+    pub(super) rows: Digest,
+    /// Whether the command has reported success, after which the user may have deleted the file.
+    pub(super) is_finished: bool,
+}
+
+/// What an earlier attempt has left.
+pub(super) enum Earlier {
+    Marked(Marker),
+    /// By 0.1.4: the [summary](rows::summary) of the store, and the [version](Snapshot::version) of the queues.
+    Summarized {
+        store: String,
+        queues: String,
+    },
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Keep,
+    Copy,
+}
+
+impl Earlier {
+    pub(super) async fn read(store: &dyn Store) -> Result<Option<Self>> {
+        let Some(item) = store.item(KIND, "").await? else { return Ok(None) };
+        if let Ok(marker) = serde_json::from_slice(&item.data) {
+            return Ok(Some(Self::Marked(marker)));
+        }
+        let text = String::from_utf8_lossy(&item.data);
+        let (store, queues) = text.split_at(text.find('(').unwrap_or(0));
+        Ok(Some(Self::Summarized { store: store.trim().to_owned(), queues: queues.to_owned() }))
+    }
+}
+
+impl Marker {
+    pub(super) fn of(file: &Snapshot) -> Result<Self> {
+        let rows = rows::digest_of_file(file.connection())?;
+        Ok(Self { file: file.path().display().to_string(), rows, is_finished: false })
+    }
+
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        Ok(serde_json::to_vec(self)?)
+    }
+
+    pub(super) async fn write(&self, store: &dyn Store) -> Result<()> {
+        Ok(store.commit(Changes::new().item(ItemChange::put(KIND, "", self.encode()?))).await?)
+    }
+
+    /// Decides what becomes of the rows that were `found` in the new store.
+    pub(super) fn follow(
+        &mut self,
+        earlier: Option<&Earlier>,
+        file: &Snapshot,
+        found: &Contents,
+        on_difference: OnDifference,
+    ) -> Result<Step> {
+        let (is_intact, is_file_same, is_unfinished) = match earlier {
+            None if found.rows.is_empty() => return Ok(Step::Copy),
+            None => {
+                let reason = "the new store is not empty, and its data would be mixed with that of the file. Use another \
+                              database, or add `?schema=` to its URL";
+                return Err(reason.into());
+            }
+            Some(Earlier::Marked(it)) => (
+                it.rows == found.rows,
+                it.rows == self.rows,
+                !it.is_finished && it.file == self.file,
+            ),
+            Some(Earlier::Summarized { store, .. }) => {
+                (*store == found.summary, *store == rows::summary(file.connection())?, false)
+            }
+        };
+        if found.rows == self.rows || (is_file_same && on_difference == OnDifference::Skip) {
+            self.is_finished = !is_unfinished;
+            return Ok(Step::Keep);
+        }
+        let is_replaceable = is_intact || found.rows.is_empty();
+        if (is_intact && is_unfinished)
+            || (is_replaceable && on_difference == OnDifference::Restart)
+        {
+            return Ok(Step::Copy);
+        }
+        let reason = match (is_intact, is_file_same) {
+            (true, _) => {
+                "this store was filled from another file, or the program has run on the file since. To replace that copy with \
+                 the present file, add --restart"
+            }
+            _ if is_replaceable => {
+                "the new store was emptied after it was copied. To copy it again, add --restart"
+            }
+            (false, true) => {
+                "the new store has changed since it was copied. If your program has run on it, add --skip-copied. To begin \
+                 again, use an empty database and broker"
+            }
+            (false, false) => {
+                "the new store has changed since it was copied, and the program has run on the file since, so each has data \
+                 that the other lacks. To begin again from the file, use an empty database and broker"
+            }
+        };
+        Err(reason.into())
+    }
+}
