@@ -37,7 +37,7 @@ type Stamps = [Option<(u64, Option<SystemTime>)>; 2];
 impl Snapshot {
     /// Opens the file of `sqlite:PATH`. It need not have the tables of the broker.
     pub fn open(url: &str) -> Result<Self> {
-        let path = postrider_sqlite::path_of(url)?;
+        let path = postrider_sqlite::file_of(url)?;
         let missing = |error| {
             Error::new(
                 ErrorKind::NotFound,
@@ -45,7 +45,7 @@ impl Snapshot {
                 format!("cannot open '{}': {error}", path.display()),
             )
         };
-        let path = fs::canonicalize(path).map_err(missing)?;
+        let path = fs::canonicalize(&path).map_err(missing)?;
         let running = || {
             let why = "a running process has the file open; stop all of them first, also a console";
             Error::new(ErrorKind::Locked, "open", why)
