@@ -47,7 +47,7 @@ async fn work(Order(number): Order, State(work): State<Work>) -> Result<u32, Han
 }
 
 async fn flow(saga: Saga, order: Order) -> Result<u32, HandlerError> {
-    Ok(saga.step("work", work, order).await?)
+    saga.step("work", work, order).await
 }
 
 fn shop(post: &Postrider, state: &Work) -> ServiceBuilder<Work> {

@@ -32,7 +32,7 @@ impl Target {
     }
 
     fn in_schema(&self, sql: &str) -> String {
-        self.0.schema.rewrite(sql).to_string()
+        self.0.schema.rewrite(sql)
     }
 
     /// Each has a connection of its own, because the file can take long to read in between.
