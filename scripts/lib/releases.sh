@@ -6,6 +6,7 @@ releases=(
     0.1.1=ce60775
     0.1.2=cfd8089
     0.1.3=64b48062
+    0.1.4=a90f13be
 )
 # shellcheck disable=SC2034 # For the scripts that source this file.
 last_release=${releases[-1]%=*}

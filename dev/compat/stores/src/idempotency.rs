@@ -59,7 +59,7 @@ pub(crate) async fn write(store: &Arc<dyn Store>, url: &str) {
     }
     assert_first_replies(store, "first").await;
     assert!(!is_duplicate_message(store).await);
-    assert_eq!(run_unique_task(store, url, 1).await.unwrap(), 7);
+    assert_eq!(run_unique_task(store, url, 1, Duration::ZERO).await.unwrap(), 7);
 }
 
 /// Completes no key, because that would start the deletion of those that have expired.
@@ -80,7 +80,8 @@ pub(crate) async fn resume(store: &Arc<dyn Store>, url: &str) {
     assert_eq!(keys.claim(&claim("claimed", 1), TIMEOUT).await.unwrap(), ClaimStatus::Claimed);
     assert_first_replies(store, "second").await;
     assert!(is_duplicate_message(store).await);
-    let repeated = run_unique_task(store, url, 2).await;
+    // Without a delay, the worker would see that the task has just arrived, and ignore the clock of its submitter.
+    let repeated = run_unique_task(store, url, 2, Duration::from_millis(1)).await;
     assert!(matches!(repeated, Err(TaskError::Duplicate)), "{repeated:?}");
 }
 
@@ -159,6 +160,7 @@ async fn run_unique_task(
     store: &Arc<dyn Store>,
     store_url: &str,
     seed: u64,
+    delay: Duration,
 ) -> Result<u64, TaskError> {
     let url = format!("memory://{}", broker_name(store, store_url).await);
     let [present, past] = [Env::system(), Env::simulated(seed)]
@@ -167,6 +169,7 @@ async fn run_unique_task(
     let worker = worker().idempotency_store(keys).start(&present).await.unwrap();
     let tasks = WorkQueue::new(&past).await.unwrap();
     let options = SubmitOptions::default().unique("order-7");
+    let options = if delay.is_zero() { options } else { options.with_delay(delay) };
     let task = tasks.submit_for_result(&Pay { cents: 7 }, options).await.unwrap();
     let result = timeout(TIMEOUT, task.result()).await.unwrap();
     worker.stop(TIMEOUT).await;

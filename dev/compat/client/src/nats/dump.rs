@@ -193,10 +193,15 @@ async fn publish(
     stored: &BTreeMap<String, String>,
     body: Vec<u8>,
 ) -> u64 {
-    let now = format!("@at {}", Env::system().timestamp().to_rfc3339());
+    let now = Env::system().timestamp().to_rfc3339();
     let mut headers = HeaderMap::new();
     for (name, value) in stored {
-        headers.insert(&**name, &**if name == "Nats-Schedule" { &now } else { value });
+        let value = match &**name {
+            "Nats-Schedule" => format!("@at {now}"),
+            "Postrider-Due" => now.clone(),
+            _ => value.clone(),
+        };
+        headers.insert(&**name, value);
     }
     let answer = client.request_with_headers(subject, headers, body.into()).await.unwrap();
     succeeded(serde_json::from_slice(&answer.payload).unwrap())["seq"].as_u64().unwrap()

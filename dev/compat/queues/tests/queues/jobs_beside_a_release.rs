@@ -219,6 +219,13 @@ async fn on_postgres(versions: [Version; 2]) {
     client.batch_execute(&format!("drop database {name} with (force)")).await.unwrap();
 }
 
+/// One file is the broker and the store.
+async fn on_sqlite(versions: [Version; 2]) {
+    let folder = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}", folder.path().join("shop.db").display());
+    share_jobs(versions, &url, &url).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_the_release_over_amqp091() {
     on_rabbitmq("amqp", [Released, Today]).await;
@@ -247,6 +254,16 @@ async fn joins_the_release_on_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_release_joins_on_postgres() {
     on_postgres([Today, Released]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joins_the_release_on_sqlite() {
+    on_sqlite([Released, Today]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_release_joins_on_sqlite() {
+    on_sqlite([Today, Released]).await;
 }
 
 /// Without the ending `_on_nats`, these tests do not take turns with those above, and are part of each run.

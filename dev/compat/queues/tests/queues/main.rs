@@ -1,5 +1,5 @@
 //! Tests on RabbitMQ, each in a virtual host of its own and over both protocols. Those with two versions also run on
-//! PostgreSQL and NATS.
+//! PostgreSQL, SQLite and NATS.
 
 mod blocked_runtime;
 mod delayed_tasks;

@@ -7,6 +7,7 @@ use postrider::{
     Context, DeadLetters, Event, EventBus, RetryPolicy, Subscription, Task, Worker,
     dead_letters::{DeadLetterFilter, RedriveOptions},
 };
+use postrider_compat_workflows::unhandled;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -61,10 +62,13 @@ async fn finish(version: &str, host: &VirtualHost) {
     assert_eq!(handled, [(0, 2), (1, 1), (2, 1), (3, 1), (4, 1), (5, 1)], "{version}");
     tokio::join!(worker.stop(60 * SECOND), subscriber.stop(60 * SECOND));
     transport.close(60 * SECOND).await.unwrap();
+    if !["0.1.1", "0.1.2", "0.1.3"].contains(&version) {
+        unhandled::resume(&host.url()).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finishes_the_work_of_each_release() {
-    let versions = ["0.1.1", "0.1.2", "0.1.3"];
+    let versions = ["0.1.1", "0.1.2", "0.1.3", "0.1.4"];
     join_all(versions.map(|version| on_both(async move |host| finish(version, host).await))).await;
 }

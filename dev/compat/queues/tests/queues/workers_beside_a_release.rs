@@ -7,6 +7,7 @@ use std::{
 };
 
 use postrider::{HandlerError, StoredStatus, SubmitOptions, WorkQueue, core::Env};
+use postrider_compat_workflows::unhandled;
 use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines},
@@ -102,6 +103,18 @@ async fn delayed_jobs_survive_a_rolling_deploy_and_its_rollback() {
             let line = soon(done.next_line()).await.unwrap().expect("a running worker");
             open.remove(&line.parse().unwrap());
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_release_takes_the_tasks_that_wait_for_a_handler() {
+    let old =
+        env::var("POSTRIDER_OLD_WORKFLOWS").expect("the exports of `scripts/old-program env`");
+    on_both(async |host| {
+        unhandled::write(&host.url()).await;
+        let resumed = Command::new(&old).args(["resume-unhandled", &host.url()]).status().await;
+        assert!(resumed.unwrap().success());
     })
     .await;
 }

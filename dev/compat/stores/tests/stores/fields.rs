@@ -1,4 +1,4 @@
-//! The names inside stored records. Both stores keep the same bytes, so SQLite stands for both.
+//! The names inside the records of the stores and of the SQLite broker. Both stores keep the same bytes, so SQLite stands for both.
 //!
 //! Reading alone would miss a renamed field that has a default or an alias.
 
@@ -9,9 +9,20 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     database::Database,
-    releases::{WITH_CLIENT, WITH_JOBS, WITH_STORES},
+    releases::{WITH_CLIENT, WITH_JOBS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
+
+/// These queries return the kind and the contents of each record.
+const STORE: &str = "select kind, data from postrider_items
+    union all select 'journal', data from postrider_journal
+    union all select 'event', data from postrider_events
+    union all select 'outbox', data from postrider_outbox";
+const BROKER: &str = "select 'exchange', definition from postrider_broker_exchanges
+    union all select 'queue', definition from postrider_broker_queues
+    union all select 'binding', arguments from postrider_broker_bindings
+    union all select 'message', properties from postrider_broker_contents
+    union all select 'session', topology from postrider_broker_sessions where topology is not null";
 
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
@@ -31,11 +42,7 @@ struct Paths {
 }
 
 impl Paths {
-    fn of(database: &Sqlite) -> Self {
-        let records = "select kind, data from postrider_items
-            union all select 'journal', data from postrider_journal
-            union all select 'event', data from postrider_events
-            union all select 'outbox', data from postrider_outbox";
+    fn of(database: &Sqlite, records: &str) -> Self {
         let connection = database.connect();
         let mut records = connection.prepare(records).unwrap();
         let mut paths = Self::default();
@@ -76,11 +83,12 @@ impl Paths {
 }
 
 async fn assert_still_written(versions: &[&str], fixture: &str, write: impl AsyncFnOnce(&str)) {
+    let records = if fixture == "broker" { BROKER } else { STORE };
     let database = Sqlite::create().await;
     write(&database.url()).await;
-    let today = Paths::of(&database);
+    let today = Paths::of(&database, records);
     for version in versions {
-        let released = Paths::of(&Sqlite::released(version, fixture).await);
+        let released = Paths::of(&Sqlite::load(version, fixture).await, records);
         let missing: Vec<_> = released.fields.difference(&today.fields).collect();
         assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
     }
@@ -97,45 +105,44 @@ async fn every_released_field_of_schedules_tasks_and_limits_is_still_written() {
     assert_still_written(WITH_CLIENT, "client", postrider_compat_client::store::write).await;
 }
 
-/// Only a saga that uses a feature which the release lacks stores these, so that the release leaves it alone. See `sagas`.
-const REFUSED_ON_PURPOSE: &[(&str, &[&str])] = &[
-    (
-        "saga",
-        &[
-            "own_status",
-            "earlier_runs",
-            "input",
-            "has_run_journal",
-            "parent",
-            "is_detached",
-            "open_receipts",
-            "seen_events",
-        ],
-    ),
-    ("saga.commands", &["request", "ended", "recall"]),
-    ("journal", &["continues_with", "earlier_runs"]),
-    ("journal.cause", &["stopped"]),
-    ("journal.steps", &["has_local_undo", "is_detached"]),
-    ("journal.steps.action", &["child", "task", "publish", "event"]),
-];
+#[tokio::test]
+async fn every_released_field_of_mail_and_kept_commands_is_still_written() {
+    let write = postrider_compat_workflows::store::write;
+    assert_still_written(WITH_WORKFLOWS, "workflows", write).await;
+}
 
-/// Finds a new field or variant even if no test stores it, and shows that the fixture contains all released ones.
+#[tokio::test]
+async fn every_released_field_of_the_sqlite_broker_is_still_written() {
+    assert_still_written(WITH_WORKFLOWS, "broker", postrider_compat_workflows::file::write).await;
+}
+
+/// Only a saga that uses a feature which the last release lacks may store these paths, so that the release leaves it alone.
+/// See `sagas`.
+const REFUSED_ON_PURPOSE: &[&str] = &[];
+
+/// Finds a new field or variant even if no test stores it, and shows that the fixtures contain all released ones.
 #[tokio::test]
 async fn saga_records_have_only_released_fields_and_variants() {
-    let Paths { fields, texts } = Paths::of(&Sqlite::released(WITH_STORES[0], "stores").await);
-    let is_released = |path: &str| fields.contains(path) || texts.contains(path);
+    let mut released = BTreeSet::new();
+    for (version, fixture) in [(WITH_STORES[0], "stores"), (WITH_WORKFLOWS[0], "workflows")] {
+        let Paths { fields, texts } = Paths::of(&Sqlite::load(version, fixture).await, STORE);
+        released.extend(fields.into_iter().chain(texts));
+    }
     let info = |json| serde_json::from_str::<SagaInfo>(json).unwrap_err();
     let entry = |json| serde_json::from_str::<JournalEntry>(json).unwrap_err();
     for (path, error) in [
         ("saga", info(r#"{"?": 0}"#)),
         ("saga.status", info(r#"{"status": "?"}"#)),
         ("saga.commands", info(r#"{"commands": ["?"]}"#)),
+        ("saga.commands.ended", info(r#"{"commands": [{"ended": [0, {"?": 0}]}]}"#)),
+        ("saga.parent", info(r#"{"parent": {"?": 0}}"#)),
         ("saga.replies", info(r#"{"replies": [{"?": 0}]}"#)),
         ("journal", entry(r#"{"?": 0}"#)),
         ("journal.cause", entry(r#"{"cause": "?"}"#)),
         ("journal.cause.replied.Err.class", entry(r#"{"end": {"Err": {"class": "?"}}}"#)),
         ("journal.steps", entry(r#"{"steps": [{"?": 0}]}"#)),
         ("journal.steps.action", entry(r#"{"steps": [{"action": "?"}]}"#)),
+        ("journal.steps.action.task", entry(r#"{"steps": [{"action": {"task": {"?": 0}}}]}"#)),
         ("journal.steps.undo", entry(r#"{"steps": [{"undo": {"?": 0}}]}"#)),
     ] {
         // Serde lists the names that it accepts, also for private types.
@@ -143,13 +150,12 @@ async fn saga_records_have_only_released_fields_and_variants() {
         let (_, names) = error.split_once("`?`, expected").expect(&error);
         assert!(names.contains('`'), "{error}");
         for name in names.split('`').skip(1).step_by(2) {
+            let path = format!("{path}.{name}");
             assert!(
-                is_released(&format!("{path}.{name}"))
-                    || is_released(&format!("finished_{path}.{name}"))
-                    || REFUSED_ON_PURPOSE
-                        .iter()
-                        .any(|(of, names)| *of == path && names.contains(&name)),
-                "the release rejects a saga with {path}.{name}; store new data beside the saga"
+                released.contains(&path)
+                    || released.contains(&format!("finished_{path}"))
+                    || REFUSED_ON_PURPOSE.contains(&&*path),
+                "the release rejects a saga with {path}; store new data beside the saga"
             );
         }
     }

@@ -3,6 +3,7 @@
 mod broker;
 mod database;
 mod fields;
+mod file;
 mod migrations;
 mod nats;
 mod postgres;

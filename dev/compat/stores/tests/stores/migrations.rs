@@ -1,6 +1,6 @@
 //! The rules for migration scripts.
 
-use postrider::{postgres, sqlite, transport_postgres};
+use postrider::{postgres, sqlite, transport_postgres, transport_sqlite};
 
 // The BLAKE3 hashes of the released scripts. Only append: databases that have applied a script never receive an edit.
 pub(crate) const SQLITE: &[&str] = &[
@@ -17,6 +17,8 @@ pub(crate) const BROKER: &[&str] = &[
     "b78ef7a3dbe5825d8e51a4957a4a7280c2393e2a49d0060072162ca86e6e9a8e",
     "b4ed3e017a2501a13aeb835719a504981fe5de412c1381bf14c6aa96a36972c2",
 ];
+pub(crate) const SQLITE_BROKER: &[&str] =
+    &["6a27b8e5914efb92a8526b1eed10426dedbca745f12b51beb92a5bb0c4526e52"];
 
 #[track_caller]
 fn assert_unchanged(scripts: &[&str], checksums: &[&str]) {
@@ -45,6 +47,11 @@ fn broker_scripts_are_unchanged() {
 }
 
 #[test]
+fn sqlite_broker_scripts_are_unchanged() {
+    assert_unchanged(transport_sqlite::MIGRATIONS, SQLITE_BROKER);
+}
+
+#[test]
 fn broker_scripts_after_the_first_are_recorded_as_additive() {
     for (sql, number) in transport_postgres::MIGRATIONS.iter().zip(1..).skip(1) {
         let record = format!("values (-{number});");
@@ -54,7 +61,7 @@ fn broker_scripts_after_the_first_are_recorded_as_additive() {
 
 #[test]
 fn scripts_after_the_first_are_recorded_as_additive() {
-    for scripts in [sqlite::MIGRATIONS, postgres::MIGRATIONS] {
+    for scripts in [sqlite::MIGRATIONS, postgres::MIGRATIONS, transport_sqlite::MIGRATIONS] {
         for (sql, number) in scripts.iter().zip(1..) {
             let recorded = if number == 1 { number } else { -number };
             let end = format!("migrations (version) values ({recorded});");

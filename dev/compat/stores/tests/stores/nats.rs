@@ -2,14 +2,16 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use postrider::core::{
-    Address, Envelope, Message, PublisherExt, PublisherOptions, Queue, Topology,
+use futures_util::future::join_all;
+use postrider::{
+    core::{Address, Envelope, Message, PublisherExt, PublisherOptions, Queue, Topology},
+    nats::{Export, Import},
 };
 use postrider_compat_client::nats::{Dump, Line, resume, write};
 use postrider_testkit::nats::Server;
 use serde_json::{Value, json};
 
-use crate::releases::{WITH_CLIENT, run};
+use crate::releases::{WITH_CLIENT, WITH_WORKFLOWS, run};
 
 /// The fields and headers whose values differ in each run.
 const VARYING: &[&str] = &[
@@ -24,28 +26,46 @@ const VARYING: &[&str] = &[
     "postrider.id",
     "Message-Id",
     "Correlation-Id",
+    "Postrider-Due",
     "Postrider-Time",
     "Nats-Msg-Id",
     "Nats-Schedule",
     "postrider-dead-lettered-at",
+    "postrider-delayed-until",
     "postrider-first-failed-at",
     "postrider-postponed-until",
 ];
 
-fn fixture(version: &str) -> Dump {
-    let path = format!("{}/fixtures/{version}/broker-nats.jsonl", env!("CARGO_MANIFEST_DIR"));
-    Dump::parse(&fs::read_to_string(&path).expect(&path))
+struct Format {
+    /// The beginning of the names of its fixtures.
+    fixture: &'static str,
+    /// The end of a URL with which a client creates it.
+    parameters: &'static str,
+    versions: &'static [&'static str],
+}
+
+const FORMATS: [Format; 2] = [
+    Format { fixture: "broker", parameters: "", versions: WITH_CLIENT },
+    Format { fixture: "limited", parameters: "?max_bytes=2MB", versions: WITH_WORKFLOWS },
+];
+
+impl Format {
+    fn written_by(&self, version: &str) -> Dump {
+        let folder = env!("CARGO_MANIFEST_DIR");
+        let path = format!("{folder}/fixtures/{version}/{}-nats.jsonl", self.fixture);
+        Dump::parse(&fs::read_to_string(&path).expect(&path))
+    }
+
+    async fn written_today(&self) -> Dump {
+        let server = Server::start("").await;
+        write(&(server.url() + self.parameters)).await
+    }
 }
 
 async fn loaded(dump: &Dump) -> Server {
     let server = Server::start("").await;
     dump.load(&server.url()).await;
     server
-}
-
-async fn written_today() -> Dump {
-    let server = Server::start("").await;
-    write(&server.url()).await
 }
 
 /// Replaces the IDs and times in a subject.
@@ -116,28 +136,53 @@ fn add(fields: &mut BTreeSet<String>, path: &str, value: &Value) {
 #[tokio::test]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn delivers_released_messages() {
-    for version in WITH_CLIENT {
-        let server = loaded(&fixture(version)).await;
+    let dumps =
+        FORMATS.iter().flat_map(|it| it.versions.iter().map(|version| it.written_by(version)));
+    join_all(dumps.map(async |dump| {
+        let server = loaded(&dump).await;
         resume(&server.url()).await;
-    }
+    }))
+    .await;
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
 async fn release_delivers_todays_messages() {
-    let server = loaded(&written_today().await).await;
-    run("client", ["resume-nats", &server.url()]).await;
+    join_all(FORMATS.map(async |format| {
+        let server = loaded(&format.written_today().await).await;
+        run("client", ["resume-nats", &server.url()]).await;
+    }))
+    .await;
 }
 
 /// Reading alone would miss a renamed field that has a default or an alias.
 #[tokio::test]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn every_released_name_and_field_is_still_written() {
-    let today = fields(&written_today().await);
-    for version in WITH_CLIENT {
-        let changed = &fields(&fixture(version)) - &today;
-        assert!(changed.is_empty(), "fields of {version} were changed or removed: {changed:#?}");
+    for format in FORMATS {
+        let today = fields(&format.written_today().await);
+        for version in format.versions {
+            let changed = &fields(&format.written_by(version)) - &today;
+            assert!(
+                changed.is_empty(),
+                "fields of {version} were changed or removed: {changed:#?}"
+            );
+        }
     }
+}
+
+/// The catalog has them as exchanges, and each client reads their settings from the names.
+#[test]
+fn imports_and_exports_keep_their_names() {
+    let import = Import::tasks("jobs.>", "resize").with_target("work").with_history();
+    let export = Export::events("order.>").with_exchange("events").with_prefix("shop");
+    let topology = import.topology().and(export.topology());
+    let names: Vec<&str> = topology.exchanges.iter().map(|it| &*it.name).collect();
+    let released = [
+        r#"postrider.nats.import["jobs.>","work","resize",true]"#,
+        r#"postrider.nats.export["order.>","events","shop"]"#,
+    ];
+    assert_eq!(names, released);
 }
 
 /// Such a message is too large for a fixture.

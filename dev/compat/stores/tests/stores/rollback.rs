@@ -47,3 +47,15 @@ async fn release_resumes_todays_jobs_in_sqlite() {
 async fn release_resumes_todays_jobs_in_postgres() {
     release_resumes_todays_jobs::<Postgres>().await;
 }
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
+async fn release_resumes_todays_workflows_in_sqlite() {
+    release_resumes::<Sqlite>("workflows", postrider_compat_workflows::store::write).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
+async fn release_resumes_todays_workflows_in_postgres() {
+    release_resumes::<Postgres>("workflows", postrider_compat_workflows::store::write).await;
+}

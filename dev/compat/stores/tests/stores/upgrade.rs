@@ -5,7 +5,7 @@ use postrider_compat_stores::resume;
 use crate::{
     database::Database,
     postgres::Postgres,
-    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_STORES},
+    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
 
@@ -43,6 +43,14 @@ async fn resumes_released_jobs<D: Database>() {
     }
 }
 
+async fn resumes_released_workflows<D: Database>() {
+    for version in WITH_WORKFLOWS {
+        let database = D::released(version, "workflows").await;
+        postrider_compat_workflows::store::resume(&database.url()).await;
+        database.delete().await;
+    }
+}
+
 async fn ignores_unknown_additions<D: Database>() {
     let database = D::released(WITH_STORES[0], "stores").await;
     drop(postrider::store(&database.url()).await.unwrap());
@@ -72,6 +80,17 @@ async fn resumes_released_jobs_in_sqlite() {
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn resumes_released_jobs_in_postgres() {
     resumes_released_jobs::<Postgres>().await;
+}
+
+#[tokio::test]
+async fn resumes_released_workflows_in_sqlite() {
+    resumes_released_workflows::<Sqlite>().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn resumes_released_workflows_in_postgres() {
+    resumes_released_workflows::<Postgres>().await;
 }
 
 #[tokio::test]
