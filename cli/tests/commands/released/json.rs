@@ -15,6 +15,7 @@ use postrider::{
 use serde_json::Value;
 
 use super::{
+    errands,
     keys::Keys,
     released,
     shop::{Paid, Shop, full_message, until},
@@ -57,6 +58,7 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     add_admin_routes(&mut keys, &address);
     add_outline(&mut keys, "asyncapi", &run(&["asyncapi", &address]));
     add(&mut keys, "topology export", &[&address]);
+    add(&mut keys, "topology export --nats", &["nats://localhost?max_bytes=2MB", &address]);
 
     let mut add = |command: &str, arguments: &[&str]| {
         add(&mut keys, command, &[arguments, &["--store", &store_url]].concat())
@@ -64,7 +66,7 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     for list in ["messages", "parked", "projections", "sagas", "schedules", "tasks", "tenants"] {
         add(&format!("{list} list --json"), &[]);
     }
-    for saga in ["declined", "failing"] {
+    for saga in ["declined", "failing", errands::ID] {
         add("sagas show --json", &[saga]);
         add("sagas export", &[saga]);
     }
@@ -128,6 +130,10 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("dead-letters groups --json", &["print"]);
         add("dead-letters show --json", &["print", "full"]);
         add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
+        add("backlog --json", &["print", "--store", &shop.store_url]);
+        add("unhandled count --json", &["print"]);
+        add("unhandled requeue --json", &["print"]);
+        add("unhandled drop --json", &["print", "--all"]);
         add("running --json", &["--wait", "60000"]);
         add(
             "schedules set --json",

@@ -1,6 +1,7 @@
 //! The commands, routes and JSON keys of each release in `dev/compat/interfaces` still exist.
 
 mod arguments;
+mod errands;
 mod json;
 mod keys;
 pub(crate) mod shop;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
+use super::errands;
 use crate::messages::refusing_transport;
 
 #[derive(Serialize, Deserialize)]
@@ -120,7 +121,7 @@ fn sagas(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Sagas {
         saga.run("label", |_| async { Err::<(), _>(HandlerError::transient("busy")) }).await;
         Ok(())
     }
-    Sagas::new(transport, store).on("declined", declined).on("failing", failing)
+    errands::add(Sagas::new(transport, store).on("declined", declined).on("failing", failing))
 }
 
 fn stock(store: &Arc<dyn Store>) -> RpcServer {
@@ -173,6 +174,8 @@ impl Shop {
         for name in ["declined", "failing"] {
             sagas.start_saga(name, name, &()).await.unwrap();
         }
+        errands::start(&sagas).await;
+        remove_a_dead_letter(transport).await;
         let tasks = submit(transport, &store).await;
         let shop = Self { service, store, store_url, tasks, folder };
         shop.wait_for_the_store(transport).await;
@@ -211,6 +214,10 @@ impl Shop {
         until("a part has an error", async || has(|it| it.last_error.is_some())).await;
         until("a part has a dead letter", async || has(|it| it.last_dead_letter.is_some())).await;
         until("the parked tasks are counted", async || has(|it| it.parked_tasks.is_some())).await;
+        until("the removal of a dead letter is noticed", async || {
+            has(|it| it.queues.iter().any(|it| it.dead_letters_removed_at.is_some()))
+        })
+        .await;
         until("the outbox is sampled", async || monitor.snapshot().outbox.is_some()).await;
         until("the service has sent", async || !monitor.snapshot().sends.is_empty()).await;
         until("the service has a problem", async || !monitor.health().problems.is_empty()).await;
@@ -228,6 +235,15 @@ pub(crate) async fn set_aside(store: &Arc<dyn Store>, message: Message, count: u
     })
     .await;
     relay.stop(Duration::from_secs(60)).await;
+}
+
+async fn remove_a_dead_letter(transport: &Arc<dyn Transport>) {
+    let queue = WorkQueue::new(transport).await.unwrap();
+    queue.submit(&Print("failing".to_owned())).await.unwrap();
+    until("a dead letter is removed", async || {
+        transport.purge("dead_letter_print").await.unwrap() == 1
+    })
+    .await;
 }
 
 async fn submit(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Vec<String> {
