@@ -45,7 +45,7 @@ async fn leases_end_only_after_their_owners_could_renew_them() {
 
     let claim = async || {
         let items = late.claim("k", other, 100 * LEASE, 2).await.unwrap();
-        Vec::from_iter(items.into_iter().map(|it| it.key))
+        items.into_iter().map(|it| it.key).collect::<Vec<_>>()
     };
     let keys = DurableIdempotencyStore::new(&late);
     assert_eq!(claim().await, ["free"]);
