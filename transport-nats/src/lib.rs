@@ -53,6 +53,7 @@ mod revival;
 mod router;
 mod session;
 mod slots;
+mod storage_limit;
 mod streams;
 mod subscription;
 mod supervisor;

@@ -21,6 +21,7 @@ use crate::{
     removal::{clear_owner, delete_queue},
     reports::RETRY_PAUSE,
     session::Session,
+    storage_limit,
     streams::{self, DELAYED, EXCHANGE},
 };
 
@@ -45,6 +46,10 @@ pub(crate) async fn start(session: &Arc<Session>) -> Result<()> {
         .is_incomplete
         .store(!inspection::inspect(session, &mut Vec::new()).await?, Relaxed);
     tokio::try_join!(relay::start(session, DELAYED), relay::start(session, EXCHANGE))?;
+    session.spawn(|it| async move {
+        storage_limit::check(&it.link).await;
+        Ok(())
+    });
     session.spawn(watch_outbox);
     session.spawn(inspection::watch);
     session.spawn(inspection::watch_missed_events);

@@ -118,8 +118,37 @@ async fn clients_find_each_other_and_take_over_without_storing_a_record() {
 }
 
 mod tag_disruptive {
+    use std::{fs, sync::Arc};
+
+    use postrider_testkit::nats::HELM_CHART;
+    use tempfile::NamedTempFile;
+    use tracing::Level;
+
     use super::*;
     use crate::support::works;
+
+    #[tokio::test]
+    async fn a_cluster_without_a_limit_is_ready_and_causes_a_warning() {
+        let log = NamedTempFile::new().unwrap();
+        let writer = Arc::new(log.reopen().unwrap());
+        let subscriber = tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(writer);
+        let _logging = tracing::subscriber::set_default(subscriber.finish());
+        let warnings = || fs::read_to_string(&log).unwrap().matches("no storage limit").count();
+        let accounts = "accounts { \
+            limited { jetstream { max_file: 24GB }, users: [{ user: ann, password: a }] }, \
+            unlimited { jetstream: enabled, users: [{ user: bob, password: b }] } }";
+        let cluster = Cluster::start_with(&format!("{HELM_CHART}\n{accounts}")).await;
+        let node = cluster.nodes[0].address();
+
+        let _in_account = works(&format!("nats://ann:a@{node}?wait_for_broker=60")).await;
+        let _in_streams = works(&format!("nats://bob:b@{node}/small?max_bytes=1MB")).await;
+        assert_eq!(warnings(), 0);
+
+        let unlimited = works(&format!("nats://bob:b@{node}")).await;
+        eventually(warnings, |count| *count > 0).await;
+        let health = eventually(|| unlimited.health(), |it| it.is_ready()).await;
+        assert_eq!(health.obstacle, None);
+    }
 
     #[tokio::test]
     async fn a_new_worker_empties_the_full_account_of_a_cluster() {
