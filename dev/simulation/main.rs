@@ -24,7 +24,7 @@ use postrider_testkit::{
     simulation::{Fault, Site},
 };
 
-use self::coverage::Coverage;
+use self::{coverage::Coverage, plan::Plan};
 
 const FIXED_SEEDS: Range<u64> = 0..300;
 const REPEATED_SEEDS: Range<u64> = 1_000..1_008;
@@ -48,7 +48,7 @@ fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
 
 fn check(simulation: &Simulation, seeds: Range<u64>) -> Coverage {
     let coverage = Coverage::default();
-    run_seeds(simulation, seeds, async |site| scenario::run(site, &coverage).await);
+    run_seeds(simulation, seeds, async |site| scenario::run(site, Plan::new, &coverage).await);
     coverage
 }
 
@@ -92,6 +92,16 @@ fn keeps_the_promises() {
     if seeds == FIXED_SEEDS && env::var_os("POSTRIDER_SIMULATION_SEED").is_none() {
         assert_eq!(coverage.missing(), [], "these have not met");
     }
+}
+
+/// Among all features and faults, a kill and a purge rarely hit the same task with a key.
+#[test]
+fn duplicates_have_live_twins() {
+    let simulation = simulation().faults(&[Fault::Kill, Fault::Purge, Fault::StoreOutage]);
+    let coverage = Coverage::default();
+    run_seeds(&simulation, seeds("POSTRIDER_SIMULATION_SEEDS", 30..60), async |site| {
+        scenario::run(site, Plan::of_twins, &coverage).await;
+    });
 }
 
 #[test]

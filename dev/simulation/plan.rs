@@ -191,6 +191,33 @@ impl Plan {
         plan
     }
 
+    /// A plan in which all tasks have keys, and many are slow, so that faults hit tasks that have twins.
+    pub(crate) fn of_twins(seed: u64) -> Self {
+        use Feature as F;
+        let dice = Dice(Env::simulated(seed ^ 0x7715));
+        let is_stored = !dice.one_in(3);
+        let mut plan = Self::new(seed);
+        plan.features = [F::Unique, F::UntilStarted, F::Stored, F::Cancelled, F::Expiring].into();
+        plan.limits.clear();
+        plan.instances = dice.pick(&[1, 1, 2]);
+        plan.concurrency = 16;
+        for item in &mut plan.items {
+            let key = if is_stored && dice.one_in(4) { F::UntilStarted } else { F::Unique };
+            item.kind = Kind::Task;
+            item.options = [key].into();
+            item.options.extend(is_stored.then_some(F::Stored));
+            if is_stored && key == F::Unique && dice.one_in(8) {
+                item.options.insert(F::Cancelled);
+            }
+            item.ttl = dice.one_in(6).then_some(SECOND);
+            item.options.extend(item.ttl.map(|_| F::Expiring));
+            item.lacks_store = false;
+            item.delay = Duration::ZERO;
+            item.takes = dice.millis(&[50, 800, 4_000]);
+        }
+        plan
+    }
+
     pub(crate) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }

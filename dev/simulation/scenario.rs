@@ -18,9 +18,9 @@ use crate::{
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run(site: Site, coverage: &Coverage) {
+pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) {
     let start = site.store().timestamp();
-    let history = History::new(Plan::new(site.seed()), site.transport().env().now());
+    let history = History::new(plan(site.seed()), site.transport().env().now());
     let plan = &history.plan;
     if plan.has(Feature::Scheduled) {
         let post = Postrider::new(site.transport()).with_store(site.store());

@@ -58,8 +58,9 @@ fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
         });
         let mut runs = twins.flat_map(|(it, _)| facts.runs_of(it.number, role));
         // A task has succeeded when that is recorded, which a fault can delay.
-        let is_open = |end: Duration| {
-            end.saturating_add(SECOND) >= submission.began || !case.is_calm(end..submission.began)
+        let is_open = |run: &Run| {
+            run.end.saturating_add(SECOND) >= submission.began
+                || (run.has_worked() && !case.is_calm(run.end..submission.began))
         };
         let has_own_time = item.lacks_store
             && case.has_fault(&[Fault::WrongClock], submission.began..submission.began);
@@ -73,7 +74,7 @@ fn has_ended(case: &Case<'_>, item: &Item, role: Role) -> bool {
                     || may_have_backlog(case, run)
                     || !case.is_calm(submission.began..Duration::MAX))
         };
-        runs.any(|run| run.number != item.number && (is_open(run.end) || is_misdated(run)))
+        runs.any(|run| run.number != item.number && (is_open(run) || is_misdated(run)))
     };
     let has_worked = match role {
         Role::Audit => !case.effects(item.number, role).is_empty(),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use postrider::StoredStatus;
+use postrider::{StoredStatus, codes};
 use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
-    history::{Role, Submission},
+    history::{Answer, Role, Submission},
     plan::{Feature, Item, Kind},
 };
 
@@ -59,6 +59,47 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
         case.require(is_seen, "a submission has joined a task that had started", &[item])?;
     }
     Ok(())
+}
+
+/// Tasks that are not stored have no status, so `work_ends` demands their twins.
+pub(super) fn live_twin(case: &Case<'_>) -> Result<(), String> {
+    for option in [Feature::Unique, Feature::UntilStarted, Feature::Debounced] {
+        let pairs = pairs(case, option);
+        for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(option)) {
+            if case.record(item).is_none_or(|task| task.status != StoredStatus::Duplicate) {
+                continue;
+            }
+            let twins = pairs.iter().filter(|((it, _), _)| it.number == item.number);
+            let twins: Vec<_> = twins.map(|(_, twin)| *twin).collect();
+            let holds = twins.iter().any(|twin| was_alive(case, *twin, sent.began));
+            let items: Vec<_> = [item].into_iter().chain(twins.iter().map(|it| it.0)).collect();
+            case.require(holds, "a task was skipped for a dead twin", &items)?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a stored task has succeeded after `time`, or could still run then. A duplicate stands for no other task.
+fn was_alive(case: &Case<'_>, (item, sent): Sent<'_>, time: Duration) -> bool {
+    let Some(task) = case.record(item) else { return sent.answer == Answer::Unknown };
+    let mut runs = case.facts.runs.iter().filter(|run| run.id == task.id.as_str());
+    let has_started = runs.clone().next().is_some();
+    match task.error.as_ref().map(|error| error.code()) {
+        _ if task.status == StoredStatus::Duplicate => false,
+        _ if task.finished_at.is_some_and(|end| end < case.start + time) => false,
+        _ if task.status == StoredStatus::Cancelled => {
+            sent.cancellation.is_none_or(|(_, cancelled)| cancelled >= time)
+        }
+        // These two ends are recorded long after their cause.
+        Some(codes::MESSAGE_LOST) => {
+            case.was_purged(Role::Worker, time) || runs.any(|run| run.end >= time)
+        }
+        Some(codes::EXPIRED) if !has_started => {
+            let ttl = item.ttl.unwrap_or_default();
+            sent.ended.is_none_or(|ended| ended + item.delay + ttl >= time)
+        }
+        _ => true,
+    }
 }
 
 pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {

@@ -24,7 +24,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(45);
 type Check = fn(&Case<'_>) -> Result<(), String>;
 
 /// They hold at any time.
-pub(crate) const ALWAYS: [(&str, Check); 9] = [
+pub(crate) const ALWAYS: [(&str, Check); 10] = [
     ("one effect", statuses::one_effect),
     ("expiry", times::expiry),
     ("delay", times::delay),
@@ -32,6 +32,7 @@ pub(crate) const ALWAYS: [(&str, Check); 9] = [
     ("no blocking", times::no_blocking),
     ("order", order::order),
     ("uniqueness", keys::uniqueness),
+    ("live twin", keys::live_twin),
     ("last payload", keys::last_payload),
     ("true status", statuses::true_status),
 ];

@@ -16,6 +16,9 @@ const STARTING_TIME: Duration = Duration::from_millis(1_200);
 /// How long a task may wait although its limits and a handler are free.
 const MAX_IDLE_WAIT: Duration = Duration::from_millis(2_500);
 
+/// A unique task that waits for its twin looks at the key again after this time.
+const MAX_TWIN_DELAY: Duration = Duration::from_secs(5);
+
 fn first_run<'a>(case: &Case<'a>, item: &Item) -> Option<&'a Run> {
     case.facts.runs_of(item.number, Role::Worker).next()
 }
@@ -78,7 +81,15 @@ pub(super) fn no_blocking(case: &Case<'_>) -> Result<(), String> {
                 };
                 runs().filter(is_near).count() < rule.tasks as usize
             });
-            has_room && case.is_calm(from..until)
+            let has_twin = runs().any(|twin| {
+                let other = &case.plan.items[twin.number];
+                item.has(Feature::Unique)
+                    && other.has(Feature::Unique)
+                    && other.customer == item.customer
+                    && twin.start <= until
+                    && twin.end.saturating_add(MAX_TWIN_DELAY) >= from
+            });
+            has_room && !has_twin && case.is_calm(from..until)
         };
         let times = (0..).map(|step| accepted + item.delay + step * SECOND / 2);
         let mut times = times.take_while(|from| *from + MAX_IDLE_WAIT < run.start);

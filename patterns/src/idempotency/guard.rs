@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// Time after a crash until another handler can claim the key.
-const LEASE: Duration = Duration::from_secs(10);
+pub(crate) const LEASE: Duration = Duration::from_secs(10);
 
 /// The delays between attempts to claim a key that another handler has claimed.
 const MIN_DELAY: Duration = Duration::from_millis(5);

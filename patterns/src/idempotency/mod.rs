@@ -41,7 +41,7 @@ use uuid::Uuid;
 
 pub use self::{durable::DurableIdempotencyStore, in_memory::InMemoryIdempotencyStore};
 pub(crate) use self::{
-    guard::{ClaimGuard, withdraw},
+    guard::{ClaimGuard, LEASE, withdraw},
     key_state::KeyState,
     stored_key::StoredKey,
 };

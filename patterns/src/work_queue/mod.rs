@@ -52,6 +52,7 @@ mod cancellation;
 mod expiry;
 mod handle;
 mod handler;
+mod held_keys;
 mod limit;
 mod listeners;
 mod options;

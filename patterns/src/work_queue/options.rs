@@ -98,7 +98,8 @@ impl SubmitOptions {
     /// - [`WorkQueue::submit_tracked`](super::WorkQueue::submit_tracked) does not submit a task while it tracks an
     ///   unfinished one with the key.
     /// - A [`Worker`](super::Worker) skips a task while it handles another one with the key, and a task that was
-    ///   submitted before another one was completed. Failed tasks do not count.
+    ///   submitted before another one was completed. Failed tasks do not count. A task waits while it is unknown whether the
+    ///   worker of the other one is alive, and runs if it is not.
     ///
     /// So a change that is submitted while the task runs is not handled. If it must be, use
     /// [`unique_until_started`](Self::unique_until_started).

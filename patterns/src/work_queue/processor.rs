@@ -14,6 +14,7 @@ use super::{
     cancellation::CancelledTasks,
     expiry::Expiry,
     handler::{EncodedResult, Handler, HandlerOptions, Params, Registered},
+    held_keys::{HeldKey, HeldKeys},
     limit::Permit,
     listeners::Listeners,
     report::{Skipped, TaskEvent},
@@ -30,7 +31,7 @@ use crate::{
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
-    idempotency::{ClaimGuard, IdempotencyStore},
+    idempotency::{ClaimGuard, IdempotencyStore, LEASE},
     message::headers,
     middleware::complete_key,
     version::{HandlerTable, Labelled},
@@ -54,6 +55,7 @@ pub(super) struct TaskProcessor {
     /// Set with a recorder and several handlers. A single handler keeps the order of all that its tasks do.
     pub(super) turns: Option<Turns>,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
+    pub(super) held_keys: HeldKeys,
     pub(super) queue_watch: QueueWatch,
     pub(super) lacks_store: Once,
     pub(super) _listening: DropGuard,
@@ -68,6 +70,15 @@ struct Admitted<'a> {
     listeners: Listeners<'a>,
     /// Its unique key.
     claim: Option<ClaimGuard<'a>>,
+    held: Option<Box<HeldKey<'a>>>,
+}
+
+/// Why a task that is not stored does not start.
+enum Denial {
+    Skip(Skipped),
+    Settle(Disposition),
+    /// The store of keys is unavailable, or the task has expired in the wait for it.
+    Unavailable,
 }
 
 impl TaskProcessor {
@@ -84,7 +95,7 @@ impl TaskProcessor {
                 return Disposition::Release;
             }
         }
-        let Admitted { envelope, handler, params, listeners, mut claim } =
+        let Admitted { envelope, handler, params, listeners, mut claim, held: _held } =
             match self.admit(received).await {
                 Ok(task) => task,
                 Err(disposition) => return self.not_started(received, disposition),
@@ -163,8 +174,10 @@ impl TaskProcessor {
         let claim = match self.recorder_of(message, info) {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
+                let beginning =
+                    recorder.begin(message, info, (codec, submitted), received.expires, wait);
                 // Boxed, because this future is part of that of each delivery.
-                match Box::pin(recorder.begin(message, info, (codec, submitted), wait)).await {
+                match Box::pin(beginning).await {
                     Begun::Run(run) => listeners.stored = Some(run),
                     Begun::Skip(why) => return Err(listeners.skipped(why).await),
                     Begun::Settle(disposition) => return Err(disposition),
@@ -173,14 +186,21 @@ impl TaskProcessor {
             }
             None => match self.claim(message, received, submitted).await {
                 Ok(claim) => claim,
-                Err(Some(why)) => return Err(listeners.skipped(why).await),
-                Err(None) if self.is_expired(received) => {
+                Err(Denial::Skip(why)) => return Err(listeners.skipped(why).await),
+                Err(Denial::Settle(disposition)) => return Err(disposition),
+                Err(Denial::Unavailable) if self.is_expired(received) => {
                     return Err(Disposition::DeadLetter(HandlerError::expired()));
                 }
-                Err(None) => return Err(Disposition::Release),
+                Err(Denial::Unavailable) => return Err(Disposition::Release),
             },
         };
-        Ok(Admitted { envelope: foreign.map(|it| it.envelope), handler, params, listeners, claim })
+        let held = claim.as_ref().and_then(|_| {
+            Some(Box::new(
+                self.held_keys.hold(unique_key(message)?, message.message_id.as_deref()?),
+            ))
+        });
+        let envelope = foreign.map(|it| it.envelope);
+        Ok(Admitted { envelope, handler, params, listeners, claim, held })
     }
 
     pub(super) fn head<'a>(
@@ -275,22 +295,20 @@ impl TaskProcessor {
         self.recorder.as_ref()
     }
 
-    /// Claims the unique key of a task that is not stored. The error is `None` if the store of keys is unavailable, or
-    /// if the task expires first.
+    /// Claims the unique key of a task that is not stored.
     async fn claim(
         &self,
         message: &Message,
         received: &Received<'_>,
         submitted: Option<DateTime<Utc>>,
-    ) -> Result<Option<ClaimGuard<'_>>, Option<Skipped>> {
+    ) -> Result<Option<ClaimGuard<'_>>, Denial> {
         let Some(id) = message.message_id.as_deref() else { return Ok(None) };
         let unless_cancelled = |claim| match self.cancelled_tasks.contains(id) {
-            true => Err(Some(Skipped::Cancelled)),
+            true => Err(Denial::Skip(Skipped::Cancelled)),
             false => Ok(claim),
         };
         unless_cancelled(None)?;
-        let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
-        let Some(key) = key else { return Ok(None) };
+        let Some(key) = unique_key(message) else { return Ok(None) };
         let Received { info, expires, direct_arrival, .. } = *received;
 
         let claimed = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
@@ -303,15 +321,28 @@ impl TaskProcessor {
         let claiming = Box::pin(claiming);
         let claimed = match expires {
             // With the key, an expired task would have its duplicates skipped.
-            Some(time) => timeout_at(time, claiming).await.map_err(|_| None)?,
+            Some(time) => timeout_at(time, claiming).await.map_err(|_| Denial::Unavailable)?,
             None => claiming.await,
         };
         match claimed {
             // Again, because the claim may have waited for the store.
             Ok(claim) => unless_cancelled(Some(claim)),
-            Err(Refusal::Unavailable) => Err(None),
-            Err(Refusal::Completed(report)) => Err(Some(Skipped::Done(Ok(report)))),
-            Err(Refusal::Duplicate) => Err(Some(Skipped::Duplicate)),
+            Err(Refusal::Unavailable) => Err(Denial::Unavailable),
+            Err(Refusal::Completed(report)) => Err(Denial::Skip(Skipped::Done(Ok(report)))),
+            // A task without a time would never be older than the lease.
+            Err(Refusal::Leased) if submitted.is_some() && !self.has_live_twin(key, age) => {
+                Err(Denial::Settle(unique::wait_for_twin(age.claimed)))
+            }
+            Err(Refusal::Duplicate | Refusal::Leased) => Err(Denial::Skip(Skipped::Duplicate)),
+        }
+    }
+
+    /// Whether the task that has the lease of `key` is known to have run after the submission of a task of this `age`.
+    fn has_live_twin(&self, key: &str, age: Age) -> bool {
+        match self.held_keys.holder(key) {
+            Some(twin) => !self.cancelled_tasks.contains(&twin),
+            // A lease from before the submission would have ended.
+            None => age.claimed > LEASE,
         }
     }
 
@@ -369,6 +400,10 @@ impl TaskProcessor {
             let _outcome = reporter.report_end(TaskEvent::Failed(error)).await;
         }
     }
+}
+
+fn unique_key(message: &Message) -> Option<&str> {
+    message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text)
 }
 
 fn unknown_type(name: &str, advice: &str) -> Disposition {

@@ -20,7 +20,8 @@ impl WorkQueue {
     /// Returns a handle that reports the status of the task. Otherwise like [`submit_with`](Self::submit_with).
     ///
     /// The task is not submitted if this work queue tracks an unfinished task with the same
-    /// [unique key](SubmitOptions::unique()). The status is then [`Duplicate`](super::TaskStatus::Duplicate).
+    /// [unique key](SubmitOptions::unique()). The status is then [`Duplicate`](super::TaskStatus::Duplicate). A task that has
+    /// expired, or whose handle has cancelled it, does not count. A purge ends no handle, so drop those of purged tasks.
     ///
     /// # Errors
     ///
@@ -58,7 +59,9 @@ impl WorkQueue {
         let (id, mut envelope) = inner.envelope(task, &options)?;
         let tracker = inner.tracker().await?;
         let exchange = inner.naming.task_exchange(T::QUEUE);
-        let tracked = tracker.track(id.as_str(), T::QUEUE, options.unique.as_deref(), exchange)?;
+        let key = options.unique.as_deref();
+        let now = inner.transport.env().now();
+        let tracked = tracker.track(id.as_str(), T::QUEUE, key, exchange, now)?;
         let Some(tracked) = tracked else {
             return Ok(TaskHandle::duplicate(id, self.clone(), inner.limits));
         };
@@ -66,6 +69,9 @@ impl WorkQueue {
         let delay = envelope.delay;
         inner.submit(T::QUEUE, envelope, &options).await?;
         if let Some(ttl) = options.ttl {
+            if let Some(end) = now.checked_add(delay.saturating_add(ttl)) {
+                tracked.entry.set_expiry(end);
+            }
             tracked.entry.expire_after(
                 delay.saturating_add(ttl).saturating_add(EXPIRY_TIMEOUT),
                 Entry::was_never_started,

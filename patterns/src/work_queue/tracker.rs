@@ -15,7 +15,10 @@ use postrider_core::{
     Envelope, Error, ErrorKind, Escaped, Publisher, Replies, ReplyAddress, ReplyOptions, Result,
     Transport, TransportEvent,
 };
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::DropGuard;
 
 use super::{
@@ -35,6 +38,8 @@ pub(super) struct Entry {
     /// Set before the status becomes [`TaskStatus::Done`].
     result: OnceLock<Arc<Envelope>>,
     is_cancelled: AtomicBool,
+    /// The end of its time to live.
+    expires: OnceLock<Instant>,
     /// The exchange that routes to the workers, for cancellations.
     exchange: String,
 }
@@ -46,6 +51,7 @@ impl Entry {
             attempt: AtomicU32::new(0),
             result: OnceLock::new(),
             is_cancelled: AtomicBool::new(false),
+            expires: OnceLock::new(),
             exchange,
         }
     }
@@ -110,6 +116,19 @@ impl Entry {
     pub(super) fn was_never_started(&self) -> bool {
         self.state.borrow().status == TaskStatus::Queued
             && self.attempt.load(Ordering::Relaxed) == 0
+    }
+
+    pub(super) fn set_expiry(&self, time: Instant) {
+        let _second = self.expires.set(time);
+    }
+
+    /// Whether the task can stand for a duplicate. A cancellation or an expiry reaches the status much later.
+    fn may_succeed(&self, now: Instant) -> bool {
+        let has_expired =
+            self.expires.get().is_some_and(|it| *it <= now) && self.was_never_started();
+        !has_expired
+            && !self.is_cancelled.load(Ordering::Relaxed)
+            && !self.state.borrow().status.is_final()
     }
 
     pub(super) fn expire_after(
@@ -196,13 +215,14 @@ impl Tracker {
         self.table.state().closed
     }
 
-    /// Returns `None` if an unfinished task has the same unique key.
+    /// Returns `None` if a task that may still succeed has the same unique key.
     pub(super) fn track(
         &self,
         id: &str,
         queue: &str,
         key: Option<&str>,
         exchange: String,
+        now: Instant,
     ) -> Result<Option<TrackedTask>> {
         let mut entries = self.table.state();
         if entries.closed {
@@ -213,7 +233,7 @@ impl Tracker {
         if let Some(key) = &key
             && let Some(other) = entries.by_key.get(key)
             && let Some(other) = entries.by_id.get(other)
-            && !other.state.borrow().status.is_final()
+            && other.may_succeed(now)
         {
             return Ok(None);
         }

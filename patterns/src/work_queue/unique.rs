@@ -8,7 +8,7 @@ use postrider_core::{Env, Escaped, HeaderValue, Headers, Transport};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    consumer::StoreWait,
+    consumer::{Disposition, StoreWait},
     idempotency::{Claim, ClaimGuard, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply},
     message::derived_id,
 };
@@ -28,11 +28,20 @@ const BACKLOG_TIME: Duration = Duration::from_millis(100);
 /// If the order is unclear, the task is handled.
 const PRECISION: Duration = Duration::from_millis(1);
 
+/// Returns how to settle a task of this `age` while it is unknown whether the twin that has its key will do the work.
+///
+/// Most twins end soon, so the first delays are short. The task occupies no handler, and keeps its time to live.
+pub(super) fn wait_for_twin(age: Duration) -> Disposition {
+    Disposition::Postpone(age.clamp(Duration::from_secs(1), Duration::from_secs(5)))
+}
+
 /// Why a task is not handled.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// Another task with the key is being handled, or was completed after this one was submitted.
+    /// Another task with the key was completed after this one was submitted.
     Duplicate,
+    /// Another task has the lease of the key. Its worker may have died.
+    Leased,
     /// This task was completed before, with this [report](completion).
     Completed(Bytes),
     /// The wait for the store has ended.
@@ -115,6 +124,7 @@ pub(super) async fn claim<'a>(
         {
             Err(Refusal::Completed(body))
         }
+        Ok(ClaimStatus::InProgress) => Err(Refusal::Leased),
         Ok(_duplicate) => Err(Refusal::Duplicate),
         Err(error) if error.is_released() => Err(Refusal::Unavailable),
         Err(error) => {

@@ -51,4 +51,5 @@ pub(crate) const MODULES: &[&[Test]] = &[
     stored::keys::TESTS,
     stored::lost::TESTS,
     stored::slow_commits::TESTS,
+    stored::twins::TESTS,
 ];

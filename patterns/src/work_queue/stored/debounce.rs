@@ -16,7 +16,7 @@ use super::{
     dispatch::{Messages, Submission, with_id},
     records::Records,
     submission_key::RETENTION,
-    unique_key::Key,
+    unique_key::{Key, Verdict},
 };
 use crate::{
     message::headers,
@@ -103,24 +103,24 @@ async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option
     Ok(latest.map(|latest| Waiting { id, version: item.version, latest: corrected(latest) }))
 }
 
-/// Records that a task starts, if it is debounced. Returns false if a later one with its key has started.
+/// Records that a task starts, if it is debounced. It is skipped if a later one with its key has started.
 ///
 /// A later task that only waits does not count, or steady submissions would keep all of them from running.
-pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) -> Result<bool> {
+pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) -> Result<Verdict> {
     let place = message.headers.get(headers::DEBOUNCED).and_then(HeaderValue::as_text);
     let parse =
         |(key, number): (&str, &str)| Some((format!("{key}.started"), number.parse().ok()?));
     let Some((key, own)) = place.and_then(|it| it.split_once(':')).and_then(parse) else {
-        return Ok(true);
+        return Ok(Verdict::Run);
     };
     loop {
         let item = records.store.item(TASK_KEY, &key).await?;
         let last: Key = item.as_ref().map(|it| decode(&it.data)).transpose()?.unwrap_or_default();
         if let Some(started) = last.sequence.filter(|started| *started >= own) {
-            return Ok(started == own);
+            return Ok(if started == own { Verdict::Run } else { Verdict::Skip });
         }
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
-        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence: Some(own) })?;
+        let data = encode(&Key { task: id.to_owned(), sequence: Some(own), ..Key::default() })?;
         let change = ItemChange::put(TASK_KEY, &*key, data).expect(expected);
         match records
             .store
@@ -128,7 +128,7 @@ pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) ->
             .await
         {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
-            committed => return committed.map(|()| true),
+            committed => return committed.map(|()| Verdict::Run),
         }
     }
 }

@@ -15,6 +15,7 @@ use super::{
     record::queue_owner,
     records::{Records, Versioned},
     roll_call::{self, Answers},
+    spare,
     suspects::Suspects,
 };
 use crate::{
@@ -241,7 +242,8 @@ impl Search<'_> {
         if !is_free || (has_delays && record.expected_at.is_none()) {
             return Ok(Fate::Unknown);
         }
-        let (fate, next, changes) = match record.spare.clone() {
+        let (spare, used) = spare::take(self.records, id, &record).await?;
+        let (fate, next, changes) = match spare {
             Some(spare) => {
                 let copy = encode(&Messages { time: now, envelopes: vec![spare], latest: None })?;
                 let lane = Lane::new(record.tenant.clone(), self.queue);
@@ -250,7 +252,8 @@ impl Search<'_> {
             }
             None => (Fate::Ended, ended, Changes::new()),
         };
-        match self.records.store.commit(changes.and(next.changes(id, Some(version))?)).await {
+        let changes = changes.item(used).and(next.changes(id, Some(version))?);
+        match self.records.store.commit(changes).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(Fate::Alive),
             committed => committed.map(|()| fate),
         }

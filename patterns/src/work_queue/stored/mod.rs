@@ -20,6 +20,7 @@ mod recorder;
 mod records;
 mod roll_call;
 mod run;
+mod spare;
 mod status;
 pub(crate) mod step_task;
 mod submission_key;

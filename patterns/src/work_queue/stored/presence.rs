@@ -25,7 +25,7 @@ use crate::{
     work_queue::{TaskProgress, cancellation::CancelledTasks, report::within_bounds},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEW_AFTER: TimeDelta = TimeDelta::seconds(10);
 
 /// A handler counts as interrupted after this time without a sign of its worker.
@@ -54,6 +54,11 @@ impl Presence {
     ) -> bool {
         let is_recent = |time| now - time < LEASE && !is_ahead(time, now);
         is_recent(started) || (is_recent(self.until - LEASE) && self.runs.contains_key(&holder.run))
+    }
+
+    /// Returns the last time at which a handler that was recorded at `started` is known to have run.
+    pub(super) fn last_seen(&self, holder: Holder, started: DateTime<Utc>) -> DateTime<Utc> {
+        if self.runs.contains_key(&holder.run) { started.max(self.until - LEASE) } else { started }
     }
 
     pub(super) fn progress(&self, holder: Holder) -> Option<TaskProgress> {
@@ -92,6 +97,10 @@ impl ActiveRuns {
         state.runs.insert(run, None);
         self.started.notify_one();
         Holder { worker: self.worker, run }
+    }
+
+    pub(super) fn contains(&self, holder: Holder) -> bool {
+        holder.worker == self.worker && self.state().runs.contains_key(&holder.run)
     }
 
     pub(super) fn remove(&self, holder: Holder) {

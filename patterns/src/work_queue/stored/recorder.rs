@@ -15,7 +15,7 @@ use super::{
     record::Record,
     records::{Records, Versioned},
     run::{Run, Shared, give_up, patiently},
-    unique_key,
+    unique_key::{self, Verdict},
 };
 use crate::{
     background::{self, Failures},
@@ -24,7 +24,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     message::{headers, status_queue},
     store::{Store, Tenant},
-    work_queue::{cancellation::CancelledTasks, report::Skipped},
+    work_queue::{cancellation::CancelledTasks, report::Skipped, unique::wait_for_twin},
 };
 
 pub(in crate::work_queue) const DEFAULT_MAX_RESULT_BYTES: usize = 256 * 1024;
@@ -108,6 +108,7 @@ impl Recorder {
         message: &Message,
         info: &DeliveryInfo,
         (codec, submitted): (Codec, Option<DateTime<Utc>>),
+        expires: Option<Instant>,
         mut wait: StoreWait,
     ) -> Begun {
         self.demand.cancel();
@@ -138,22 +139,30 @@ impl Recorder {
             let Record { tenant, queue, redrives, excerpt, .. } = fresh.clone();
             Some(Record { tenant, queue, redrives, excerpt, ..running })
         };
+        let mut has_to_wait = false;
         let started = async {
             let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };
             let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
             let may_run = || async {
                 match key {
-                    _ if record.status != StoredStatus::Running => Ok(true),
-                    Some(key) => unique_key::take(&self.shared.records, key, id, &record).await,
+                    _ if record.status != StoredStatus::Running => Ok(Verdict::Run),
+                    Some(key) => unique_key::take(&self.shared, key, id, &record, expires).await,
                     None => debounce::take_turn(&self.shared.records, message, id).await,
                 }
             };
-            if patiently(&mut wait, may_run).await? {
+            let verdict = patiently(&mut wait, may_run).await?;
+            has_to_wait = verdict == Verdict::Wait;
+            if verdict != Verdict::Skip {
                 return Ok(Some(record));
             }
             run.update(&mut wait, |record, now| record?.end(StoredStatus::Duplicate, now)).await
         };
-        let begun = match started.await.map(|it| it.map(|record| (record.status, record.error))) {
+        let started = started.await;
+        if has_to_wait {
+            let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
+            return Begun::Settle(run.settle(wait_for_twin(age)).await);
+        }
+        let begun = match started.map(|it| it.map(|record| (record.status, record.error))) {
             Err(error) => return Begun::Settle(give_up(error)),
             Ok(Some((StoredStatus::Running, _))) => return Begun::Run(run),
             Ok(Some((StoredStatus::Done, _))) => Begun::Skip(Skipped::Done(run.report())),

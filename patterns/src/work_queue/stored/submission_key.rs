@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use postrider_core::{Envelope, Result};
+use bytes::Bytes;
+use postrider_core::{Envelope, HeaderValue, Result};
 
-use super::{
-    StoredStatus, Tasks, dispatch::with_id, record::Record, records::Versioned, unique_key::Key,
-};
+use super::{StoredStatus, Tasks, dispatch::with_id, records::Versioned, spare, unique_key::Key};
 use crate::{
-    message::derived_id,
+    message::{derived_id, headers},
     store::{
         Changes, Expected, ItemChange, Tenant, decode, encode, encode_envelope, kinds::TASK_KEY,
     },
@@ -31,6 +30,8 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
     holder: Option<(String, Versioned)>,
     /// That of the last debounced task, or zero.
     sequence: i64,
+    /// The end of the time to live of the submitted task.
+    expires_at: Option<i64>,
 }
 
 impl<'a> SubmissionKey<'a> {
@@ -62,22 +63,32 @@ impl<'a> SubmissionKey<'a> {
         first_name: Option<&str>,
     ) -> Result<Self> {
         let (key, records) = (Self::name(tenant, task, merge, first_name), tasks.records());
-        let Some(item) = records.store.item(TASK_KEY, &key).await? else {
-            return Ok(Self { tasks, key, expected: Expected::Absent, holder: None, sequence: 0 });
+        let expires_at =
+            task.message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int);
+        let free =
+            Self { tasks, key, expected: Expected::Absent, holder: None, sequence: 0, expires_at };
+        let Some(item) = records.store.item(TASK_KEY, &free.key).await? else { return Ok(free) };
+        let last: Key = decode(&item.data)?;
+        // A task that expires outside its queue is recorded as waiting until its turn comes.
+        let is_overdue = last.expires_at.is_some_and(|it| it <= records.now().timestamp_millis());
+        let has_key = |it: &Versioned| match merge {
+            _ if it.record.has_cancellation => false,
+            _ if is_overdue && it.record.started_at.is_none() => false,
+            Merge::UntilEnded(_) => !it.record.status.is_finished(),
+            _ => it.record.status == StoredStatus::Queued && it.record.started_at.is_none(),
         };
-        let Key { task: last, sequence, .. } = decode(&item.data)?;
-        let has_key = |record: &Record| match merge {
-            _ if record.has_cancellation => false,
-            Merge::UntilEnded(_) => !record.status.is_finished(),
-            _ => record.status == StoredStatus::Queued && record.started_at.is_none(),
-        };
-        let holder = records.read(&last).await?.filter(|it| has_key(&it.record));
+        let mut holder = records.read(&last.task).await?.filter(has_key);
+        // The broker may have dead-lettered the task while no process ran. A debounced one is not in the broker yet.
+        if let Some(found) = holder.as_ref().filter(|_| !matches!(merge, Merge::Debounce { .. }))
+            && tasks.catch_up(&found.record).await
+        {
+            holder = records.read(&last.task).await?.filter(has_key);
+        }
         Ok(Self {
-            tasks,
-            key,
             expected: Expected::Version(item.version),
-            holder: holder.map(|record| (last, record)),
-            sequence: sequence.unwrap_or(0),
+            holder: holder.map(|record| (last.task, record)),
+            sequence: last.sequence.unwrap_or(0),
+            ..free
         })
     }
 
@@ -86,17 +97,21 @@ impl<'a> SubmissionKey<'a> {
         self.holder.as_ref().map(|(id, _)| &**id)
     }
 
-    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate of a waiting task writes.
+    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate writes.
     ///
     /// # Errors
     ///
     /// Those of the store, with `Conflict` if the holder has changed.
     pub(in crate::work_queue) async fn join(&self, task: &Envelope) -> Result<Option<String>> {
-        let Some((id, Versioned { record, version })) = &self.holder else { return Ok(None) };
+        let Some((id, holder)) = &self.holder else { return Ok(None) };
+        let Versioned { record, version } = holder;
+        let envelope =
+            || encode_envelope(&with_id(task.clone(), id).after(Duration::ZERO)).map(Bytes::from);
         let mut joined = record.awaited();
-        if record.spare.is_none() && record.status != StoredStatus::Running {
-            let spare = encode_envelope(&with_id(task.clone(), id).after(Duration::ZERO))?;
-            joined.get_or_insert_with(|| record.clone()).spare = Some(spare.into());
+        if record.status == StoredStatus::Running {
+            spare::keep(self.tasks.records(), id, holder, envelope).await?;
+        } else if record.spare.is_none() {
+            joined.get_or_insert_with(|| record.clone()).spare = Some(envelope()?);
         }
         if let Some(joined) = joined {
             self.tasks
@@ -125,7 +140,8 @@ impl<'a> SubmissionKey<'a> {
         delay: Duration,
         sequence: Option<i64>,
     ) -> Result<ItemChange> {
-        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence })?;
+        let expires_at = self.expires_at;
+        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence, expires_at })?;
         let due = self.tasks.records().now() + delay + RETENTION;
         Ok(ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected).due_at(due))
     }

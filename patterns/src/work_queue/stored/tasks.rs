@@ -371,7 +371,7 @@ impl Tasks {
     }
 
     /// Starts to record the notices of a task's queue. Returns whether it did, so that `record` may be outdated.
-    async fn catch_up(&self, record: &Record) -> bool {
+    pub(super) async fn catch_up(&self, record: &Record) -> bool {
         let is_affected =
             |broker: &&Arc<Broker>| broker.tenant == record.tenant && !record.status.is_final();
         let Some(broker) = self.broker.as_ref().filter(is_affected) else { return false };

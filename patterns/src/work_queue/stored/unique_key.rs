@@ -2,12 +2,23 @@
 //!
 //! A key only names the last task that has taken it, and the record of that task decides the rest. So the key is free in
 //! the moment in which clients see the task end, also if its handler has committed the result and then crashed.
+//!
+//! The status `Running` outlasts a killed worker, and the message of that *twin* may be gone. So a task is skipped only if the
+//! twin's worker was alive after the task's submission. Until that is known, the task waits.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
-use super::{StoredStatus, marks::MAX_RETENTION, record::Record, records::Records};
+use super::{
+    StoredStatus,
+    marks::MAX_RETENTION,
+    presence::{POLL_INTERVAL, Presence},
+    record::Record,
+    records::Versioned,
+    run::Shared,
+};
 use crate::{
     message::derived_id,
     store::{Changes, Expected, ItemChange, decode, encode, is_ahead, kinds::TASK_KEY},
@@ -27,28 +38,98 @@ pub(super) struct Key {
     /// Orders the debounced tasks of the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) sequence: Option<i64>,
+    /// The end of the task's time to live, in milliseconds since 1970. Only keys that are checked at the submission have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) expires_at: Option<i64>,
 }
 
-/// Takes a key for a task that is recorded as running. Returns false if the task is a duplicate.
-pub(super) async fn take(records: &Records, key: &str, id: &str, task: &Record) -> Result<bool> {
+/// What a key means for a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Run,
+    Skip,
+    /// The task returns later, because it is not known yet whether the twin will do the work.
+    Wait,
+}
+
+/// The state of a twin that is recorded as running.
+enum Twin {
+    Alive,
+    Unknown,
+    /// The lease of its worker has ended.
+    Dead,
+}
+
+async fn examine(shared: &Shared, twin: &Record, submitted_at: DateTime<Utc>) -> Result<Twin> {
+    // A worker without the store has no lease.
+    let Some(holder) = twin.holder else { return Ok(Twin::Unknown) };
+    if !shared.runs.contains(holder) {
+        let presence = Presence::read(&shared.records, holder.worker).await?;
+        if !presence.may_run(holder, twin.updated_at, shared.records.now()) {
+            return Ok(Twin::Dead);
+        }
+        if presence.last_seen(holder, twin.updated_at) <= submitted_at {
+            return Ok(Twin::Unknown);
+        }
+    }
+    Ok(if twin.has_cancellation { Twin::Unknown } else { Twin::Alive })
+}
+
+/// Ends a dead twin in the commit that takes its key. Its worker may merely be cut off, and must not commit a result later.
+fn retire(id: &str, twin: &Versioned, now: DateTime<Utc>) -> Result<Changes> {
+    let Versioned { record, version } = twin;
+    let abandoned = record.holder.and_then(|holder| record.abandon(holder, now));
+    let ended = abandoned.unwrap_or_else(|| record.with_status(StoredStatus::Duplicate, now));
+    ended.changes(id, Some(*version))
+}
+
+/// Takes a key for a task that is recorded as running. It has the key only with [`Verdict::Run`].
+pub(super) async fn take(
+    shared: &Shared,
+    key: &str,
+    id: &str,
+    task: &Record,
+    expires: Option<Instant>,
+) -> Result<Verdict> {
+    let records = &shared.records;
     let parts = [task.tenant.as_str(), &task.queue, key];
     let key = derived_id(parts.map(str::as_bytes)).simple().to_string();
+    let mut is_second_look = false;
     loop {
         let item = records.store.item(TASK_KEY, &key).await?;
         let mut last: Key =
             item.as_ref().map(|it| decode(&it.data)).transpose()?.unwrap_or_default();
+        let mut changes = Changes::new();
         if last.task != id
             && let Some(other) = records.read(&last.task).await?
         {
             match other.record.status {
-                StoredStatus::Running => return Ok(false),
+                StoredStatus::Running => {
+                    match examine(shared, &other.record, task.submitted_at).await? {
+                        Twin::Alive => return Ok(Verdict::Skip),
+                        Twin::Unknown => return Ok(Verdict::Wait),
+                        Twin::Dead if is_second_look => {
+                            changes = retire(&last.task, &other, records.now())?;
+                        }
+                        Twin::Dead => {
+                            // An outage of the store ends all leases. Live workers renew theirs at once afterwards.
+                            sleep(2 * POLL_INTERVAL).await;
+                            is_second_look = true;
+                            continue;
+                        }
+                    }
+                }
                 StoredStatus::Done => last.done_at = Some(other.record.updated_at),
                 _ => {}
             }
         }
         last.done_at.take_if(|time| is_ahead(*time, records.now()));
         if last.done_at.is_some_and(|time| time - task.submitted_at > PRECISION) {
-            return Ok(false);
+            return Ok(Verdict::Skip);
+        }
+        // With the key, an expired task would have its duplicates skipped. Its next delivery dead-letters it.
+        if records.env.as_ref().zip(expires).is_some_and(|(env, end)| env.now() >= end) {
+            return Ok(Verdict::Wait);
         }
         // Also if the task has the key already, because another one may have seen it between two attempts.
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
@@ -56,9 +137,9 @@ pub(super) async fn take(records: &Records, key: &str, id: &str, task: &Record) 
         let retention = task.retention_seconds.min(MAX_RETENTION.as_secs()).cast_signed();
         let due = records.now() + MAX_RUN + TimeDelta::seconds(retention);
         let change = ItemChange::put(TASK_KEY, &*key, taken).expect(expected).due_at(due);
-        match records.store.commit(Changes::new().item(change)).await {
+        match records.store.commit(changes.item(change)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
-            committed => return committed.map(|()| true),
+            committed => return committed.map(|()| Verdict::Run),
         }
     }
 }

@@ -9,6 +9,7 @@ pub(super) mod dead_letters;
 pub(super) mod keys;
 pub(super) mod lost;
 pub(super) mod slow_commits;
+pub(super) mod twins;
 
 use std::{
     future::pending,
