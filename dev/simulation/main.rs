@@ -1,5 +1,6 @@
 //! Runs a service with all patterns under the faults of the testkit's simulation. See the README.
 
+mod advice;
 mod coverage;
 mod history;
 mod messages;

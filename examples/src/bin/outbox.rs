@@ -48,6 +48,7 @@ pub(crate) async fn create(post: &Postrider, order: &OrderCreated) -> Result<(),
 async fn write_invoice(post: Postrider, order: OrderCreated) -> Result<(), HandlerError> {
     let invoice = ItemChange::put("invoice", &*order.id, order.cents.to_string());
     post.commit_reply(Changes::new().item(invoice), ()).await?;
+    // A crash would skip this line for good. Work that must happen belongs into the commit, as a task.
     println!("invoice for order {}: {} cents", order.id, order.cents);
     Ok(())
 }

@@ -34,7 +34,7 @@ type KeyFunction = Arc<dyn Fn(&Context) -> Option<String> + Send + Sync>;
 /// always handled. Clones share their keys.
 ///
 /// By default, 100,000 keys are kept in memory for 10 minutes. With a [durable](Self::durable) store, handlers can
-/// commit their effects together with the key.
+/// commit their effects together with the key. Otherwise a crash after an effect repeats it.
 ///
 /// Do not use it for RPC methods: it has no reply for duplicates, so they fail with
 /// [`NO_REPLY`](crate::codes::NO_REPLY). Make [idempotent](crate::Request::IDEMPOTENT) calls instead.

@@ -219,6 +219,9 @@ impl Postrider {
     /// message has no second effect. Returns `reply`, for the handler to return. If the future is dropped, they may have been
     /// committed.
     ///
+    /// Call it last. The message counts as handled from then on, so later work is lost if it fails or the process crashes. Put
+    /// such work into `changes`, with [`submit_on_commit`](Self::submit_on_commit).
+    ///
     /// # Errors
     ///
     /// As [`Context::completion`](crate::Context::completion) and [`commit`](Self::commit), and

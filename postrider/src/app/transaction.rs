@@ -131,7 +131,8 @@ impl InTransaction<'_> {
     }
 
     /// Marks the message of this handler as handled, with its reply or result, as [`Postrider::commit_reply`] does. Returns
-    /// `reply`, for the handler to return after it has committed the transaction.
+    /// `reply`, for the handler to return after it has committed the transaction. Work that follows that commit is lost if it fails
+    /// or the process crashes, so [`submit`](Self::submit) it in the transaction.
     pub async fn commit_reply<R: Serialize>(self, reply: R) -> Result<R, HandlerError> {
         let completed = self.post.completion().await?.reply(&reply)?;
         self.apply(completed).await?;

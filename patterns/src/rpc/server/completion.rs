@@ -65,6 +65,8 @@ impl Context {
     /// Lets a handler commit its effects together with its reply. A repeated request then receives this reply, even if
     /// the server has crashed right after the commit. A redelivered event or task has no second effect.
     ///
+    /// Make that commit the last step. The handler never runs again after it, so a crash or an error would lose later work.
+    ///
     /// Commit the changes of [`Completion::reply`] within 5 seconds, and return the same reply. Use the store of
     /// [`RpcServer::idempotent_with`](crate::RpcServer::idempotent_with), or of the middleware
     /// [`Deduplicate::durable`](crate::Deduplicate::durable) in subscriptions and workers. To write your own tables in

@@ -27,6 +27,6 @@ async fn cancelled(post: Postrider, event: OrderCancelled) -> Result<(), Handler
 
 async fn send_email(post: &Postrider, order: &Order, text: &str) -> Result<(), HandlerError> {
     let email = format!("To: customer-{}@example.com\r\n\r\n{text}", order.customer);
-    // A production service would send the e-mail here.
+    // A production service would send the e-mail here, with the message ID as its idempotency key.
     Ok(post.commit(Changes::new().item(done("email", order, email.len() as u64))).await?)
 }
