@@ -3,6 +3,7 @@
 use std::{
     pin::pin,
     sync::{Arc, Once},
+    time::Duration,
 };
 
 use chrono::{DateTime, Utc};
@@ -34,6 +35,7 @@ use crate::{
     idempotency::{ClaimGuard, IdempotencyStore, LEASE},
     message::headers,
     middleware::complete_key,
+    store::LEASE_RECOVERY,
     version::{HandlerTable, Labelled},
 };
 
@@ -341,8 +343,12 @@ impl TaskProcessor {
     fn has_live_twin(&self, key: &str, age: Age) -> bool {
         match self.held_keys.holder(key) {
             Some(twin) => !self.cancelled_tasks.contains(&twin),
-            // A lease from before the submission would have ended.
-            None => age.claimed > LEASE,
+            // A lease from before the submission would have ended, unless a stall of the store has prolonged it.
+            None => {
+                let store = self.idempotency_store.backing_store();
+                age.claimed
+                    > LEASE + store.map_or(Duration::ZERO, |it| it.stalled_for(LEASE_RECOVERY))
+            }
         }
     }
 
