@@ -175,7 +175,7 @@ impl Shop {
             sagas.start_saga(name, name, &()).await.unwrap();
         }
         errands::start(&sagas).await;
-        remove_a_dead_letter(transport).await;
+        remove_a_dead_letter(transport, &service).await;
         let tasks = submit(transport, &store).await;
         let shop = Self { service, store, store_url, tasks, folder };
         shop.wait_for_the_store(transport).await;
@@ -237,13 +237,16 @@ pub(crate) async fn set_aside(store: &Arc<dyn Store>, message: Message, count: u
     relay.stop(Duration::from_secs(60)).await;
 }
 
-async fn remove_a_dead_letter(transport: &Arc<dyn Transport>) {
+async fn remove_a_dead_letter(transport: &Arc<dyn Transport>, service: &RunningService) {
     let queue = WorkQueue::new(transport).await.unwrap();
     queue.submit(&Print("failing".to_owned())).await.unwrap();
-    until("a dead letter is removed", async || {
-        transport.purge("dead_letter_print").await.unwrap() == 1
+    // The service can miss a dead letter that arrives during one reading, and is gone at the next.
+    until("the dead letter is counted", async || {
+        let parts = service.monitor().snapshot().parts;
+        parts.iter().flat_map(|it| &it.queues).any(|it| it.dead_letters == Some(1))
     })
     .await;
+    assert_eq!(transport.purge("dead_letter_print").await.unwrap(), 1);
 }
 
 async fn submit(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Vec<String> {
