@@ -1,5 +1,7 @@
 //! Each new step, before and after the pivot, and each form of the function of a local step.
 
+#![allow(clippy::let_underscore_future, reason = "only the types of the steps matter")]
+
 use std::{fmt::Display, io};
 
 use chrono::{DateTime, Utc};
