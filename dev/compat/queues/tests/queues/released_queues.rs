@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use postrider::{
     Context, DeadLetters, Event, EventBus, RetryPolicy, Subscription, Task, Worker,
     dead_letters::{DeadLetterFilter, RedriveOptions},
@@ -10,7 +10,7 @@ use postrider::{
 use postrider_compat_workflows::unhandled;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::mpsc;
+use tokio::{runtime::Handle, sync::mpsc, task::spawn_blocking};
 
 use crate::{
     support::{SECOND, soon},
@@ -69,6 +69,10 @@ async fn finish(version: &str, host: &VirtualHost) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finishes_the_work_of_each_release() {
-    let versions = ["0.1.1", "0.1.2", "0.1.3", "0.1.4"];
-    join_all(versions.map(|version| on_both(async move |host| finish(version, host).await))).await;
+    // A thread for each, because the calls of the management API block, and would use up the timeouts of the others.
+    let start = |version| {
+        let test = async move |host: &VirtualHost| finish(version, host).await;
+        spawn_blocking(move || Handle::current().block_on(on_both(test)))
+    };
+    try_join_all(["0.1.1", "0.1.2", "0.1.3", "0.1.4"].map(start)).await.unwrap();
 }
