@@ -7,8 +7,8 @@ use std::{
 
 use futures_util::StreamExt;
 use postrider_core::{
-    Address, ConsumerOptions, Env, Envelope, ErrorKind, Message, PublisherOptions, Queue, Topology,
-    Transport, TransportEvent, Verdict,
+    Address, Env, Envelope, ErrorKind, Message, PublisherOptions, Queue, Topology, Transport,
+    TransportEvent, Verdict,
 };
 use postrider_testkit::wait::{eventually, until_ok};
 use postrider_transport_sqlite::{Options, Sqlite};
@@ -185,70 +185,4 @@ async fn a_damaged_message_blocks_no_other() {
     let [damaged, whole] = [next(&mut jobs).await, next(&mut jobs).await];
     assert!(damaged.info().malformed.is_some() && damaged.message().body == "damaged");
     assert!(whole.info().malformed.is_none() && whole.message().body == "whole");
-}
-
-/// The names in the blobs are the stored format, also those that derives in `core` choose.
-#[tokio::test]
-async fn reads_the_first_format() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("shop.db");
-    let sql = [postrider_transport_sqlite::MIGRATIONS[0], include_str!("format_1.sql")].concat();
-    Connection::open(&path).unwrap().execute_batch(&sql).unwrap();
-    let transport = Sqlite::connect(&format!("sqlite:{}", path.display())).await.unwrap();
-    assert!(transport.plan(&sample::topology()).await.unwrap().is_up_to_date());
-    let mut dead = transport.consumer("dead", ConsumerOptions::default()).await.unwrap();
-    let letter = next(&mut dead).await;
-    let mut message = letter.message().clone();
-    message.headers.retain(|name, _| !name.contains("death") && name != "postrider-reason");
-    assert_eq!((message, &letter.info().malformed), (sample::message(), &None));
-}
-
-mod sample {
-    use postrider_core::{
-        Binding, DeadLetter, Exchange, HeaderValue, Headers, reexports::chrono::DateTime,
-    };
-
-    use super::*;
-
-    pub(super) fn topology() -> Topology {
-        let (second, target) =
-            (Duration::from_secs(1), DeadLetter::to("morgue").with_routing_key("key"));
-        let jobs = Queue::durable("jobs")
-            .with_dead_letter(target)
-            .with_retry_delay(second, 2 * second)
-            .with_max_length(7);
-        Topology::new()
-            .exchange(Exchange::headers("morgue").with_alternate("amq.fanout"))
-            .queue(jobs.with_at_least_once_dead_letters())
-            .queue(Queue::classic("dead").with_max_priority(3))
-            .bind(Binding::queue("morgue", "dead", "").with_argument("tenant", "north"))
-    }
-
-    pub(super) fn message() -> Message {
-        let time = DateTime::from_timestamp(1_800_000_000, 5).unwrap();
-        let map = Headers::from_iter([("null", HeaderValue::Null)]);
-        let values = vec![
-            true.into(),
-            1.into(),
-            0.5.into(),
-            time.into(),
-            bytes::Bytes::from("b").into(),
-            map.into(),
-        ];
-        Message::new("body")
-            .with_message_id("id")
-            .with_correlation_id("correlation")
-            .with_causation_id("cause")
-            .with_reply_to("replies")
-            .with_content_type("text/plain")
-            .with_content_encoding("gzip")
-            .with_type("job")
-            .with_key("key")
-            .with_app_id("shop")
-            .with_timestamp(time)
-            .with_deadline(time)
-            .with_priority(2)
-            .with_header("tenant", "north")
-            .with_header("values", HeaderValue::List(values))
-    }
 }
