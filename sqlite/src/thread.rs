@@ -22,8 +22,9 @@ const MAX_WAIT: Duration = Duration::from_secs(6);
 /// Otherwise the process could end before the connection is closed, and the latest commits would be only in the log.
 #[derive(Debug)]
 pub struct Thread {
-    thread: Option<JoinHandle<()>>,
-    /// Closed when the work has ended. The mutex only makes it `Sync`.
+    /// The mutexes only keep its owners `Sync` and `UnwindSafe`.
+    thread: Mutex<Option<JoinHandle<()>>>,
+    /// Closed when the work has ended.
     working: Mutex<Receiver<Infallible>>,
 }
 
@@ -39,14 +40,15 @@ impl Thread {
         let thread = thread::Builder::new().name(name.to_owned()).spawn(run).map_err(|error| {
             Error::new(ErrorKind::Unavailable, "open", "cannot start a thread").with_source(error)
         })?;
-        Ok(Self { thread: Some(thread), working: Mutex::new(working) })
+        Ok(Self { thread: Mutex::new(Some(thread)), working: Mutex::new(working) })
     }
 }
 
 impl Drop for Thread {
     fn drop(&mut self) {
         // The function of a transaction can own the last reference to its store.
-        let other = self.thread.take().filter(|it| it.thread().id() != thread::current().id());
+        let other =
+            lock(&self.thread).take().filter(|it| it.thread().id() != thread::current().id());
         if let Some(thread) = other
             && lock(&self.working).recv_timeout(MAX_WAIT) == Err(RecvTimeoutError::Disconnected)
         {
