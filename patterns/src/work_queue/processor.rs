@@ -21,7 +21,7 @@ use super::{
     report::{Skipped, TaskEvent},
     reporter::{Reporter, Reports},
     stored::{Begun, Recorder, Run, Turns},
-    unique::{self, Age, QueueWatch, Refusal},
+    unique::{self, Age, CancellationMark, QueueWatch, Refusal},
     wire::{self, Head},
 };
 use crate::{
@@ -129,7 +129,11 @@ impl TaskProcessor {
             let running =
                 pin!(self.handler_runner.run(received, &self.middleware, context, handle));
             match &mut claim {
-                Some(claim) => Box::pin(claim.run(running)).await,
+                Some(claim) => {
+                    let mark = self.cancellation_mark(&envelope.message, received.info);
+                    let is_cancelled = || running_task.is_cancelled();
+                    Box::pin(async move { mark.keep(is_cancelled, claim.run(running)).await }).await
+                }
                 None => running.await,
             }
         } else {
@@ -332,24 +336,34 @@ impl TaskProcessor {
             Err(Refusal::Unavailable) => Err(Denial::Unavailable),
             Err(Refusal::Completed(report)) => Err(Denial::Skip(Skipped::Done(Ok(report)))),
             // A task without a time would never be older than the lease.
-            Err(Refusal::Leased) if submitted.is_some() && !self.has_live_twin(key, age) => {
-                Err(Denial::Settle(unique::wait_for_twin(age.claimed)))
+            Err(Refusal::Leased) if submitted.is_some() => {
+                let mark = self.cancellation_mark(message, info);
+                Err(if Box::pin(self.has_live_twin(key, age, mark)).await {
+                    Denial::Skip(Skipped::Duplicate)
+                } else {
+                    Denial::Settle(unique::wait_for_twin(age.claimed))
+                })
             }
             Err(Refusal::Duplicate | Refusal::Leased) => Err(Denial::Skip(Skipped::Duplicate)),
         }
     }
 
-    /// Whether the task that has the lease of `key` is known to have run after the submission of a task of this `age`.
-    fn has_live_twin(&self, key: &str, age: Age) -> bool {
-        match self.held_keys.holder(key) {
-            Some(twin) => !self.cancelled_tasks.contains(&twin),
-            // A lease from before the submission would have ended, unless a stall of the store has prolonged it.
-            None => {
-                let store = self.idempotency_store.backing_store();
-                age.claimed
-                    > LEASE + store.map_or(Duration::ZERO, |it| it.stalled_for(LEASE_RECOVERY))
-            }
+    fn cancellation_mark(&self, message: &Message, info: &DeliveryInfo) -> CancellationMark<'_> {
+        let (key, id) = (unique_key(message), message.message_id.as_deref());
+        let store = &*self.idempotency_store;
+        CancellationMark::new(store, &info.queue, key.unwrap_or_default(), id.unwrap_or_default())
+    }
+
+    /// Whether the task that has the lease of `key` is known to have run, uncancelled, after the submission of a task of
+    /// this `age`.
+    async fn has_live_twin(&self, key: &str, age: Age, mark: CancellationMark<'_>) -> bool {
+        if let Some(twin) = self.held_keys.holder(key) {
+            return !self.cancelled_tasks.contains(&twin);
         }
+        // A lease from before the submission would have ended, unless a stall of the store has prolonged it.
+        let store = self.idempotency_store.backing_store();
+        let stall = store.map_or(Duration::ZERO, |it| it.stalled_for(LEASE_RECOVERY));
+        age.claimed > LEASE + stall && !mark.may_be_set().await
     }
 
     async fn complete(

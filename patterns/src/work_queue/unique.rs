@@ -8,8 +8,11 @@ use postrider_core::{Env, Escaped, HeaderValue, Headers, Transport};
 use tokio::time::{Instant, timeout};
 
 use crate::{
+    background::renewing,
     consumer::{Disposition, StoreWait},
-    idempotency::{Claim, ClaimGuard, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply},
+    idempotency::{
+        Claim, ClaimGuard, ClaimStatus, IdempotencyKey, IdempotencyStore, LEASE, StoredReply,
+    },
     message::derived_id,
 };
 
@@ -134,6 +137,43 @@ pub(super) async fn claim<'a>(
             );
             Ok(guard)
         }
+    }
+}
+
+/// A second key, which shows to other workers that the task with a unique key is being cancelled.
+pub(super) struct CancellationMark<'a> {
+    store: &'a dyn IdempotencyStore,
+    claim: Claim,
+}
+
+impl<'a> CancellationMark<'a> {
+    pub(super) fn new(store: &'a dyn IdempotencyStore, queue: &str, key: &str, task: &str) -> Self {
+        let key = IdempotencyKey::new(["cancelled task", queue, key]);
+        Self { store, claim: Claim::new(key, derived_id([task.as_bytes()])) }
+    }
+
+    /// Runs a task, and sets the mark while that is cancelled.
+    ///
+    /// The mark ends with its lease. It thus outlasts the unique key, which a duplicate reads first.
+    pub(super) async fn keep<T>(
+        &self,
+        is_cancelled: impl Fn() -> bool,
+        task: impl Future<Output = T>,
+    ) -> T {
+        let renew = || async {
+            if is_cancelled() {
+                self.store.claim(&self.claim, LEASE).await.map(drop)
+            } else {
+                Ok(())
+            }
+        };
+        renewing(LEASE, "cancellation of a unique task not marked", renew, task).await
+    }
+
+    /// Also true if the store does not answer.
+    pub(super) async fn may_be_set(&self) -> bool {
+        let status = ClaimGuard::new(self.store, self.claim).try_acquire().await;
+        !matches!(status, Ok(ClaimStatus::Claimed))
     }
 }
 

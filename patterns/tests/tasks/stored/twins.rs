@@ -110,20 +110,27 @@ async fn a_submission_that_joins_a_killed_and_purged_task_runs(world: &World) {
 
 async fn a_task_runs_after_its_running_twin_was_cancelled(world: &World) {
     let setup = Setup::new(world).await;
-    let worker = setup.worker().on_result(|job: Job, _| async move {
+    let handler = |job: Job, _| async move {
         // Longer than any lease.
         sleep(40 * SECOND).await;
         if job.number == 1 { Err(HandlerError::transient("cancelled")) } else { Ok(job.number) }
-    });
-    let _running = setup.start(worker).await;
-    for options in [unstored(), unstored().stored()] {
-        let twin = setup.submit_with(1, options.clone()).await;
-        sleep(SECOND).await;
-        setup.queue.cancel::<Job>(&twin).await.unwrap();
-        sleep(SECOND).await;
-        let task = setup.queue.submit_for_result(&Job { number: 2 }, options).await.unwrap();
-        sleep(100 * SECOND).await;
-        assert_eq!(task.status(), TaskStatus::Done);
+    };
+    // With a prefetch of 1, the second task reaches the other worker.
+    for (workers, prefetch) in [(1, 10), (2, 1)] {
+        let mut running = Vec::new();
+        for _ in 0..workers {
+            let worker = setup.worker().concurrency(prefetch.into()).prefetch(prefetch);
+            running.push(setup.start(worker.on_result(handler)).await);
+        }
+        for options in [unstored(), unstored().stored()] {
+            let twin = setup.submit_with(1, options.clone()).await;
+            sleep(SECOND).await;
+            setup.queue.cancel::<Job>(&twin).await.unwrap();
+            sleep(SECOND).await;
+            let task = setup.queue.submit_for_result(&Job { number: 2 }, options).await.unwrap();
+            sleep(100 * SECOND).await;
+            assert_eq!(task.status(), TaskStatus::Done, "{workers} workers");
+        }
     }
 }
 
