@@ -9,8 +9,8 @@ use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const UNCOUNTED: &str = "this broker does not report the messages that a busy instance holds, so a few may be left. \
-                         To be sure, stop the instances and repeat this";
+const UNCOUNTED: &str = "this broker does not report the messages that a busy instance holds; stop the instances and \
+                         repeat this";
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -62,10 +62,10 @@ pub(crate) async fn run(Arguments { broker, json, command }: Arguments) -> Resul
         Command::Drop { .. } => {
             let (count, doubt) = unhandled.remove_all_or_explain().await?;
             let info = transport.queue_info(queue).await?;
-            if doubt.is_none() && info.is_some_and(|it| it.consumers > 0 && it.unsettled.is_none())
-            {
-                eprintln!("warning: {UNCOUNTED}");
-            }
+            // An instance creates the room before it takes a message from there.
+            let may_hold = info.is_some_and(|it| it.consumers > 0 && it.unsettled.is_none())
+                && unhandled.info().await?.is_some();
+            let doubt = doubt.or_else(|| may_hold.then_some(UNCOUNTED));
             ("dropped", count, doubt.map(|why| format!("some may be left: {why}")))
         }
         Command::Requeue { .. } => {

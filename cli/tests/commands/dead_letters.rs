@@ -207,6 +207,12 @@ async fn requeues_and_drops_only_the_messages_without_a_handler() {
     for queue in [world.queue.clone(), format!("dead_letter_{}", world.queue)] {
         assert_eq!(world.transport.queue_info(&queue).await.unwrap().unwrap().ready, 1);
     }
+    let instance =
+        world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
+    let doubtful = command(&["drop", &world.queue, "--all"]);
+    assert_eq!((doubtful.status.code(), &*doubtful.stdout), (Some(1), &b"0 dropped\n"[..]));
+    assert!(String::from_utf8(doubtful.stderr).unwrap().contains("stop the instances"));
+    drop(instance);
     assert!(!command(&["count", "no such queue"]).status.success());
     world.transport.remove(&topology).await.unwrap();
     world.remove().await;

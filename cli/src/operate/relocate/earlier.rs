@@ -8,6 +8,7 @@ use postrider::{
 
 use super::{
     OnDifference, count_of_messages,
+    inspection::{MAX_INSPECTED, fingerprint, inspect},
     ledger::{BATCH, Entry, Ledger, Ledgers, held, now},
     marker::{self, Earlier},
     reader::{Found, Source},
@@ -28,6 +29,12 @@ struct Copies {
     info: Option<QueueInfo>,
     /// Those whose originals have left the file.
     stale: HashSet<u128>,
+    /// The fingerprints of all messages that an attempt may have copied.
+    known: HashSet<u64>,
+    /// Whether an inspection has met another message.
+    has_others: bool,
+    /// Whether it has seen all ready messages.
+    is_inspected: bool,
     /// How many 0.1.4 has copied, if it is no longer known which.
     unknown: u64,
     /// Whether the stored ledger must be replaced.
@@ -55,6 +62,9 @@ impl Review {
         review.find_stale(source)?;
         for (name, copies) in &mut review.0 {
             copies.info = transport.queue_info(name).await?;
+        }
+        for (name, copies) in &mut review.0 {
+            copies.inspect(name, transport, on_difference).await?;
         }
         review.resolve(transport.url(), on_difference)?;
         Ok(review)
@@ -99,7 +109,8 @@ impl Review {
             return Ok(());
         }
         let now = now();
-        for Copies { ledger, stale, .. } in self.0.values_mut() {
+        for Copies { ledger, stale, known, .. } in self.0.values_mut() {
+            known.extend(ledger.entries.values().map(|it| it.fingerprint));
             // A message that has expired in the file does so on the broker too.
             stale
                 .extend(ledger.entries.iter().filter(|(_, it)| it.expires > now).map(|(id, _)| id));
@@ -108,6 +119,7 @@ impl Review {
         while let Some(found) = messages.read()? {
             if let Some(copies) = self.0.get_mut(&*found.queue.name) {
                 copies.stale.remove(&found.id);
+                copies.known.insert(fingerprint(&found.envelope.message));
             }
         }
         Ok(())
@@ -115,7 +127,9 @@ impl Review {
 
     /// Whether the delayed messages that a broker does not count are still there. The other messages are the only evidence.
     fn trusts_delays(&self, broker: &str) -> bool {
-        let all = || self.0.values().filter(|it| !it.ledger.entries.is_empty());
+        // Each start of a service fills its auxiliary queues again.
+        let is_evidence = |it: &&Copies| !it.ledger.record.queue.starts_with("postrider.");
+        let all = || self.0.values().filter(|it| !it.ledger.entries.is_empty()).filter(is_evidence);
         let is_witness =
             |it: &Copies| it.info.as_ref().is_some_and(|info| it.ledger.countable(info) > 0);
         all().all(|it| it.is_complete(broker)) && all().any(is_witness)
@@ -126,10 +140,15 @@ impl Review {
         let mut differences = Vec::new();
         for (name, copies) in &mut self.0 {
             let Some(info) = copies.info.clone() else {
-                copies.forget(false);
+                if on_difference == OnDifference::Skip {
+                    copies.skip();
+                } else {
+                    copies.forget(false);
+                }
                 continue;
             };
             let Some(difference) = copies.difference(&info, broker, trusts_delays) else {
+                copies.note_uncounted(&info);
                 continue;
             };
             match on_difference {
@@ -151,8 +170,8 @@ impl Review {
         };
         differences.truncate(MAX_NAMED);
         Err(format!(
-            "an earlier attempt has copied messages, but {}{more}. To empty these queues on the broker and copy them again, \
-             add --restart. If your program has handled the copies, or may do so, add --skip-copied",
+            "an earlier attempt has copied messages, but {}{more}. If your program has run on the servers, add \
+             --skip-copied. Otherwise add --restart, to empty these queues on the broker and copy them again",
             differences.join("; ")
         )
         .into())
@@ -197,8 +216,33 @@ impl Review {
 }
 
 impl Copies {
+    /// Before a purge, it looks at all messages. Otherwise at the first, which is a copy unless all copies are gone.
+    async fn inspect(
+        &mut self,
+        queue: &str,
+        transport: &dyn Transport,
+        on_difference: OnDifference,
+    ) -> Result<()> {
+        let record = &self.ledger.record;
+        let is_own = record.broker == transport.url() && !record.was_used && self.unknown == 0;
+        let Some(info) = self.info.as_ref().filter(|it| is_own && it.consumers == 0) else {
+            return Ok(());
+        };
+        let max = match on_difference {
+            OnDifference::Restart => MAX_INSPECTED,
+            OnDifference::Refuse if self.ledger.countable(info) > 0 => 1,
+            _ => 0,
+        };
+        let count = u16::try_from(info.ready).map_or(max, |ready| ready.min(max));
+        let found = inspect(transport, queue, count).await?;
+        self.has_others = found.iter().any(|it| !self.known.contains(it));
+        self.is_inspected = found.len() as u64 == info.ready;
+        Ok(())
+    }
+
     fn is_complete(&self, broker: &str) -> bool {
         self.ledger.record.broker == broker
+            && !self.has_others
             && self.info.as_ref().is_some_and(|it| self.ledger.shortage(it) == 0)
     }
 
@@ -215,6 +259,8 @@ impl Copies {
                 "has received {} that the file no longer has",
                 count_of_messages(stale.len() as u64)
             )
+        } else if self.has_others {
+            "has other messages than these".to_owned()
         } else if shortage > 0 {
             format!("lacks {shortage} of them")
         } else if uncountable > 0 && !trusts_delays {
@@ -222,6 +268,15 @@ impl Copies {
         } else {
             return None;
         })
+    }
+
+    fn note_uncounted(&mut self, info: &QueueInfo) {
+        let count = self.ledger.uncountable(info);
+        self.note = (count > 0).then(|| {
+            format!(
+                "has confirmed {count} delayed copies before, which this broker cannot count again"
+            )
+        });
     }
 
     /// With `keeps_delayed`, the delayed copies stay in the ledger, because a purge leaves them in the broker.
@@ -237,11 +292,14 @@ impl Copies {
 
     fn restart(&mut self, info: &QueueInfo, broker: &str, has_delays: bool) -> Result<()> {
         let record = &self.ledger.record;
-        let is_own = record.broker == broker && !record.was_used && held(info) <= record.sent;
+        // Of the copies of 0.1.4, only the number is known.
+        let is_counted = self.unknown > 0 && record.broker == broker && held(info) <= record.sent;
+        let is_own = is_counted || (self.is_inspected && !self.has_others);
         if info.consumers > 0 || (info.ready > 0 && !is_own) {
             return Err(format!(
-                "queue '{}' has consumers, or messages that this move has not copied, so --restart does not empty it. Stop \
-                 its consumers and empty it yourself, or use an empty broker",
+                "queue '{}' has consumers, messages that this move has not copied, or more than {MAX_INSPECTED}, so --restart \
+                 does not empty it. If your program has run on the servers, add --skip-copied instead. Otherwise remove \
+                 the queue, or use an empty broker",
                 record.queue
             )
             .into());

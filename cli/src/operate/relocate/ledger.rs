@@ -12,7 +12,7 @@ use postrider::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{digest, marker, reader::Found};
+use super::{digest, inspection::fingerprint, marker, reader::Found};
 use crate::Result;
 
 /// A hash of the name of a queue is the key of its [`Record`]. With a `/` and a number, it is that of a batch of entries.
@@ -21,7 +21,7 @@ const KIND: &str = "postrider.move_queue";
 /// After a failure, at most one batch is published again.
 pub(super) const BATCH: usize = 500;
 
-const ENTRY_BYTES: usize = 32;
+const ENTRY_BYTES: usize = 40;
 const PAGE: usize = 100;
 
 /// A delayed message is in its queue at most this long after its time, in milliseconds.
@@ -46,6 +46,7 @@ pub(super) struct Entry {
     /// Zero without a delay.
     pub(super) due: i64,
     pub(super) expires: i64,
+    pub(super) fingerprint: u64,
     /// Whether the user has said that the broker need not have it. It is not stored.
     pub(super) is_skipped: bool,
 }
@@ -58,6 +59,7 @@ impl Entry {
         Self {
             due: if envelope.delay.is_zero() { 0 } else { start },
             expires: ttl.map_or(i64::MAX, |ttl| start.saturating_add(millis(ttl))),
+            fingerprint: fingerprint(&envelope.message),
             is_skipped: false,
         }
     }
@@ -128,9 +130,10 @@ impl Ledger {
     fn decode_batch(&mut self, data: &[u8]) -> Result<()> {
         for bytes in data.as_chunks::<ENTRY_BYTES>().0 {
             let due = i64::from_le_bytes(bytes[16..24].try_into()?);
-            let expires = i64::from_le_bytes(bytes[24..].try_into()?);
+            let expires = i64::from_le_bytes(bytes[24..32].try_into()?);
+            let fingerprint = u64::from_le_bytes(bytes[32..].try_into()?);
             let id = u128::from_le_bytes(bytes[..16].try_into()?);
-            self.entries.insert(id, Entry { due, expires, is_skipped: false });
+            self.entries.insert(id, Entry { due, expires, fingerprint, is_skipped: false });
         }
         self.batches += 1;
         Ok(())
@@ -150,10 +153,11 @@ impl Ledger {
 
     fn put_batch(&mut self, entries: &[(u128, Entry)]) -> ItemChange {
         let mut data = Vec::with_capacity(entries.len() * ENTRY_BYTES);
-        for (id, Entry { due, expires, .. }) in entries {
+        for (id, Entry { due, expires, fingerprint, .. }) in entries {
             data.extend(id.to_le_bytes());
             data.extend(due.to_le_bytes());
             data.extend(expires.to_le_bytes());
+            data.extend(fingerprint.to_le_bytes());
         }
         self.batches += 1;
         ItemChange::put(KIND, self.batch_key(self.batches - 1), data)

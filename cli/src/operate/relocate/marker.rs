@@ -73,6 +73,16 @@ impl Marker {
         found: &Contents,
         on_difference: OnDifference,
     ) -> Result<Step> {
+        if let Some(Earlier::Marked(Self { file, rows, .. })) = earlier
+            && *file != self.file
+            && (on_difference == OnDifference::Restart || *rows != self.rows)
+        {
+            return Err(format!(
+                "this store was filled from '{file}', and its work would be lost. Use another database, or add `?schema=` to \
+                 its URL. If this is the same file, give it that path again"
+            )
+            .into());
+        }
         let (is_intact, is_file_same, is_unfinished) = match earlier {
             None if found.rows.is_empty() => return Ok(Step::Copy),
             None => {
@@ -101,8 +111,7 @@ impl Marker {
         }
         let reason = match (is_intact, is_file_same) {
             (true, _) => {
-                "this store was filled from another file, or the program has run on the file since. To replace that copy with \
-                 the present file, add --restart"
+                "the program has run on the file since its store was copied. To replace that copy, add --restart"
             }
             _ if is_replaceable => {
                 "the new store was emptied after it was copied. To copy it again, add --restart"

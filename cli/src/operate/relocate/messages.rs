@@ -57,14 +57,16 @@ pub(super) async fn copy(
     }
     bar.set_length(total);
     let publisher = transport.publisher(PublisherOptions::default()).await?;
-    let mut counts = HashMap::<_, u64>::new();
+    let mut counts = HashMap::<_, (u64, u64)>::new();
     let mut batch = Batch::default();
     let mut messages = source.messages();
     while let Some(found) = messages.read()? {
         let queue = &*found.queue.name;
-        *counts.entry(queue).or_default() += 1;
+        let (count, skipped) = counts.entry(queue).or_default();
+        *count += 1;
         bar.inc(1);
-        if ledgers.get(queue).is_some_and(|it| it.entries.contains_key(&found.id)) {
+        if let Some(copy) = ledgers.get(queue).and_then(|it| it.entries.get(&found.id)) {
+            *skipped += u64::from(copy.is_skipped);
             continue;
         }
         if batch.queue != queue || batch.entries.len() == BATCH || batch.bytes >= BATCH_BYTES {
@@ -78,8 +80,12 @@ pub(super) async fn copy(
     batch.publish(&*publisher, ledgers, store).await?;
     bar.finish_and_clear();
     let lines = source.topology.queues.iter().filter_map(|queue| {
-        let count = count_of_messages(*counts.get(&*queue.name)?);
-        Some(format!("queue '{}' has its {count}\n", queue.name))
+        let (count, skipped) = *counts.get(&*queue.name)?;
+        let (name, all) = (&queue.name, count_of_messages(count));
+        Some(match skipped {
+            0 => format!("queue '{name}' has its {all}\n"),
+            _ => format!("queue '{name}': skipped {skipped} of its {all}, and has the rest\n"),
+        })
     });
     Ok(lines.chain([notes]).collect())
 }

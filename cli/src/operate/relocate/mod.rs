@@ -6,6 +6,7 @@
 
 mod earlier;
 mod fitting;
+mod inspection;
 mod ledger;
 mod marker;
 mod messages;
@@ -96,6 +97,7 @@ async fn relocate(
     on_difference: OnDifference,
 ) -> Result<String> {
     let target = Target::new(store_url)?;
+    let _turn = target.lock().await?;
     let earlier = Earlier::read(store).await?;
     let found = target.contents().await?;
     let mut marker = Marker::of(&source.file)?;

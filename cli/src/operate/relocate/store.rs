@@ -35,6 +35,21 @@ impl Target {
         self.0.schema.rewrite(sql)
     }
 
+    /// Keeps other moves out of this store until the result is dropped.
+    pub(super) async fn lock(&self) -> Result<impl Sized + use<>> {
+        let connection = Hosts::new(&self.0)?.connect().await;
+        let connection = connection.map_err(|failure| explain(&failure.explain("connect")))?;
+        // A lock of the session would outlive this command behind a pooler.
+        connection.client.batch_execute(&format!("begin; {NO_TIME_LIMITS}")).await?;
+        let sql = "select pg_try_advisory_xact_lock(hashtext('postrider move'), hashtext($1))";
+        let schema = self.in_schema("postrider.items");
+        let rows = connection.client.query_typed(sql, &[(&schema, Type::TEXT)]).await?;
+        if !rows.first().ok_or("the store has returned no row")?.try_get::<_, bool>(0)? {
+            return Err("another move is filling this store; wait until it has ended".into());
+        }
+        Ok(connection)
+    }
+
     /// Each has a connection of its own, because the file can take long to read in between.
     async fn in_transaction<T>(
         &self,

@@ -43,6 +43,35 @@ async fn succeeds_only_with_a_broker_that_has_all_messages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn neither_deletes_other_work_nor_takes_it_for_copies() {
+    let [(_first, file), (_second, other_file)] = [file(), file()];
+    on_file(&file, async |old| add_numbers(old, 0..2, Duration::ZERO).await).await;
+    on_file(&other_file, async |old| add_numbers(old, 7..8, Duration::ZERO).await).await;
+    in_new_database(async |url| {
+        let command = ["move", &file, "--store", url, "--broker", url];
+        run(&command);
+        let other = ["move", &other_file, "--store", url, "--broker", url, "--restart"];
+        assert_refused(&other, &["was filled from"]);
+
+        // The program runs on the servers, and the count stays the same.
+        let new = postrider::connect(url).await.unwrap();
+        for body in ["new", "newer"] {
+            take(&*new, "numbers", 1).await;
+            publish(&*new, "numbers", Message::new(body), Duration::ZERO).await;
+        }
+        assert_refused(&command, &["has other messages", "--skip-copied"]);
+        assert_refused(&with(&command, "--restart"), &["has not copied"]);
+        assert_eq!(take(&*new, "numbers", 2).await, ["new", "newer"]);
+
+        new.remove(&Topology::new().queue(Queue::classic("numbers"))).await.unwrap();
+        assert!(run(&with(&command, "--skip-copied")).contains("skipped 2 of its 2 messages"));
+        assert_eq!(counts(&*new, "numbers").await.0, 0);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn continues_after_a_limit_that_no_client_can_read() {
     let (_folder, file) = file();
     on_file(&file, async |old| add_numbers(old, 0..8, Duration::ZERO).await).await;
