@@ -38,7 +38,7 @@ step_servers() {
 }
 
 step_cluster() {
-    start 4.3 cluster nats
+    start 4.3 cluster
     run cluster
 }
 
@@ -55,7 +55,7 @@ step_load() {
 }
 
 step_faults() {
-    start 4.3 spare nats
+    start 4.3 spare postgres nats
     run faults
 }
 
