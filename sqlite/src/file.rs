@@ -144,7 +144,7 @@ impl OpenFile {
         lock(&self.locks).as_ref()?.writer()
     }
 
-    /// Tells all processes that no write has been possible from `since` until now.
+    /// Records for all processes that no write has been possible from `since` until now.
     pub fn record_stall(&self, since: DateTime<Utc>) {
         let mut stalls = Stalls::read(&self.notes, now());
         stalls.add(since.timestamp_micros()..now());

@@ -13,7 +13,7 @@ use postrider_core::Env;
 
 use crate::{identity::beside, owner::give_to_owner_of};
 
-/// Twice the usual size of the log, whose pages a checkpoint may have to append to the database.
+/// Twice the usual size of the log. A checkpoint may have to append those pages to the database.
 const BYTES: u64 = 32 << 20;
 
 /// More than a start needs for the index of the log and its first commits.

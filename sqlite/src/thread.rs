@@ -17,7 +17,7 @@ use crate::lock;
 /// Longer than a wait for the lock of the file.
 const MAX_WAIT: Duration = Duration::from_secs(6);
 
-/// Waits for its thread when it is dropped, so tell the thread to stop before that.
+/// Waits for its thread when it is dropped, so stop the thread before that.
 ///
 /// Otherwise the process could end before the connection is closed, and the latest commits would be only in the log.
 #[derive(Debug)]

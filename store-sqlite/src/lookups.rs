@@ -20,7 +20,7 @@ type Lookup = Box<dyn FnOnce(Result<&Connection>) + Send>;
 #[derive(Debug)]
 pub(crate) struct Lookups {
     lookups: mpsc::Sender<Lookup>,
-    /// After `lookups`, whose drop stops it.
+    /// Declared after `lookups`, because dropping that stops the thread.
     _thread: Thread,
 }
 

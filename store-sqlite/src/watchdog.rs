@@ -1,4 +1,4 @@
-//! Tells all processes when the writer cannot commit, so that they end no lease meanwhile.
+//! Records the times in which the writer cannot commit, so that no process ends a lease in them.
 //!
 //! It needs a thread of its own, because the writer may be running the long transaction itself.
 

@@ -18,7 +18,7 @@ pub(crate) struct Writer {
     calls: mpsc::Sender<Queued>,
     /// Limits the calls that have left the channel, and wait for a transaction of their own.
     places: Arc<Semaphore>,
-    /// After `calls`, whose drop stops it.
+    /// Declared after `calls`, because dropping that stops the thread.
     _thread: Thread,
 }
 

@@ -84,10 +84,9 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
             if all && let Some(left) = parked.queues().await?.iter().find(|it| it.lane == *lane) {
                 let advice = "stop the workers of the queue, and repeat this";
                 let left = left.count;
-                return Err(format!(
-                    "{dropped} dropped, but {left} were parked meanwhile; {advice}"
-                )
-                .into());
+                return Err(
+                    format!("{dropped} dropped, but {left} were parked since; {advice}").into()
+                );
             }
             if json {
                 output::json(&json!({ "dropped": dropped }))

@@ -140,7 +140,7 @@ impl Handle {
 
     fn wait_for_turn(&self, max_wait: Duration) -> rusqlite::Result<Turn> {
         const RETRY_PAUSE: Duration = Duration::from_millis(1);
-        // It adds up its pauses, because the clock may be set meanwhile.
+        // It adds up its pauses, because the clock may be set during the wait.
         let mut waited = Duration::ZERO;
         loop {
             let pause = match self.pause_for_others() {

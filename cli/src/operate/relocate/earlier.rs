@@ -27,7 +27,7 @@ struct Copies {
     ledger: Ledger,
     /// `None` if the broker lacks the queue.
     info: Option<QueueInfo>,
-    /// Those whose originals have left the file.
+    /// The copies of messages that have left the file.
     stale: HashSet<u128>,
     /// The fingerprints of all messages that an attempt may have copied.
     known: HashSet<u64>,

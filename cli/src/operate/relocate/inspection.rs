@@ -1,4 +1,4 @@
-//! Reads waiting messages without removing them, because a count cannot show whose they are.
+//! Reads waiting messages without removing them, because a count cannot show that they are copies.
 
 use std::time::Duration;
 

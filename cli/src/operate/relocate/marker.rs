@@ -1,4 +1,4 @@
-//! Records in the new store what it was filled with, and decides whether a repeat may keep or replace that.
+//! Records the source of the new store, and decides whether a repeat keeps or replaces its rows.
 
 use postrider::{Changes, Store, store::ItemChange, transport_sqlite::snapshot::Snapshot};
 use serde::{Deserialize, Serialize};

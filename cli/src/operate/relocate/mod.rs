@@ -1,7 +1,7 @@
 //! `postrider move`: copies a stopped program from its SQLite file to servers.
 //!
 //! It decides and checks everything before it writes. It then copies, and checks that the file has stayed as it was, and that
-//! the broker has kept what it has confirmed. A repeat trusts no earlier attempt: it compares the records of that with the file
+//! the broker has kept the confirmed messages. A repeat compares the records of the earlier attempt with the file
 //! and with both servers.
 
 mod earlier;

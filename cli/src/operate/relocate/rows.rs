@@ -26,7 +26,7 @@ pub(super) struct Table {
     pub(super) name: &'static str,
     /// The first two name a row in errors.
     pub(super) columns: &'static [(&'static str, Type)],
-    /// The column whose numbers must never be used again.
+    /// The column with a sequence. Its numbers must never be used again.
     pub(super) sequence: Option<&'static str>,
 }
 

@@ -53,7 +53,7 @@ impl<'a> Removal<'a> {
         Ok(self.transport.queue_info(queue).await?.unwrap_or(QueueInfo::new(0, 0)))
     }
 
-    /// Consumes the room meanwhile, so that no instance finds a scout there and sends it out again.
+    /// Consumes the room while it waits, so that no instance finds a scout there and sends it out again.
     async fn collect_scouts(&mut self) -> Result<Option<&'static str>> {
         let env = self.transport.env();
         let mut returned = self.transport.consumer(self.room, ConsumerOptions::default()).await?;

@@ -63,7 +63,7 @@ pub(super) async fn keep(
 
 /// Returns the message that can replace the lost one of a task, and the change to commit with the task's fate.
 ///
-/// That change conflicts if a submission has joined the task meanwhile.
+/// That change conflicts if a submission has joined the task since.
 pub(super) async fn take(
     records: &Records,
     id: &str,
