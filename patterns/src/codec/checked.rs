@@ -17,12 +17,15 @@ impl<T> Checked<T> {
     }
 }
 
-/// As [`serde_json::to_value`], but fails for numbers that would become null.
+/// As [`serde_json::to_value`], but fails for numbers that would become null, and for a value that is nested too deeply.
 pub(crate) fn to_json_value(value: &impl Serialize) -> serde_json::Result<serde_json::Value> {
-    serde_json::to_value(Checked(
-        value,
-        Rules { codec: Codec::Json, levels_left: usize::MAX, is_opaque: false },
-    ))
+    serde_json::to_value(Checked::new(value, Codec::Json))
+}
+
+/// As [`to_json_value`], but infinity and NaN become null.
+pub(crate) fn to_lossy_json_value(value: &impl Serialize) -> serde_json::Result<serde_json::Value> {
+    // The rules of this codec allow those numbers.
+    serde_json::to_value(Checked::new(value, Codec::MessagePack))
 }
 
 #[derive(Clone, Copy)]

@@ -6,9 +6,11 @@
 use rmp_serde::encode::Error;
 use serde::ser::{self, Serialize, Serializer};
 
+use super::{Checked, Codec};
+
 /// Returns bytes that differ for different values. Equal hash maps and sets may differ too.
 pub(crate) fn exact_bytes<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, Error> {
-    Exact::encode(value, false)
+    Exact::encode(&Checked::new(value, Codec::MessagePack), false)
 }
 
 /// Whether two values are equal apart from the order of lists and maps. Serde reports a hash set as a list.

@@ -62,7 +62,7 @@ use self::checked::Checked;
 pub use self::protobuf::Protobuf;
 pub(crate) use self::{
     body::{Body, Enclosed},
-    checked::to_json_value,
+    checked::{to_json_value, to_lossy_json_value},
     finite::FiniteJson,
     foreign::decoder_advice,
     layout::Layout,
