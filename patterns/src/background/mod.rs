@@ -87,7 +87,7 @@ pub(crate) async fn keep_renewed<E: Display, F: Future<Output = Result<(), E>>>(
     let mut pause = sleep(interval);
     loop {
         pause.await;
-        // It counts from before the renewal, whose lease may do so too.
+        // The pause counts from before the renewal, because the new lease may begin then.
         let next = sleep(interval);
         pause = match failures.check(failure, renew().await) {
             Some(()) => next,

@@ -246,6 +246,10 @@ impl IdempotencyStore for DurableIdempotencyStore {
     fn backing_store(&self) -> Option<Arc<dyn Store>> {
         Some(Arc::clone(&self.store))
     }
+
+    fn retention(&self) -> Option<Duration> {
+        Some(self.retention)
+    }
 }
 
 #[cfg(test)]

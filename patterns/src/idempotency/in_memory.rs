@@ -124,6 +124,10 @@ impl State {
 
 #[async_trait]
 impl IdempotencyStore for InMemoryIdempotencyStore {
+    fn retention(&self) -> Option<Duration> {
+        Some(self.retention)
+    }
+
     async fn claim(&self, claim: &Claim, _lease: Duration) -> Result<ClaimStatus, HandlerError> {
         Ok(self.update(claim.key, |key, now| KeyState::claim(key, claim, Duration::MAX, now)))
     }

@@ -113,6 +113,12 @@ pub trait IdempotencyStore: fmt::Debug + Send + Sync + 'static {
     fn backing_store(&self) -> Option<Arc<dyn Store>> {
         None
     }
+
+    /// Returns how long it keeps a completed key. A saga undoes an older call even if its key is unknown. Default: none,
+    /// for which a saga assumes six days.
+    fn retention(&self) -> Option<Duration> {
+        None
+    }
 }
 
 pub(crate) fn of_tenant(

@@ -64,6 +64,7 @@ mod tap;
 mod topology;
 mod wire;
 
+pub(crate) use self::topology::plan;
 pub(crate) use bus::Identity;
 pub use bus::{EventBus, EventBusBuilder};
 pub use cloud_events::CloudEventsMode;

@@ -147,7 +147,7 @@ pub(super) fn migration(subscription: &Subscription, queue: &str) -> Option<Migr
     })
 }
 
-pub(super) fn plan(
+pub(crate) fn plan(
     subscription: &Subscription,
     transport: &Arc<dyn Transport>,
 ) -> Result<ConsumerPlan> {

@@ -12,6 +12,9 @@ pub(super) struct Withdraw {
     pub(super) method: String,
     /// The idempotency key of the call.
     pub(super) key: String,
+    /// The longest time since the call. The server may have forgotten an old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) age_ms: Option<u64>,
 }
 
 impl Request for Withdraw {

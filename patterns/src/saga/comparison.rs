@@ -8,7 +8,7 @@ use super::{
 };
 
 /// Precedes the number in the key of an equal step.
-const NUMBER_MARK: &str = "#postrider-number=";
+pub(super) const NUMBER_MARK: &str = "#postrider-number=";
 
 /// The shapes of the values in a turn that has just run.
 #[derive(Default)]
@@ -120,6 +120,7 @@ fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -
         && match (&step.action, &other.action) {
             (Action::Call(call), Action::Call(other)) => {
                 (&call.service, call.version) == (&other.service, other.version)
+                    && call.signalled_saga() == other.signalled_saga()
                     && (call.method == other.method || call.former_names.contains(&&*other.method))
                     && shape.matches(&call.params, &other.params, how)
             }
@@ -136,7 +137,9 @@ fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -
 
 fn step_fingerprint(step: &StepRequest) -> u64 {
     match &step.action {
-        Action::Call(call) => hash(&(&step.key, &call.service, fingerprint(&call.params))),
+        Action::Call(call) => {
+            hash(&(&step.key, &call.service, call.signalled_saga(), fingerprint(&call.params)))
+        }
         Action::Run(name) | Action::Signal(name) => hash(&(&step.key, name)),
         Action::Sleep(until) => hash(&(&step.key, until)),
         Action::Child(sent) | Action::Task(sent) | Action::Publish(sent) => {

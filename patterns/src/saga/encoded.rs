@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::codec::to_json_value;
+use crate::codec::{to_json_value, to_lossy_json_value};
 
 pub(super) struct Encoded<T> {
     pub(super) value: T,
@@ -18,7 +18,7 @@ impl Encoded<Value> {
     pub(super) fn new(value: &impl Serialize) -> serde_json::Result<Self> {
         Ok(match to_json_value(value) {
             Ok(value) => Self { value, is_lossy: false },
-            Err(_) => Self { value: serde_json::to_value(value)?, is_lossy: true },
+            Err(_) => Self { value: to_lossy_json_value(value)?, is_lossy: true },
         })
     }
 }

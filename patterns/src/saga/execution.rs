@@ -1,6 +1,6 @@
 use std::{
     fmt, mem,
-    sync::Arc,
+    sync::{Arc, MutexGuard},
     task::{Context, Poll, Waker},
 };
 
@@ -15,7 +15,7 @@ use super::{
     journal::{Action, Cause, JournalEntry, Outcome, StepId},
     other_waits::OtherWait,
     progress::{Progress, StepStatus},
-    state::{Shared, Told, Turn},
+    state::{Shared, State, Told, Turn},
     stuck::StuckReason,
     waker::Relay,
 };
@@ -191,6 +191,11 @@ impl Execution {
         mem::take(&mut self.shared.state().told)
     }
 
+    /// Returns the results and signals that the function has not received.
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.shared.state()
+    }
+
     /// Whether the saga has ended because the function cannot decode its input.
     pub(super) fn has_invalid_input(&self) -> bool {
         self.shared.state().has_invalid_input
@@ -296,14 +301,14 @@ impl Execution {
     ///   breaks a rule
     /// - [`StuckReason::FailedAfterPivot`] and [`StuckReason::NotFinite`]
     pub fn turn(&mut self, at: DateTime<Utc>) -> Result<Option<JournalEntry>, StuckReason> {
-        self.checked_turn(at, |_| Ok(()))
+        self.checked_turn(at, |_, _| Ok(()))
     }
 
-    /// As [`turn`](Self::turn). An entry that `check` refuses does not change the progress.
+    /// As [`turn`](Self::turn). `check` can mark the entry. One that it refuses does not change the progress.
     pub(super) fn checked_turn(
         &mut self,
         at: DateTime<Utc>,
-        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+        check: impl Fn(&mut JournalEntry, &Progress) -> Result<(), StuckReason>,
     ) -> Result<Option<JournalEntry>, StuckReason> {
         let is_ready = self.input.is_some()
             || self.shared.waker.has_foreign_wait()
@@ -311,8 +316,8 @@ impl Execution {
         if self.function.is_none() || !is_ready {
             return Ok(None);
         }
-        let entry = self.run(at, None)?;
-        entry.iter().try_for_each(check)?;
+        let mut entry = self.run(at, None)?;
+        entry.iter_mut().try_for_each(|entry| check(entry, &self.progress))?;
         Ok(entry.inspect(|entry| self.apply(entry)))
     }
 

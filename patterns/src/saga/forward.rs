@@ -8,7 +8,7 @@ use super::{
     handle::Saga,
     inbox::SignalReply,
     step::{Step, decode_required},
-    typed::{SagaInput, Signal, TaskStep},
+    typed::{SagaId, SagaInput, Signal, TaskStep},
 };
 use crate::{error::HandlerError, pubsub::Event, rpc::Request};
 
@@ -57,6 +57,15 @@ impl Forward {
     /// Waits for an event, as [`Saga::event`]. If that cannot be decoded, the saga is stuck.
     pub fn event<E: Event>(&self, key: impl Display) -> Step<'_, E> {
         self.0.event::<E>(key).with_decoder(decode_required)
+    }
+
+    /// Sends a signal to another saga, as [`Saga::signal_saga`]. If that saga does not exist or has ended, this one is stuck.
+    pub fn signal_saga<I: SagaInput>(
+        &self,
+        id: impl Into<SagaId<I>>,
+        signal: &impl Signal,
+    ) -> Step<'_, ()> {
+        self.0.signal_saga(id, signal).with_decoder(decode_required)
     }
 
     /// Waits for a signal, as [`Saga::receive`].
@@ -141,6 +150,12 @@ impl Forward {
     #[must_use]
     pub fn uuid(&self, name: &str) -> Uuid {
         self.0.uuid(name)
+    }
+
+    /// Returns an ID, as [`Saga::fresh_uuid`].
+    #[must_use]
+    pub fn fresh_uuid(&self, name: &str) -> Uuid {
+        self.0.fresh_uuid(name)
     }
 
     /// Returns a random number, as [`Saga::random`].

@@ -60,7 +60,7 @@ impl SagaFunction {
                 })?;
                 let result = function(saga, input).await?;
                 let Encoded { value, is_lossy } = encode(&result)?;
-                let shape = shared.shape(&result, Some(&value));
+                let shape = shared.shape(&result, &value);
                 let mut state = shared.state();
                 state.turn.result = shape;
                 if is_lossy {
@@ -101,7 +101,8 @@ where
 
 /// A replay takes this outcome from the journal. The error is not retried, because the work has succeeded.
 fn encode_step_result(result: &impl Serialize) -> Outcome {
-    let Encoded { value, is_lossy } = encode(result)?;
+    let Encoded { value, is_lossy } =
+        encode(result).map_err(|error| HandlerError::invalid(error.message().to_owned()))?;
     if is_lossy {
         return Err(HandlerError::invalid(
             "cannot encode the result: JSON has no number inf or NaN; return `None` or text instead",

@@ -12,7 +12,7 @@ use super::{
     state::Shared,
     step::{Step, decode},
 };
-use crate::{error::HandlerError, rpc::Request};
+use crate::{error::HandlerError, message::derived_id, rpc::Request};
 
 /// The handle of a saga function, which creates its steps.
 ///
@@ -83,6 +83,8 @@ impl Saga {
     ///
     /// The work runs again if it fails or the process crashes before the result is stored. It always receives the same
     /// idempotency key. An [undo](Step::undo_at) may arrive although the work never ran.
+    ///
+    /// The journal has only the name and the result. So in a loop or a join, give each step a [key](Step::key).
     pub fn run<R, W, F>(&self, name: &str, work: W) -> Step<'_, Result<R, HandlerError>>
     where
         R: Serialize + DeserializeOwned,
@@ -119,6 +121,8 @@ impl Saga {
     }
 
     /// Returns an ID derived from the ID of the saga and a name. Within a run, the same name always returns the same ID.
+    ///
+    /// A later saga with the same ID gets the same values. [`fresh_uuid`](Self::fresh_uuid) avoids that.
     #[must_use]
     pub fn uuid(&self, name: &str) -> Uuid {
         let mut hash = blake3::Hasher::new();
@@ -133,6 +137,14 @@ impl Saga {
         let mut bytes = [0; 16];
         hash.finalize_xof().fill(&mut bytes);
         Builder::from_custom_bytes(bytes).into_uuid()
+    }
+
+    /// As [`uuid`](Self::uuid), but also derived from the millisecond in which the run began. A later saga with the same ID
+    /// thus gets other values.
+    #[must_use]
+    pub fn fresh_uuid(&self, name: &str) -> Uuid {
+        let began = self.shared.state().began.timestamp_millis();
+        derived_id([self.uuid(name).as_bytes().as_slice(), &began.to_le_bytes()])
     }
 
     /// Returns a random number derived from the ID of the saga and a name. Within a run, the same name always returns the

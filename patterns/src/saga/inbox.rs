@@ -22,11 +22,11 @@ impl Saga {
     /// Waits for a signal, which may have arrived before. Returns it with the handle for its reply.
     ///
     /// A `select!` over several types receives the signals in the order of their arrival. A signal that the type cannot decode
-    /// stays unread. In a race with a [sleep](Self::sleep), the signal wins if it was sent before the deadline.
+    /// stays unread, and is a problem of the service. In a race with a [sleep](Self::sleep), the signal wins if it was sent before the deadline.
     pub fn receive<S: Signal>(&self) -> impl Future<Output = (S, SignalReply<S>)> + Send {
         let decode = |outcome: &mut Outcome| S::deserialize(outcome.as_ref().ok()?).ok();
         let step = Step::new(self, Ok(Action::Signal(S::NAME.to_owned())), decode);
-        let mut step = step.accepting(|value| S::deserialize(value).is_ok());
+        let mut step = step.accepting(|value| S::deserialize(value).map(drop));
         async move {
             let signal = (&mut step).await;
             let shared = Arc::clone(&self.shared);

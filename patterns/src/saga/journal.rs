@@ -17,6 +17,20 @@ const MAX_DISPLAYED_BYTES: usize = 300;
 /// The service of a call that is a command. Earlier releases would reject a journal with another kind of step.
 const COMMANDS: &str = "postrider.commands";
 
+/// The service of a call that is a signal.
+const SAGAS: &str = "postrider.sagas";
+
+/// The saga to which a step sends a signal.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Addressee {
+    pub(super) id: String,
+    pub(super) function: String,
+    /// The input with which the signal starts an absent saga.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    pub(super) start: Option<Value>,
+}
+
 /// The parameters of a call that is a command.
 #[derive(Serialize)]
 pub(super) struct CommandParams<'a, C> {
@@ -52,7 +66,8 @@ pub struct JournalEntry {
     /// Steps that the function dropped, for example the losers of a race.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dropped: BTreeSet<StepId>,
-    /// Names for which [`Saga::patched`](super::Saga::patched) returned true for the first time.
+    /// Names for which [`Saga::patched`](super::Saga::patched) returned true for the first time. Those that begin with
+    /// `postrider.` are Postrider's own marks.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub patches: BTreeSet<String>,
     /// Whether the saga passed its pivot. Steps from this entry on cannot be undone.
@@ -176,7 +191,7 @@ impl StepRequest {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Action {
-    /// Calls a service, or sends a [command](Call::as_command).
+    /// Calls a service, or sends a [command](Call::as_command) or a [signal](Call::signalled_saga).
     Call(Call),
     /// Runs a closure of the function. The text is its name.
     Run(String),
@@ -226,6 +241,8 @@ pub struct Call {
     pub version: Option<u32>,
     /// A replay also accepts these in the journal.
     pub(super) former_names: &'static [&'static str],
+    /// Set for a signal.
+    pub(super) addressee: Option<Box<Addressee>>,
 }
 
 /// Precedes the version in a stored method. Earlier releases would reject a new field, and must not send the call as
@@ -238,23 +255,27 @@ struct StoredCall<T, P> {
     service: T,
     method: T,
     params: P,
+    /// Earlier releases reject it, so they do not send the signal as a call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    saga: Option<Box<Addressee>>,
 }
 
 impl Serialize for Call {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self { service, method, params, .. } = self;
         let marked = self.version.map(|version| format!("{method}{VERSION_MARK}{version}"));
-        StoredCall { service, method: marked.as_ref().unwrap_or(method), params }.serialize(to)
+        let (method, saga) = (marked.as_ref().unwrap_or(method), self.addressee.clone());
+        StoredCall { service, method, params, saga }.serialize(to)
     }
 }
 
 impl From<StoredCall<String, Value>> for Call {
-    fn from(StoredCall { service, method, params }: StoredCall<String, Value>) -> Self {
+    fn from(StoredCall { service, method, params, saga }: StoredCall<String, Value>) -> Self {
         let marked = method.rsplit_once(VERSION_MARK);
         let marked =
             marked.and_then(|(name, version)| Some((name.to_owned(), Some(version.parse().ok()?))));
         let (method, version) = marked.unwrap_or((method, None));
-        Self { service, method, params, version, former_names: &[] }
+        Self { service, method, params, version, former_names: &[], addressee: saga }
     }
 }
 
@@ -262,6 +283,7 @@ impl PartialEq for Call {
     fn eq(&self, other: &Self) -> bool {
         (&self.service, &self.method, &self.params, self.version)
             == (&other.service, &other.method, &other.params, other.version)
+            && self.addressee == other.addressee
     }
 }
 
@@ -299,6 +321,7 @@ impl Call {
             params,
             version,
             former_names,
+            addressee: None,
         };
         Ok(Encoded { value, is_lossy })
     }
@@ -308,6 +331,23 @@ impl Call {
         params: &CommandParams<'_, impl Serialize>,
     ) -> Result<Encoded<Self>, HandlerError> {
         Self::new(COMMANDS, command_type, params)
+    }
+
+    pub(super) fn signal(
+        to: Addressee,
+        name: &str,
+        signal: &impl Serialize,
+    ) -> Result<Encoded<Self>, HandlerError> {
+        let mut call = Self::new(SAGAS, Method::named(name), signal)?;
+        call.value.addressee = Some(Box::new(to));
+        Ok(call)
+    }
+
+    /// Returns the ID of the saga, if the call is a [signal](super::Saga::signal_saga). Its name is the method, and its
+    /// service is `postrider.sagas`.
+    #[must_use]
+    pub fn signalled_saga(&self) -> Option<&str> {
+        Some(&self.addressee.as_ref()?.id)
     }
 
     /// Returns the ID of the aggregate and the data, if the call is a [command](super::Saga::command). Its type is the
@@ -326,6 +366,9 @@ pub(super) fn short(value: &Value) -> String {
 
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(id) = self.signalled_saga() {
+            return write!(f, "signal {} {} to '{id}'", self.method, short(&self.params));
+        }
         match self.as_command() {
             Some((id, data)) => write!(f, "command {} {} to '{id}'", self.method, short(data)),
             None => write!(f, "{}.{} {}", self.service, self.method, short(&self.params)),

@@ -24,7 +24,7 @@ impl Saga {
     /// retries of that worker, which needs the same store.
     ///
     /// To undo the step, the saga cancels the task and waits for its end. The effect of a task that has succeeded remains,
-    /// unless the step has an [undo](Step::undo_run).
+    /// unless the step has an [undo](Step::undo_run). A task that has failed is cancelled too, so that no redrive runs it.
     pub fn task<T: TaskStep>(&self, task: &T) -> Step<'_, Result<T::Value, HandlerError>> {
         Step::send(self, Action::Task, Payload::task(task), task, decode)
     }
@@ -35,6 +35,7 @@ impl Saga {
     }
 
     /// Waits for the next event of this type with this [key](Event::aggregate_id). Each saga receives each event once, in order.
+    /// Of several steps that wait for the same key, the earliest gets the next event.
     ///
     /// The service must [expect](super::Sagas::expect_event) the type. It states how long an event is kept, so the event may have
     /// arrived before this step, and even before the saga. The only error is an event that cannot be decoded.

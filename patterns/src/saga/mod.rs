@@ -89,6 +89,7 @@ mod payload;
 mod progress;
 mod runner;
 mod shape;
+mod signalling;
 mod state;
 mod step;
 pub mod steps;

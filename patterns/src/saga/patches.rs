@@ -5,6 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Precedes the name in the second mark of a retired patch. Releases that do not know it see only the first mark.
 const RETIRED: &str = "postrider.retired/";
 
+/// Marks an entry with a result that does not show what its task or child has done, or may still do. Earlier releases take it
+/// for a retired patch, and so ignore it.
+pub(super) const UNSETTLED: &str = "postrider.retired/#unsettled";
+
 #[derive(Default)]
 pub(super) struct Patches {
     /// The marks of the replayed turns.

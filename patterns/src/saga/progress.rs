@@ -1,9 +1,15 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest};
+use super::{
+    comparison::NUMBER_MARK,
+    journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest},
+    patches::UNSETTLED,
+    shape::hash,
+};
 use crate::error::ErrorClass;
 
 /// The state of a saga that follows from its journal, without its function.
@@ -37,10 +43,18 @@ pub struct Progress {
     /// The running steps that wait for a child, a task or an event. They are not in `running`, because they can be many.
     awaited: BTreeSet<StepId>,
     compensating: BTreeSet<StepId>,
-    /// The compensating children and tasks that were running, and have not ended yet.
-    stopping: BTreeSet<StepId>,
+    /// The compensating children and tasks that have not ended yet, with the times of their recalls.
+    stopping: BTreeMap<StepId, DateTime<Utc>>,
     /// The compensating children that had succeeded, and have not undone their own steps yet.
     revoking: BTreeSet<StepId>,
+    /// Steps with a result that does not show what their task or child has done, or may still do after a redrive.
+    unsettled: BTreeSet<StepId>,
+    /// The time of the last entry.
+    at: DateTime<Utc>,
+    /// By the hashes of their names, whether local steps without a key were repeated.
+    local_steps: BTreeMap<u64, bool>,
+    /// The first repeat of each.
+    pub(super) repeats: Vec<StepId>,
 }
 
 /// A step and its status.
@@ -55,6 +69,9 @@ pub struct StepProgress {
     pub has_succeeded: bool,
     /// The number of the entry that has started it.
     turn: u64,
+    pub(super) started_at: DateTime<Utc>,
+    /// Whether its result states that nothing was done.
+    pub(super) was_rejected: bool,
 }
 
 /// The status of a step.
@@ -89,15 +106,25 @@ impl Progress {
     /// Adds the next entry of the journal.
     pub fn apply(&mut self, entry: &JournalEntry) {
         self.entries += 1;
+        self.at = entry.at;
         match &entry.cause {
             Cause::Replied(step, Ok(_)) => self.set_status(*step, StepStatus::Completed),
             Cause::Replied(step, Err(error)) => {
                 let is_done_maybe = error.class() != ErrorClass::Rejected;
                 self.stop(*step, is_done_maybe, StepStatus::Failed);
+                self.steps
+                    .get_mut(*step)
+                    .into_iter()
+                    .for_each(|it| it.was_rejected = !is_done_maybe);
             }
             Cause::Undone(step) => self.set_status(*step, StepStatus::Compensated),
             Cause::Stopped(step, is_undone) => self.set_stopped(*step, *is_undone),
             Cause::Started(_) | Cause::Cancelled => {}
+        }
+        if let Cause::Replied(step, _) = entry.cause
+            && entry.patches.contains(UNSETTLED)
+        {
+            self.unsettle(step);
         }
         if entry.pivot {
             self.pivot = Some(self.steps.len());
@@ -105,11 +132,14 @@ impl Progress {
         for request in &entry.steps {
             let running = if request.is_awaited() { &mut self.awaited } else { &mut self.running };
             running.insert(self.steps.len());
+            self.note_repeat(request);
             self.steps.push(StepProgress {
                 request: request.clone(),
                 status: StepStatus::Running,
                 has_succeeded: false,
                 turn: self.entries,
+                started_at: entry.at,
+                was_rejected: false,
             });
         }
         entry.dropped.iter().for_each(|step| self.discard(*step));
@@ -117,6 +147,31 @@ impl Progress {
             self.finish(end);
             self.continues_with.clone_from(&entry.continues_with);
         }
+    }
+
+    fn note_repeat(&mut self, request: &StepRequest) {
+        if let Action::Run(name) = &request.action
+            && request.key.as_ref().is_none_or(|key| key.starts_with(NUMBER_MARK))
+        {
+            let known = self.local_steps.entry(hash(name)).and_modify(|is_repeated| {
+                if !std::mem::replace(is_repeated, true) {
+                    self.repeats.push(self.steps.len());
+                }
+            });
+            known.or_insert(false);
+        }
+    }
+
+    /// A child undoes its steps at once. A task is recalled before its undo, or when the step is discarded.
+    fn unsettle(&mut self, step: StepId) {
+        let Some(StepProgress { request, status, .. }) = self.steps.get(step) else { return };
+        if matches!(request.action, Action::Child(_)) {
+            self.set_status(step, StepStatus::Compensating);
+            self.revoking.insert(step);
+        } else if *status == StepStatus::Compensating {
+            self.stopping.insert(step, self.at);
+        }
+        self.unsettled.insert(step);
     }
 
     fn finish(&mut self, end: &Outcome) {
@@ -132,10 +187,15 @@ impl Progress {
         let Some(StepProgress { request, status, .. }) = self.steps.get(step) else { return };
         let is_child = request.is_awaited() && matches!(request.action, Action::Child(_));
         let is_task = request.is_awaited() && matches!(request.action, Action::Task(_));
+        let may_act = match status {
+            StepStatus::Running => is_child || is_task,
+            StepStatus::Completed | StepStatus::Failed => self.unsettled.contains(&step),
+            _ => false,
+        };
         match status {
-            StepStatus::Running if is_child || is_task => {
+            _ if may_act => {
                 self.set_status(step, StepStatus::Compensating);
-                self.stopping.insert(step);
+                self.stopping.insert(step, self.at);
             }
             StepStatus::Completed if is_child && !request.has_undo() => {
                 self.set_status(step, StepStatus::Compensating);
@@ -149,11 +209,13 @@ impl Progress {
     }
 
     fn set_stopped(&mut self, step: StepId, is_undone: bool) {
-        self.stop(
-            step,
-            true,
-            if is_undone { StepStatus::Compensated } else { StepStatus::Discarded },
-        );
+        let has_failed = self.unsettled.remove(&step) && self.stopping.contains_key(&step);
+        let status = match is_undone {
+            true if has_failed => StepStatus::Failed,
+            true => StepStatus::Compensated,
+            false => StepStatus::Discarded,
+        };
+        self.stop(step, true, status);
     }
 
     /// Undoes the step if it may have been done and has an undo. Otherwise sets its final status.
@@ -167,10 +229,10 @@ impl Progress {
         let Some(step) = self.steps.get_mut(id) else { return };
         step.status = status;
         step.has_succeeded |= status == StepStatus::Completed;
-        for steps in [&mut self.running, &mut self.awaited, &mut self.stopping, &mut self.revoking]
-        {
+        for steps in [&mut self.running, &mut self.awaited, &mut self.revoking] {
             steps.remove(&id);
         }
+        self.stopping.remove(&id);
         if status == StepStatus::Compensating {
             self.compensating.insert(id);
         } else {
@@ -203,14 +265,49 @@ impl Progress {
         let latest = latest
             .take_while(|step| Some(self.steps[**step].turn) == turn && self.is_recalled(**step));
         self.stopping
-            .iter()
+            .keys()
             .chain(latest.filter(|step| self.revoking.contains(step)))
             .copied()
             .collect()
     }
 
     pub(super) fn is_recalled(&self, step: StepId) -> bool {
-        self.stopping.contains(&step) || self.revoking.contains(&step)
+        self.stopping.contains_key(&step) || self.revoking.contains(&step)
+    }
+
+    pub(super) fn is_unsettled(&self, step: StepId) -> bool {
+        self.unsettled.contains(&step)
+    }
+
+    pub(super) fn is_running(&self, step: StepId) -> bool {
+        self.steps.get(step).is_some_and(|it| it.status == StepStatus::Running)
+    }
+
+    /// Returns the task that has been recalled for the longest time, and since when.
+    pub(super) fn oldest_recalled_task(&self) -> Option<(StepId, DateTime<Utc>)> {
+        let is_task = |step: StepId| matches!(self.steps[step].request.action, Action::Task(_));
+        let tasks = self.stopping.iter().filter(|(step, _)| is_task(**step));
+        tasks.map(|(step, since)| (*step, *since)).min_by_key(|(_, since)| *since)
+    }
+
+    /// Returns the running steps that wait for a child, a task or an event.
+    pub(super) fn awaited(&self) -> impl ExactSizeIterator<Item = (StepId, &Action)> {
+        self.awaited.iter().map(|step| (*step, &self.steps[*step].request.action))
+    }
+
+    /// Returns a warning for each name of a [local step](super::Saga::run) that the function has used more than once without
+    /// a [key](super::Step::key).
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        self.repeats.iter().map(|step| self.repeat_warning(*step)).collect()
+    }
+
+    pub(super) fn repeat_warning(&self, step: StepId) -> String {
+        format!(
+            "the step {} is repeated without a key. If a release changes their order, these steps receive the results of \
+             each other. Add `.key(..)` with the ID of the input, behind `saga.patched(..)` if sagas are running",
+            self.steps[step].request.action
+        )
     }
 
     pub(super) fn has_awaited_steps(&self) -> bool {

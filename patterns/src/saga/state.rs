@@ -49,9 +49,9 @@ impl Shared {
     }
 
     /// Returns the shape of a value with this JSON. Only a replay needs to know its random parts.
-    pub(super) fn shape(&self, value: &impl Serialize, json: Option<&Value>) -> Shape {
-        let json = json.filter(|_| self.state().is_replay);
-        json.map_or_else(|| Shape::of(value), |json| Shape::with_random(value, json))
+    pub(super) fn shape(&self, value: &impl Serialize, json: &Value) -> Shape {
+        let is_replay = self.state().is_replay;
+        if is_replay { Shape::with_random(value, json) } else { Shape::of(value) }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -102,13 +102,26 @@ pub(super) struct NewStep {
     pub(super) closure: Option<StepClosure>,
     pub(super) undo: Option<UndoClosure>,
     /// Set for a typed signal. The step passes over the values that its type cannot decode.
-    pub(super) accepts: Option<fn(&Value) -> bool>,
+    pub(super) accepts: Option<Accepts>,
+}
+
+/// Tries to decode a signal.
+pub(super) type Accepts = fn(&Value) -> serde_json::Result<()>;
+
+/// A signal that steps with its name have passed over.
+pub(super) struct Undecodable {
+    pub(super) step: StepId,
+    /// Among the signals that no step has received.
+    pub(super) position: usize,
+    pub(super) problem: String,
 }
 
 /// Slots count the steps that the function has polled. After a restart, the steps of a turn may have other slots.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) now: DateTime<Utc>,
+    /// The time of the first turn.
+    pub(super) began: DateTime<Utc>,
     pub(super) turn: Turn,
     /// Whether the function never ran, because it cannot decode its input.
     pub(super) has_invalid_input: bool,
@@ -159,6 +172,14 @@ struct RunningStep {
     waker: Option<Waker>,
 }
 
+impl RunningStep {
+    /// Returns `None` unless the step waits for signals with this name.
+    fn try_signal(&self, signal: &Signal) -> Option<serde_json::Result<()>> {
+        let decode = || self.parts.accepts.map_or(Ok(()), |accepts| accepts(&signal.value));
+        (self.signal.as_ref() == Some(&signal.name)).then(decode)
+    }
+}
+
 impl State {
     pub(super) fn start_turn(
         &mut self,
@@ -171,6 +192,9 @@ impl State {
         self.is_replay = recorded.is_some();
         // Another instance may have a clock that is behind.
         self.now = recorded.map_or_else(|| self.now.max(whole_millis(at)), |entry| entry.at);
+        if matches!(self.turn.cause, Some(Cause::Started(_))) {
+            self.began = self.now;
+        }
         self.first_new_slot = self.step_of.len();
         self.horizon = None;
         if let Some(entry) = recorded {
@@ -259,10 +283,37 @@ impl State {
     /// Returns the position of the oldest signal for a step.
     fn signal_for(&self, slot: usize) -> Option<usize> {
         let step = self.running.get(&slot)?;
-        let (name, accepts) = (step.signal.as_ref()?, step.parts.accepts);
-        self.signals
-            .iter()
-            .position(|it| it.name == *name && accepts.is_none_or(|accepts| accepts(&it.value)))
+        self.signals.iter().position(|it| matches!(step.try_signal(it), Some(Ok(()))))
+    }
+
+    pub(super) fn waits_for_signal(&self) -> bool {
+        !self.signal_waits.is_empty()
+    }
+
+    /// Returns the signals that steps wait for by name, although none of these can decode them.
+    pub(super) fn undecodable_signals(&self) -> Vec<Undecodable> {
+        let describe = |(position, signal): (usize, &Signal)| {
+            let mut found = None;
+            for slot in &self.signal_waits {
+                if let Some(tried) = self.running.get(slot)?.try_signal(signal) {
+                    found = Some((self.step_of[*slot]?, tried.err()?));
+                }
+            }
+            let (step, error) = found?;
+            let problem = format!(
+                "the function cannot decode the signal '{}': {error}. The saga keeps the signal. Deploy a function that \
+                 accepts it, or cancel the saga",
+                signal.name
+            );
+            Some(Undecodable { step, position, problem })
+        };
+        self.signals.iter().enumerate().filter_map(describe).collect()
+    }
+
+    /// Returns the earliest time of a result that a step can receive.
+    pub(super) fn first_result_at(&self) -> Option<DateTime<Utc>> {
+        let elapsed = self.elapsed.first().map(|(at, _)| *at);
+        self.signalled().find_map(|(at, _)| at).into_iter().chain(elapsed).min()
     }
 
     fn take_wakers(&mut self) -> Vec<Waker> {
@@ -308,6 +359,17 @@ impl State {
                 Some(at) => self.elapsed.insert((at, *slot)),
                 None => self.replied.insert(*slot),
             };
+        }
+    }
+
+    /// Takes back an event that the function has not received.
+    pub(super) fn forget_reply(&mut self, step: StepId) {
+        if let Some(slot) = self.slot_of.get(step)
+            && let Some(running) = self.running.get_mut(slot)
+            && let Some(at) = running.ended_at.take()
+        {
+            running.result = None;
+            self.elapsed.remove(&(at, *slot));
         }
     }
 

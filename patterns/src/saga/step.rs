@@ -8,7 +8,6 @@ use std::{
 };
 
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
 
 use super::{
     encoded::Encoded,
@@ -16,7 +15,7 @@ use super::{
     handle::Saga,
     journal::{Action, Call, Cause, CommandParams, Method, Outcome, StepId, StepRequest},
     payload::Payload,
-    state::{NewStep, Turn},
+    state::{Accepts, NewStep, Turn},
     stuck::StuckReason,
 };
 use crate::{
@@ -66,7 +65,8 @@ impl<'a, T> Step<'a, T> {
         decode: Decoder<T>,
     ) -> Self {
         let lossy = call.as_ref().ok().and_then(describe_lossy);
-        let shape = saga.shared.shape(params, call.as_ref().ok().map(|call| &call.value.params));
+        let shape = call.as_ref().map(|call| saga.shared.shape(params, &call.value.params));
+        let shape = shape.unwrap_or_default();
         let mut step = Self::new(saga, call.map(|call| Action::Call(call.value)), decode);
         (step.parts.shape, step.lossy) = (shape, lossy);
         step
@@ -81,7 +81,8 @@ impl<'a, T> Step<'a, T> {
         decode: Decoder<T>,
     ) -> Self {
         let is_lossy = payload.as_ref().is_ok_and(|it| it.is_lossy);
-        let shape = saga.shared.shape(value, payload.as_ref().ok().map(|it| &it.value.data));
+        let shape = payload.as_ref().map(|it| saga.shared.shape(value, &it.value.data));
+        let shape = shape.unwrap_or_default();
         let action = payload.map(|it| action(it.value));
         let lossy = action.as_ref().ok().filter(|_| is_lossy).map(|it| format!("the step {it}"));
         let mut step = Self::new(saga, action, decode);
@@ -94,7 +95,7 @@ impl<'a, T> Step<'a, T> {
         self
     }
 
-    pub(super) fn accepting(mut self, accepts: fn(&Value) -> bool) -> Self {
+    pub(super) fn accepting(mut self, accepts: Accepts) -> Self {
         self.parts.accepts = Some(accepts);
         self
     }
@@ -126,14 +127,14 @@ impl<'a, T> Step<'a, T> {
     }
 
     /// Makes the step return an error instead of starting.
-    fn unless(mut self, is_wrong: bool, why: &'static str) -> Self {
+    pub(super) fn unless(mut self, is_wrong: bool, why: &'static str) -> Self {
         if is_wrong && self.request.is_some() {
             self.request = Some(Err(HandlerError::unsupported(why)));
         }
         self
     }
 
-    fn action(&self) -> Option<&Action> {
+    pub(super) fn action(&self) -> Option<&Action> {
         Some(&self.request.as_ref()?.as_ref().ok()?.action)
     }
 
@@ -145,9 +146,10 @@ impl<'a, T> Step<'a, T> {
         )
     }
 
-    /// Distinguishes the step from an equal one that starts at the same time.
+    /// Distinguishes the step from equal ones. Without keys, a replay matches equal steps by their order.
     ///
-    /// Without keys, equal steps are matched by their order of creation. They need keys only if that order is random.
+    /// Give a key to each [local step](Saga::run) in a loop or a join, such as the ID of its input. The journal does not have
+    /// that input, so after a change of the order, a step would receive the result of another one.
     pub fn key(self, key: impl fmt::Display) -> Self {
         self.with(|request| request.key = Some(key.to_string()))
     }
@@ -165,7 +167,7 @@ impl<'a, T> Step<'a, T> {
             .with(|request| request.timeout = Some(timeout))
     }
 
-    fn with(mut self, change: impl FnOnce(&mut StepRequest)) -> Self {
+    pub(super) fn with(mut self, change: impl FnOnce(&mut StepRequest)) -> Self {
         if let Some(Ok(request)) = &mut self.request {
             change(request);
         }
@@ -189,7 +191,7 @@ impl<T> Step<'_, Result<T, HandlerError>> {
     }
 
     fn undo_with(self, method: Method<'_>, params: &impl Serialize) -> Self {
-        let Some(Ok(StepRequest { action: Action::Call(call), .. })) = &self.request else {
+        let Some(Action::Call(call @ Call { addressee: None, .. })) = self.action() else {
             let error = "this step calls no service; use `undo_at` with the service of the undo, or `undo_run`";
             return self.with_undo(Err(HandlerError::unsupported(error)));
         };

@@ -256,7 +256,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Returns how long ago a stall began, or zero if writes have been possible for `recovery` in total since its end. A stall
     /// is a time in which no process can write, such as a long transaction in SQLite. Default: zero.
     ///
-    /// Leases that were valid at its start do not end meanwhile. All processes must therefore get the same answer, and a wrapper
+    /// Leases that were valid at its start do not end during it. All processes must therefore get the same answer, and a wrapper
     /// must forward it.
     fn stalled_for(&self, _recovery: Duration) -> Duration {
         Duration::ZERO

@@ -52,7 +52,7 @@ pub trait LocalStep: Sealed {
     /// [handler](Handler): `function` takes `input`, and any of [`State`], [`Postrider`] and [`StepKey`].
     ///
     /// It runs again if it fails, or if the process crashes before its result is stored. The journal has only `name` and the
-    /// result. The step fails with [`Unsupported`](crate::ErrorClass::Unsupported) if the service has another state.
+    /// result, so in a loop or a join, give each step a [key](Step::key). The step fails with [`Unsupported`](crate::ErrorClass::Unsupported) if the service has another state.
     fn step<H, P>(
         &self,
         name: &str,

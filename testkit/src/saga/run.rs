@@ -1,4 +1,4 @@
-use std::fmt::Debug;
+use std::{collections::BTreeSet, fmt::Debug};
 
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
@@ -58,8 +58,13 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
     }
 
     /// Returns the possible faults of each event, or a description of the failure.
-    pub(super) fn finish(mut self) -> Result<Vec<Vec<Fault>>, String> {
-        match self.try_finish() {
+    pub(super) fn finish(
+        mut self,
+        warnings: &mut BTreeSet<String>,
+    ) -> Result<Vec<Vec<Fault>>, String> {
+        let finished = self.try_finish();
+        warnings.extend(self.saga.progress().warnings());
+        match finished {
             Ok(()) => Ok(self.events),
             Err(problem) => {
                 let lines = self.log.iter().zip(1..).map(|(line, n)| format!("  {n}. {line}\n"));
@@ -353,7 +358,10 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
                 format!("no handler for the command {method}; add it with `serve_command`");
             return self.explore.commands.get(&method).ok_or(problem);
         }
-        let problem = format!("no handler for {service}.{method}; add it with `serve`");
+        let problem = match call.signalled_saga() {
+            Some(_) => format!("no handler for the signal {method}; add it with `serve_signal`"),
+            None => format!("no handler for {service}.{method}; add it with `serve`"),
+        };
         self.explore.methods.get(&(service, method)).ok_or(problem)
     }
 

@@ -71,9 +71,6 @@ pub use self::{
 /// The variable that selects one seed, and prints its whole timeline.
 const SEED_VARIABLE: &str = "POSTRIDER_SIMULATION_SEED";
 
-/// The virtual time that a scenario may take after the faults.
-const MAX_TIME: Duration = Duration::from_secs(3_600);
-
 /// Runs a scenario once for each seed. See the [module](self) for an example.
 ///
 /// Call it in a plain `#[test]`, because it creates its own runtimes. If the variable `POSTRIDER_SIMULATION_SEED` is set, only
@@ -85,6 +82,7 @@ pub struct Simulation {
     faults: Vec<Fault>,
     max_faults: u32,
     duration: Duration,
+    time_limit: Duration,
     runs_twice: bool,
 }
 
@@ -99,7 +97,8 @@ impl Simulation {
     pub fn new() -> Self {
         let faults = Fault::ALL.iter().copied().filter(|it| *it != Fault::Purge).collect();
         let duration = Duration::from_secs(30);
-        Self { seeds: 0..50, faults, max_faults: 8, duration, runs_twice: false }
+        let time_limit = Duration::from_secs(3_600);
+        Self { seeds: 0..50, faults, max_faults: 8, duration, time_limit, runs_twice: false }
     }
 
     /// Sets the seeds. Default: `0..50`.
@@ -127,6 +126,12 @@ impl Simulation {
         self
     }
 
+    /// Sets the virtual time that a scenario may take after the faults. Default: one hour.
+    pub const fn time_limit(mut self, limit: Duration) -> Self {
+        self.time_limit = limit;
+        self
+    }
+
     /// Runs each seed twice, and fails it if any message or call of the store differs.
     pub const fn twice(mut self) -> Self {
         self.runs_twice = true;
@@ -137,8 +142,8 @@ impl Simulation {
     ///
     /// # Panics
     ///
-    /// With a report, if the scenario or any task panics, or if the scenario runs for an hour of virtual time after the
-    /// faults. Also inside a Tokio runtime, and if there are no seeds.
+    /// With a report, if the scenario or any task panics, or if the scenario exceeds its [time limit](Self::time_limit).
+    /// Also inside a Tokio runtime, and if there are no seeds.
     #[track_caller]
     pub fn run(&self, scenario: impl AsyncFn(Site)) {
         let (seeds, is_selected) = self.selected_seeds();
@@ -199,10 +204,14 @@ impl Simulation {
         let running = async {
             let site = Site::new(seed, self.duration, &timeline);
             site.inject(faults);
-            let scenario = timeout(self.duration.saturating_add(MAX_TIME), scenario(site));
+            let scenario = timeout(self.duration.saturating_add(self.time_limit), scenario(site));
             let ended = timeline.stuck.run_until_cancelled(scenario).await;
             let ended = ended.expect("messages go round without a pause, so time stands still");
-            assert!(ended.is_ok(), "the scenario has not ended an hour after the faults");
+            assert!(
+                ended.is_ok(),
+                "the scenario has not ended {:?} after the faults",
+                self.time_limit
+            );
         };
         let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(running)));
         // The tasks that the runtime now drops are no part of the history.

@@ -117,5 +117,5 @@ fn reports_a_panic_of_a_task_a_failed_start_and_a_scenario_that_hangs() {
     });
     assert!(text.contains("shop-1 cannot start") && text.contains("no handlers"), "{text}");
     let text = report(&simulation, async |_| std::future::pending().await);
-    assert!(text.contains("has not ended an hour after the faults"), "{text}");
+    assert!(text.contains("has not ended 3600s after the faults"), "{text}");
 }

@@ -70,10 +70,11 @@ impl RpcClient {
         &self,
         command_type: &str,
         command_id: &str,
+        age_ms: Option<u64>,
         options: CallOptions,
     ) -> Result<bool, RpcError> {
         let (method, key) = (command_type.to_owned(), command_id.to_owned());
-        let data = &Withdraw { caller: String::new(), method, key };
+        let data = &Withdraw { caller: String::new(), method, key, age_ms };
         let body = |command_id, timestamp| CommandBody {
             command_id,
             command_type: Withdraw::METHOD,

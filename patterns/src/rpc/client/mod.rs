@@ -163,8 +163,20 @@ impl RpcClient {
         key: &str,
         options: CallOptions,
     ) -> Result<bool, RpcError> {
+        self.withdraw_aged(service, method, key, None, options).await
+    }
+
+    /// As [`withdraw`](Self::withdraw). Also returns true if the server keeps its keys for less than the age of the call.
+    pub(crate) async fn withdraw_aged(
+        &self,
+        service: &str,
+        method: &str,
+        key: &str,
+        age_ms: Option<u64>,
+        options: CallOptions,
+    ) -> Result<bool, RpcError> {
         let (caller, method, key) = (self.inner.name.clone(), method.to_owned(), key.to_owned());
-        self.call_with(service, &Withdraw { caller, method, key }, options).await
+        self.call_with(service, &Withdraw { caller, method, key, age_ms }, options).await
     }
 
     /// Returns the counters of the client.

@@ -1,4 +1,4 @@
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use super::method::Method;
 use crate::{
@@ -39,10 +39,14 @@ pub(super) fn method(
                 HandlerError::unsupported(why)
             })?;
             let withdrawing = context.cancellation().run_until_cancelled(withdraw(&*store, key));
-            withdrawing.await.unwrap_or_else(|| {
+            let was_handled = withdrawing.await.unwrap_or_else(|| {
                 let why = "the request to withdraw is still being handled";
                 Err(HandlerError::new(ErrorClass::Cancelled, why))
-            })
+            })?;
+            // Half, because the withdrawal may have waited in its queue.
+            let is_forgotten =
+                |(age, kept): (u64, Duration)| Duration::from_millis(age) >= kept / 2;
+            Ok(was_handled || request.age_ms.zip(store.retention()).is_some_and(is_forgotten))
         }
     })
 }

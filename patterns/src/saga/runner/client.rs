@@ -1,6 +1,6 @@
-use std::{
-    borrow::Cow,
-    sync::{Arc, Weak, atomic::AtomicU64},
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicI64, AtomicU64},
 };
 
 use chrono::{DateTime, Utc};
@@ -9,22 +9,19 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    commands::Command,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
     mail::SignalLetter,
-    reply_address::ReplyAddress,
     storage::{FINISHED, PAGE, UNFINISHED, journal_name, read_journal},
 };
 use crate::{
     codec::to_json_value,
-    error::{ErrorClass, HandlerError},
     saga::{
-        Action, JournalEntry, Progress, StepId, StepStatus,
+        JournalEntry, Progress,
         journal::whole_millis,
         steps::{self, Report, Status, StepSaga},
     },
-    store::{Changes, Item, ItemQuery, Lane, Origin, Store, Tenant, with_clock_of},
+    store::{Item, ItemQuery, Lane, Origin, Store, Tenant, with_clock_of},
 };
 
 /// Observes and controls sagas through their store, from any process.
@@ -46,7 +43,11 @@ pub struct SagaClient {
     pub(super) instance: Weak<Instance>,
     /// That of the sagas that it starts. With none, any tenant runs them.
     pub(super) tenant: Tenant,
+    /// That of its transport, even in memory.
+    pub(super) broker_tenant: Tenant,
     pub(super) env: Option<Env>,
+    /// The second in which it has last recorded how far a subscription is.
+    pub(super) intake_second: Arc<AtomicI64>,
     /// Orders the signals that it prepares at the same time.
     pub(super) prepared: Arc<AtomicU64>,
     /// The postman serves all tenants, and brings only what the store has accepted before.
@@ -57,16 +58,25 @@ impl SagaClient {
     /// Creates a client.
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
-        let (instance, tenant, env, prepared, is_postman) = Default::default();
-        Self { store: Arc::clone(store), instance, tenant, env, prepared, is_postman }
+        Self {
+            store: Arc::clone(store),
+            instance: Weak::new(),
+            tenant: Tenant::default(),
+            broker_tenant: Tenant::default(),
+            env: None,
+            intake_second: Arc::default(),
+            prepared: Arc::default(),
+            is_postman: false,
+        }
     }
 
     /// Uses the tenant and the clock of a transport, for the sagas that the client starts or changes. The tenant of an in-memory
     /// broker is not used, because no other process has it.
     #[must_use]
     pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
+        self.broker_tenant = Tenant::of(transport);
         if Origin::of(&**transport) != Origin::Memory {
-            self.tenant = Tenant::of(transport);
+            self.tenant = self.broker_tenant.clone();
         }
         self.env = Some(with_clock_of(&self.store, transport.env()));
         self
@@ -86,7 +96,15 @@ impl SagaClient {
     ///
     /// See [`SagaClient`].
     pub async fn status(&self, saga_id: &str) -> Result<Option<SagaInfo>> {
-        let item = self.find(saga_id).await?;
+        let mut item = self.find(saga_id).await?;
+        if item.is_none() {
+            let starting = self.about_to_start(saga_id).await?;
+            // The signal may have started it between the queries.
+            item = self.find(saga_id).await?;
+            if item.is_none() {
+                return Ok(starting);
+            }
+        }
         item.as_ref().map(SagaInfo::from_item).transpose()
     }
 
@@ -229,138 +247,6 @@ impl SagaClient {
     pub(super) fn now(&self) -> DateTime<Utc> {
         self.env.as_ref().map_or_else(|| self.store.timestamp(), Env::timestamp)
     }
-
-    /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaClient`].
-    pub async fn cancel(&self, saga_id: &str, reason: &str) -> Result<()> {
-        let progress = self.progress(saga_id).await?;
-        let is_final = progress.pivot.is_some() || matches!(progress.end, Some(Ok(_)));
-        if is_final && progress.continues_with.is_none() {
-            return Err(refused(
-                saga_id,
-                "the saga has succeeded or passed its pivot, so it cannot be undone",
-            ));
-        }
-        let reason = HandlerError::new(ErrorClass::Cancelled, reason.to_owned());
-        self.command(saga_id, Some(Command::Cancel(reason)), &progress).await
-    }
-
-    /// Continues a [stuck](SagaStatus::Stuck) saga at once, after the cause of its problem was removed.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the saga is not stuck. Otherwise see [`SagaClient`].
-    pub async fn retry(&self, saga_id: &str) -> Result<()> {
-        let info = self.status(saga_id).await?;
-        if info.is_some_and(|info| info.status != SagaStatus::Stuck) {
-            return Err(refused(saga_id, "the saga is not stuck"));
-        }
-        self.command(saga_id, None, &self.progress(saga_id).await?).await
-    }
-
-    /// Records that a step was undone by hand, so that the saga does not undo it.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the saga is not undoing this step: also if it has yet to undo a later one, which was not
-    /// skipped. Otherwise see [`SagaClient`].
-    pub async fn skip(&self, saga_id: &str, step: StepId) -> Result<()> {
-        // Before the journal, so that a skip that the saga receives in between is not missed.
-        let info = self.status(saga_id).await?;
-        let progress = self.progress(saga_id).await?;
-        let needs_undo = |step: &StepId| {
-            progress.steps.get(*step).is_some_and(|step| step.status == StepStatus::Compensating)
-        };
-        if !needs_undo(&step) {
-            return Err(refused(saga_id, "the step does not have to be undone"));
-        }
-        let mut later = (step + 1..progress.steps.len()).filter(needs_undo);
-        if let Some(first) = later.rfind(|later| !info.iter().any(|it| it.will_skip(*later))) {
-            let reason = format!(
-                "the undo of step {step} has not begun; the saga first undoes step {first}"
-            );
-            return Err(refused(saga_id, reason));
-        }
-        self.command(saga_id, Some(Command::Skip(step)), &progress).await
-    }
-
-    /// Supplies the result of a running step by hand. A call that is in progress is cancelled.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the step is not running, or waits for a signal. Otherwise see [`SagaClient`].
-    pub async fn answer(&self, saga_id: &str, step: StepId, result: &impl Serialize) -> Result<()> {
-        let result = to_value(result)?;
-        let progress = self.progress(saga_id).await?;
-        let is_running = progress.steps.get(step).is_some_and(|step| {
-            let is_signal = matches!(step.request.action, Action::Signal(_));
-            step.status == StepStatus::Running && !is_signal
-        });
-        if !is_running {
-            return Err(refused(saga_id, "the step is not running, or waits for a signal"));
-        }
-        self.command(saga_id, Some(Command::Answer(step, result)), &progress).await
-    }
-
-    async fn progress(&self, saga_id: &str) -> Result<Progress> {
-        Ok(self.history(saga_id).await?.iter().collect())
-    }
-
-    /// Stores a command, and continues the saga, also if it is stuck. Without a command, it only continues.
-    async fn command(
-        &self,
-        saga_id: &str,
-        command: Option<Command>,
-        progress: &Progress,
-    ) -> Result<()> {
-        let add =
-            |info: &mut SagaInfo| command.iter().try_for_each(|it| info.add_command(it.clone()));
-        self.change(saga_id, Some(progress), add).await
-    }
-
-    /// Sends a report to this address when the saga ends.
-    pub(super) async fn add_reply(&self, saga_id: &str, reply: &ReplyAddress) -> Result<()> {
-        self.change(saga_id, None, |info| {
-            info.add_reply(reply.clone());
-            Ok(())
-        })
-        .await
-    }
-
-    /// Changes the state of an unfinished saga, and wakes it. A stuck saga only continues if `progress` is passed.
-    async fn change(
-        &self,
-        saga_id: &str,
-        progress: Option<&Progress>,
-        change: impl Fn(&mut SagaInfo) -> Result<()>,
-    ) -> Result<()> {
-        loop {
-            match self.try_change(saga_id, progress, &change).await {
-                // The saga or another process has changed the item.
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                changed => return changed,
-            }
-        }
-    }
-
-    async fn try_change(
-        &self,
-        saga_id: &str,
-        progress: Option<&Progress>,
-        change: impl Fn(&mut SagaInfo) -> Result<()>,
-    ) -> Result<()> {
-        let Some(mut open) = self.open(saga_id).await? else {
-            let reason = "the saga has ended, or never started";
-            let error = Error::new(ErrorKind::NotFound, "command", reason);
-            return Err(error.with_context("saga", saga_id));
-        };
-        change(&mut open.info)?;
-        progress.into_iter().for_each(|progress| open.set_progressing(progress));
-        self.save(open, Changes::new()).await
-    }
 }
 
 pub(super) fn to_value(value: &impl Serialize) -> Result<Value> {
@@ -368,8 +254,4 @@ pub(super) fn to_value(value: &impl Serialize) -> Result<Value> {
         Error::new(ErrorKind::Invalid, "encode", "JSON cannot represent the value")
             .with_source(error)
     })
-}
-
-fn refused(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
-    Error::new(ErrorKind::Invalid, "command", reason).with_context("saga", saga_id)
 }

@@ -12,7 +12,10 @@ use uuid::Uuid;
 
 use crate::{
     error::HandlerError,
-    saga::{Outcome, StepId, journal::short},
+    saga::{
+        Outcome, StepId,
+        journal::{short, whole_millis},
+    },
 };
 
 /// A request to a running saga, which any process can store.
@@ -74,6 +77,12 @@ pub(super) struct StepAddress {
     pub(super) saga: String,
     pub(super) run_id: Uuid,
     pub(super) step: StepId,
+}
+
+impl End {
+    pub(super) fn settled(outcome: Outcome, at: DateTime<Utc>) -> Self {
+        Self { outcome, at: whole_millis(at), is_settled: true, seen: None }
+    }
 }
 
 impl Command {

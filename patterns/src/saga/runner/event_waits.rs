@@ -3,24 +3,27 @@
 //! The events of one type and key form a topic. A wait and an event are each committed before the postman looks for the other,
 //! so they meet whichever comes first.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use chrono::DateTime;
-use postrider_core::{Error, ErrorKind, Result};
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::{Error, ErrorKind, Message, Result};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
     client::{SagaClient, to_value},
     commands::{End, Seen},
+    info::SagaInfo,
     mail::{self, KeptEvent, Letter, Receipt, Wait},
     storage::{self, PAGE, UNFINISHED, decode, encode},
 };
 use crate::{
+    consumer::Context,
     message::derived_id,
     pubsub::Event,
-    saga::payload::first_name,
+    saga::{journal::whole_millis, payload::first_name},
     store::{
-        Changes, Expected, ItemChange, ItemQuery, Tenant, Tenants,
+        Changes, Expected, Item, ItemChange, ItemQuery, Tenant, Tenants,
         kinds::{SAGA_MAIL, SAGA_RECEIPT},
     },
 };
@@ -33,11 +36,23 @@ const POSITION_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The first event usually matches.
 const EVENT_PAGE: usize = 4;
 
+/// For so long after an event has expired, a saga that has missed it is reported.
+const ARRIVAL_TIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The times of an event. They are stored apart from its letter.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Arrived {
+    pub(super) published_at: DateTime<Utc>,
+    pub(super) until: DateTime<Utc>,
+    tenant: Tenant,
+}
+
 impl SagaClient {
     /// Gives an event to the sagas that [wait](crate::saga::Saga::event) for its type and key, or begin to within `keep`, at
     /// most 366 days. Call it in the handler of a durable subscription. Cancellation safe.
     ///
-    /// For 7 days, a repeat with the same `message_id` does nothing.
+    /// For 7 days, a repeat with the same `message_id` does nothing. In a race, the event has the time of this call, so prefer
+    /// [`offer_delivered_event`](Self::offer_delivered_event).
     ///
     /// # Errors
     ///
@@ -47,6 +62,31 @@ impl SagaClient {
         event: &E,
         message_id: Option<&str>,
         keep: Duration,
+    ) -> Result<()> {
+        self.offer(event, message_id, keep, None).await
+    }
+
+    /// As [`offer_event`](Self::offer_event), with the context of the handler. In a race, the event has the time at which it
+    /// was published. Also [name the subscription](super::Sagas::events_from).
+    ///
+    /// # Errors
+    ///
+    /// As [`offer_event`](Self::offer_event).
+    pub async fn offer_delivered_event<E: Event>(
+        &self,
+        event: &E,
+        context: &Context,
+        keep: Duration,
+    ) -> Result<()> {
+        self.offer(event, context.message_id(), keep, Some(context)).await
+    }
+
+    async fn offer<E: Event>(
+        &self,
+        event: &E,
+        message_id: Option<&str>,
+        keep: Duration,
+        context: Option<&Context>,
     ) -> Result<()> {
         let Some(key) = event.aggregate_id() else {
             let why = format!(
@@ -83,6 +123,20 @@ impl SagaClient {
             changes
                 .items
                 .extend(mark.map(|mark| Receipt::Read.put(mark, now).expect(Expected::Absent)));
+            let published_at =
+                context.and_then(|it| published_at(it.message())).unwrap_or(now).min(now);
+            let arrived = encode(&Arrived { published_at, until, tenant: self.tenant.clone() });
+            let arrived =
+                ItemChange::put(SAGA_RECEIPT, mail::arrival_key(topic, position), arrived);
+            changes.items.push(arrived.due_at(until + ARRIVAL_TIME));
+            // Once a second, because all events of the subscription would wait for this item.
+            if let Some(context) = context
+                && self.intake_second.swap(now.timestamp(), Relaxed) != now.timestamp()
+            {
+                let key = mail::intake_key(&self.broker_tenant, context.queue());
+                let intake = ItemChange::put(SAGA_RECEIPT, key, encode(&published_at));
+                changes.items.push(intake.due_at(now + POSITION_TIME));
+            }
             match storage::commit(&*self.store, changes).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 committed => return committed,
@@ -90,20 +144,23 @@ impl SagaClient {
         }
     }
 
-    /// Returns all waits for a topic.
-    pub(super) async fn waits(&self, topic: Uuid) -> Result<Vec<Wait>> {
+    /// Returns the waits with this prefix. Those of one run are together, in the order of their steps.
+    pub(super) async fn waits(&self, prefix: String) -> Result<Vec<(Item, Wait)>> {
         let (mut query, mut waits) =
-            (ItemQuery::new(SAGA_MAIL, PAGE).with_prefix(mail::wait_prefix(topic)), Vec::new());
+            (ItemQuery::new(SAGA_MAIL, PAGE).with_prefix(prefix), Vec::new());
         loop {
             let page = self.store.items(&query).await?;
-            for item in &page {
-                if let Letter::Wait(wait) = Letter::from_item(item)? {
-                    waits.push(wait);
+            let next = page.get(PAGE - 1).map(|last| last.key.clone());
+            for item in page {
+                if let Letter::Wait(wait) = Letter::from_item(&item)? {
+                    waits.push((item, wait));
                 }
             }
-            let Some(last) = page.get(PAGE - 1) else { return Ok(waits) };
-            query.after.clone_from(&last.key);
+            let Some(next) = next else { break };
+            query.after = next;
         }
+        waits.sort_by_key(|(_, wait)| (wait.of.run_id, wait.of.step));
+        Ok(waits)
     }
 
     /// Returns the first event that the saga has not received, and that was still kept when it began to wait.
@@ -119,8 +176,12 @@ impl SagaClient {
                     && until >= wait.since
                     && self.has_tenant(&wait.of.saga, &tenant).await?
                 {
-                    let at =
-                        DateTime::from_timestamp_millis(position / 1_000).unwrap_or(wait.since);
+                    let key = mail::arrival_key(topic, position);
+                    let at = match self.store.item(SAGA_RECEIPT, &key).await? {
+                        Some(item) => decode::<Arrived>(&key, &item.data)?.published_at,
+                        None => DateTime::from_timestamp_micros(position).unwrap_or(wait.since),
+                    };
+                    let at = whole_millis(at);
                     let seen = Some((topic, Seen { position, until }));
                     return Ok(Some(End { outcome: Ok(data), at, is_settled: false, seen }));
                 }
@@ -128,6 +189,28 @@ impl SagaClient {
             let Some(last) = page.get(query.max - 1) else { return Ok(None) };
             (query.after, query.max) = (last.key.clone(), PAGE);
         }
+    }
+
+    /// Returns an event that has arrived after the start of a saga, but has expired before the saga began to wait.
+    pub(super) async fn missed_event(&self, wait: &Wait) -> Result<Option<(SagaInfo, Arrived)>> {
+        // Usually there is none, which saves reading the saga.
+        if self.expired_after(wait, wait.after).await?.is_none() {
+            return Ok(None);
+        }
+        let saga = self.status(&wait.of.saga).await?;
+        let is_judged = |it: &SagaInfo| it.run_id() == wait.of.run_id && it.remembers(wait.topic);
+        let Some(saga) = saga.filter(is_judged) else { return Ok(None) };
+        let after = saga.last_event(wait.topic).max(saga.started_at.timestamp_micros());
+        let Some(event) = self.expired_after(wait, after).await? else { return Ok(None) };
+        Ok(self.has_tenant(&saga.id, &event.tenant).await?.then_some((saga, event)))
+    }
+
+    async fn expired_after(&self, wait: &Wait, position: i64) -> Result<Option<Arrived>> {
+        let query = ItemQuery::new(SAGA_RECEIPT, 1).with_prefix(mail::arrival_prefix(wait.topic));
+        let query = query.with_after(mail::arrival_key(wait.topic, position));
+        let next = self.store.items(&query).await?.pop();
+        let next = next.map(|item| decode::<Arrived>(&item.key, &item.data)).transpose()?;
+        Ok(next.filter(|it| it.until < wait.since))
     }
 
     async fn has_tenant(&self, saga_id: &str, tenant: &Tenant) -> Result<bool> {
@@ -139,4 +222,16 @@ impl SagaClient {
             || own == *tenant
             || Tenants::new(&self.store).successor(tenant).await? == Some(own))
     }
+}
+
+/// AMQP 0.9.1 keeps only the seconds of a timestamp. The ID of Postrider's own events has the milliseconds.
+fn published_at(message: &Message) -> Option<DateTime<Utc>> {
+    let stated = message.timestamp?;
+    let exact = || {
+        let id = Uuid::try_parse(message.message_id.as_deref()?).ok()?;
+        let (seconds, nanos) = id.get_timestamp()?.to_unix();
+        DateTime::from_timestamp(seconds.try_into().ok()?, nanos)
+    };
+    let is_same_second = |it: &DateTime<Utc>| (stated..stated + TimeDelta::seconds(1)).contains(it);
+    Some(exact().filter(is_same_second).unwrap_or(stated))
 }

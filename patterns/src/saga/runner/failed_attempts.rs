@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     error::{ErrorClass, HandlerError, truncate},
-    saga::{Effect, StepId, journal::whole_millis},
+    saga::{Effect, Progress, StepId, journal::whole_millis},
 };
 
 const MAX_ERROR_BYTES: usize = 2_000;
@@ -15,7 +15,9 @@ const LONG_DELAY: Duration = Duration::from_secs(5);
 
 /// The failed attempts of a step, or of its undo.
 ///
-/// A step before the pivot that fails without a retry has none: its error is in the journal.
+/// A step before the pivot that fails without a retry has none: its error is in the journal. A step that cannot go on for
+/// another reason has one attempt with that reason: it has missed an event, cannot decode a signal, or waits for a task that
+/// ignores its cancellation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FailedAttempts {
@@ -34,6 +36,9 @@ pub struct FailedAttempts {
     /// Whether attempts are far apart, because they time out or the service has asked for a delay.
     #[serde(default)]
     is_slow: bool,
+    /// Whether the step waits, and the error says why.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_wait: bool,
 }
 
 impl FailedAttempts {
@@ -55,6 +60,23 @@ impl FailedAttempts {
             last_at: now,
             is_slow: error.class() == ErrorClass::DeadlineExceeded
                 || error.retry_after().is_some_and(|delay| delay >= LONG_DELAY),
+            is_wait: false,
+        }
+    }
+
+    /// Describes a wait that may not end without help.
+    pub(super) fn waiting(effect: Effect, problem: &str, since: DateTime<Utc>) -> Self {
+        let error = truncate(problem, MAX_ERROR_BYTES).into_owned();
+        let attempt = Self::after(None, effect, &HandlerError::internal(""), since);
+        Self { error, is_slow: true, is_wait: true, ..attempt }
+    }
+
+    /// Whether the saga still needs this step or undo.
+    pub(super) fn is_current(&self, progress: &Progress) -> bool {
+        match self.effect() {
+            Effect::Execute(step) => progress.is_running(step),
+            Effect::Undo(step) if self.is_wait => progress.is_recalled(step),
+            undo @ Effect::Undo(_) => progress.effects().contains(&undo),
         }
     }
 
@@ -72,6 +94,9 @@ impl fmt::Display for FailedAttempts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { step, count, error, .. } = self;
         let undo = if self.is_undo { "the undo of " } else { "" };
+        if self.is_wait {
+            return write!(f, "{undo}step {step} waits: {error}");
+        }
         let plural = if *count == 1 { "" } else { "s" };
         write!(f, "{undo}step {step} has failed in {count} attempt{plural}: {error}")
     }

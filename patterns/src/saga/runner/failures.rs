@@ -41,6 +41,22 @@ pub(super) struct Record {
 }
 
 impl Record {
+    fn of(info: &SagaInfo, attempts: &FailedAttempts) -> Self {
+        let (saga, name, attempts) = (info.id.clone(), info.name.clone(), attempts.clone());
+        Self { saga, run_id: info.run_id(), name, attempts }
+    }
+
+    fn attempts(&self, due: DateTime<Utc>) -> ItemChange {
+        let undo = if self.attempts.is_undo { "/undo" } else { "" };
+        let key = format!("{}/{}{undo}", self.run_id, self.attempts.step);
+        ItemChange::put(FAILED_ATTEMPTS, key, encode(self)).due_at(due)
+    }
+
+    fn mark(&self, lane: Lane, env: &Env) -> ItemChange {
+        let mark = ItemChange::put(FAILING_SAGA, &self.saga, encode(self)).in_lane(lane);
+        mark.due_at(env.timestamp_after(CHECK_MARK_AFTER))
+    }
+
     pub(super) fn from_item(item: &Item) -> Option<Self> {
         decode(&item.key, &item.data).ok()
     }
@@ -58,7 +74,7 @@ impl Record {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
             journal => journal?.iter().collect(),
         };
-        Ok(progress.effects().contains(&self.attempts.effect()).then_some(self.attempts))
+        Ok(self.attempts.is_current(&progress).then_some(self.attempts))
     }
 
     /// Returns the saga of a mark, if it still fails.
@@ -108,6 +124,8 @@ pub(super) struct Failures {
     unstored: Vec<Effect>,
     /// Whether the store marks the saga as failing, and for which attempts.
     mark: Option<FailedAttempts>,
+    /// A wait that may not end without help.
+    obstacle: Option<FailedAttempts>,
 }
 
 impl Failures {
@@ -117,8 +135,37 @@ impl Failures {
         Ok(Self {
             attempts: attempts.into_iter().map(|it| (it.effect(), it)).collect(),
             unstored: Vec::new(),
-            mark: mark.as_ref().and_then(Record::from_item).map(|record| record.attempts),
+            mark: mark
+                .as_ref()
+                .and_then(Record::from_item)
+                .map(|record| record.attempts)
+                .filter(|it| !it.is_wait),
+            obstacle: None,
         })
+    }
+
+    /// Returns whether another step than before has an obstacle, or none.
+    pub(super) fn set_obstacle(&mut self, obstacle: Option<FailedAttempts>) -> bool {
+        let effect = |it: &Option<FailedAttempts>| it.as_ref().map(FailedAttempts::effect);
+        let is_new = effect(&obstacle) != effect(&self.obstacle);
+        if is_new {
+            self.obstacle = obstacle;
+        }
+        is_new
+    }
+
+    /// Returns the changes that record a problem of a wait from outside of the saga's task. With a lane, they also mark the
+    /// saga as failing.
+    pub(super) fn of_wait(
+        info: &SagaInfo,
+        attempts: &FailedAttempts,
+        mark_in: Option<Lane>,
+        env: &Env,
+    ) -> Changes {
+        let record = Record::of(info, attempts);
+        let stored = record.attempts(env.timestamp_after(CHECK_ATTEMPTS_AFTER));
+        let mark = mark_in.map(|lane| record.mark(lane, env));
+        mark.into_iter().fold(Changes::new().item(stored), Changes::item)
     }
 
     pub(super) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
@@ -128,8 +175,11 @@ impl Failures {
     }
 
     fn needed_mark(&self, status: SagaStatus, progress: &Progress) -> Option<&FailedAttempts> {
-        if self.attempts.is_empty() || status == SagaStatus::Stuck {
+        if status == SagaStatus::Stuck {
             return None;
+        }
+        if self.attempts.is_empty() || self.obstacle.is_some() {
+            return self.obstacle.as_ref();
         }
         let effects = progress.effects().into_iter().filter(|it| is_indispensable(progress, *it));
         effects.filter_map(|effect| self.attempts.get(&effect)).find(|it| it.is_lasting())
@@ -148,24 +198,14 @@ impl Failures {
         retention: Duration,
         env: &Env,
     ) -> Changes {
-        let data = |attempts: &FailedAttempts| {
-            let (saga, name, attempts) = (info.id.clone(), info.name.clone(), attempts.clone());
-            encode(&Record { saga, run_id: info.run_id(), name, attempts })
-        };
         let mut changes = Changes::new();
         for attempts in self.unstored.iter().filter_map(|effect| self.attempts.get(effect)) {
-            let undo = if attempts.is_undo { "/undo" } else { "" };
-            let key = format!("{}/{}{undo}", info.run_id(), attempts.step);
             let due = env.timestamp_after(retention.min(CHECK_ATTEMPTS_AFTER));
-            changes =
-                changes.item(ItemChange::put(FAILED_ATTEMPTS, key, data(attempts)).due_at(due));
+            changes = changes.item(Record::of(info, attempts).attempts(due));
         }
         match self.needed_mark(info.status, progress) {
             mark if mark == self.mark.as_ref() => changes,
-            Some(attempts) => {
-                let mark = ItemChange::put(FAILING_SAGA, &info.id, data(attempts)).in_lane(lane);
-                changes.item(mark.due_at(env.timestamp_after(CHECK_MARK_AFTER)))
-            }
+            Some(attempts) => changes.item(Record::of(info, attempts).mark(lane, env)),
             None => changes.item(ItemChange::delete(FAILING_SAGA, &info.id)),
         }
     }

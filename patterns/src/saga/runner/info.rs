@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, mem, ops::Not};
 
 use bytes::Bytes;
 use chrono::{
-    DateTime, Utc,
+    DateTime, TimeDelta, Utc,
     serde::{ts_milliseconds, ts_milliseconds_option},
 };
 use postrider_core::{Error, ErrorKind, Result};
@@ -19,7 +19,7 @@ use super::{
 use crate::{
     message::derived_id,
     saga::{
-        Action, Effect, Outcome, Progress, StepId, StepStatus,
+        Action, Effect, Outcome, Progress, StepId,
         journal::{is_zero, present},
     },
     store::{Item, SagaGroup},
@@ -31,6 +31,12 @@ const MAX_COMMAND_BYTES: usize = 256 * 1024;
 
 /// A client that repeats its request after each restart has a new address each time.
 const MAX_REPLIES: usize = 10;
+
+/// So many topics stay in the state after their events have expired, to distinguish missed events from received ones.
+const MAX_EXPIRED_TOPICS: usize = 64;
+
+/// Allows for different clocks of the instances.
+const SEEN_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
 /// With a longer ID of its parent, that of a child could become too long.
 const MAX_PARENT_ID_BYTES: usize = 900;
@@ -65,7 +71,8 @@ pub struct SagaInfo {
     #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
     pub stuck_since: Option<DateTime<Utc>>,
     /// The step that keeps failing, after the pivot or in its undo, while the saga is not stuck. A step is reported from its
-    /// second failure on, or from the first if it has timed out or must wait 5 seconds or more.
+    /// second failure on, or from the first if it has timed out or must wait 5 seconds or more. This also reports a wait that
+    /// may not end without help.
     ///
     /// [`SagaClient::status`](super::SagaClient::status) and [`list`](super::SagaClient::list) do not read it.
     #[serde(skip)]
@@ -354,11 +361,58 @@ impl SagaInfo {
         );
     }
 
+    /// Returns the command with the result that a step receives.
+    pub(super) fn result_of(&self, step: StepId) -> Option<&Command> {
+        self.commands
+            .iter()
+            .find(|it| matches!(it, Command::Answer(of, _) | Command::Ended(of, _) if *of == step))
+    }
+
+    pub(super) fn commands(&self) -> &[Command] {
+        &self.commands
+    }
+
+    /// Returns the events that the function has not received, with their steps and topics.
+    pub(super) fn events(&self) -> impl Iterator<Item = (StepId, Uuid, &End)> {
+        self.commands.iter().filter_map(|it| match it {
+            Command::Ended(step, end) => Some((*step, end.seen?.0, &**end)),
+            _ => None,
+        })
+    }
+
+    pub(super) fn remove_events(&mut self, topic: Uuid) {
+        let is_of_topic = |end: &End| end.seen.is_some_and(|it| it.0 == topic);
+        self.commands.retain(|it| !matches!(it, Command::Ended(_, end) if is_of_topic(end)));
+    }
+
+    /// Returns the position of the last event of a topic that has reached the saga, or 0.
+    pub(super) fn last_event(&self, topic: Uuid) -> i64 {
+        let waiting = self.events().filter(|it| it.1 == topic).filter_map(|it| Some(it.2.seen?.1));
+        let all = waiting.chain(self.seen_events.get(&topic).copied());
+        all.map(|it| it.position).max().unwrap_or(0)
+    }
+
+    /// Whether the state shows which events of a topic the saga has received.
+    pub(super) fn remembers(&self, topic: Uuid) -> bool {
+        self.seen_events.len() < MAX_EXPIRED_TOPICS || self.seen_events.contains_key(&topic)
+    }
+
+    /// Removes the oldest topics without kept events, if there are too many.
+    pub(super) fn forget_old_topics(&mut self, now: DateTime<Utc>) {
+        let excess = self.seen_events.len().saturating_sub(MAX_EXPIRED_TOPICS);
+        if excess > 0 {
+            let expired = self.seen_events.iter().filter(|(_, it)| it.until + SEEN_MARGIN <= now);
+            let mut expired: Vec<_> = expired.map(|(topic, it)| (it.until, *topic)).collect();
+            expired.sort_unstable();
+            for (_, topic) in expired.iter().take(excess) {
+                self.seen_events.remove(topic);
+            }
+        }
+    }
+
     /// Removes the results that no step waits for any more.
     pub(super) fn remove_unwanted(&mut self, progress: &Progress) {
-        self.remove_results(|step| {
-            progress.steps.get(step).is_none_or(|it| it.status != StepStatus::Running)
-        });
+        self.remove_results(|step| !progress.is_running(step));
     }
 
     /// Returns the receipts of the signals that the saga has not read.
@@ -424,7 +478,10 @@ impl SagaInfo {
                 if let Some((topic, seen)) = end.seen {
                     // An earlier event may be kept longer.
                     let last = self.seen_events.entry(topic).or_insert(seen);
-                    *last = Seen { until: last.until.max(seen.until), ..seen };
+                    *last = Seen {
+                        position: last.position.max(seen.position),
+                        until: last.until.max(seen.until),
+                    };
                 }
             }
             _ => {}

@@ -1,7 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -19,7 +19,8 @@ use super::{
     active_saga::{ActiveSaga, Terms},
     alarms::Alarms,
     events, failures,
-    info::SagaInfo,
+    info::{SagaInfo, SagaStatus},
+    intake::Intake,
     lanes::{self, Lanes, function_lane},
     outcomes::Outcomes,
     sagas::Options,
@@ -29,6 +30,7 @@ use super::{
     storage::{FINISHED, PAGE, UNFINISHED, commit, journal_name, read_journal},
     task,
     trace::{self, Trace},
+    verify::log_warning,
 };
 use crate::{
     background::{self, Failures, RENEWAL_RETRY_PAUSE, boxed},
@@ -62,6 +64,9 @@ const LONG_JOURNAL: u64 = 32;
 /// A parent with so many steps stays in memory between the ends of its children, also if these need all places.
 const MANY_STEPS: usize = 256;
 
+/// The names of steps can come from data.
+const MAX_WARNINGS: usize = 100;
+
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Everything that the sagas of one instance share.
@@ -84,6 +89,9 @@ pub(super) struct Instance {
     pub(super) work_queue: OnceCell<WorkQueue>,
     pub(super) slots: Arc<Slots>,
     pub(super) alarms: Alarms,
+    pub(super) intake: Intake,
+    /// The warnings that were logged, with the names of their functions.
+    pub(super) warnings: Mutex<BTreeSet<(String, String)>>,
     /// Notified when a saga of this instance has committed a single child. Several are shared with other instances.
     pub(super) has_child: Notify,
     /// Notified when a saga of this instance has committed a letter.
@@ -182,6 +190,7 @@ impl Instance {
             self.has_mail.notify_one();
         }
         self.learn_patches(&saga.info().name, saga.unstored_entries());
+        self.warn_of_repeats(saga);
         saga.set_stored();
         statuses.into_iter().for_each(|status| events::record(status, saga.info()));
         if let Some(time) = saga.released_until() {
@@ -191,6 +200,19 @@ impl Instance {
             self.outcomes.publish(saga.info());
         }
         Ok(())
+    }
+
+    /// Logs each warning once.
+    fn warn_of_repeats(&self, saga: &ActiveSaga) {
+        let (progress, function) = (saga.progress(), &saga.info().name);
+        let first_new = saga.unstored_steps().next().map_or(usize::MAX, |(step, _)| step);
+        for step in progress.repeats.iter().rev().take_while(|step| **step >= first_new) {
+            let warning = progress.repeat_warning(*step);
+            let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+            if logged.len() < MAX_WARNINGS && logged.insert((function.clone(), warning.clone())) {
+                log_warning(function, &warning);
+            }
+        }
     }
 
     /// Returns the changes of a saga, with its events.
@@ -387,15 +409,28 @@ impl Instance {
         background::repeat(CLEANUP_INTERVAL, "finished sagas not deleted", round).await;
     }
 
+    /// Whether the parent of a finished saga can still undo it. That parent may have finished, and be undone by its own.
+    async fn may_be_undone(&self, child: &SagaInfo) -> Result<bool> {
+        let Some(address) = child.parent.as_ref().filter(|_| !child.is_detached) else {
+            return Ok(false);
+        };
+        // In this order, a parent is found that ends or is reopened between the queries.
+        for kind in [UNFINISHED, FINISHED, UNFINISHED] {
+            let Some(item) = self.store.item(kind, &address.saga).await? else { continue };
+            let Ok(parent) = SagaInfo::from_item(&item) else { return Ok(true) };
+            let is_child = parent.parent.is_some() && !parent.is_detached;
+            let is_open =
+                kind == UNFINISHED || (parent.status == SagaStatus::Completed && is_child);
+            return Ok(is_open && parent.run_id() == address.run_id);
+        }
+        Ok(false)
+    }
+
     async fn delete_due_sagas(&self) -> Result<()> {
         let with_journal = |saga: Item| async move {
             let changes = Changes::new().delete_journal(journal_name(&saga.key));
             let Ok(info) = SagaInfo::from_item(&saga) else { return Ok(Some(changes)) };
-            // Its parent may still undo it.
-            if let Some(parent) = info.parent.as_ref().filter(|_| !info.is_detached)
-                && let Some(item) = self.store.item(UNFINISHED, &parent.saga).await?
-                && SagaInfo::from_item(&item).is_ok_and(|it| it.run_id() == parent.run_id)
-            {
+            if self.may_be_undone(&info).await? {
                 return Ok(None);
             }
             Ok(Some(if info.has_run_journal {

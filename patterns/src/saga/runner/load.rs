@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use chrono::DateTime;
-use postrider_core::{Error, ErrorKind, Escaped, Result};
+use postrider_core::{ErrorKind, Escaped, Result};
 
 use super::{
     active_saga::ActiveSaga,
-    client::SagaClient,
     failures::Failures,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
     lanes::{function_lane, is_parked, parked, patch_lane, unparked},
+    steps::check_waits,
     storage::{UNFINISHED, read_journal},
 };
 use crate::{
@@ -73,12 +73,12 @@ impl Instance {
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
         let (mut saga, unknown_patch) =
             ActiveSaga::resume(info, item.version, function, &journal, now);
-        // A signal that was committed before a deadline wins, also if no instance ran since.
-        if saga.may_miss_signal(now) {
-            let postman = SagaClient { is_postman: true, ..SagaClient::new(&self.store) };
-            if !Box::pin(postman.deliver_signals(id, None)).await?.moved.is_empty() {
-                return Err(Error::new(ErrorKind::Conflict, "read", "signals have arrived"));
-            }
+        // Otherwise its deadline would pass, as if the event had not been published.
+        if function.is_some()
+            && !saga.is_at_rest()
+            && let Err(reason) = check_waits(self.steps.events(), saga.info(), saga.progress())
+        {
+            saga.stop(&reason, now);
         }
         if saga.may_have_failures() {
             saga.restore_failures(Failures::read(store, saga.info()).await?);

@@ -11,6 +11,13 @@
 //! | `task/ID` | the wait for a task. Its worker commits `notice/ID` with the end |
 //! | `wait/TOPIC/RUN/STEP` | the wait for an event |
 //! | `event/TOPIC/POSITION` | an event, while it is kept |
+//!
+//! Earlier releases refuse a letter with a new field, so further data about events is among the receipts:
+//!
+//! | key | receipt |
+//! |---|---|
+//! | `arrival/TOPIC/POSITION` | when an event was published. It outlives the event |
+//! | `intake/QUEUE` | when the event was published that a subscription has last offered |
 
 use std::time::Duration;
 
@@ -25,6 +32,7 @@ use super::{
     storage::{decode, encode},
 };
 use crate::{
+    error::{HandlerError, codes},
     message::derived_id,
     saga::Outcome,
     store::{
@@ -116,12 +124,24 @@ impl Letter {
     pub(super) fn post_end(to: StepAddress, end: End) -> ItemChange {
         // A later end must not overwrite one that the postman is about to delete.
         let kind = (u8::from(end.is_settled), u8::from(end.outcome.is_ok()));
-        let key = format!("end/{}/{}/{}{}", to.run_id, to.step, kind.0, kind.1);
+        let key = format!("{}{}/{}{}", end_prefix(to.run_id), to.step, kind.0, kind.1);
         Self::Ended(to, end).post(key)
     }
 }
 
 impl Receipt {
+    /// The code of the answer to a signal that the saga keeps, because it cannot decode it.
+    pub(super) const KEPT: &str = "SIGNAL_UNDECODABLE";
+
+    pub(super) fn undecodable(problem: String) -> Self {
+        Self::Answered(Err(HandlerError::invalid(problem).with_code(Self::KEPT)))
+    }
+
+    pub(super) fn withdrawn() -> Self {
+        let why = "the sender has withdrawn the signal";
+        Self::Answered(Err(HandlerError::rejected(codes::WITHDRAWN, why)))
+    }
+
     pub(super) fn put(&self, id: Uuid, now: DateTime<Utc>) -> ItemChange {
         ItemChange::put(SAGA_RECEIPT, id.to_string(), encode(self)).due_at(now + RECEIPT_TIME)
     }
@@ -135,16 +155,20 @@ pub(super) fn signal_prefix(saga_id: &str) -> String {
     format!("{SIGNALS}{}/", derived_id([saga_id.as_bytes()]))
 }
 
-pub(super) fn watch_key(task: &str) -> String {
-    format!("task/{task}")
+pub(super) fn end_prefix(run_id: Uuid) -> String {
+    format!("end/{run_id}/")
 }
 
 pub(super) fn wait_prefix(topic: Uuid) -> String {
     format!("wait/{topic}/")
 }
 
+pub(super) fn own_wait_prefix(topic: Uuid, run_id: Uuid) -> String {
+    format!("{}{run_id}/", wait_prefix(topic))
+}
+
 pub(super) fn wait_key(topic: Uuid, of: &StepAddress) -> String {
-    format!("{}{}/{}", wait_prefix(topic), of.run_id, of.step)
+    format!("{}{}", own_wait_prefix(topic, of.run_id), of.step)
 }
 
 pub(super) fn event_prefix(topic: Uuid) -> String {
@@ -153,6 +177,18 @@ pub(super) fn event_prefix(topic: Uuid) -> String {
 
 pub(super) fn event_key(topic: Uuid, position: i64) -> String {
     format!("{}{position:020}", event_prefix(topic))
+}
+
+pub(super) fn arrival_prefix(topic: Uuid) -> String {
+    format!("arrival/{topic}/")
+}
+
+pub(super) fn arrival_key(topic: Uuid, position: i64) -> String {
+    format!("{}{position:020}", arrival_prefix(topic))
+}
+
+pub(super) fn intake_key(tenant: &Tenant, queue: &str) -> String {
+    format!("intake/{}", derived_id([tenant.as_str(), queue].map(str::as_bytes)))
 }
 
 pub(super) fn deletion(key: impl Into<String>) -> ItemChange {

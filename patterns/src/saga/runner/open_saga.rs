@@ -36,6 +36,19 @@ impl OpenSaga {
             (self.lane.name, self.has_new_lane) = (usual, true);
         }
     }
+
+    /// Returns the change that stores the state. It makes the saga due, unless an instance runs it or it stays stuck.
+    pub(super) fn change(&self) -> ItemChange {
+        let Self { info, item, .. } = self;
+        let wakes = item.owner.is_none() && (info.status != SagaStatus::Stuck || self.wakes_stuck);
+        ItemChange {
+            due: if wakes { Some(DateTime::UNIX_EPOCH) } else { item.due },
+            owner: item.owner,
+            expected: Expected::Version(item.version),
+            lane: self.has_new_lane.then(|| self.lane.clone()),
+            ..ItemChange::put(UNFINISHED, &*item.key, info.encode())
+        }
+    }
 }
 
 impl SagaClient {
@@ -70,10 +83,9 @@ impl SagaClient {
 
     /// Stores the state together with `changes`, and wakes the saga.
     pub(super) async fn save(&self, open: OpenSaga, changes: Changes) -> Result<()> {
-        let OpenSaga { info, wakes_stuck, mut item, lane, has_new_lane } = open;
-        item.data = info.encode();
-        let mut put = ItemChange::put(UNFINISHED, &*item.key, item.data.clone());
-        put.lane = has_new_lane.then(|| lane.clone());
+        let put = open.change();
+        let OpenSaga { info, wakes_stuck, mut item, lane, .. } = open;
+        (item.data, item.due) = (put.data.clone().unwrap_or_default(), put.due);
         if !self.is_postman {
             storage::check(&Changes::new().item(put.clone()))?;
         }
@@ -83,11 +95,9 @@ impl SagaClient {
         let running = instance.as_ref().filter(|instance| !instance.stop.is_cancelled());
         let _taking = running.map(|instance| instance.tasks.token());
         if item.owner.is_none() && (info.status != SagaStatus::Stuck || wakes_stuck) {
-            item.due = Some(DateTime::UNIX_EPOCH);
             slot = instance.as_ref().and_then(|instance| instance.take(&mut item, &lane));
         }
-        let expected = Expected::Version(item.version);
-        let put = ItemChange { due: item.due, owner: item.owner, expected, ..put };
+        let put = ItemChange { due: item.due, owner: item.owner, ..put };
         let committed = self.store.commit(Changes::new().item(put).and(changes)).await;
         item.version += 1;
         match (instance, slot) {

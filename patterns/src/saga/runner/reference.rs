@@ -187,7 +187,13 @@ impl<I: SagaInput> SagaRef<I> {
         if matches!(self.info().await?.result, Some(Err(_))) {
             return Ok(());
         }
-        self.client()?.cancel(self.id.as_str(), reason).await.map_err(taken_id)
+        match self.client()?.cancel(self.id.as_str(), reason).await {
+            // It has failed just now.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                if matches!(self.info().await?.result, Some(Err(_))) { Ok(()) } else { Err(error) }
+            }
+            cancelled => cancelled.map_err(taken_id),
+        }
     }
 
     /// Lets a signal start the saga with `input`, if no saga has the ID. A saga that has ended does not start again.
@@ -225,7 +231,7 @@ impl<I: SagaInput> SagaRef<I> {
     /// - [`SagaError::Refused`] if the saga has refused it. The code is
     ///   [`SIGNAL_UNREAD`](crate::codes::SIGNAL_UNREAD) if the saga has ended without reading it, and
     ///   [`NO_REPLY`](crate::codes::NO_REPLY) if it has dropped the handle of the reply
-    /// - [`SagaError::Stuck`] if the saga is stuck. It keeps the signal
+    /// - [`SagaError::Stuck`] if the saga is stuck, or cannot decode the signal. It keeps the signal
     /// - [`SagaError::Other`] with the errors of [`SagaRef`], or if the service in this process stops
     pub async fn ask<S: Signal>(&self, signal: &S) -> Result<S::Reply, SagaError> {
         let (client, mut letter) = (self.client()?, self.letter(signal)?);
@@ -251,7 +257,7 @@ impl<I: SagaInput> SagaRef<I> {
                     return Err(not_found(id, "the saga has ended"));
                 }
             }
-            None if letter.start.is_some() => {}
+            None if letter.start.is_some() || client.status(id).await?.is_some() => {}
             None => {
                 return Err(not_found(
                     id,

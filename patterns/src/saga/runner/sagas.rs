@@ -1,7 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -12,8 +12,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     alarms::Alarms,
+    client::SagaClient,
     info::SagaInfo,
     instance::Instance,
+    intake::Intake,
     lanes::{Lanes, function_of},
     requests,
     running::RunningSagas,
@@ -29,7 +31,7 @@ use crate::{
     io::Need,
     middleware::Defaults,
     outbox::{Hold, OutboxRelay},
-    pubsub::{Event, EventBus},
+    pubsub::{self, Event, EventBus, Subscription},
     rpc::RpcClient,
     saga::{
         Saga, SagaFunction, SagaInput, other_waits::Samples, payload::first_name, steps::StepSaga,
@@ -49,6 +51,8 @@ pub struct Sagas {
     functions: BTreeMap<String, SagaFunction>,
     duplicate: Option<String>,
     events: BTreeSet<&'static str>,
+    /// Those of the subscriptions that offer the events.
+    event_queues: Vec<String>,
     options: Options,
     outbox_grace: Duration,
     started: watch::Sender<Option<RunningSagas>>,
@@ -75,6 +79,7 @@ impl Sagas {
             )]),
             duplicate: None,
             events: BTreeSet::new(),
+            event_queues: Vec::new(),
             outbox_grace: Duration::from_secs(10),
             started: watch::Sender::default(),
             options: Options {
@@ -116,6 +121,17 @@ impl Sagas {
     /// [waits](Saga::event) for any other type is stuck, instead of waiting for ever.
     pub fn expect_event<E: Event>(mut self) -> Self {
         self.events.insert(first_name::<E>());
+        self
+    }
+
+    /// Names a durable subscription that [offers](super::SagaClient::offer_delivered_event) the events.
+    ///
+    /// Before a saga that waits for an event passes a deadline, the earlier events in the outbox and in this subscription
+    /// are taken in. It waits for that at most 15 minutes, or 90 seconds if the subscription makes no progress.
+    pub fn events_from(mut self, subscription: &Subscription) -> Self {
+        // An invalid subscription fails when it starts.
+        let plan = pubsub::plan(subscription, &self.transport);
+        self.event_queues.extend(plan.into_iter().flat_map(|it| it.queues));
         self
     }
 
@@ -195,6 +211,9 @@ impl Sagas {
     /// Replays all unfinished sagas of this tenant with the functions of this program, without effects. Returns those that
     /// would be stuck, with the [problem](SagaInfo::problem). Call this before a new release is deployed.
     ///
+    /// It also checks what a saga will need later: the types of event that it waits for, the types of its unread signals, and
+    /// its local undos, including those of children that have succeeded. It logs the [warnings](crate::saga::Progress::warnings).
+    ///
     /// The sagas of another running service are left out. An instance that shares a function with this program counts as
     /// its earlier release, so the sagas of a removed function are returned.
     ///
@@ -202,7 +221,7 @@ impl Sagas {
     ///
     /// The errors of the store.
     pub async fn verify(&self) -> Result<Vec<SagaInfo>> {
-        verify(&self.transport, &self.store, &self.functions).await
+        verify(&self.transport, &self.store, &self.functions, &self.events).await
     }
 
     /// Starts to execute sagas, including those of instances that have crashed and of absent in-memory
@@ -218,7 +237,17 @@ impl Sagas {
     /// - the errors of [`RpcClient::new`] and [`EventBus::new`], and of [`Transport::declare`] if requests are accepted
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
-        let Self { transport, store, functions, options, outbox_grace, started, events, .. } = self;
+        let Self {
+            transport,
+            store,
+            functions,
+            options,
+            outbox_grace,
+            started,
+            events,
+            event_queues,
+            ..
+        } = self;
         Need::SAGAS.check(&*transport)?;
         if options.accepts_requests {
             Need::SAGA_REQUESTS.check(&*transport)?;
@@ -240,6 +269,8 @@ impl Sagas {
         let env = with_clock_of(&store, transport.env());
         let abort = CancellationToken::new();
         let counters = Arc::new(Counters::new("sagas"));
+        let steps =
+            StepRunner::new(client, SagaClient::new(&store).on(&transport), &counters, events);
         let instance = Arc::new(Instance {
             store,
             owner: env.new_id(),
@@ -248,7 +279,7 @@ impl Sagas {
             samples: Samples::new(&functions),
             functions,
             options,
-            steps: StepRunner::new(client, transport.env().clone(), &counters, events),
+            steps,
             env,
             bus,
             transport: json,
@@ -257,6 +288,8 @@ impl Sagas {
             has_child: Notify::new(),
             has_mail: Notify::new(),
             alarms: Alarms::default(),
+            intake: Intake::new(event_queues),
+            warnings: Mutex::default(),
             outcomes: Arc::default(),
             tasks: TaskTracker::new(),
             counters,

@@ -18,7 +18,7 @@ use crate::{
     error::{HandlerError, codes},
     saga::{Action, Cause, StepId, StepProgress, StepStatus, payload::Route},
     store::{Changes, ItemChange},
-    work_queue::WorkQueue,
+    work_queue::{WorkQueue, step_task},
 };
 
 /// The first look at a task, in case its worker sends no notice.
@@ -45,22 +45,25 @@ impl Instance {
     /// Call [`prepare_tasks`](Self::prepare_tasks) first.
     pub(super) fn sent_changes(&self, saga: &ActiveSaga) -> Result<Changes> {
         let (info, now, mut changes) = (saga.info(), self.env.timestamp(), Changes::new());
-        if saga.unstored_entries().is_empty() {
-            return Ok(changes);
-        }
-        for (step, progress) in saga.unstored_steps() {
-            changes = changes.and(self.start_step(info, step, progress, now)?);
-        }
+        changes
+            .items
+            .extend(saga.unstored_receipts().iter().map(|(id, receipt)| receipt.put(*id, now)));
         for step in saga.new_recalls() {
             let (action, by) = (&saga.step(step).request.action, info.address(step));
             let id = info.started_id(step, action).unwrap_or_default();
             changes = changes.item(match action {
                 Action::Task(_) => {
-                    Letter::Watch(by, Watch::Cancellation).post(mail::watch_key(&id))
+                    Letter::Watch(by, Watch::Cancellation).post(step_task::watch_key(&id))
                 }
                 _ => Letter::Recall { child: id, by }
                     .post(format!("recall/{}/{step}", info.run_id())),
             });
+        }
+        if saga.unstored_entries().is_empty() {
+            return Ok(changes);
+        }
+        for (step, progress) in saga.unstored_steps() {
+            changes = changes.and(self.start_step(info, step, progress, now)?);
         }
         for step in ended_steps(saga) {
             if let Action::Event { name, key } = &saga.step(step).request.action {
@@ -70,9 +73,6 @@ impl Instance {
                 )));
             }
         }
-        changes
-            .items
-            .extend(saga.unstored_receipts().iter().map(|(id, receipt)| receipt.put(*id, now)));
         if info.status.is_final() {
             changes.items.extend(info.unread_receipts().map(|id| unread().put(id, now)));
             if let (Some(parent), Some(outcome), false) =
@@ -139,7 +139,7 @@ fn wait_for(saga: &ActiveSaga, step: StepId, now: DateTime<Utc>) -> Option<ItemC
     match action {
         Action::Task(_) => {
             let watch = if saga.is_after_pivot(step) { Watch::Success } else { Watch::End };
-            let key = mail::watch_key(&info.started_id(step, action)?);
+            let key = step_task::watch_key(&info.started_id(step, action)?);
             Some(Letter::Watch(of, watch).post(key).due_at(now + FIRST_LOOK))
         }
         Action::Event { name, key } => {

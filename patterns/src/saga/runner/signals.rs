@@ -41,6 +41,8 @@ pub(super) struct Delivered {
     pub(super) moved: Vec<String>,
     /// That of the caller's own signal, if it has a key.
     pub(super) receipt: Option<Uuid>,
+    /// Whether committed signals remain, because the saga has no room.
+    pub(super) has_more: bool,
 }
 
 impl Target {
@@ -55,7 +57,7 @@ impl Target {
 
 impl SignalLetter {
     /// The start time distinguishes sagas that have had the same ID.
-    fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
+    pub(super) fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
         let started = info.started_at.timestamp_millis().to_string();
         Some(derived_id(
             [&self.saga, &started, &self.name, self.key.as_ref()?].map(String::as_bytes),
@@ -98,22 +100,14 @@ impl SagaClient {
     async fn try_signals(&self, saga_id: &str, own: Option<&SignalLetter>) -> Result<Delivered> {
         // The state is read first, so that its version also guards the mail.
         let mut target = self.signal_target(saga_id).await?;
-        let query =
-            ItemQuery::new(SAGA_MAIL, MAX_COMMANDS + 1).with_prefix(mail::signal_prefix(saga_id));
-        let mut letters = Vec::new();
-        for item in self.store.items(&query).await? {
-            if let Letter::Signal(letter) = Letter::from_item(&item)? {
-                letters.push((item, letter));
-            }
-        }
+        let letters = self.committed_signals(saga_id).await?;
         if letters.is_empty() && own.is_none() {
             return Ok(Delivered::default());
         }
         if target.is_none() {
-            target = letters.iter().map(|(_, it)| it).chain(own).find_map(|letter| {
-                let ((tenant, input), name) = (letter.start.clone()?, letter.function.as_ref()?);
-                Some(Target::New(tenant, pending::of_client(saga_id, name, input, &self.env())))
-            });
+            let mut all = letters.iter().map(|(_, it)| it).chain(own);
+            let started = all.find_map(|letter| self.started_by(letter));
+            target = started.map(|(tenant, info)| Target::New(tenant, info));
         }
         let Some(mut target) = target else {
             return match own {
@@ -144,6 +138,7 @@ impl SagaClient {
             };
             match added {
                 Err(error) if error.kind() == ErrorKind::Rejected && own.is_none() => {
+                    delivered.has_more = true;
                     let due =
                         self.now() + if delivered.moved.is_empty() { WHEN_FULL } else { SOON };
                     let later = ItemChange::put(SAGA_MAIL, item.key, item.data).due_at(due);
@@ -178,6 +173,29 @@ impl SagaClient {
         }
         self.save_signals(target, changes).await?;
         Ok(delivered)
+    }
+
+    async fn committed_signals(&self, saga_id: &str) -> Result<Vec<(Item, SignalLetter)>> {
+        let query =
+            ItemQuery::new(SAGA_MAIL, MAX_COMMANDS + 1).with_prefix(mail::signal_prefix(saga_id));
+        let mut letters = Vec::new();
+        for item in self.store.items(&query).await? {
+            if let Letter::Signal(letter) = Letter::from_item(&item)? {
+                letters.push((item, letter));
+            }
+        }
+        Ok(letters)
+    }
+
+    fn started_by(&self, letter: &SignalLetter) -> Option<(Tenant, SagaInfo)> {
+        let ((tenant, input), name) = (letter.start.clone()?, letter.function.as_ref()?);
+        Some((tenant, pending::of_client(&letter.saga, name, input, &self.env())))
+    }
+
+    /// Returns the saga that a committed signal is going to start, if no saga has the ID.
+    pub(super) async fn about_to_start(&self, saga_id: &str) -> Result<Option<SagaInfo>> {
+        let letters = self.committed_signals(saga_id).await?;
+        Ok(letters.iter().find_map(|(_, letter)| Some(self.started_by(letter)?.1)))
     }
 
     async fn signal_target(&self, saga_id: &str) -> Result<Option<Target>> {
@@ -215,7 +233,8 @@ impl SagaClient {
         receipts.extend(receipt);
         let state = if is_finished { unread() } else { Receipt::Waiting };
         Ok(receipt
-            .map(|id| state.put(id, self.now()))
+            // A step may withdraw its signal at the same time.
+            .map(|id| state.put(id, self.now()).expect(Expected::Absent))
             .into_iter()
             .fold(Changes::new(), Changes::item))
     }
@@ -248,7 +267,7 @@ impl SagaClient {
             )
             .await?;
         tracing::error!(saga = %Escaped(&saga_id), signals = moved.len(), "signals dropped; their saga was deleted");
-        Ok(Delivered { moved, receipt: None })
+        Ok(Delivered { moved, ..Delivered::default() })
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
-use postrider_core::{Env, Escaped};
+use postrider_core::{Env, Error, ErrorKind, Escaped};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
@@ -17,7 +17,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{active_saga::ActiveSaga, info::SagaStatus, slots::within_step};
+use super::{
+    active_saga::ActiveSaga,
+    client::SagaClient,
+    info::{SagaInfo, SagaStatus},
+    slots::within_step,
+};
 use crate::{
     background::{Backoff, stalls::handler_timeout},
     codec::{AnyEncoding, Either, FiniteJson},
@@ -25,7 +30,9 @@ use crate::{
     error::{ErrorClass, HandlerError, RpcError, codes},
     message::format_time,
     rpc::{Bus, CallOptions, CommandBody, RpcClient},
-    saga::{Action, Call, Effect, JournalEntry, Outcome, StepClosure, StepId, StuckReason},
+    saga::{
+        Action, Call, Effect, JournalEntry, Outcome, Progress, StepClosure, StepId, StuckReason,
+    },
 };
 
 /// The minimum timeout for the withdrawal of a call. Its service then has time to report that the call is still being handled.
@@ -55,6 +62,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub(super) struct StepRunner {
     client: RpcClient,
+    /// Sends signals.
+    sagas: SagaClient,
     env: Env,
     last_failure: LastFailure,
     obstacles: Obstacles,
@@ -91,14 +100,15 @@ pub(super) struct Done {
 impl StepRunner {
     pub(super) fn new(
         client: RpcClient,
-        env: Env,
+        sagas: SagaClient,
         counters: &Counters,
         events: BTreeSet<&'static str>,
     ) -> Self {
         let (last_failure, obstacles) = (counters.last_failure.clone(), counters.obstacles.clone());
         Self {
             client,
-            env,
+            env: sagas.env(),
+            sagas,
             last_failure,
             obstacles,
             command_exchange: Arc::default(),
@@ -109,19 +119,21 @@ impl StepRunner {
     /// Checks that the calls and undos of a new entry can be sent.
     pub(super) fn check_entry(&self, entry: &JournalEntry) -> Result<(), StuckReason> {
         entry.steps.iter().try_for_each(|step| {
-            match &step.action {
-                Action::Call(call) => self.check(call)?,
-                Action::Event { name, .. } if !self.events.contains(&**name) => {
-                    return Err(StuckReason::UnexpectedEvent { name: name.clone() });
-                }
-                _ => {}
+            if let Action::Call(call) = &step.action {
+                self.check(call)?;
             }
+            check_event(&self.events, &step.action)?;
             step.undo.iter().try_for_each(|undo| self.check(undo))
         })
     }
 
+    pub(super) fn events(&self) -> &BTreeSet<&'static str> {
+        &self.events
+    }
+
     pub(super) fn check(&self, call: &Call) -> Result<(), StuckReason> {
         let checked = match call.as_command() {
+            _ if call.addressee.is_some() => Ok(()),
             Some((aggregate_id, data)) => {
                 // As long as the key of a step can be.
                 let (id, timestamp) = ("0".repeat(64), format_time(self.env.timestamp()));
@@ -153,7 +165,7 @@ impl StepRunner {
         let is_local_undo = is_undo && saga.step(step).request.has_local_undo;
         let work = match is_undo {
             true if is_local_undo => Work::local_undo(saga, step),
-            true => self.undo(saga, step),
+            true => Work::undo(saga, step),
             false => Work::of(saga, step),
         };
         let request = &saga.step(step).request;
@@ -180,31 +192,36 @@ impl StepRunner {
         };
         Box::pin(attempts.run(effect, work))
     }
+}
 
-    fn undo(&self, saga: &ActiveSaga, step: StepId) -> Work {
-        let progress = saga.step(step);
-        let Some(undo) = progress.request.undo.clone().filter(|_| !saga.is_unsent(step)) else {
-            return Work::Nothing;
-        };
-        let age = self.env.timestamp() - saga.info().started_at;
-        let withdrawn = match &progress.request.action {
-            Action::Call(call) if !progress.has_succeeded => Some(Withdrawn {
-                service: call.as_command().is_none().then(|| call.service.clone()),
-                method: call.method.clone(),
-                key: saga.info().call_key(step),
-                may_be_forgotten: age.to_std().is_ok_and(|age| age >= MIN_KEY_RETENTION),
-            }),
-            _ => None,
-        };
-        Work::Undo(undo, withdrawn)
+/// Refuses a wait for a type of event that does not reach the sagas.
+fn check_event(expected: &BTreeSet<&str>, action: &Action) -> Result<(), StuckReason> {
+    match action {
+        Action::Event { name, .. } if !expected.contains(&**name) => {
+            Err(StuckReason::UnexpectedEvent { name: name.clone() })
+        }
+        _ => Ok(()),
     }
+}
+
+/// As [`check_event`], for the running steps that have no result yet.
+pub(super) fn check_waits(
+    expected: &BTreeSet<&str>,
+    info: &SagaInfo,
+    progress: &Progress,
+) -> Result<(), StuckReason> {
+    progress.awaited().try_for_each(|(step, action)| {
+        check_event(expected, action).or_else(|reason| info.result_of(step).map(drop).ok_or(reason))
+    })
 }
 
 enum Work {
     Call(Call),
     Run(StepClosure),
     Sleep(DateTime<Utc>),
-    Undo(Call, Option<Withdrawn>),
+    Undo(Call, Option<Box<Withdrawn>>),
+    /// It runs whether the call was handled or not, but only after that call.
+    LocalUndo(StepClosure, Option<Box<Withdrawn>>),
     /// The commit of its turn has done it.
     Done(Value),
     Nothing,
@@ -212,12 +229,19 @@ enum Work {
 
 /// A call that failed, but may be handled later.
 struct Withdrawn {
-    /// `None` for a command.
-    service: Option<String>,
-    method: String,
+    call: Call,
     key: String,
-    /// Whether the service may have deleted the key of a call that it has handled.
-    may_be_forgotten: bool,
+    started_at: DateTime<Utc>,
+}
+
+impl Withdrawn {
+    fn of(saga: &ActiveSaga, step: StepId) -> Option<Box<Self>> {
+        let progress = saga.step(step);
+        let Action::Call(call) = &progress.request.action else { return None };
+        let (key, started_at) = (saga.info().call_key(step), progress.started_at);
+        let is_open = !progress.has_succeeded && !saga.is_unsent(step);
+        is_open.then(|| Box::new(Self { call: call.clone(), key, started_at }))
+    }
 }
 
 impl Work {
@@ -236,15 +260,24 @@ impl Work {
         }
     }
 
+    fn undo(saga: &ActiveSaga, step: StepId) -> Self {
+        let Some(undo) = saga.step(step).request.undo.clone().filter(|_| !saga.is_unsent(step))
+        else {
+            return Self::Nothing;
+        };
+        Self::Undo(undo, Withdrawn::of(saga, step))
+    }
+
     fn local_undo(saga: &mut ActiveSaga, step: StepId) -> Self {
         let (key, undo) = (saga.info().call_key(step), saga.execution().undo_closure(step));
-        Self::Run(Box::new(move |_key_of_undo| match &undo {
+        let closure: StepClosure = Box::new(move |_key_of_undo| match &undo {
             Some(undo) => undo(key.clone()),
             None => {
                 let why = "the function of the saga is missing or has changed, and so does not create the undo";
                 Box::pin(ready(Err(HandlerError::internal(why))))
             }
-        }))
+        });
+        Self::LocalUndo(closure, Withdrawn::of(saga, step))
     }
 }
 
@@ -352,13 +385,15 @@ impl Attempts {
 
     async fn attempt(&self, work: &mut Work) -> Result<Value, Failure> {
         match work {
+            Work::Call(call) if call.addressee.is_some() => self.signal(call, false).await,
             Work::Call(call) => self.call(call).await.map(|FiniteJson(reply)| reply),
-            Work::Run(work) => {
-                let work = within_step(work(self.key.clone()));
-                let outcome = handler_timeout(self.timeout, work).await;
-                outcome
-                    .unwrap_or_else(|| Err(HandlerError::timed_out(self.timeout)))
-                    .map_err(|error| Failure { error, was_sent: true })
+            Work::Run(work) => self.run_closure(work(self.key.clone())).await,
+            Work::LocalUndo(undo, withdrawn) => {
+                if let Some(call) = withdrawn {
+                    self.withdraw(call).await?;
+                    *withdrawn = None;
+                }
+                self.run_closure(undo(self.key.clone())).await
             }
             Work::Sleep(until) => {
                 self.cancellation.run_until_cancelled(self.runner.sleep_until(*until)).await;
@@ -370,11 +405,21 @@ impl Attempts {
                 {
                     return Ok(Value::Null);
                 }
-                self.call(undo).await
+                match undo.addressee {
+                    Some(_) => self.signal(undo, true).await,
+                    None => self.call(undo).await,
+                }
             }
             Work::Done(value) => Ok(value.clone()),
             Work::Nothing => Ok(Value::Null),
         }
+    }
+
+    async fn run_closure(&self, work: BoxFuture<'static, Outcome>) -> Result<Value, Failure> {
+        handler_timeout(self.timeout, within_step(work))
+            .await
+            .unwrap_or_else(|| Err(HandlerError::timed_out(self.timeout)))
+            .map_err(|error| Failure { error, was_sent: true })
     }
 
     fn options(&self) -> CallOptions {
@@ -393,22 +438,42 @@ impl Attempts {
             .map_err(Failure::from)
     }
 
+    async fn signal(&self, call: &Call, is_undo: bool) -> Result<Value, Failure> {
+        match Box::pin(self.runner.sagas.send_step_signal(call, &self.key)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && !is_undo => {
+                let error =
+                    HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
+                Err(Failure { error, was_sent: true })
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(Value::Null),
+        }
+    }
+
     /// Returns whether the call may have been handled.
-    async fn withdraw(&self, call: &Withdrawn) -> Result<bool, Failure> {
-        let Withdrawn { service, method, key, may_be_forgotten } = call;
+    async fn withdraw(
+        &self,
+        Withdrawn { call, key, started_at }: &Withdrawn,
+    ) -> Result<bool, Failure> {
+        let age = (self.runner.env.timestamp() - *started_at).to_std().unwrap_or_default();
+        let may_be_forgotten = age >= MIN_KEY_RETENTION;
+        if call.addressee.is_some() {
+            let withdrawing = Box::pin(self.runner.sagas.withdraw_step_signal(call, key));
+            return Ok(withdrawing.await? || may_be_forgotten);
+        }
         let options = self.options().with_timeout(self.timeout.max(MIN_WITHDRAW_TIMEOUT));
-        let client = &self.runner.client;
-        let withdrawn = match service {
-            Some(service) => client.withdraw(service, method, key, options).await,
-            None => {
+        let (client, age_ms) = (&self.runner.client, age.as_millis().try_into().ok());
+        let withdrawn = match call.as_command() {
+            None => client.withdraw_aged(&call.service, &call.method, key, age_ms, options).await,
+            Some(_) => {
                 self.runner.declare_commands().await?;
-                client.withdraw_command(method, key, options).await
+                client.withdraw_command(&call.method, key, age_ms, options).await
             }
         };
         match withdrawn {
             // The servers have no common store.
             Err(error) if !error.class().is_retryable() => Ok(true),
-            Ok(was_handled) => Ok(was_handled || *may_be_forgotten),
+            Ok(was_handled) => Ok(was_handled || may_be_forgotten),
             Err(error) => Err(error.into()),
         }
     }
@@ -460,6 +525,12 @@ impl StepRunner {
         {
             sleep(rest.min(MAX_SLEEP)).await;
         }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self { error: error.into(), was_sent: true }
     }
 }
 

@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Escaped, Result};
 use serde_json::Value;
@@ -11,10 +11,11 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    active_saga::ActiveSaga,
+    active_saga::{ActiveSaga, CaughtUp},
     effects::Effects,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
+    intake::TakenIn,
     load::RETRIES,
     slots::{Slot, Update},
     storage::read_journal,
@@ -31,6 +32,9 @@ const MAX_IDLE: Duration = Duration::from_secs(5);
 
 /// The time that steps wait for the store to record a failed attempt.
 const MAX_REPORT_TIME: Duration = Duration::from_secs(1);
+
+/// The pause after the store has failed to show what waits for a saga.
+const CATCH_UP_PAUSE: TimeDelta = TimeDelta::seconds(1);
 
 /// Why a task ends before its saga is at rest.
 enum Interruption {
@@ -55,7 +59,14 @@ pub(super) async fn run(
         if let Some(saga) = loaded {
             let effects = Effects::default();
             let span = trace::span(&*instance.store, saga.info(), trace.take()).await;
-            let task = Task { instance: &instance, slot: &mut slot, saga, effects, sample: None };
+            let task = Task {
+                instance: &instance,
+                slot: &mut slot,
+                saga,
+                effects,
+                sample: None,
+                next_look: DateTime::UNIX_EPOCH,
+            };
             match task.run().instrument(span).await {
                 Err(Interruption::Changed) => continue,
                 Ok(status) if status.is_final() => return,
@@ -80,11 +91,13 @@ async fn begin_next_run(instance: &Instance, ended: &SagaInfo, input: &Value) ->
 }
 
 struct Task<'a> {
-    instance: &'a Instance,
+    instance: &'a Arc<Instance>,
     slot: &'a mut Slot,
     saga: ActiveSaga,
     effects: Effects,
     sample: Option<SemaphorePermit<'a>>,
+    /// The earliest time for the next attempt to catch up.
+    next_look: DateTime<Utc>,
 }
 
 impl Task<'_> {
@@ -95,8 +108,12 @@ impl Task<'_> {
             let has_failed = self.effects.report_failures(&mut self.saga, now);
             let is_waiting = self.saga.advance(now, |entry| self.instance.steps.check_entry(entry))
                 && self.saga.next_input().is_none();
-            let effects = self.saga.effects();
+            let (effects, undecided) = (self.saga.effects(), self.saga.undecided(now));
+            let obstacles = self.saga.check_obstacles(now);
+            let next_look = undecided.map(|_| self.next_look.max(now));
+            let alarm = next_look.into_iter().chain(obstacles.next_check).min();
             let continues_at = self.effects.idle_until(&self.saga, &effects).filter(|_| is_waiting);
+            let continues_at = continues_at.map(|time| alarm.map_or(time, |alarm| alarm.min(time)));
             if let Some(time) = continues_at
                 && !self.saga.is_at_rest()
                 && !self.instance.keeps(&self.saga, time, now)
@@ -115,8 +132,12 @@ impl Task<'_> {
             {
                 return Err(Box::pin(begin_next_run(self.instance, self.saga.info(), input)).await);
             }
-            if has_failed {
+            if has_failed || obstacles.are_new {
                 self.store_failures().await;
+            }
+            if let Some(time) = undecided.filter(|_| self.next_look <= now) {
+                Box::pin(self.catch_up(time)).await?;
+                continue;
             }
             let is_stopping = self.instance.stop.is_cancelled();
             if !is_stopping {
@@ -124,7 +145,7 @@ impl Task<'_> {
             } else if !self.effects.has_running_closure() {
                 return Err(Interruption::Released);
             }
-            self.wait(continues_at, is_stopping).await?;
+            self.wait(continues_at, alarm, is_stopping).await?;
         }
     }
 
@@ -132,6 +153,7 @@ impl Task<'_> {
     async fn wait(
         &mut self,
         continues_at: Option<DateTime<Utc>>,
+        alarm: Option<DateTime<Utc>>,
         is_stopping: bool,
     ) -> Result<(), Interruption> {
         let env = &self.instance.env;
@@ -158,6 +180,7 @@ impl Task<'_> {
             }
             () = woken => {}
             () = backoff => {}
+            () = async { sleep(alarm.and_then(|it| (it - now).to_std().ok()).unwrap_or_default()).await }, if alarm.is_some() => {}
             () = sleep(MAX_IDLE), if is_idle => {
                 let now = env.timestamp();
                 self.release_waiting(continues_at.unwrap_or(now), now).await;
@@ -165,6 +188,41 @@ impl Task<'_> {
             () = self.instance.stop.cancelled(), if !is_stopping => {}
         }
         Ok(())
+    }
+
+    /// Takes in the inputs from before `time`, or sets when to try that again.
+    async fn catch_up(&mut self, time: DateTime<Utc>) -> Result<(), Interruption> {
+        let pause = match self.try_catch_up(time).await {
+            Ok(pause) => pause?,
+            Err(error) => {
+                tracing::warn!(saga = self.slot.saga_id, error = %Escaped(&error), "inputs of a saga not read; retrying");
+                CATCH_UP_PAUSE
+            }
+        };
+        self.next_look = self.instance.env.timestamp() + pause;
+        Ok(())
+    }
+
+    async fn try_catch_up(
+        &mut self,
+        time: DateTime<Utc>,
+    ) -> Result<Result<TimeDelta, Interruption>> {
+        let (awaited, run_id) = (self.saga.awaited(), self.saga.info().run_id());
+        let mut until = self.instance.env.timestamp().max(time);
+        if !awaited.topics.is_empty() {
+            match self.instance.taken_in(time).await? {
+                TakenIn::Until(known) => until = until.min(known).max(time),
+                TakenIn::NotYet(pause) => return Ok(Ok(pause)),
+            }
+        }
+        let postman = self.instance.postman();
+        let has_more_signals = postman.collect(&self.slot.saga_id, run_id, awaited).await?;
+        // Another instance may have delivered some of them.
+        let Some(item) = self.instance.find_own_item(&self.slot.saga_id).await? else {
+            return Ok(Err(Interruption::Released));
+        };
+        self.saga.set_caught_up(CaughtUp { until, has_more_signals });
+        Ok(self.receive(&item).map(|()| TimeDelta::zero()))
     }
 
     /// Releases a saga that only waits, unless something other than a step may wake it.
@@ -191,7 +249,7 @@ impl Task<'_> {
 
     #[expect(clippy::needless_pass_by_ref_mut, reason = "the saga is not `Sync`")]
     async fn has_timer(&mut self) -> Result<bool> {
-        let Instance { store, functions, .. } = self.instance;
+        let Instance { store, functions, .. } = &**self.instance;
         let Some(function) = functions.get(&self.saga.info().name) else { return Ok(false) };
 
         let mut journal = Vec::new();

@@ -1,6 +1,6 @@
 //! Waits for the end of a saga, or for the reply to a signal.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{any::TypeId, future::pending, sync::Arc, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
@@ -93,7 +93,7 @@ impl SagaClient {
     }
 
     /// Waits for the reply to a signal.
-    pub(super) async fn reply<R: DeserializeOwned>(
+    pub(super) async fn reply<R: DeserializeOwned + 'static>(
         &self,
         saga_id: &str,
         receipt: Uuid,
@@ -103,10 +103,15 @@ impl SagaClient {
         loop {
             let item = self.store.item(SAGA_RECEIPT, &receipt.to_string()).await?;
             match item.map(|item| decode(saga_id, &item.data)).transpose()? {
+                Some(Receipt::Answered(Err(error))) if error.code() == Receipt::KEPT => {
+                    return Err(SagaError::Stuck(error.message().to_owned()));
+                }
                 Some(Receipt::Answered(outcome)) => {
                     return decoded(saga_id, outcome.map_err(SagaError::Refused)?);
                 }
-                Some(Receipt::Read) if size_of::<R>() == 0 => return decoded(saga_id, Value::Null),
+                Some(Receipt::Read) if TypeId::of::<R>() == TypeId::of::<()>() => {
+                    return decoded(saga_id, Value::Null);
+                }
                 Some(Receipt::Read) => {
                     let error = HandlerError::rejected(
                         codes::NO_REPLY,

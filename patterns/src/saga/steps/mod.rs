@@ -163,6 +163,7 @@ impl StepSaga {
                 params,
                 version: None,
                 former_names: &[],
+                addressee: None,
             }
         };
         self.steps.into_iter().flat_map(move |step| {

@@ -10,14 +10,14 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{alarms::Alarms, dispatch, lost::Search, notices, records::Records};
+use super::{alarms::Alarms, dispatch, lost::Search, notices, records::Records, step_task};
 use crate::{
     background::{self, Failures},
     consumer::{Defaults, Obstacles},
     io::{Need, declare_quietly},
     message::status_queue,
     store::{
-        Changes, ItemChange, Lane, StoreFeature, Tenant, delete_due,
+        Changes, Item, ItemChange, Lane, StoreFeature, Tenant, delete_due, delete_due_with,
         kinds::{TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE, TASK_WORKER},
     },
 };
@@ -215,7 +215,11 @@ impl Work {
     /// Deletes the due items of all queues. Unfinished tasks are never due.
     async fn clean_up(&self) -> Result<()> {
         let (store, owner) = (&self.records.store, self.transport.env().new_id());
-        for kind in [TASK, TASK_KEY, TASK_WORKER, TASK_ANSWER] {
+        let unless_awaited = |task: Item| async move {
+            Ok((!step_task::is_awaited(&**store, &task.key).await?).then(Changes::new))
+        };
+        delete_due_with(&**store, TASK, owner, CLEANUP_LEASE, unless_awaited).await?;
+        for kind in [TASK_KEY, TASK_WORKER, TASK_ANSWER] {
             delete_due(&**store, kind, owner, CLEANUP_LEASE).await?;
         }
         Ok(())

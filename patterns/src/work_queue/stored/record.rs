@@ -17,6 +17,8 @@ use crate::{
     version,
 };
 
+const WITHDRAWN: &str = "its saga has undone or replaced this task, so no redrive runs it";
+
 /// A record is never finished in version 1, so a worker can start a task without reading it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -221,6 +223,35 @@ impl Record {
             _ => self.with_status(StoredStatus::Cancelled, now),
         };
         Some(Self { has_cancellation: true, ..next })
+    }
+
+    /// As [`cancel`](Self::cancel), and also keeps a redrive from running a task that has failed. A worker returns it to the
+    /// dead letters.
+    pub(super) fn withdraw(&self, now: DateTime<Utc>) -> Option<Self> {
+        // Only the record has that effect, and it is unknown when the dead letter is gone.
+        let retention_seconds = marks::MAX_RETENTION.as_secs();
+        let Some(failure) = self.error.as_ref().filter(|_| self.status == StoredStatus::Failed)
+        else {
+            return self.cancel(now);
+        };
+        let why = format!("{WITHDRAWN}. It had failed with: {}", failure.message());
+        let error = HandlerError::new(failure.class(), why).with_code(failure.code().to_owned());
+        Some(Self {
+            error: Some(error),
+            retention_seconds,
+            ..self.with_status(StoredStatus::Cancelled, now)
+        })
+    }
+
+    /// Stands for a task that may still be a dead letter, although its record was deleted.
+    pub(super) fn forgotten(now: DateTime<Utc>) -> Self {
+        let error = HandlerError::not_found("its record was deleted after its retention");
+        Self {
+            status: StoredStatus::Failed,
+            error: Some(error.with_code(codes::TASK_NOT_STORED)),
+            excerpt: None,
+            ..Self::queued(&Message::new(""), &Tenant::default(), "", now)
+        }
     }
 
     /// Ends a task that is being cancelled, and whose worker has vanished. The holder stays, so that it is notified if it

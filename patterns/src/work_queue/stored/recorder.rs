@@ -15,6 +15,7 @@ use super::{
     record::Record,
     records::{Records, Versioned},
     run::{Run, Shared, give_up, patiently},
+    step_task,
     unique_key::{self, Verdict},
 };
 use crate::{
@@ -120,6 +121,14 @@ impl Recorder {
         let assumed =
             (is_first && !is_cancelled).then(|| Versioned { record: fresh.clone(), version: 1 });
         let run = Run::new(&self.shared, id, codec, wait.clone(), assumed);
+        // The handler of an earlier delivery may still run, and a saga undoes its task as soon as that has ended. If the
+        // worker has vanished, the saga ends the task.
+        let is_stopping = |it: &Record| {
+            step_task::is_step(id)
+                && it.status == StoredStatus::Running
+                && it.holder.is_some()
+                && it.has_cancellation
+        };
         let start = |record: Option<&Record>, now| {
             // The record of a failed task may have been deleted before its redrive. Any other delivery may be that of a
             // task that has ended.
@@ -127,6 +136,9 @@ impl Recorder {
                 return (fresh.redrives > 0 && !info.redelivered && !is_cancelled)
                     .then(|| fresh.running(info.attempt, Some(run.holder()), now));
             };
+            if is_stopping(record) {
+                return None;
+            }
             if record.status.is_final() || record.has_cancellation || is_cancelled {
                 return record.end(StoredStatus::Cancelled, now);
             }
@@ -142,6 +154,10 @@ impl Recorder {
         let mut has_to_wait = false;
         let started = async {
             let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };
+            if is_stopping(&record) && record.holder != Some(run.holder()) {
+                has_to_wait = true;
+                return Ok(Some(record));
+            }
             let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
             let may_run = || async {
                 match key {
@@ -169,6 +185,10 @@ impl Recorder {
             Ok(Some((StoredStatus::Duplicate, _))) => Begun::Skip(Skipped::Duplicate),
             // Not acknowledged, because this may be the only copy: one that an earlier release has redriven.
             Ok(Some((_, Some(error)))) => Begun::Settle(Disposition::DeadLetter(error)),
+            // It has ended long ago. As a dead letter, it could be redriven after its undo.
+            Ok(None) if step_task::is_step(id) && info.redelivered && fresh.redrives == 0 => {
+                Begun::Skip(Skipped::Duplicate)
+            }
             Ok(None) if !is_cancelled => Begun::Settle(Disposition::DeadLetter(not_stored())),
             Ok(_) => Begun::Skip(Skipped::Cancelled),
         };

@@ -4,9 +4,10 @@
 //! notice either, so the saga also looks at its tasks from time to time.
 
 use chrono::DateTime;
+use postrider_core::Result;
 use uuid::Uuid;
 
-use crate::store::{ItemChange, kinds::SAGA_MAIL};
+use crate::store::{ItemChange, Store, kinds::SAGA_MAIL};
 
 const PREFIX: &str = "postrider.saga.";
 const NOTICE: &str = "notice/";
@@ -15,10 +16,13 @@ pub(crate) fn id(run: Uuid, step: usize) -> String {
     format!("{PREFIX}{}.{step}", run.simple())
 }
 
+pub(super) fn is_step(id: &str) -> bool {
+    id.starts_with(PREFIX) && id.len() < 100
+}
+
 /// Returns `None` for other tasks.
 pub(super) fn notice(id: &str) -> Option<ItemChange> {
-    let is_step = id.starts_with(PREFIX) && id.len() < 100;
-    is_step.then(|| {
+    is_step(id).then(|| {
         ItemChange::put(SAGA_MAIL, format!("{NOTICE}{id}"), "").due_at(DateTime::UNIX_EPOCH)
     })
 }
@@ -26,4 +30,19 @@ pub(super) fn notice(id: &str) -> Option<ItemChange> {
 /// Returns the ID of the task, if this is the key of a notice.
 pub(crate) fn of_notice(key: &str) -> Option<&str> {
     key.strip_prefix(NOTICE)
+}
+
+/// Returns the beginning of the keys of all notices for a run.
+pub(crate) fn notice_prefix(run: Uuid) -> String {
+    format!("{NOTICE}{PREFIX}{}.", run.simple())
+}
+
+/// Returns the key of the letter with which a saga waits for the task.
+pub(crate) fn watch_key(id: &str) -> String {
+    format!("task/{id}")
+}
+
+/// Whether a saga has yet to read the end of the task, or waits for its redrive.
+pub(super) async fn is_awaited(store: &dyn Store, id: &str) -> Result<bool> {
+    Ok(is_step(id) && store.item(SAGA_MAIL, &watch_key(id)).await?.is_some())
 }

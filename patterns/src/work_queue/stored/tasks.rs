@@ -303,6 +303,14 @@ impl Tasks {
         ended.map_or(Ok(Changes::new()), |record| record.changes(id, Some(version)))
     }
 
+    /// Returns the changes that [withdraw](Record::withdraw) the task of a saga. They conflict if it changes before their commit.
+    pub(crate) async fn withdrawal(&self, id: &str) -> Result<Changes> {
+        let (found, now) = (self.records.read(id).await?, self.records.now());
+        let version = found.as_ref().map(|it| it.version);
+        let withdrawn = found.map_or_else(|| Record::forgotten(now), |it| it.record).withdraw(now);
+        withdrawn.map_or(Ok(Changes::new()), |record| record.changes(id, version))
+    }
+
     /// Looks for the due debounced tasks of a [maintained](Self::maintain) queue after `delay`.
     pub(super) fn publish_after(&self, queue: &str, delay: Duration) {
         let Some(broker) = &self.broker else { return };

@@ -233,6 +233,8 @@ impl<S> ServiceBuilder<S> {
 impl Parts {
     async fn build(self) -> Result<Service> {
         let Self { post, mut service, .. } = self;
+        let events = self.subscriptions.get(sagas::AWAITED);
+        let sagas = self.sagas.map(|it| events.into_iter().fold(it, Sagas::events_from));
         service = self.workers.into_values().fold(service, Service::worker);
         service = self.servers.into_values().fold(service, Service::rpc);
         for subscription in self.subscriptions.into_values() {
@@ -248,7 +250,7 @@ impl Parts {
             service = service.scheduler(scheduler);
         }
         if self.has_sagas {
-            let sagas = self.sagas.ok_or_else(|| no_store().with_context("part", "sagas"))?;
+            let sagas = sagas.ok_or_else(|| no_store().with_context("part", "sagas"))?;
             let names = self.saga_names.into_iter().chain([StepSaga::NAME.to_owned()]);
             post.add_sagas(names, &sagas.handle());
             service = service.with_sagas(sagas);

@@ -17,7 +17,7 @@ use crate::{
     saga::SagaInput,
 };
 
-const AWAITED: &str = "saga_events";
+pub(super) const AWAITED: &str = "saga_events";
 const STARTING: &str = "saga_starts";
 
 impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
@@ -77,7 +77,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     /// Lets sagas [wait](Saga::event) for events of this type. Each event is kept for `keep`, at most 366 days, for the steps
     /// that begin to wait after its arrival.
     ///
-    /// The events pass through the ordered [subscription](Self::subscription) `saga_events`.
+    /// The events pass through the ordered [subscription](Self::subscription) `saga_events`. A deadline
+    /// [waits](crate::Sagas::events_from) for those that were published before it.
     pub fn saga_event<E: Event>(mut self, keep: Duration) -> Self {
         let Self { parts, .. } = &mut self;
         let ordered = || Subscription::durable(&parts.name, AWAITED).ordered_by_key(1);
@@ -85,7 +86,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         let post = parts.post.clone();
         let offer = move |event: E, context: Context| {
             let post = post.clone();
-            async move { Ok(post.saga_client()?.offer_event(&event, context.message_id(), keep).await?) }
+            async move { Ok(post.saga_client()?.offer_delivered_event(&event, &context, keep).await?) }
         };
         self.sagas(|sagas| sagas.expect_event::<E>()).subscription(AWAITED, |it| it.on(offer))
     }
@@ -95,11 +96,32 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     /// The events pass through the [subscription](Self::subscription) `saga_starts`. A repeat does nothing. An event without a
     /// key becomes a dead letter, and so does an event if its key is the ID of a saga with another input.
     pub fn start_saga_on<E: Event + SagaInput>(self) -> Self {
-        self.event_in(STARTING, async |post: Postrider, event: E| {
+        self.start_saga_with(|event: &E| {
             let why = || format!("'{}' has no key for the ID of its saga; add `key = field` to its `#[event(…)]`", E::TYPE);
-            let id = event.aggregate_id().ok_or_else(|| HandlerError::invalid(why()))?;
-            post.saga(&*id).start(&event).await?;
-            Ok::<_, HandlerError>(())
+            Ok(event.aggregate_id().ok_or_else(|| HandlerError::invalid(why()))?.into_owned())
+        })
+    }
+
+    /// As [`start_saga_on`](Self::start_saga_on), but `id` returns the ID of the saga. Sagas of all types share their IDs, so
+    /// use this to start several for one key, as with `|it: &Paid| format!("shipping-{}", it.order)`.
+    pub fn start_saga_with_id<E: Event + SagaInput>(
+        self,
+        id: impl Fn(&E) -> String + Send + Sync + 'static,
+    ) -> Self {
+        self.start_saga_with(move |event| Ok(id(event)))
+    }
+
+    fn start_saga_with<E: Event + SagaInput>(
+        self,
+        id: impl Fn(&E) -> Result<String, HandlerError> + Send + Sync + 'static,
+    ) -> Self {
+        let id = Arc::new(id);
+        self.event_in(STARTING, move |post: Postrider, event: E| {
+            let id = id(&event);
+            async move {
+                post.saga(id?).start(&event).await?;
+                Ok::<_, HandlerError>(())
+            }
         })
     }
 }

@@ -136,3 +136,35 @@ async fn a_child_without_a_function_is_stuck_and_can_be_cancelled() {
     saga.cancel("no").await.unwrap();
     assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_child_is_undone_if_its_result_cannot_be_decoded() {
+    let world = World::new();
+    let changed = async |saga: Saga, it: Part| part(saga, it).await.map(|()| "a new result");
+    let whole = async |saga: Saga, _: Whole| saga.child(&quick("a")).await.map(|()| String::new());
+    let _service = world.start(|it| it.saga_fn(whole).saga("part", changed)).await;
+    assert_eq!(code(in_time(world.post.saga("1").run(&Whole)).await), "UNDECODABLE");
+    assert_eq!(world.log.lines(), ["do a", "undo a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_that_has_undone_itself_gets_no_second_undo() {
+    // It fails, or it is cancelled before that.
+    for seconds in [0, 100] {
+        let world = World::new();
+        let failing = async |saga: Saga, it: Part| {
+            part(saga, it).await?;
+            Err::<(), _>(HandlerError::internal("no"))
+        };
+        let whole = move |saga: Saga, _: Whole| async move {
+            tokio::select! {
+                done = saga.child(&Part { seconds, ..quick("a") }).undo_step(note, "refund".to_owned()) => done?,
+                () = saga.sleep(10 * SECOND) => {}
+            }
+            Ok::<_, HandlerError>(String::new())
+        };
+        let _service = world.start(|it| it.saga_fn(whole).saga_fn(failing)).await;
+        assert_eq!(in_time(world.post.saga("1").run(&Whole)).await.is_ok(), seconds > 0);
+        assert_eq!(world.log.lines(), ["do a", "undo a"]);
+    }
+}

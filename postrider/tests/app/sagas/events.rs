@@ -1,3 +1,4 @@
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -55,4 +56,105 @@ async fn a_wait_for_an_event_that_the_service_lacks_is_stuck() {
     let world = World::new();
     let _service = world.start(|it| it.saga_fn(follow)).await;
     assert!(problem(in_time(world.post.saga("a").run(&Follow(1))).await).contains("saga_event"));
+}
+
+/// Counts the events until a deadline.
+async fn count(saga: Saga, _: Follow) -> Result<Vec<u32>, HandlerError> {
+    let (deadline, mut seen) = (saga.now() + MINUTE, Vec::new());
+    loop {
+        tokio::select! {
+            moved = saga.event::<Moved>(1) => seen.push(moved?.1),
+            () = saga.sleep_until(deadline) => return Ok(seen),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_that_were_published_in_time_win_after_a_downtime() {
+    for joins_commit in [false, true] {
+        let world = World::new();
+        let start = || world.start(|it| it.saga_fn(count).saga_event::<Moved>(MINUTE));
+        let (service, saga) = (start().await, world.post.saga("a"));
+        saga.start(&Follow(0)).await.unwrap();
+        sleep(SECOND).await;
+        service.stop().await;
+        for number in 0..5 {
+            match joins_commit {
+                true => {
+                    let changes = world.post.publish_on_commit(&Moved(1, number)).await.unwrap();
+                    world.post.commit(changes).await.unwrap();
+                }
+                false => drop(world.post.publish(&Moved(1, number)).await.unwrap()),
+            }
+            sleep(25 * SECOND).await;
+        }
+        let _service = start().await;
+        assert_eq!(in_time(saga.result()).await.unwrap(), [0, 1, 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deadline_waits_only_a_while_for_a_subscription_that_stands_still() {
+    let world = World::new();
+    let hang = async |_: Shipped| std::future::pending::<anyhow::Result<()>>().await;
+    let add = |it: ServiceBuilder<Log>| {
+        it.saga_fn(count).saga_event::<Moved>(MINUTE).event_in("saga_events", hang)
+    };
+    let (_service, saga) = (world.start(add).await, world.post.saga("a"));
+    saga.start(&Follow(0)).await.unwrap();
+    world.post.publish(&Shipped(1)).await.unwrap();
+    assert!(timeout(2 * MINUTE, saga.result()).await.is_err());
+    assert_eq!(timeout(MINUTE, saga.result()).await.unwrap().unwrap(), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_event_ends_one_of_several_waits() {
+    let world = World::new();
+    let join = async |saga: Saga, Follow(count): Follow| {
+        let all = try_join_all((0..count).map(|_| saga.event::<Moved>(1))).await?;
+        Ok::<_, HandlerError>(all.iter().map(|it| it.1).collect::<Vec<_>>())
+    };
+    let _service = world.start(|it| it.saga_fn(join).saga_event::<Moved>(MINUTE)).await;
+    let saga = world.post.saga("a");
+    saga.start(&Follow(4)).await.unwrap();
+    for (number, pause) in [(1, SECOND), (2, Duration::ZERO), (3, 5 * MINUTE), (4, SECOND)] {
+        assert_eq!(saga.try_result().await.unwrap(), None);
+        world.post.publish(&Moved(1, number)).await.unwrap();
+        sleep(pause).await;
+    }
+    assert_eq!(in_time(saga.result()).await.unwrap(), [1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_that_expires_while_its_saga_is_busy_is_reported() {
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(follow).saga_event::<Moved>(2 * SECOND)).await;
+    let saga = world.post.saga("a");
+    saga.start(&Follow(3)).await.unwrap();
+    for (number, pause) in [(1, MINUTE), (2, SECOND), (3, MINUTE)] {
+        assert_eq!(trouble(&world).await, "");
+        world.post.publish(&Moved(1, number)).await.unwrap();
+        sleep(pause).await;
+    }
+    assert!(trouble(&world).await.contains("before this step began to wait"));
+    world.post.publish(&Moved(1, 4)).await.unwrap();
+    assert_eq!(in_time(saga.result()).await.unwrap(), [1, 2, 4]);
+    let details = world.post.saga_client().unwrap().details("a").await.unwrap().unwrap();
+    assert_eq!(details.attempts.len(), 1);
+}
+
+#[derive(Serialize, Deserialize, Event, Saga)]
+#[event("shipped", key = 0)]
+#[saga("invoice", output = String)]
+struct Shipped(u32);
+
+#[tokio::test(start_paused = true)]
+async fn an_event_starts_a_saga_under_a_chosen_id() {
+    let world = World::new();
+    let invoice = async |saga: Saga, _: Shipped| anyhow::Ok(saga.id().to_owned());
+    let id = |event: &Shipped| format!("invoice-{}", event.0);
+    let _service = world.start(|it| it.saga_fn(invoice).start_saga_with_id(id)).await;
+    world.post.publish(&Shipped(7)).await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(world.post.saga::<Shipped>("invoice-7").result().await.unwrap(), "invoice-7");
 }

@@ -175,3 +175,41 @@ async fn a_committed_signal_wins_against_a_later_deadline_after_a_downtime() {
     let _service = world.start(|it| it.saga_fn(cart)).await;
     assert_eq!(in_time(of(&world, 1).result()).await.unwrap(), [7]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_sender_of_a_signal_that_cannot_be_decoded_learns_of_that() {
+    #[derive(Serialize, Deserialize, Signal)]
+    #[signal("add", reply = usize)]
+    struct AddText(String);
+
+    let world = World::new();
+    let (_service, saga) = (world.start(|it| it.saga_fn(cart)).await, of(&world, 1));
+    assert!(problem(in_time(saga.ask(&AddText("tea".into()))).await).contains("cannot decode"));
+    assert!(trouble(&world).await.contains("the signal 'add'"));
+    assert_eq!(in_time(saga.ask(&Add(7))).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_reply_is_no_unit_struct() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Added;
+    #[derive(Serialize, Deserialize, Signal)]
+    #[signal("add", reply = Added)]
+    struct AddQuietly(u32);
+
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(cart)).await;
+    assert_eq!(code(in_time(of(&world, 1).ask(&AddQuietly(0))).await), "NO_REPLY");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_exists_from_the_commit_of_the_signal_that_starts_it() {
+    let world = World::new();
+    world.post.commit(of(&world, 1).signal_on_commit(&Add(7)).await.unwrap()).await.unwrap();
+    let saga = world.post.saga::<Cart>("1");
+    assert_eq!(saga.try_result().await.unwrap(), None);
+    world.post.commit(saga.signal_on_commit(&CheckOut).await.unwrap()).await.unwrap();
+    saga.cancel("no").await.unwrap();
+    let _service = world.start(|it| it.saga_fn(cart)).await;
+    assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
+}

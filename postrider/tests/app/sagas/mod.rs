@@ -3,8 +3,10 @@
 mod children;
 mod events;
 mod inbox;
+mod releases;
 mod rules;
 mod runs;
+mod signalling;
 mod tasks;
 
 use std::{
@@ -89,4 +91,11 @@ fn code(result: Result<impl Debug, SagaError>) -> String {
         Err(SagaError::Failed(error) | SagaError::Refused(error)) => error.code().to_owned(),
         other => panic!("no failure or refusal: {other:?}"),
     }
+}
+
+/// Returns why a saga that is not stuck needs attention.
+async fn trouble(world: &World) -> String {
+    let trouble = world.post.saga_client().unwrap().trouble(10).await.unwrap();
+    assert_eq!(trouble.stuck, 0);
+    trouble.sagas.iter().filter_map(postrider::saga::SagaInfo::trouble).collect()
 }

@@ -228,3 +228,36 @@ async fn the_status_has_a_step_that_keeps_failing() {
     sleep(10 * SECOND).await;
     assert!(saga.status().await.unwrap().trouble().unwrap().contains("it is down"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_deep_value_is_refused_before_it_fills_the_stack() {
+    /// It has no end.
+    #[derive(Debug, Deserialize)]
+    struct Deep;
+
+    impl Serialize for Deep {
+        fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+            to.collect_seq([Self])
+        }
+    }
+
+    let world = World::new();
+    let flow = async |saga: Saga, place: u8| {
+        match place {
+            0 => saga.run("deep", async |_| Ok(Deep)).await.map(|Deep| ())?,
+            1 => saga.call_named("shop", "deep", &Deep).await?,
+            2 => saga.call_named("shop", "flat", &()).undo_named("deep", &Deep).await?,
+            _ => {}
+        }
+        Ok::<_, HandlerError>(Deep)
+    };
+    let post = client(&world.broker, &world.store);
+    let _service = post.service("flows").saga("deep", flow).start().await.unwrap();
+    for place in 0..4 {
+        let error =
+            in_time(post.run_saga::<()>("deep", &place.to_string(), &place)).await.unwrap_err();
+        assert!(error.to_string().contains("flatten the value"), "{place}: {error}");
+    }
+    let error = post.start_saga("deep", "input", &Deep).await.unwrap_err();
+    assert!(error.to_string().contains("JSON cannot represent"), "{error}");
+}

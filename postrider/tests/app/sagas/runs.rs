@@ -114,3 +114,29 @@ async fn an_input_that_the_function_cannot_decode_waits_for_another_release() {
     sleep(MINUTE).await;
     assert_eq!(saga.try_result().await.unwrap(), Some(3));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_that_reuses_an_id_has_other_fresh_uuids() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("ids", output = [String; 3])]
+    struct Ids;
+
+    let world = World::new();
+    let ids = async |saga: Saga, _: Ids| {
+        let first = saga.fresh_uuid("a").to_string();
+        let recorded = saga.run("copy", async move |_| Ok(first)).await?;
+        // It is replayed after this.
+        saga.sleep(MINUTE).await;
+        Ok::<_, HandlerError>([
+            saga.uuid("a").to_string(),
+            saga.fresh_uuid("a").to_string(),
+            recorded,
+        ])
+    };
+    let _service = world.start(|it| it.saga_fn(ids).sagas(|it| it.retention(MINUTE))).await;
+    let first = in_time(world.post.saga("1").run(&Ids)).await.unwrap();
+    sleep(3 * MINUTE).await;
+    let second = in_time(world.post.saga("1").run(&Ids)).await.unwrap();
+    assert_eq!((&first[0], &first[1], &second[1]), (&second[0], &first[2], &second[2]));
+    assert_ne!(first[1], second[1]);
+}

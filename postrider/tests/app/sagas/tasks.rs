@@ -103,3 +103,78 @@ async fn a_purged_task_fails_its_step() {
     let _service = world.start(|it| it.saga_fn(job).task(work)).await;
     assert_eq!(code(in_time(saga.result()).await), "MESSAGE_LOST");
 }
+
+async fn redrive(world: &World) {
+    let dead = DeadLetters::of(world.post.transport(), "work");
+    let _report = dead.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await.unwrap();
+    sleep(MINUTE).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redrive_runs_a_failed_task_unless_its_saga_was_undone() {
+    let world = World::new();
+    let job = async |saga: Saga, Job(tolerates): Job| {
+        let result = saga.task(&Work(0)).undo_step(note, "undo".to_owned()).await;
+        if tolerates == 1 { Ok(0) } else { result }
+    };
+    let refuse = async |_: Work| Err::<u32, _>(HandlerError::rejected("NO", "out of paper"));
+    let broken = world.start(|it| it.saga_fn(job).task(refuse)).await;
+    assert_eq!(code(in_time(world.post.saga("undone").run(&Job(0))).await), "NO");
+    in_time(world.post.saga("completed").run(&Job(1))).await.unwrap();
+    broken.stop().await;
+    let _worker = world.start(|it| it.task(work)).await;
+    redrive(&world).await;
+    assert_eq!(world.log.lines(), ["work"]);
+    let dead = DeadLetters::of(world.post.transport(), "work").list(&DeadLetterFilter::all()).await;
+    assert!(dead.unwrap()[0].error().unwrap().contains("no redrive runs it"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_keeps_the_task_from_running() {
+    let world = World::new();
+    let (sagas, saga) = (world.start(|it| it.saga_fn(job)).await, world.post.saga("1"));
+    saga.start(&Job(0)).await.unwrap();
+    sleep(SECOND).await;
+    sagas.stop().await;
+    world.post.saga_client().unwrap().answer("1", 0, &7).await.unwrap();
+    let _worker = world.start(|it| it.task(work)).await;
+    sleep(MINUTE).await;
+    let _sagas = world.start(|it| it.saga_fn(job)).await;
+    assert_eq!(in_time(saga.result()).await.unwrap(), 7);
+    assert_eq!(world.log.lines(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_outlives_its_retention_until_the_saga_has_read_it() {
+    let world = World::new();
+    let (sagas, saga) = (world.start(|it| it.saga_fn(job)).await, world.post.saga("1"));
+    saga.start(&Job(1)).await.unwrap();
+    sleep(SECOND).await;
+    sagas.stop().await;
+    for downtime in [8 * DAY, SECOND] {
+        let worker = world.start(|it| it.task(work)).await;
+        sleep(2 * MINUTE).await;
+        worker.stop().await;
+        sleep(downtime).await;
+    }
+    let _sagas = world.start(|it| it.saga_fn(job)).await;
+    assert_eq!(in_time(saga.result()).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_ignores_its_cancellation_is_a_problem_until_it_ends() {
+    let world = World::new();
+    let job = async |saga: Saga, Job(seconds): Job| {
+        tokio::select! {
+            done = saga.task(&Work(seconds)) => done,
+            () = saga.sleep(SECOND) => Ok(0),
+        }
+    };
+    let (_service, saga) =
+        (world.start(|it| it.saga_fn(job).task(work)).await, world.post.saga("1"));
+    saga.start(&Job(100)).await.unwrap();
+    sleep(MINUTE).await;
+    assert!(trouble(&world).await.contains("was cancelled, but has not ended"));
+    assert_eq!(in_time(saga.result()).await.unwrap(), 0);
+    assert_eq!(trouble(&world).await, "");
+}

@@ -118,7 +118,7 @@ async fn every_released_field_of_the_sqlite_broker_is_still_written() {
 
 /// Only a saga that uses a feature which the last release lacks may store these paths, so that the release leaves it alone.
 /// See `sagas`.
-const REFUSED_ON_PURPOSE: &[&str] = &[];
+const REFUSED_ON_PURPOSE: &[&str] = &["journal.steps.undo.saga"];
 
 /// Finds a new field or variant even if no test stores it, and shows that the fixtures contain all released ones.
 #[tokio::test]

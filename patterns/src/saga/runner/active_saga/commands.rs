@@ -8,7 +8,7 @@ use super::ActiveSaga;
 use crate::{
     error::{ErrorClass, HandlerError},
     saga::{
-        Cause, JournalEntry, StepId, StepStatus,
+        Cause, JournalEntry, StepId,
         runner::{commands::Command, info::SagaInfo, mail::Receipt},
     },
 };
@@ -31,9 +31,7 @@ impl ActiveSaga {
         }
         let Some(commands) = info.commands_since(stored).map(<[_]>::to_vec) else { return false };
         let has_commands = !commands.is_empty();
-        let has_won =
-            |command: &Command| command.time().is_some_and(|at| Some(at) < self.passed_deadline);
-        if (has_commands && self.is_blocked()) || commands.iter().any(has_won) {
+        if (has_commands && self.is_blocked()) || commands.iter().any(|it| self.is_overtaken(it)) {
             return false;
         }
         if version - stored_version > has_commands.into() {
@@ -50,6 +48,16 @@ impl ActiveSaga {
             self.receive(command, now);
         }
         true
+    }
+
+    /// Whether turns that are not stored yet have ignored a command that came before them.
+    fn is_overtaken(&self, command: &Command) -> bool {
+        let is_final = |it: &JournalEntry| it.pivot || matches!(it.end, Some(Ok(_)));
+        match command {
+            Command::Cancel(_) | Command::Recall => self.entries.iter().any(is_final),
+            Command::Answer(..) => !self.entries.is_empty(),
+            _ => command.time().is_some_and(|at| Some(at) < self.passed_deadline),
+        }
     }
 
     /// Takes over the status and the replies of the last turn.
@@ -70,9 +78,7 @@ impl ActiveSaga {
     }
 
     pub(super) fn receive(&mut self, command: Command, now: DateTime<Utc>) {
-        let is_running = |step: &StepId| {
-            self.progress().steps.get(*step).is_some_and(|it| it.status == StepStatus::Running)
-        };
+        let is_running = |step: &StepId| self.progress().is_running(*step);
         let entry = match &command {
             Command::Signal { name, value, .. } | Command::Request { name, value, .. } => {
                 match command.time() {
@@ -89,9 +95,11 @@ impl ActiveSaga {
                 self.execution.reply_at(*step, end.outcome.clone(), end.at);
                 return self.info.keep_command(command);
             }
-            Command::Ended(step, end) if end.is_settled => {
-                self.execution.stopped(*step, end.outcome.is_err(), now)
+            Command::Ended(_, end) if end.seen.is_some() => {
+                self.info.keep_command(command);
+                return self.pass_on_events();
             }
+            Command::Ended(step, end) if end.is_settled => return self.end_recall(*step, end, now),
             Command::Answer(..) | Command::Ended(..) => None,
             Command::Skip(step) => self.execution.undone(*step, now),
             Command::Cancel(_) | Command::Recall => self.cancel(command, now),

@@ -1,4 +1,7 @@
 mod commands;
+mod linked;
+mod obstacles;
+mod races;
 mod storing;
 
 use std::{collections::HashSet, time::Duration};
@@ -8,6 +11,7 @@ use postrider_core::{Env, Result};
 use serde_json::Value;
 use uuid::Uuid;
 
+pub(super) use self::races::CaughtUp;
 use super::{
     failures::{Failures, is_indispensable},
     info::{SagaInfo, SagaStatus},
@@ -18,7 +22,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         Action, Cause, Effect, Execution, JournalEntry, Progress, SagaFunction, StepId,
-        StepProgress, StepStatus, StuckReason, other_waits::OtherWait,
+        StepProgress, StuckReason, other_waits::OtherWait,
     },
     store::{Changes, Lane},
 };
@@ -29,9 +33,6 @@ const MAX_STUCK_DELAY: TimeDelta = TimeDelta::minutes(10);
 
 /// The maximum number of turns in one commit.
 const MAX_UNSTORED_ENTRIES: usize = 190;
-
-/// Allows for different clocks of the instances.
-const SEEN_MARGIN: TimeDelta = TimeDelta::minutes(1);
 
 /// A saga that this instance executes, without I/O.
 ///
@@ -54,6 +55,10 @@ pub(super) struct ActiveSaga {
     must_own: bool,
     /// The latest deadline that an entry which is not stored yet has passed, if a signal could have come first.
     passed_deadline: Option<DateTime<Utc>>,
+    /// What this instance has taken in of the inputs that were on their way.
+    caught_up: Option<CaughtUp>,
+    /// The receipts of the undecodable signals that are answered already.
+    reported_signals: HashSet<Uuid>,
     /// The time of the last entry when the saga was loaded.
     resumed_after: Option<DateTime<Utc>>,
     /// The lane, while no instance can run the saga.
@@ -127,7 +132,9 @@ impl ActiveSaga {
         let progress = saga.execution.progress();
         saga.may_have_failures =
             progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
-        saga.recalled = progress.recalls().into_iter().collect();
+        // An earlier release may have ignored the recall of an unsettled step, so that is sent again.
+        saga.recalled =
+            progress.recalls().into_iter().filter(|it| !progress.is_unsettled(*it)).collect();
         for command in saga.info.take_commands() {
             saga.receive(command, now);
         }
@@ -137,8 +144,7 @@ impl ActiveSaga {
         };
         let problem =
             reason.as_ref().map_or_else(|| unknown_function(&stored.name), ToString::to_string);
-        saga.entries.clear();
-        saga.receipts.clear();
+        saga.discard_entries();
         saga.info = stored;
         saga.set_stuck(problem, now);
         match reason {
@@ -177,6 +183,8 @@ impl ActiveSaga {
             unsent: HashSet::new(),
             must_own: false,
             passed_deadline: None,
+            caught_up: None,
+            reported_signals: HashSet::new(),
             resumed_after: None,
             parked_in: None,
             failures: Failures::default(),
@@ -222,18 +230,18 @@ impl ActiveSaga {
         self.released_until
     }
 
-    /// Runs the function until it waits for other results. `check` refuses an entry. Returns false if it has stopped earlier,
+    /// Runs the function until it waits for other results, or a race is [undecided](Self::undecided). `check` refuses an entry. Returns false if it has stopped earlier,
     /// because it has enough entries for a commit.
     pub(super) fn advance(
         &mut self,
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> bool {
-        if self.info.has_commands() {
+        if self.info.has_commands() || self.has_open_inputs() {
             self.end_sleeps(self.effects(), |deadline| deadline <= now);
-            self.info.seen_events.retain(|_, seen| seen.until + SEEN_MARGIN > now);
+            self.info.forget_old_topics(now);
         }
-        while !self.is_at_rest() {
+        while !self.is_at_rest() && self.undecided(now).is_none() {
             if self.entries.len() >= MAX_UNSTORED_ENTRIES {
                 return false;
             }
@@ -273,6 +281,10 @@ impl ActiveSaga {
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> Result<bool, StuckReason> {
+        let check = |entry: &mut JournalEntry, progress: &Progress| {
+            linked::mark_if_unsettled(entry, progress, &self.info);
+            check(entry)
+        };
         let Some(entry) = self.execution.checked_turn(now, check)? else { return Ok(false) };
         // A newer release may have stored it.
         if let (Some(Err(error)), Some(_)) = (&entry.end, &self.info.input)
@@ -285,6 +297,10 @@ impl ActiveSaga {
     }
 
     fn add(&mut self, entry: JournalEntry) {
+        let (failed_child, at) = (self.failed_child(&entry), entry.at);
+        self.outdate_catching_up(&entry);
+        // A cancellation that was accepted before must make the commit fail.
+        self.must_own |= entry.pivot || entry.end.is_some();
         let progress = self.execution.progress();
         if let Cause::Replied(step, outcome) = &entry.cause {
             let action = &progress.steps[*step].request.action;
@@ -301,12 +317,15 @@ impl ActiveSaga {
             }
         }
         if !entry.dropped.is_empty() || entry.end.is_some() {
-            self.info.remove_unwanted(progress);
+            self.pass_on_events();
         }
         self.info.input = None;
         self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);
         self.entries.push(entry);
+        if let Some(step) = failed_child {
+            self.skip_undo(step, at);
+        }
     }
 
     /// Passes the end of an effect to the saga.
@@ -316,7 +335,11 @@ impl ActiveSaga {
                 if !done.was_sent && step >= self.first_own_step {
                     self.unsent.insert(step);
                 }
-                self.execution.reply(step, outcome);
+                if self.deadline(Effect::Execute(step)).is_none() && self.has_open_inputs() {
+                    self.execution.reply_at(step, outcome, now);
+                } else {
+                    self.execution.reply(step, outcome);
+                }
             }
             (Effect::Undo(step), Ok(_)) => {
                 self.must_own |= self.unsent.contains(&step);
@@ -332,17 +355,6 @@ impl ActiveSaga {
                 self.stop(&StuckReason::UndoFailed { step, undo, error }, now);
             }
         }
-    }
-
-    /// Whether a sleep has ended while the saga waits for a signal.
-    pub(super) fn may_miss_signal(&self, now: DateTime<Utc>) -> bool {
-        let is_awaited = |it: &StepProgress| {
-            it.status == StepStatus::Running && matches!(it.request.action, Action::Signal(_))
-        };
-        self.effects()
-            .into_iter()
-            .any(|effect| self.deadline(effect).is_some_and(|deadline| deadline <= now))
-            && self.progress().steps.iter().any(is_awaited)
     }
 
     pub(super) const fn may_have_failures(&self) -> bool {
@@ -379,7 +391,7 @@ impl ActiveSaga {
         self.unsent.contains(&step)
     }
 
-    fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
+    pub(super) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
         let refused = match reason {
             StuckReason::UndoFailed { step, error, .. } if is_refusal(error) => Some(*step),
             StuckReason::FailedAfterPivot { step: Some(step), error } => {

@@ -34,14 +34,23 @@ impl ActiveSaga {
             return false;
         };
         self.info = stored.clone();
-        self.entries.clear();
-        self.receipts.clear();
+        self.discard_entries();
         self.set_stuck(format!("cannot store the next step: {error}"), now);
         true
     }
 
+    /// Nothing is sent for these entries any more. The caller must then release the saga.
+    pub(super) fn discard_entries(&mut self) {
+        self.entries.clear();
+        self.receipts.clear();
+        self.recalled = self.progress().recalls().into_iter().collect();
+    }
+
     pub(in crate::saga::runner) fn has_changes(&self) -> bool {
-        !self.entries.is_empty() || self.is_item_changed()
+        !self.entries.is_empty()
+            || self.is_item_changed()
+            || !self.receipts.is_empty()
+            || self.new_recalls().next().is_some()
     }
 
     fn is_item_changed(&self) -> bool {
@@ -96,9 +105,7 @@ impl ActiveSaga {
             let version = self.stored.as_ref().map_or(0, |(_, version)| *version) + 1;
             self.stored = Some((self.info.clone(), version));
         }
-        if !self.entries.is_empty() {
-            self.recalled = self.progress().recalls().into_iter().collect();
-        }
+        self.recalled = self.progress().recalls().into_iter().collect();
         self.receipts.clear();
         self.stored_entries += self.entries.len() as u64;
         self.entries.clear();

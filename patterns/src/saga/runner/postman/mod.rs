@@ -2,6 +2,9 @@
 //!
 //! A letter is deleted by the commit that changes its saga. After any failure, it is due again when its lease ends.
 
+mod events;
+mod tasks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -20,25 +23,19 @@ use super::{
     commands::{Command, End, StepAddress},
     info::{SagaInfo, SagaStatus},
     instance::Instance,
-    mail::{self, Letter, Wait, Watch},
+    mail::{self, Letter},
     storage::{FINISHED, UNFINISHED},
 };
 use crate::{
     background::Failures,
-    codec::{AnyEncoding, FiniteJson},
-    error::{ErrorClass, HandlerError, codes},
-    saga::{Outcome, journal::whole_millis},
-    store::{Changes, Expected, Item, ItemChange, kinds::SAGA_MAIL},
-    work_queue::{StoredStatus, TaskError, TaskInfo, Tasks, step_task},
+    saga::Outcome,
+    store::{Changes, Expected, Item, ItemChange, ItemQuery, kinds::SAGA_MAIL},
+    work_queue::{Tasks, step_task},
 };
 
 /// With more items in a commit, PostgreSQL takes a slower path.
 const ROUND: usize = 190;
 const CONCURRENCY: usize = 32;
-
-/// Between two looks at a task, in case its worker sends no notice, and at one that is being cancelled.
-const TASK_INTERVAL: Duration = Duration::from_secs(60);
-const CANCELLATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// For the signals behind one that finds no room. They follow as soon as that has moved.
 const QUEUED_SIGNAL_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -46,7 +43,7 @@ const QUEUED_SIGNAL_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// An event is kept longer, because a wait that has begun in time is committed a little later.
 const EVENT_MARGIN: Duration = Duration::from_secs(60);
 
-struct Postman {
+pub(super) struct Postman {
     client: SagaClient,
     tasks: Tasks,
 }
@@ -56,15 +53,41 @@ struct Arrival {
     to: StepAddress,
     end: End,
     letters: Vec<String>,
+    /// A letter that a recall can replace. The end then no longer counts.
+    replaceable: Option<Item>,
+}
+
+impl Arrival {
+    fn new(to: StepAddress, end: End, letter: String) -> Self {
+        Self { to, end, letters: vec![letter], replaceable: None }
+    }
+
+    fn deletions(&self) -> impl Iterator<Item = ItemChange> {
+        let unless_replaced =
+            |it: &Item| mail::deletion(&*it.key).expect(Expected::Version(it.version));
+        self.letters.iter().map(mail::deletion).chain(self.replaceable.iter().map(unless_replaced))
+    }
+}
+
+/// What a saga waits for. It may begin to wait for a signal at any time.
+#[derive(Default)]
+pub(super) struct Awaited {
+    pub(super) children: bool,
+    pub(super) tasks: bool,
+    pub(super) topics: BTreeSet<Uuid>,
 }
 
 type Job<'a> = BoxFuture<'a, Result<Vec<Arrival>>>;
 
 impl Instance {
+    pub(super) fn postman(self: &Arc<Self>) -> Postman {
+        let client = SagaClient { is_postman: true, ..self.client() };
+        Postman { client, tasks: Tasks::new(&self.store) }
+    }
+
     /// Runs until the instance stops.
     pub(super) async fn deliver_mail(self: &Arc<Self>) {
-        let client = SagaClient { is_postman: true, ..self.client() };
-        let postman = Postman { client, tasks: Tasks::new(&self.store) };
+        let postman = self.postman();
         let (mut work, failures) = (self.store.subscribe(), Failures::default());
         while !self.stop.is_cancelled() {
             work.mark_unchanged();
@@ -106,9 +129,9 @@ impl Postman {
             }
             match Letter::from_item(&item) {
                 Ok(Letter::Signal(letter)) => signals.entry(letter.saga).or_default().push(item),
-                Ok(Letter::Ended(to, end)) => jobs.push(Box::pin(async {
-                    Ok(vec![Arrival { to, end, letters: vec![item.key] }])
-                })),
+                Ok(Letter::Ended(to, end)) => {
+                    jobs.push(Box::pin(async { Ok(vec![Arrival::new(to, end, item.key)]) }));
+                }
                 Ok(Letter::Recall { child, by }) => {
                     jobs.push(Box::pin(self.recall(item.key, child, by)));
                 }
@@ -116,7 +139,7 @@ impl Postman {
                 Ok(Letter::Wait(wait)) => jobs.push(Box::pin(self.wait(item, wait))),
                 Ok(Letter::Event(event)) => {
                     if topics.insert(event.topic) {
-                        jobs.push(Box::pin(self.topic(event.topic)));
+                        jobs.push(Box::pin(self.events(mail::wait_prefix(event.topic))));
                     }
                     events.push((item, event.until));
                 }
@@ -126,15 +149,7 @@ impl Postman {
         jobs.extend(
             signals.into_iter().map(|(saga, items)| Box::pin(self.signals(saga, items)) as Job<'_>),
         );
-        let mut by_saga = BTreeMap::<_, Vec<_>>::new();
-        for arrival in run(jobs, &mut result).await {
-            by_saga.entry(arrival.to.saga.clone()).or_default().push(arrival);
-        }
-        run(
-            by_saga.into_values().map(|all| Box::pin(self.deliver(all)) as Job<'_>).collect(),
-            &mut result,
-        )
-        .await;
+        result = self.deliver_all(jobs).await.and(result);
         // Otherwise a wait would miss its event.
         if result.is_ok() {
             let keep = |(item, until)| Box::pin(self.keep_event(item, until)) as Job<'_>;
@@ -143,28 +158,115 @@ impl Postman {
         result
     }
 
+    /// Brings a saga all that the store has for it, whether an instance has claimed that or not. Returns whether signals
+    /// remain, because it has no room.
+    pub(super) async fn collect(
+        &self,
+        saga_id: &str,
+        run_id: Uuid,
+        awaited: Awaited,
+    ) -> Result<bool> {
+        let children = awaited.children.then(|| mail::end_prefix(run_id));
+        let tasks = awaited.tasks.then(|| step_task::notice_prefix(run_id));
+        for prefix in children.into_iter().chain(tasks) {
+            let mut query = ItemQuery::new(SAGA_MAIL, ROUND).with_prefix(prefix);
+            loop {
+                let page = self.client.store.items(&query).await?;
+                let next = page.get(ROUND - 1).map(|last| last.key.clone());
+                self.deliver_all(
+                    page.into_iter().map(|it| Box::pin(self.end(it)) as Job<'_>).collect(),
+                )
+                .await?;
+                let Some(next) = next else { break };
+                query.after = next;
+            }
+        }
+        let events = |topic| Box::pin(self.events(mail::own_wait_prefix(topic, run_id))) as Job<'_>;
+        self.deliver_all(awaited.topics.into_iter().map(events).collect()).await?;
+        Ok(self.client.deliver_signals(saga_id, None).await?.has_more)
+    }
+
+    async fn end(&self, item: Item) -> Result<Vec<Arrival>> {
+        if step_task::of_notice(&item.key).is_some() {
+            return self.notice(item.key).await;
+        }
+        Ok(match Letter::from_item(&item)? {
+            Letter::Ended(to, end) => vec![Arrival::new(to, end, item.key)],
+            _ => Vec::new(),
+        })
+    }
+
+    /// Returns the first error, after it has tried all jobs.
+    async fn deliver_all(&self, jobs: Vec<Job<'_>>) -> Result<()> {
+        let (mut by_saga, mut result) = (BTreeMap::<_, Vec<_>>::new(), Ok(()));
+        for arrival in run(jobs, &mut result).await {
+            by_saga.entry(arrival.to.saga.clone()).or_default().push(arrival);
+        }
+        let deliver = |all| Box::pin(self.deliver(all)) as Job<'_>;
+        run(by_saga.into_values().map(deliver).collect(), &mut result).await;
+        result
+    }
+
     /// Adds ends to the state of their saga.
-    async fn deliver(&self, arrivals: Vec<Arrival>) -> Result<Vec<Arrival>> {
-        let letters = arrivals.iter().flat_map(|it| &it.letters).map(mail::deletion);
-        let deletions = letters.fold(Changes::new(), Changes::item);
-        loop {
-            let open = self.client.open(&arrivals[0].to.saga).await?;
-            let Some(mut open) = open else {
-                return self.client.store.commit(deletions).await.map(|()| Vec::new());
-            };
-            let (run_id, before) = (open.info.run_id(), open.info.clone());
-            for Arrival { to, end, .. } in arrivals.iter().filter(|it| it.to.run_id == run_id) {
+    async fn deliver(&self, mut arrivals: Vec<Arrival>) -> Result<Vec<Arrival>> {
+        // A notice and its watch can both bring the same end, and a commit cannot expect the version of an item twice.
+        let mut replaceable = BTreeSet::new();
+        for arrival in &mut arrivals {
+            arrival.replaceable.take_if(|it| !replaceable.insert(it.key.clone()));
+        }
+        while !arrivals.is_empty() {
+            match self.try_deliver(&arrivals).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                delivered => return delivered.map(|()| Vec::new()),
+            }
+            arrivals = self.unless_replaced(arrivals).await?;
+        }
+        Ok(arrivals)
+    }
+
+    async fn unless_replaced(&self, arrivals: Vec<Arrival>) -> Result<Vec<Arrival>> {
+        let mut valid = Vec::new();
+        for mut arrival in arrivals {
+            if let Some(read) = arrival.replaceable.take() {
+                let current = self.client.store.item(SAGA_MAIL, &read.key).await?;
+                // Otherwise only a claim has changed its version.
+                let Some(current) = current.filter(|it| it.data == read.data) else { continue };
+                arrival.replaceable = Some(current);
+            }
+            valid.push(arrival);
+        }
+        Ok(valid)
+    }
+
+    async fn try_deliver(&self, arrivals: &[Arrival]) -> Result<()> {
+        let mut deletions = Changes::new();
+        let Some(mut open) = self.client.open(&arrivals[0].to.saga).await? else {
+            deletions.items.extend(arrivals.iter().flat_map(Arrival::deletions));
+            return self.client.store.commit(deletions).await;
+        };
+        let (run_id, before, mut topics) = (open.info.run_id(), open.info.clone(), BTreeSet::new());
+        for arrival @ Arrival { to, end, .. } in arrivals {
+            if to.run_id == run_id {
+                if let Some((topic, _)) = end.seen {
+                    topics.insert(topic);
+                    continue;
+                }
                 // The saga may be stuck because of the earlier end.
                 open.wakes_stuck |= open.info.add_end(to.step, end.clone());
             }
-            if open.info == before && deletions.is_empty() {
-                return Ok(Vec::new());
-            }
-            match self.client.save(open, deletions.clone()).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                saved => return saved.map(|()| Vec::new()),
-            }
+            deletions.items.extend(arrival.deletions());
         }
+        let mut unserved = Vec::new();
+        for topic in topics {
+            unserved.extend(self.assign_events(&mut open.info, topic, &mut deletions).await?);
+        }
+        if open.info != before || !deletions.is_empty() {
+            self.client.save(open, deletions).await?;
+        }
+        for letter in unserved {
+            self.again(letter, None).await?;
+        }
+        Ok(())
     }
 
     async fn signals(&self, saga_id: String, mut claimed: Vec<Item>) -> Result<Vec<Arrival>> {
@@ -183,10 +285,8 @@ impl Postman {
             match self.try_recall(&letter, &child).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 ended => {
-                    let arrival = |outcome| Arrival {
-                        to: by,
-                        end: settled(outcome, self.client.now()),
-                        letters: vec![letter],
+                    let arrival = |outcome| {
+                        Arrival::new(by, End::settled(outcome, self.client.now()), letter)
                     };
                     return Ok(ended?.map(arrival).into_iter().collect());
                 }
@@ -213,6 +313,7 @@ impl Postman {
                         .item(ItemChange::delete(UNFINISHED, child).expect(Expected::Absent)),
                 )
                 .await?;
+            tracing::error!(child = %Escaped(&child), "child not undone; an earlier release has deleted it");
             return Ok(Some(Ok(Value::Null)));
         };
         let mut info = SagaInfo::from_item(&item)?;
@@ -227,72 +328,6 @@ impl Postman {
             reopened.in_lane(store.lane(FINISHED, child).await?).due_at(DateTime::UNIX_EPOCH);
         let finished = ItemChange::delete(FINISHED, child).expect(Expected::Version(item.version));
         store.commit(done.item(reopened).item(finished)).await.map(|()| None)
-    }
-
-    async fn notice(&self, key: String) -> Result<Vec<Arrival>> {
-        let watch = mail::watch_key(step_task::of_notice(&key).unwrap_or_default());
-        let mut arrivals = Vec::new();
-        if let Some(item) = self.client.store.item(SAGA_MAIL, &watch).await?
-            && let Letter::Watch(of, watch) = Letter::from_item(&item)?
-        {
-            arrivals = self.watch(item, of, watch).await?;
-        }
-        match arrivals.first_mut() {
-            Some(arrival) => arrival.letters.push(key),
-            None => self.client.store.commit(Changes::new().item(mail::deletion(key))).await?,
-        }
-        Ok(arrivals)
-    }
-
-    async fn watch(&self, item: Item, to: StepAddress, watch: Watch) -> Result<Vec<Arrival>> {
-        let (id, now) = (step_task::id(to.run_id, to.step).into(), self.client.now());
-        let mut task = self.tasks.get(&id).await?;
-        if watch == Watch::Cancellation && task.as_ref().is_some_and(|it| !it.status.is_finished())
-        {
-            self.tasks.cancel(&id).await?;
-            task = self.tasks.get(&id).await?;
-        }
-        let Some(task) = task else {
-            let why = "the record of the task was deleted before the saga has read its result";
-            let end =
-                settled(Err(HandlerError::not_found(why).with_code(codes::TASK_NOT_STORED)), now);
-            return Ok(vec![Arrival { to, end, letters: vec![item.key] }]);
-        };
-        let awaits_redrive = watch == Watch::Success
-            && task.status == StoredStatus::Failed
-            && self.client.open(&to.saga).await?.is_some_and(|it| it.info.run_id() == to.run_id);
-        let mut letters = vec![item.key.clone()];
-        if awaits_redrive || !task.status.is_finished() {
-            let interval =
-                if watch == Watch::Cancellation { CANCELLATION_INTERVAL } else { TASK_INTERVAL };
-            self.again(item, Some(now + interval)).await?;
-            letters.clear();
-        }
-        let arrival =
-            task.finished_at.map(|at| Arrival { to, end: settled(outcome_of(&task), at), letters });
-        Ok(arrival.into_iter().collect())
-    }
-
-    async fn wait(&self, item: Item, wait: Wait) -> Result<Vec<Arrival>> {
-        let arrival = self.event_for(wait).await?;
-        if arrival.is_empty() {
-            self.again(item, None).await?;
-        }
-        Ok(arrival)
-    }
-
-    async fn topic(&self, topic: Uuid) -> Result<Vec<Arrival>> {
-        let (waits, mut result) = (self.client.waits(topic).await?.into_iter(), Ok(()));
-        let arrivals =
-            run(waits.map(|wait| Box::pin(self.event_for(wait)) as Job<'_>).collect(), &mut result)
-                .await;
-        result.map(|()| arrivals)
-    }
-
-    async fn event_for(&self, wait: Wait) -> Result<Vec<Arrival>> {
-        let (end, letters) =
-            (self.client.next_event(&wait).await?, vec![mail::wait_key(wait.topic, &wait.of)]);
-        Ok(end.map(|end| Arrival { to: wait.of, end, letters }).into_iter().collect())
     }
 
     async fn keep_event(&self, item: Item, until: DateTime<Utc>) -> Result<Vec<Arrival>> {
@@ -327,18 +362,4 @@ async fn run(jobs: Vec<Job<'_>>, result: &mut Result<()>) -> Vec<Arrival> {
         }
     }
     arrivals
-}
-
-fn settled(outcome: Outcome, at: DateTime<Utc>) -> End {
-    End { outcome, at: whole_millis(at), is_settled: true, seen: None }
-}
-
-fn outcome_of(task: &TaskInfo) -> Outcome {
-    task.result().map(|AnyEncoding(FiniteJson(value))| value).map_err(|error| match error {
-        TaskError::Failed(error) | TaskError::ResultNotStored(error) => error,
-        TaskError::Cancelled | TaskError::Duplicate => {
-            HandlerError::new(ErrorClass::Cancelled, error.to_string())
-        }
-        other => HandlerError::invalid(other.to_string()).with_code(codes::UNDECODABLE),
-    })
 }

@@ -1,0 +1,92 @@
+//! Gives each event to one waiting step of each saga, and reports the events that a saga has missed.
+
+use postrider_core::{Escaped, Result};
+use uuid::Uuid;
+
+use super::{Arrival, Job, Postman, run};
+use crate::{
+    message::format_time,
+    saga::{
+        Effect,
+        runner::{
+            failed_attempts::FailedAttempts,
+            failures::Failures,
+            info::SagaInfo,
+            mail::{self, Wait},
+            storage::UNFINISHED,
+        },
+    },
+    store::{Changes, Item},
+};
+
+impl Postman {
+    /// Looks for the event of a wait that has just begun.
+    pub(super) async fn wait(&self, item: Item, wait: Wait) -> Result<Vec<Arrival>> {
+        let arrival = self.event_for(wait.clone()).await?;
+        self.report_missed_event(&wait, arrival.is_empty()).await?;
+        if arrival.is_empty() {
+            self.again(item, None).await?;
+        }
+        Ok(arrival)
+    }
+
+    /// Returns an arrival for each saga that may have an event for its waits with this prefix.
+    pub(super) async fn events(&self, prefix: String) -> Result<Vec<Arrival>> {
+        let (mut waits, mut result) = (self.client.waits(prefix).await?, Ok(()));
+        // If the first wait of a run finds no event, the later ones find none either.
+        waits.dedup_by_key(|(_, wait)| wait.of.run_id);
+        let jobs = waits.into_iter().map(|(_, wait)| Box::pin(self.event_for(wait)) as Job<'_>);
+        let arrivals = run(jobs.collect(), &mut result).await;
+        result.map(|()| arrivals)
+    }
+
+    async fn event_for(&self, wait: Wait) -> Result<Vec<Arrival>> {
+        let (end, letter) =
+            (self.client.next_event(&wait).await?, mail::wait_key(wait.topic, &wait.of));
+        Ok(end.map(|end| Arrival::new(wait.of, end, letter)).into_iter().collect())
+    }
+
+    /// Gives the next events of a topic to the waits of a saga, in order. Only its state shows which events it has had, so
+    /// this is part of the change of that. Returns the letters that are due, although no event is left for them.
+    pub(super) async fn assign_events(
+        &self,
+        saga: &mut SagaInfo,
+        topic: Uuid,
+        deletions: &mut Changes,
+    ) -> Result<Vec<Item>> {
+        let waits = self.client.waits(mail::own_wait_prefix(topic, saga.run_id())).await?;
+        let (mut has_more, mut unserved) = (true, Vec::new());
+        for (item, wait) in waits {
+            if has_more && saga.result_of(wait.of.step).is_none() {
+                let wait = Wait { after: wait.after.max(saga.last_event(topic)), ..wait };
+                if let Some(end) = self.client.next_event(&wait).await? {
+                    saga.add_end(wait.of.step, end);
+                    deletions.items.push(mail::deletion(item.key));
+                    continue;
+                }
+                has_more = false;
+            }
+            unserved.extend(item.due.map(|_| item));
+        }
+        Ok(unserved)
+    }
+
+    /// The report stays in the details of the saga. While the step waits, it is also a problem.
+    async fn report_missed_event(&self, wait: &Wait, keeps_waiting: bool) -> Result<()> {
+        let Some((saga, event)) = self.client.missed_event(wait).await? else { return Ok(()) };
+        let problem = format!(
+            "an event from {} was kept only until {}, before this step began to wait for it. Pass a longer time to \
+             `saga_event`. To continue the saga, answer the step with the event, or publish that again",
+            format_time(event.published_at),
+            format_time(event.until)
+        );
+        tracing::warn!(saga = %Escaped(&saga.id), step = wait.of.step, problem, "saga has missed an event");
+        let report = FailedAttempts::waiting(Effect::Execute(wait.of.step), &problem, wait.since);
+        let lane = self.client.store.lane(UNFINISHED, &saga.id).await?;
+        let mark_in = keeps_waiting.then_some(lane);
+        self.client
+            .store
+            .commit(Failures::of_wait(&saga, &report, mark_in, &self.client.env()))
+            .await
+    }
+}
