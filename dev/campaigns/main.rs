@@ -6,6 +6,7 @@ mod common;
 mod crash;
 mod jobs;
 mod nats;
+mod outcomes;
 mod sagas;
 
 // The processes of the shop look for its services here.

@@ -2,8 +2,10 @@
 
 mod advice;
 mod coverage;
+mod generated;
 mod history;
 mod messages;
+mod outcomes;
 mod plan;
 mod promises;
 mod reports;
@@ -114,7 +116,7 @@ fn seeds_repeat() {
 fn the_manual_names_each_promise() {
     let manual = include_str!("../../docs/guarantees.md");
     let names = promises::ALWAYS.map(|it| it.0).into_iter().chain(promises::IN_TIME.map(|it| it.0));
-    for name in names {
+    for name in names.chain(generated::NAMES) {
         assert!(manual.contains(&format!("\n| {name} |")), "{name}");
     }
 }

@@ -1,0 +1,247 @@
+//! The saga function, which interprets a program.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
+
+use futures_util::future::{BoxFuture, select_all, try_join_all};
+use postrider::{
+    prelude::*,
+    saga::{Forward, Step},
+};
+
+use super::{
+    handlers::{perform, undo},
+    ledger::{Attempt, Race, Runner, World},
+    messages::{Account, Booking, Brief, Child, Job, Kept, Lasting, Ping, Pong, Run, Undo},
+    program::{Channel, Kind, Node, Work},
+    promises::EACH_INPUT_ONCE,
+};
+
+type Outcome<T = Kept> = Result<T, HandlerError>;
+
+/// One execution of the function. It notes its decisions again in each replay.
+struct Interpreter {
+    world: Arc<World>,
+    root: String,
+    received: Mutex<Vec<usize>>,
+}
+
+pub(super) async fn run(world: Arc<World>, saga: Saga, run: Run) -> Outcome {
+    let Run { root, key, program, earlier_runs, mut kept, received } = run;
+    let it = Interpreter { world, root, received: Mutex::new(received) };
+    let path = format!("{key}/run{earlier_runs}");
+    kept.extend(it.node(&saga, &program.body, path.clone()).await?);
+    if program.fails {
+        return Err(HandlerError::rejected("PLANNED", "the program fails"));
+    }
+    if !program.after_pivot.is_empty() || program.next_run.is_some() {
+        it.world.ledger().sealed.extend(kept.clone());
+    }
+    let next = |kept: &Kept| {
+        let first = Run::first(&it.root, &key, program.next_run.as_ref()?);
+        let received = it.received.lock().unwrap().clone();
+        Some(Run { earlier_runs: earlier_runs + 1, kept: kept.clone(), received, ..first })
+    };
+    if program.after_pivot.is_empty() {
+        if let Some(next) = next(&kept) {
+            return saga.continue_as(&next).await;
+        }
+    } else {
+        let saga = saga.pivot();
+        for (index, node) in program.after_pivot.iter().enumerate() {
+            kept.extend(it.forward(&saga, node, format!("{path}/forward{index}")).await);
+            it.world.ledger().sealed.extend(kept.clone());
+        }
+        if let Some(next) = next(&kept) {
+            return saga.continue_as(&next).await;
+        }
+    }
+    let mut ledger = it.world.ledger();
+    ledger.children.insert(key, kept.clone());
+    Ok(kept)
+}
+
+/// Records the signals of other sagas in the ledger.
+pub(super) async fn account(world: Arc<World>, saga: Saga) -> Outcome<()> {
+    let mut known = BTreeSet::new();
+    loop {
+        let (booking, _) = saga.receive().await;
+        match booking {
+            Booking::Do(Job { key, work }) => {
+                if !known.insert(key.clone()) {
+                    world
+                        .report(EACH_INPUT_ONCE, format!("{key} is repeated, or follows its undo"));
+                }
+                let mut ledger = world.ledger();
+                let effect = ledger.effect(&key);
+                effect.work = Some(work);
+                effect.attempts = vec![Attempt { start: saga.now(), done: Some(saga.now()) }];
+            }
+            Booking::Undo(key) => {
+                world.ledger().effect(&key).undos.insert(key.clone(), saga.now());
+                known.insert(key);
+            }
+        }
+    }
+}
+
+impl Interpreter {
+    fn node<'a>(&'a self, saga: &'a Saga, node: &'a Node, key: String) -> BoxFuture<'a, Outcome> {
+        Box::pin(async move {
+            let part = |index: usize, node| self.node(saga, node, format!("{key}/{index}"));
+            let mut kept = Kept::new();
+            match node {
+                Node::Work(work) => {
+                    self.work(saga, &key, *work).await?;
+                    kept.push(key);
+                }
+                Node::Child { program, has_undo } => {
+                    let step = saga.child(&Child(Run::first(&self.root, &key, program)));
+                    kept = self.undone_if(*has_undo, step, &key).await?;
+                }
+                Node::Wait(channel) => self.wait(saga, *channel, &key).await?,
+                Node::Sleep(millis) => saga.sleep(Duration::from_millis(*millis)).key(&key).await,
+                Node::Sequence(nodes) => {
+                    for (index, node) in nodes.iter().enumerate() {
+                        kept.extend(part(index, node).await?);
+                    }
+                }
+                Node::Loop(rounds, body) => {
+                    for round in 0..*rounds {
+                        kept.extend(part(round, body).await?);
+                    }
+                }
+                Node::Join(nodes) => {
+                    let parts = nodes.iter().enumerate().map(|(index, node)| part(index, node));
+                    kept = try_join_all(parts).await?.concat();
+                }
+                Node::Race(nodes) => kept = self.race(saga, nodes, key).await?,
+                Node::Tolerate(body) => kept = self.attempt(saga, body, key).await.unwrap_or(kept),
+            }
+            Ok(kept)
+        })
+    }
+
+    async fn attempt(&self, saga: &Saga, node: &Node, key: String) -> Outcome {
+        let attempt = saga.attempt();
+        let kept = self.node(&attempt, node, key).await?;
+        attempt.keep();
+        Ok(kept)
+    }
+
+    async fn race(&self, saga: &Saga, nodes: &[Node], key: String) -> Outcome {
+        let keyed = || nodes.iter().enumerate().map(|(index, it)| (it, format!("{key}/{index}")));
+        let runner = |(node, key): (&Node, String)| match node {
+            Node::Sleep(millis) => Runner::Deadline(saga.now() + Duration::from_millis(*millis)),
+            Node::Wait(channel) => Runner::Input(*channel),
+            Node::Child { .. } | Node::Work(Work { kind: Kind::Task, .. }) => Runner::Awaited(key),
+            _ => Runner::Other,
+        };
+        let runners = keyed().map(runner).collect();
+        let running = keyed().map(|(node, key)| Box::pin(self.attempt(saga, node, key)));
+        let (outcome, winner, _losers) = select_all(running).await;
+        let (root, received) = (self.root.clone(), self.received.lock().unwrap().clone());
+        let race = Race { root, runners, winner, decided_at: saga.now(), received };
+        self.world.ledger().races.insert(key, race);
+        outcome
+    }
+
+    async fn work(&self, saga: &Saga, key: &str, work: Work) -> Outcome<()> {
+        let job = Job { key: key.to_owned(), work };
+        let step = match work.kind {
+            Kind::Signal => {
+                let step = saga.signal_saga::<Account>(self.account(), &Booking::Do(job));
+                let (step, undo) = (step.or_start(&Account), Booking::Undo(key.to_owned()));
+                return if work.has_undo { step.undo_signal(&undo).await } else { step.await };
+            }
+            Kind::Call => saga.request(&job).timeout(Duration::from_secs(15)),
+            Kind::Task => saga.task(&job),
+            Kind::Local => saga.run("job", self.local(job)).key(key),
+        };
+        self.undone_if(work.has_undo, step, key).await.map(drop)
+    }
+
+    fn account(&self) -> String {
+        format!("account of {}", self.root)
+    }
+
+    fn local(
+        &self,
+        job: Job,
+    ) -> impl FnOnce(String) -> BoxFuture<'static, Outcome<u64>> + Clone + Send + use<> {
+        let world = Arc::clone(&self.world);
+        // Another system goes on when its caller is dropped.
+        move |_| {
+            Box::pin(async {
+                tokio::spawn(async move { perform(&world, &job).await }).await?.map(|()| 1)
+            })
+        }
+    }
+
+    fn undone_if<'a, T>(
+        &self,
+        has_undo: bool,
+        step: Step<'a, Outcome<T>>,
+        key: &str,
+    ) -> Step<'a, Outcome<T>> {
+        let (world, key) = (Arc::clone(&self.world), key.to_owned());
+        // Any rule that gives each type of step both kinds of undo would do.
+        let is_local = key.bytes().map(usize::from).sum::<usize>() % 2 == 0;
+        match (has_undo, is_local) {
+            (false, _) => step,
+            (true, false) => step.undo(&Undo(key)),
+            (true, true) => step.undo_run(async move |_| undo(&world, &key)),
+        }
+    }
+
+    async fn forward(&self, saga: &Forward, node: &Node, key: String) -> Kept {
+        let work = match node {
+            Node::Work(work) => *work,
+            Node::Child { program, .. } => {
+                return saga.child(&Child(Run::first(&self.root, &key, program))).await;
+            }
+            other => unreachable!("{other:?} follows a pivot"),
+        };
+        let job = Job { key: key.clone(), work };
+        match work.kind {
+            Kind::Signal => {
+                let step = saga.signal_saga::<Account>(self.account(), &Booking::Do(job));
+                step.or_start(&Account).await;
+                1
+            }
+            Kind::Call => saga.request(&job).timeout(Duration::from_secs(15)).await,
+            Kind::Task => saga.task(&job).await,
+            Kind::Local => saga.run("job", self.local(job)).key(&key).await,
+        };
+        vec![key]
+    }
+
+    async fn wait(&self, saga: &Saga, channel: Channel, key: &str) -> Outcome<()> {
+        let topic = |number| format!("{}/{number}", self.root);
+        let number = match channel {
+            Channel::Event(it) => saga.event::<Lasting>(topic(it)).await?.number,
+            Channel::BriefEvent(it) => saga.event::<Brief>(topic(it)).await?.number,
+            Channel::Signal(0) => self.receive::<0>(saga).await,
+            Channel::Signal(1) => self.receive::<1>(saga).await,
+            Channel::Signal(2) => self.receive::<2>(saga).await,
+            Channel::Signal(_) => self.receive::<3>(saga).await,
+        };
+        let mut received = self.received.lock().unwrap();
+        if received.contains(&number) {
+            self.world.report(EACH_INPUT_ONCE, format!("{key} receives {channel:?} again"));
+        }
+        received.push(number);
+        Ok(())
+    }
+
+    async fn receive<const TYPE: usize>(&self, saga: &Saga) -> usize {
+        let (Ping::<TYPE>(number), reply) = saga.receive().await;
+        if number % 2 == 0 {
+            self.world.ledger().replied.insert(number);
+            reply.send(Pong);
+        }
+        number
+    }
+}

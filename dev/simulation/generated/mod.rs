@@ -1,0 +1,134 @@
+//! Sagas with programs that a seed writes. Each effect goes into a ledger, which shows whether an outcome is true.
+//!
+//! The simulation runs them in memory, and the campaigns on real databases.
+
+mod clients;
+mod function;
+mod handlers;
+mod ledger;
+mod messages;
+mod operator;
+mod plan;
+mod program;
+mod promises;
+mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use postrider::{
+    prelude::*,
+    saga::{Cause, SagaClient, SagaInfo, SagaStatus},
+    store::ItemQuery,
+};
+use tokio::time::sleep;
+
+use self::{
+    ledger::Span,
+    operator::Operator,
+    promises::{Judge, NO_SILENT_WAIT},
+};
+pub(crate) use self::{
+    ledger::World,
+    plan::{DURATION, LONG_DOWNTIME, Plan, Service},
+    promises::{Faults, NAMES},
+    services::{service, supervise},
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// All sagas end within this time after the last downtime.
+const MAX_TIME: Duration = Duration::from_secs(1_200);
+
+/// All faults and inputs have ended after this time.
+const BUSY_TIME: Duration = Duration::from_secs(120);
+
+/// Long enough for a redriven task to run, and for the lease of a letter to end.
+const LAST_WAIT: Duration = Duration::from_secs(15);
+
+/// Runs the plan while the services run. Only an outage of the broker affects `post`. `remote` meets all faults.
+pub(crate) async fn run(
+    world: &World,
+    post: &Postrider,
+    remote: &Postrider,
+    faults: impl Future<Output = Faults>,
+) {
+    let (operator, cases) = (Operator { world, post }, &world.plan.cases);
+    let (outcomes, faults, ..) = tokio::join!(
+        Box::pin(watch(world, &operator)),
+        faults,
+        join_all(cases.iter().map(|case| Box::pin(clients::drive(world, case, post, remote)))),
+        join_all(cases.iter().map(|case| operator.answer_as_planned(case))),
+        Box::pin(operator.redrive_as_planned()),
+    );
+    world.wait_until(world.plan.last_downtime_ends()).await;
+    Box::pin(operator.repair_all()).await;
+    sleep(LAST_WAIT).await;
+    report_leftovers(world, post).await;
+
+    let started_at = world.started_at;
+    let broken =
+        Judge { ledger: &world.ledger(), outcomes: &outcomes, faults: &faults, started_at }
+            .broken();
+    if let Some((promise, why)) = broken.first() {
+        panic!("the promise '{promise}' is broken: {why}\nall: {broken:#?}\n{:?}", world.plan);
+    }
+}
+
+/// Returns the last state of each saga that a client has started, and lets the operator work until all have ended.
+async fn watch(world: &World, operator: &Operator<'_>) -> BTreeMap<String, SagaInfo> {
+    let (plan, sagas) = (&world.plan, operator.post.saga_client().expect("a store"));
+    let (mut outcomes, mut completed) = (BTreeMap::new(), BTreeSet::new());
+    for round in 0.. {
+        sleep(SECOND).await;
+        for saga in sagas.list(Some(SagaStatus::Completed), "", 1_000).await.expect("a store") {
+            if completed.insert(saga.id.clone()) {
+                note_end(world, sagas, &saga).await;
+            }
+        }
+        for case in &plan.cases {
+            let saga = sagas.status(&case.id).await.expect("a store");
+            outcomes.extend(saga.filter(|it| it.status.is_final()).map(|it| (it.id.clone(), it)));
+        }
+        let elapsed = world.elapsed();
+        if outcomes.len() == plan.cases.len() || elapsed > plan.last_downtime_ends() + MAX_TIME {
+            break;
+        }
+        if elapsed >= plan.operator_from && round % 5 == 0 {
+            operator.repair_what_is_reported().await;
+        }
+        if elapsed > BUSY_TIME && plan.last_downtime_ends() > LONG_DOWNTIME {
+            world.wait_until(LONG_DOWNTIME).await;
+        }
+    }
+    for case in plan.cases.iter().filter(|it| !outcomes.contains_key(&it.id)) {
+        let mut why = format!("{} has not ended", case.id);
+        for saga in sagas.list(None, "", 100).await.expect("a store") {
+            why += &format!("\n{:?}", sagas.details(&saga.id).await);
+        }
+        world.report(NO_SILENT_WAIT, why);
+    }
+    outcomes
+}
+
+async fn note_end(world: &World, sagas: &SagaClient, child: &SagaInfo) {
+    let journal = sagas.history(&child.id).await.expect("a store");
+    if let (Some(Cause::Started(run)), Some(at)) =
+        (journal.first().map(|it| &it.cause), child.ended_at)
+    {
+        // A slow commit can carry a time from before a deadline.
+        let span = Span { earliest: at, latest: Some(world.now()) };
+        world.ledger().ends.entry(run["key"].as_str().expect("a key").to_owned()).or_insert(span);
+    }
+}
+
+async fn report_leftovers(world: &World, post: &Postrider) {
+    let store = post.store().expect("a store");
+    for kind in ["saga", "postrider.saga_mail"] {
+        let items = store.items(&ItemQuery::new(kind, 10_000)).await.expect("a store");
+        let may_stay = |key: &str| key.starts_with("event/") || key.starts_with("account ");
+        if let Some(item) = items.iter().find(|it| !may_stay(&it.key)) {
+            world.report(NO_SILENT_WAIT, format!("the store keeps {item:?}"));
+        }
+    }
+}

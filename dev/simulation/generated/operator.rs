@@ -1,0 +1,118 @@
+//! The acts of an operator: repairs of reported problems, and the answers and redrives of the plan.
+
+use postrider::{
+    dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
+    prelude::*,
+    saga::{Action, Progress, SagaClient, SagaInfo, StepId, StepRequest, StepStatus},
+};
+use serde::Serialize;
+
+use super::{
+    ledger::World,
+    messages::{Brief, Job, Ping, Root},
+    plan::Case,
+    program::Channel,
+};
+
+pub(super) struct Operator<'a> {
+    pub(super) world: &'a World,
+    pub(super) post: &'a Postrider,
+}
+
+impl Operator<'_> {
+    fn sagas(&self) -> &SagaClient {
+        self.post.saga_client().expect("a store")
+    }
+
+    async fn progress(&self, id: &str) -> Progress {
+        self.sagas().history(id).await.expect("a store").iter().collect()
+    }
+
+    pub(super) async fn repair_what_is_reported(&self) {
+        for saga in self.sagas().trouble(100).await.expect("a store").sagas {
+            let progress = self.progress(&saga.id).await;
+            if let Some(failing) = &saga.failing {
+                if let Some(step) = progress.steps.get(failing.step) {
+                    self.help_to_wait(&saga.id, failing.step, &step.request).await;
+                }
+            } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
+                self.help_after_pivot(&saga, &progress).await;
+            }
+        }
+    }
+
+    async fn help_to_wait(&self, id: &str, step: StepId, request: &StepRequest) {
+        match &request.action {
+            Action::Task(_) => drop(self.world.ledger().repaired.insert(key_of(request))),
+            Action::Event { key, .. } => {
+                let number = self.world.new_input("", Channel::BriefEvent(0));
+                let _late =
+                    self.sagas().answer(id, step, &Brief { key: key.clone(), number }).await;
+            }
+            Action::Signal(_) => {
+                let number = self.world.new_input("", Channel::UNREADABLE_SIGNAL);
+                let _late = self.post.saga::<Root>(id).signal(&Ping::<3>(number)).await;
+            }
+            _ => {}
+        }
+    }
+
+    async fn help_after_pivot(&self, saga: &SagaInfo, progress: &Progress) {
+        let running = progress.steps.iter().rposition(|it| it.status == StepStatus::Running);
+        let Some(step) = running else { return };
+        let request = &progress.steps[step].request;
+        let is_undecodable = saga.problem.iter().any(|it| it.contains("cannot decode"));
+        self.world.ledger().repaired.insert(key_of(request));
+        match request.action {
+            Action::Child(_) => self.answer(&saga.id, step, request, &[0; 0]).await,
+            _ if is_undecodable => self.answer(&saga.id, step, request, &1).await,
+            Action::Task(_) if self.world.plan.prefers_answers => {
+                self.answer(&saga.id, step, request, &1).await;
+            }
+            Action::Task(_) => self.redrive().await,
+            _ => drop(self.sagas().retry(&saga.id).await),
+        }
+    }
+
+    async fn answer(&self, id: &str, step: StepId, request: &StepRequest, with: &impl Serialize) {
+        if self.sagas().answer(id, step, with).await.is_ok() {
+            self.world.ledger().answers.entry(key_of(request)).or_insert_with(|| self.world.now());
+        }
+    }
+
+    pub(super) async fn answer_as_planned(&self, case: &Case) {
+        let Some(time) = case.answer_at else { return };
+        self.world.wait_until(time).await;
+        for (step, it) in self.progress(&case.id).await.steps.iter().enumerate() {
+            if it.status == StepStatus::Running && matches!(it.request.action, Action::Task(_)) {
+                return self.answer(&case.id, step, &it.request, &1).await;
+            }
+        }
+    }
+
+    pub(super) async fn redrive_as_planned(&self) {
+        let Some(time) = self.world.plan.redrive_at else { return };
+        self.world.wait_until(time).await;
+        self.repair_all().await;
+    }
+
+    pub(super) async fn repair_all(&self) {
+        self.world.ledger().is_all_repaired = true;
+        self.redrive().await;
+    }
+
+    /// An outage can interrupt it. The saga then stays a problem, so the operator repeats it.
+    async fn redrive(&self) {
+        let letters = DeadLetters::of(self.post.transport(), Job::QUEUE);
+        let _report = letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+    }
+}
+
+fn key_of(request: &StepRequest) -> String {
+    let data = match &request.action {
+        Action::Call(call) => Some(&call.params),
+        other => other.payload().map(|it| &it.data),
+    };
+    let key = data.and_then(|it| it["key"].as_str()).or(request.key.as_deref());
+    key.unwrap_or_default().to_owned()
+}

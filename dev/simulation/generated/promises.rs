@@ -1,0 +1,171 @@
+//! Compares the outcomes of the sagas with the ledger, under the names of `docs/guarantees.md`.
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use postrider::saga::SagaInfo;
+
+use super::{
+    ledger::{Attempt, Effect, Ledger, Race, Runner, Span, Time},
+    messages::Kept,
+    program::{Channel, Kind},
+};
+
+pub(super) const ALL_OR_UNDONE: &str = "all or undone";
+pub(super) const EARLIER_WINS: &str = "the earlier one wins";
+pub(super) const EACH_INPUT_ONCE: &str = "each input once";
+pub(super) const TRUE_ANSWERS: &str = "true answers";
+pub(super) const NO_SILENT_WAIT: &str = "no silent wait";
+
+pub(crate) const NAMES: [&str; 5] =
+    [ALL_OR_UNDONE, EARLIER_WINS, EACH_INPUT_ONCE, TRUE_ANSWERS, NO_SILENT_WAIT];
+
+/// Times are cut to milliseconds, and a database has another clock.
+const PRECISION: Duration = Duration::from_millis(20);
+
+/// Without a deadline, the promise covers only winners that have waited this long for an instance.
+const WAITING_TIME: Duration = Duration::from_secs(3);
+
+/// The time from a worker's decision to start a task until its handler runs, if the store is slow.
+const START_TIME: Duration = Duration::from_secs(11);
+
+/// Times since the start, in which Postrider may not know of an attempt.
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// A process may run without its lease.
+    pub(crate) cut_off: Vec<Range<Duration>>,
+    /// A message may be delivered again while a process still holds it.
+    pub(crate) doubled: Vec<Range<Duration>>,
+}
+
+pub(super) struct Judge<'a> {
+    pub(super) ledger: &'a Ledger,
+    pub(super) outcomes: &'a BTreeMap<String, SagaInfo>,
+    pub(super) faults: &'a Faults,
+    pub(super) started_at: Time,
+}
+
+impl Judge<'_> {
+    /// Returns the broken promises, with the reasons.
+    pub(super) fn broken(&self) -> Vec<(&'static str, String)> {
+        let mut broken = self.ledger.broken.clone();
+        for (id, saga) in self.outcomes {
+            let result = saga.result.clone().and_then(Result::ok);
+            if result.is_some() && self.ledger.cancelled.contains(id) {
+                broken.push((TRUE_ANSWERS, format!("{id} has completed after `cancel` was Ok")));
+            }
+            let kept: Option<Kept> = result.map(|it| serde_json::from_value(it).expect("keys"));
+            for key in kept.iter().flatten() {
+                let effect = self.ledger.effects.get(key);
+                if !effect.is_some_and(Effect::is_done) && !self.ledger.answers.contains_key(key) {
+                    broken.push((ALL_OR_UNDONE, format!("{id} has completed without {key}")));
+                }
+            }
+            for (key, effect) in self.ledger.effects_below(id) {
+                let why = self.fault_of(key, effect, kept.as_ref(), saga);
+                broken.extend(why.map(|why| (ALL_OR_UNDONE, format!("{why}: {key} {effect:?}"))));
+            }
+        }
+        for (key, race) in &self.ledger.races {
+            let why = self.earlier_loser(race).map(|it| format!("{it} in {key}: {race:?}"));
+            broken.extend(why.map(|why| (EARLIER_WINS, why)));
+        }
+        broken
+    }
+
+    fn fault_of(
+        &self,
+        key: &str,
+        effect: &Effect,
+        kept: Option<&Kept>,
+        saga: &SagaInfo,
+    ) -> Option<&'static str> {
+        let Ledger { sealed, answers, .. } = self.ledger;
+        let is_kept = kept.is_some_and(|it| it.iter().any(|it| it == key));
+        let may_remain = sealed.contains(key)
+            || answers
+                .keys()
+                .any(|child| key.strip_prefix(child).is_some_and(|it| it.starts_with('/')));
+        let is_task = effect.work.is_some_and(|it| it.kind == Kind::Task);
+        let is_done_after = |time: Time| {
+            let is_late = |it: &Attempt| it.done > Some(time + PRECISION);
+            (0..effect.attempts.len())
+                .any(|it| is_late(&effect.attempts[it]) && !self.is_stray(effect, it))
+        };
+        let starts_after =
+            |time: &Time| effect.attempts.iter().any(|it| it.start > *time + START_TIME);
+        Some(if is_kept && !effect.undos.is_empty() {
+            "an effect of the path was undone"
+        } else if effect.undos.len() > 1 && effect.is_done() && effect.has_undo() {
+            "an effect was undone twice"
+        } else if !is_kept
+            && !may_remain
+            && effect.has_undo()
+            && effect.is_done()
+            && effect.undos.is_empty()
+        {
+            "an effect remains"
+        } else if effect.undos.get(key).copied().is_some_and(is_done_after) {
+            "an effect follows its undo"
+        } else if is_task && kept.is_none() && saga.ended_at.is_some_and(is_done_after) {
+            "a task runs after its saga was undone"
+        } else if is_task && answers.get(key).is_some_and(starts_after) {
+            "a task starts after an operator's answer"
+        } else {
+            return None;
+        })
+    }
+
+    /// Whether Postrider cannot have known of an attempt, because its process had lost the lease or the message.
+    fn is_stray(&self, effect: &Effect, index: usize) -> bool {
+        let Attempt { start, done: Some(done) } = effect.attempts[index] else { return false };
+        let is_in = |times: &[Range<Duration>], time: Time| {
+            (time - self.started_at)
+                .to_std()
+                .is_ok_and(|time| times.iter().any(|it| it.contains(&time)))
+        };
+        let is_second = |it: &Attempt| is_in(&self.faults.doubled, it.start) && it.start <= done;
+        is_in(&self.faults.cut_off, done)
+            || effect.attempts[index + 1..].iter().any(is_second)
+            || (index > 0 && is_in(&self.faults.doubled, start))
+    }
+
+    fn earlier_loser(&self, race: &Race) -> Option<String> {
+        let winner = &race.runners[race.winner];
+        let won_at = match winner {
+            Runner::Input(_) => self.ledger.inputs[*race.received.last()?].sent,
+            other => self.time_of(other, race)?,
+        };
+        let has_waited = won_at.latest.is_some_and(|it| it + WAITING_TIME < race.decided_at);
+        let is_deadline = |it: &Runner| matches!(it, Runner::Deadline(_));
+        race.runners.iter().enumerate().find_map(|(index, loser)| {
+            let lost_at = self.time_of(loser, race)?.latest?;
+            let is_promised = is_deadline(winner) || is_deadline(loser) || has_waited;
+            (index != race.winner && is_promised && lost_at + PRECISION < won_at.earliest)
+                .then(|| format!("{winner:?} ({won_at:?}) beats {loser:?} ({lost_at})"))
+        })
+    }
+
+    fn time_of(&self, runner: &Runner, race: &Race) -> Option<Span> {
+        match runner {
+            Runner::Deadline(time) => Some(Span { earliest: *time, latest: Some(*time) }),
+            // Other steps may take these inputs.
+            Runner::Input(
+                Channel::Event(0)
+                | Channel::BriefEvent(_)
+                | Channel::SHARED_SIGNAL
+                | Channel::UNREADABLE_SIGNAL,
+            )
+            | Runner::Other => None,
+            Runner::Input(channel) => {
+                let mut inputs = self.ledger.inputs.iter().enumerate();
+                let next = inputs.find(|(number, it)| {
+                    (&it.root, it.channel) == (&race.root, *channel)
+                        && !race.received.contains(number)
+                });
+                Some(next?.1.sent)
+            }
+            Runner::Awaited(key) if self.ledger.answers.contains_key(key) => None,
+            Runner::Awaited(key) => self.ledger.ends.get(key).copied(),
+        }
+    }
+}
