@@ -40,7 +40,9 @@ impl<T> Step<'_, T> {
     ///
     /// The step fails if it sends no signal to a saga of this type, or if JSON cannot represent the input.
     pub fn or_start<I: SagaInput>(self, input: &I) -> Self {
-        let is_for_type = self.addressee().is_some_and(|it| it.function == I::NAME);
+        // A step that has failed already keeps its error.
+        let is_for_type =
+            self.action().is_none() || self.addressee().is_some_and(|it| it.function == I::NAME);
         let input = to_json_value(input).ok();
         self.unless(!is_for_type, "`or_start` needs a signal to a saga with this type of input")
             .unless(input.is_none(), "JSON cannot represent the input of `or_start`")
@@ -54,7 +56,10 @@ impl<T> Step<'_, T> {
 
 impl Step<'_, Result<(), HandlerError>> {
     /// Sets the signal that undoes this [signal](Saga::signal_saga), to the same saga. It is sent only if the first one was
-    /// stored, and follows that. If the other saga has ended, there is nothing to undo.
+    /// stored, and follows that.
+    ///
+    /// If the other saga has been undone itself, nothing is left to undo. If it has completed, the undo fails, and this saga
+    /// is stuck.
     pub fn undo_signal<S: Signal>(self, signal: &S) -> Self {
         let undo = match self.addressee() {
             Some(to) => Call::signal(Addressee { start: None, ..to.clone() }, S::NAME, signal),

@@ -1,6 +1,6 @@
 use thiserror::Error;
 
-use super::journal::{Cause, JournalEntry, StepId, short};
+use super::journal::{Cause, JournalEntry, StepId, StepRequest, short};
 use crate::error::HandlerError;
 
 /// The reason why a saga cannot continue without an operator or new code.
@@ -148,7 +148,11 @@ impl StuckReason {
 }
 
 fn decisions(turn: &JournalEntry) -> String {
-    let mut parts: Vec<_> = turn.steps.iter().map(|step| step.action.to_string()).collect();
+    let with_key = |step: &StepRequest| match &step.key {
+        Some(key) => format!("{} with the key '{key}'", step.action),
+        None => step.action.to_string(),
+    };
+    let mut parts: Vec<_> = turn.steps.iter().map(with_key).collect();
     parts.extend(turn.dropped.iter().map(|step| format!("drop step {step}")));
     parts.extend(turn.pivot.then(|| "pivot".to_owned()));
     parts.extend(turn.end.iter().map(|end| match end {

@@ -4,6 +4,7 @@ use postrider_core::{ErrorKind, Result};
 
 use super::{
     client::SagaClient,
+    info::SagaStatus,
     mail::{Receipt, SignalLetter},
     start::Start,
 };
@@ -27,6 +28,12 @@ impl SagaClient {
     pub(super) async fn send_step_signal(&self, call: &Call, key: &str) -> Result<()> {
         let letter = self.step_letter(call, key)?;
         self.deliver_signals(&letter.saga, Some(&letter)).await.map(drop)
+    }
+
+    /// Whether the saga of a signal has ended by undoing its steps, and so all that the signal has caused.
+    pub(super) async fn is_addressee_undone(&self, call: &Call) -> Result<bool> {
+        let to = call.addressee.as_ref().expect("the call is a signal");
+        Ok(self.status(&to.id).await?.is_some_and(|it| it.status == SagaStatus::Compensated))
     }
 
     /// Returns whether the signal was stored. Otherwise its receipt makes the saga ignore it, if it still arrives.

@@ -22,6 +22,7 @@ use super::{
     client::SagaClient,
     info::{SagaInfo, SagaStatus},
     slots::within_step,
+    storage::{LEVELS_IN_JOURNAL, storable},
 };
 use crate::{
     background::{Backoff, stalls::handler_timeout},
@@ -384,10 +385,13 @@ impl Attempts {
     }
 
     async fn attempt(&self, work: &mut Work) -> Result<Value, Failure> {
+        let kept = |result| {
+            storable(result, LEVELS_IN_JOURNAL).map_err(|error| Failure { error, was_sent: true })
+        };
         match work {
             Work::Call(call) if call.addressee.is_some() => self.signal(call, false).await,
-            Work::Call(call) => self.call(call).await.map(|FiniteJson(reply)| reply),
-            Work::Run(work) => self.run_closure(work(self.key.clone())).await,
+            Work::Call(call) => self.call(call).await.and_then(|FiniteJson(reply)| kept(reply)),
+            Work::Run(work) => self.run_closure(work(self.key.clone())).await.and_then(kept),
             Work::LocalUndo(undo, withdrawn) => {
                 if let Some(call) = withdrawn {
                     self.withdraw(call).await?;
@@ -439,14 +443,17 @@ impl Attempts {
     }
 
     async fn signal(&self, call: &Call, is_undo: bool) -> Result<Value, Failure> {
-        match Box::pin(self.runner.sagas.send_step_signal(call, &self.key)).await {
-            Err(error) if error.kind() == ErrorKind::NotFound && !is_undo => {
+        let sagas = &self.runner.sagas;
+        match Box::pin(sagas.send_step_signal(call, &self.key)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                if is_undo && sagas.is_addressee_undone(call).await? {
+                    return Ok(Value::Null);
+                }
                 let error =
                     HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
                 Err(Failure { error, was_sent: true })
             }
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-            _ => Ok(Value::Null),
+            sent => Ok(sent.map(|()| Value::Null)?),
         }
     }
 

@@ -3,11 +3,13 @@
 use bytes::Bytes;
 use postrider_core::{Error, ErrorKind, Result};
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 use uuid::Uuid;
 
 pub(super) use crate::store::kinds::{FINISHED_SAGA as FINISHED, SAGA as UNFINISHED};
 use crate::{
-    saga::JournalEntry,
+    error::{HandlerError, codes},
+    saga::{JournalEntry, Outcome},
     store::{Changes, MAX_KEY_BYTES, Store},
 };
 
@@ -16,6 +18,10 @@ pub(super) const PAGE: usize = 1_000;
 
 /// `serde_json` decodes 127 levels, and reports of sagas add some.
 const MAX_DEPTH: usize = 100;
+
+/// The arrays and objects around a result in the journal, and in the state of a saga that has yet to receive it.
+pub(super) const LEVELS_IN_JOURNAL: usize = 4;
+pub(super) const LEVELS_IN_STATE: usize = 6;
 
 /// `serde_json` does not read a map that begins with such a key as a map.
 const RESERVED_KEY: &str = "{\"$serde_json::private::";
@@ -54,18 +60,29 @@ pub(super) async fn commit(store: &dyn Store, changes: Changes) -> Result<()> {
 /// [`ErrorKind::Invalid`] if changes of sagas contain values that could not be decoded.
 pub(super) fn check(changes: &Changes) -> Result<()> {
     let items = changes.items.iter().filter_map(|item| item.data.as_ref());
-    for json in changes.appends.iter().map(|entry| &entry.data).chain(items) {
-        let reason = if depth(json) > MAX_DEPTH {
-            format!("a value is nested too deeply; the maximum is about {MAX_DEPTH}")
-        } else if str::from_utf8(json).is_ok_and(|json| json.contains(RESERVED_KEY)) {
-            "a value has a key that begins with '$serde_json::private::', which is reserved"
-                .to_owned()
-        } else {
-            continue;
-        };
-        return Err(Error::new(ErrorKind::Invalid, "commit", reason));
+    let mut all = changes.appends.iter().map(|entry| &entry.data).chain(items);
+    let flaw = all.find_map(|json| flaw(json, 0));
+    flaw.map_or(Ok(()), |reason| Err(Error::new(ErrorKind::Invalid, "commit", reason)))
+}
+
+/// Replaces a result that [`check`] would refuse by an error, which its step can receive. `levels` surround it in the store.
+pub(super) fn storable(result: Value, levels: usize) -> Outcome {
+    if !(result.is_array() || result.is_object()) {
+        return Ok(result);
     }
-    Ok(())
+    flaw(&encode(&result), levels).map_or(Ok(result), |reason| {
+        let why = format!("the saga cannot store the result: {reason}");
+        Err(HandlerError::invalid(why).with_code(codes::UNDECODABLE))
+    })
+}
+
+fn flaw(json: &[u8], levels: usize) -> Option<String> {
+    if depth(json) + levels > MAX_DEPTH {
+        return Some(format!("a value is nested too deeply; the maximum is about {MAX_DEPTH}"));
+    }
+    let is_reserved = str::from_utf8(json).is_ok_and(|json| json.contains(RESERVED_KEY));
+    let reason = "a value has a key that begins with '$serde_json::private::', which is reserved";
+    is_reserved.then(|| reason.to_owned())
 }
 
 /// Returns the number of nested arrays and objects in JSON.

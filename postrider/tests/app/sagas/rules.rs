@@ -7,6 +7,7 @@ use futures_util::{
 };
 use postrider::store::ItemChange;
 use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
 
 use super::*;
 
@@ -260,4 +261,44 @@ async fn a_deep_value_is_refused_before_it_fills_the_stack() {
     }
     let error = post.start_saga("deep", "input", &Deep).await.unwrap_err();
     assert!(error.to_string().contains("JSON cannot represent"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_that_the_journal_cannot_hold_fails_its_step_once() {
+    #[derive(Serialize, Deserialize, Task)]
+    #[task("nest", output = Value)]
+    struct Nest(u32);
+
+    fn nested(levels: u32) -> Value {
+        (0..levels).fold(Value::Null, |inner, _| Value::Array(vec![inner]))
+    }
+
+    let (world, runs) = (World::new(), Arc::new(AtomicU64::new(0)));
+    let counted = Arc::clone(&runs);
+    let flow = move |saga: Saga, (is_task, levels): (bool, u32)| {
+        let runs = Arc::clone(&counted);
+        let work = move |_| {
+            runs.fetch_add(1, Ordering::Relaxed);
+            async move { Ok(nested(levels)) }
+        };
+        async move {
+            if is_task { saga.task(&Nest(levels)).await } else { saga.run("nest", work).await }?;
+            Ok::<_, HandlerError>(())
+        }
+    };
+    let post = client(&world.broker, &world.store);
+    let service = post.service("flows").saga("nest", flow);
+    let _service = service.task(async |Nest(it)| anyhow::Ok(nested(it))).start().await.unwrap();
+    for (is_task, deepest) in [(false, 96), (true, 94)] {
+        for levels in [deepest, deepest + 1, 124] {
+            let (id, input) = (format!("{is_task} {levels}"), (is_task, levels));
+            match in_time(post.run_saga::<()>("nest", &id, &input)).await {
+                Err(SagaError::Failed(error)) if levels > deepest => {
+                    assert!(error.message().contains("nested too deeply"), "{id}: {error}");
+                }
+                ended => assert!(ended.is_ok() && levels == deepest, "{id}: {ended:?}"),
+            }
+        }
+    }
+    assert_eq!(runs.load(Ordering::Relaxed), 3);
 }

@@ -49,3 +49,17 @@ async fn a_signal_and_its_undo_reach_a_saga_that_runs() {
     assert_eq!(world.log.lines(), ["Acquire", "Release"]);
     assert_eq!(run("too late", true).await, "NOT_FOUND");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_fails_if_the_other_saga_has_completed() {
+    for has_completed in [false, true] {
+        let world = World::new();
+        let lock = move |saga: Saga, Lock| async move {
+            saga.receive::<Use>().await;
+            if has_completed { Ok(()) } else { Err(HandlerError::rejected("OFF", "no power")) }
+        };
+        let _service = world.start(|it| it.saga_fn(lock).saga_fn(print)).await;
+        let ended = in_time(world.post.saga("1").run(&Print { may_start: true })).await;
+        assert_eq!(matches!(ended, Err(SagaError::Stuck(_))), has_completed, "{ended:?}");
+    }
+}

@@ -13,6 +13,7 @@ use crate::{
         runner::{
             commands::{End, StepAddress},
             mail::{self, Letter, Watch},
+            storage::{LEVELS_IN_STATE, storable},
         },
     },
     store::{Changes, Item, kinds::SAGA_MAIL},
@@ -93,11 +94,12 @@ impl Postman {
 }
 
 fn outcome_of(task: &TaskInfo) -> Outcome {
-    task.result().map(|AnyEncoding(FiniteJson(value))| value).map_err(|error| match error {
+    let AnyEncoding(FiniteJson(result)) = task.result().map_err(|error| match error {
         TaskError::Failed(error) | TaskError::ResultNotStored(error) => error,
         TaskError::Cancelled | TaskError::Duplicate => {
             HandlerError::new(ErrorClass::Cancelled, error.to_string())
         }
         other => HandlerError::invalid(other.to_string()).with_code(codes::UNDECODABLE),
-    })
+    })?;
+    storable(result, LEVELS_IN_STATE)
 }
