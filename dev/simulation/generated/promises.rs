@@ -86,6 +86,8 @@ impl Judge<'_> {
                 .keys()
                 .any(|child| key.strip_prefix(child).is_some_and(|it| it.starts_with('/')));
         let is_task = effect.work.is_some_and(|it| it.kind == Kind::Task);
+        // No undo waits for the handler of a task that an operator has answered after the pivot.
+        let is_left = sealed.contains(key) && answers.contains_key(key);
         let is_done_after = |time: Time| {
             let is_late = |it: &Attempt| it.done > Some(time + PRECISION);
             (0..effect.attempts.len())
@@ -106,7 +108,8 @@ impl Judge<'_> {
             "an effect remains"
         } else if effect.undos.get(key).copied().is_some_and(is_done_after) {
             "an effect follows its undo"
-        } else if is_task && kept.is_none() && saga.ended_at.is_some_and(is_done_after) {
+        } else if is_task && kept.is_none() && !is_left && saga.ended_at.is_some_and(is_done_after)
+        {
             "a task runs after its saga was undone"
         } else if is_task && answers.get(key).is_some_and(starts_after) {
             "a task starts after an operator's answer"

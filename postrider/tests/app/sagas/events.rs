@@ -137,6 +137,11 @@ async fn an_event_that_expires_while_its_saga_is_busy_is_reported() {
         sleep(pause).await;
     }
     assert!(trouble(&world).await.contains("before this step began to wait"));
+    // As after the end of another step's problem.
+    let unmark = postrider::store::ItemChange::delete("postrider.failing_saga", "a");
+    world.store.commit(Changes::new().item(unmark)).await.unwrap();
+    sleep(MINUTE).await;
+    assert!(trouble(&world).await.contains("before this step began to wait"));
     world.post.publish(&Moved(1, 4)).await.unwrap();
     assert_eq!(in_time(saga.result()).await.unwrap(), [1, 2, 4]);
     let details = world.post.saga_client().unwrap().details("a").await.unwrap().unwrap();

@@ -1,5 +1,7 @@
 //! Gives each event to one waiting step of each saga, and reports the events that a saga has missed.
 
+use std::time::Duration;
+
 use postrider_core::{Escaped, Result};
 use uuid::Uuid;
 
@@ -10,7 +12,7 @@ use crate::{
         Effect,
         runner::{
             failed_attempts::FailedAttempts,
-            failures::Failures,
+            failures::{Failures, read_attempts},
             info::SagaInfo,
             mail::{self, Wait},
             storage::UNFINISHED,
@@ -19,13 +21,16 @@ use crate::{
     store::{Changes, Item},
 };
 
+/// A saga has one mark, which the problem of another step can replace and then delete. So a missed event sets it again.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
 impl Postman {
     /// Looks for the event of a wait that has just begun.
     pub(super) async fn wait(&self, item: Item, wait: Wait) -> Result<Vec<Arrival>> {
         let arrival = self.event_for(wait.clone()).await?;
-        self.report_missed_event(&wait, arrival.is_empty()).await?;
+        let has_missed = self.report_missed_event(&wait, arrival.is_empty()).await?;
         if arrival.is_empty() {
-            self.again(item, None).await?;
+            self.again(item, has_missed.then(|| self.client.now() + REPORT_INTERVAL)).await?;
         }
         Ok(arrival)
     }
@@ -71,22 +76,26 @@ impl Postman {
         Ok(unserved)
     }
 
-    /// The report stays in the details of the saga. While the step waits, it is also a problem.
-    async fn report_missed_event(&self, wait: &Wait, keeps_waiting: bool) -> Result<()> {
-        let Some((saga, event)) = self.client.missed_event(wait).await? else { return Ok(()) };
+    /// The report stays in the details of the saga. While the step waits, it is also a problem. Returns whether there is one.
+    async fn report_missed_event(&self, wait: &Wait, keeps_waiting: bool) -> Result<bool> {
+        let Some((saga, event)) = self.client.missed_event(wait).await? else { return Ok(false) };
         let problem = format!(
             "an event from {} was kept only until {}, before this step began to wait for it. Pass a longer time to \
              `saga_event`. To continue the saga, answer the step with the event, or publish that again",
             format_time(event.published_at),
             format_time(event.until)
         );
-        tracing::warn!(saga = %Escaped(&saga.id), step = wait.of.step, problem, "saga has missed an event");
+        let known = read_attempts(&*self.client.store, &saga).await?;
+        if known.iter().all(|it| it.step != wait.of.step) {
+            tracing::warn!(saga = %Escaped(&saga.id), step = wait.of.step, problem, "saga has missed an event");
+        }
         let report = FailedAttempts::waiting(Effect::Execute(wait.of.step), &problem, wait.since);
         let lane = self.client.store.lane(UNFINISHED, &saga.id).await?;
         let mark_in = keeps_waiting.then_some(lane);
         self.client
             .store
             .commit(Failures::of_wait(&saga, &report, mark_in, &self.client.env()))
-            .await
+            .await?;
+        Ok(true)
     }
 }
