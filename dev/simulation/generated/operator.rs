@@ -3,7 +3,7 @@
 use postrider::{
     dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
     prelude::*,
-    saga::{Action, Progress, SagaClient, SagaInfo, StepId, StepRequest, StepStatus},
+    saga::{Action, Progress, SagaClient, SagaInfo, StepId, StepProgress, StepRequest, StepStatus},
 };
 use serde::Serialize;
 
@@ -37,6 +37,11 @@ impl Operator<'_> {
                 }
             } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
                 self.help_after_pivot(&saga, &progress).await;
+            } else if saga.problem.iter().any(|it| it.contains("no saga has this ID")) {
+                // The operator knows that the saga of this signal has never started.
+                let is_undo = |it: &StepProgress| it.status == StepStatus::Compensating;
+                let step = progress.steps.iter().rposition(is_undo).unwrap_or_default();
+                let _late = self.sagas().skip(&saga.id, step).await;
             }
         }
     }

@@ -58,7 +58,7 @@ impl Step<'_, Result<(), HandlerError>> {
     /// Sets the signal that undoes this [signal](Saga::signal_saga), to the same saga. It is sent only if the first one was
     /// stored, and follows that.
     ///
-    /// If the other saga has been undone itself, nothing is left to undo. If it has completed, the undo fails, and this saga
+    /// If the other saga has been undone itself, nothing is left to undo. If it has completed or is gone, the undo fails, and this saga
     /// is stuck.
     pub fn undo_signal<S: Signal>(self, signal: &S) -> Self {
         let undo = match self.addressee() {

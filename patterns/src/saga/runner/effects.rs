@@ -22,6 +22,8 @@ pub(super) struct Effects {
 struct Started {
     cancellation: CancellationToken,
     is_closure: bool,
+    /// Whether it executes a step that has an undo.
+    may_be_undone: bool,
     has_ended: bool,
 }
 
@@ -57,7 +59,10 @@ impl Effects {
                 }
                 Effect::Undo(step) => saga.step(*step).request.has_local_undo,
             };
-            self.started.insert(*effect, Started { cancellation, is_closure, has_ended: false });
+            let may_be_undone =
+                matches!(effect, Effect::Execute(step) if saga.step(*step).request.has_undo());
+            let started = Started { cancellation, is_closure, may_be_undone, has_ended: false };
+            self.started.insert(*effect, started);
         }
     }
 
@@ -70,6 +75,13 @@ impl Effects {
             started.has_ended = true;
         }
         Some(done)
+    }
+
+    /// Cancels all effects, and waits for the closures that an undo must not overtake. Their results are dropped.
+    pub(super) async fn end_closures(&mut self) {
+        self.started.values().for_each(|it| it.cancellation.cancel());
+        let is_awaited = |it: &Started| it.is_closure && it.may_be_undone && !it.has_ended;
+        while self.started.values().any(is_awaited) && self.next().await.is_some() {}
     }
 
     /// Returns the time at which the saga continues, if the `needed` effects only sleep or wait for a retry.

@@ -121,6 +121,10 @@ impl Task<'_> {
                 self.release_waiting(time, now).await;
             }
             if self.saga.has_changes() {
+                if self.saga.is_at_rest() && self.saga.info().status == SagaStatus::Stuck {
+                    // After a repair, any instance can run their undos.
+                    Box::pin(self.effects.end_closures()).await;
+                }
                 self.commit().await?;
                 if self.saga.is_at_rest() {
                     return Ok(self.saga.info().status);

@@ -5,9 +5,8 @@ use futures_util::{
     future::{join_all, try_join_all},
     stream::FuturesUnordered,
 };
-use postrider::store::ItemChange;
+use postrider::{reexports::serde_json::Value, store::ItemChange};
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::Value;
 
 use super::*;
 
@@ -301,4 +300,26 @@ async fn a_result_that_the_journal_cannot_hold_fails_its_step_once() {
         }
     }
     assert_eq!(runs.load(Ordering::Relaxed), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_is_stuck_only_after_the_closures_that_it_may_undo() {
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let slow = saga.run("slow", async |_| {
+            sleep(10 * SECOND).await;
+            Ok(())
+        });
+        tokio::select! {
+            ended = slow.undo_run(async |_| Ok(())) => ended?,
+            () = saga.sleep(SECOND) => {}
+        }
+        let refuse = async |_| Err::<(), _>(HandlerError::rejected("NO", "refused"));
+        saga.pivot().run("next", refuse).await;
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let (_service, saga) = (world.start(|it| it.saga_fn(flow)).await, world.post.saga("1"));
+    let start = Env::system().now();
+    assert!(problem(in_time(saga.run(&Flow)).await).contains("refused"));
+    assert!(start.elapsed() >= 10 * SECOND);
 }
