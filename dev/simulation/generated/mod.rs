@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use postrider::{
     prelude::*,
     saga::{Cause, SagaClient, SagaInfo, SagaStatus},
-    store::ItemQuery,
+    store::{Item, ItemQuery},
 };
 use tokio::time::sleep;
 
@@ -123,12 +123,19 @@ async fn note_end(world: &World, sagas: &SagaClient, child: &SagaInfo) {
 }
 
 async fn report_leftovers(world: &World, post: &Postrider) {
-    let store = post.store().expect("a store");
-    for kind in ["saga", "postrider.saga_mail"] {
-        let items = store.items(&ItemQuery::new(kind, 10_000)).await.expect("a store");
-        let may_stay = |key: &str| key.starts_with("event/") || key.starts_with("account ");
-        if let Some(item) = items.iter().find(|it| !may_stay(&it.key)) {
-            world.report(NO_SILENT_WAIT, format!("the store keeps {item:?}"));
-        }
+    // The watch of an answered task stays until the lease of a killed worker has ended.
+    if leftover(post).await.is_some() {
+        sleep(180 * SECOND).await;
     }
+    if let Some(item) = leftover(post).await {
+        world.report(NO_SILENT_WAIT, format!("the store keeps {item:?}"));
+    }
+}
+
+async fn leftover(post: &Postrider) -> Option<Item> {
+    let (store, mut items) = (post.store().expect("a store"), Vec::new());
+    for kind in ["saga", "postrider.saga_mail"] {
+        items.extend(store.items(&ItemQuery::new(kind, 10_000)).await.expect("a store"));
+    }
+    items.into_iter().find(|it| !it.key.starts_with("event/") && !it.key.starts_with("account "))
 }

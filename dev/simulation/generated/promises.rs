@@ -128,6 +128,7 @@ impl Judge<'_> {
         };
         let is_second = |it: &Attempt| is_in(&self.faults.doubled, it.start) && it.start <= done;
         is_in(&self.faults.cut_off, done)
+            || effect.undos.values().any(|it| is_in(&self.faults.cut_off, *it))
             || effect.attempts[index + 1..].iter().any(is_second)
             || (index > 0 && is_in(&self.faults.doubled, start))
     }
