@@ -10,9 +10,11 @@ use super::{
     fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
     source::Source,
     task::TaskError,
-    text::chain,
+    text::{chain, truncate},
 };
 use crate::codec::CodecError;
+
+const MAX_STORED_BYTES: usize = 16 * 1024;
 
 /// The error of a handler: a class, a code for programs, and a message for people.
 ///
@@ -174,6 +176,16 @@ impl HandlerError {
     pub(crate) fn abridged(&self, shorten: impl Fn(&str) -> String) -> Self {
         let error = Self::new(self.class, shorten(&self.message)).with_code(shorten(&self.code));
         Self { is_internal: self.is_internal, ..error }
+    }
+
+    /// Cuts a message that is too long for each entry of a journal.
+    pub(crate) fn within_limit(mut self) -> Self {
+        for text in [&mut self.message, &mut self.code] {
+            if text.len() > MAX_STORED_BYTES {
+                *text = truncate(text, MAX_STORED_BYTES).into_owned().into();
+            }
+        }
+        self
     }
 
     pub(crate) fn undecodable(error: &(dyn Error + 'static)) -> Self {

@@ -268,12 +268,13 @@ impl Execution {
         };
         let mut state = self.shared.state();
         if !state.is_signal(step) {
-            state.reply(step, outcome, deadline);
+            state.reply(step, outcome.map_err(HandlerError::within_limit), deadline);
         }
     }
 
     /// As [`reply`](Self::reply), but sleeps that have ended until `at` come first, and later ones after it.
     pub(super) fn reply_at(&self, step: StepId, outcome: Outcome, at: DateTime<Utc>) {
+        let outcome = outcome.map_err(HandlerError::within_limit);
         self.shared.state().reply(step, outcome, at.checked_add_signed(TimeDelta::nanoseconds(1)));
     }
 
@@ -464,7 +465,7 @@ impl Execution {
                 return Err(reason);
             }
             if let Poll::Ready(end) = poll {
-                return Ok(Some(end));
+                return Ok(Some(end.map_err(HandlerError::within_limit)));
             }
             if !saga_waker.take_woken() && !self.shared.wake_steps() {
                 return Ok(None);

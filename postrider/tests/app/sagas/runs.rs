@@ -140,3 +140,17 @@ async fn a_saga_that_reuses_an_id_has_other_fresh_uuids() {
     assert_eq!((&first[0], &first[1], &second[1]), (&second[0], &first[2], &second[2]));
     assert_ne!(first[1], second[1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_error_is_shortened_in_the_journal() {
+    let world = World::new();
+    let flow = async |saga: Saga, (): ()| {
+        let long = || HandlerError::rejected("LONG", "x".repeat(2_000_000));
+        saga.run("fail", async move |_| Err::<(), _>(long())).await.unwrap_err();
+        Err::<(), _>(long())
+    };
+    let _service = world.post.service("flows").saga("long", flow).start().await.unwrap();
+    assert_eq!(code(in_time(world.post.run_saga::<()>("long", "1", &())).await), "LONG");
+    let journal = world.store.journal("saga/1", 1, 10).await.unwrap();
+    assert!((1..40_000).contains(&journal.concat().len()));
+}
