@@ -128,6 +128,7 @@ mod clock;
 mod database;
 mod lookups;
 mod migrations;
+mod outlook;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod upkeep;
@@ -141,7 +142,8 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result, recording::DatabaseId};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
-    OutboxQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
+    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent,
+    Tenant, mark_call,
 };
 use postrider_postgres::Value;
 use tokio::sync::watch;
@@ -356,6 +358,14 @@ impl Store for PostgresStore {
         self.work.subscribe()
     }
 
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
+        let kinds: Vec<_> = queries.iter().map(|it| &*it.kind).collect();
+        let summed = queries.iter().filter(|it| it.sums_versions).map(|it| &*it.kind);
+        let summed: Vec<_> = summed.collect();
+        let rows = self.query("read", outlook::SQL, &[&kinds, &summed]).await?;
+        Ok(rows.iter().map(outlook::read).collect())
+    }
+
     fn clock(&self) -> Option<DateTime<Utc>> {
         self.database.clock()
     }
@@ -377,7 +387,10 @@ impl Store for PostgresStore {
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {
-        matches!(feature, StoreFeature::Tenants | StoreFeature::ErasedStreams)
+        matches!(
+            feature,
+            StoreFeature::Tenants | StoreFeature::ErasedStreams | StoreFeature::Outlook
+        )
     }
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {

@@ -1,6 +1,6 @@
 //! Shortens the leases that were taken while the clock of the machine was ahead.
 //!
-//! The file records the time of its latest claim. If that is in the future, the clock was set back since. Without this, the
+//! The file records the time of its latest claim or poll. If that is in the future, the clock was set back since. Without this, the
 //! work of a process that ended in the meantime would wait until that time comes again.
 
 use rusqlite::{Connection, OptionalExtension, Result, params};
@@ -14,15 +14,22 @@ const PRECISION: i64 = 15_000_000;
 /// The owners of shortened leases have this long to renew them, in microseconds.
 const GRACE: i64 = 15_000_000;
 
+fn latest(connection: &Connection) -> Result<Option<i64>> {
+    let sql = "select due from postrider_items where kind = ?1 and key = ''";
+    connection.prepare_cached(sql)?.query_row([KIND], |row| row.get(0)).optional()
+}
+
+/// Whether [`observe`] has nothing to do.
+pub(crate) fn is_recorded(connection: &Connection, now: i64) -> Result<bool> {
+    Ok(latest(connection)?.is_some_and(|latest| (now - latest).abs() <= PRECISION))
+}
+
 /// Call it before each claim, with the time in microseconds.
 pub(crate) fn observe(connection: &Connection, now: i64) -> Result<()> {
-    let sql = "select due from postrider_items where kind = ?1 and key = ''";
-    let latest: Option<i64> =
-        connection.prepare_cached(sql)?.query_row([KIND], |row| row.get(0)).optional()?;
-    if latest.is_some_and(|latest| (now - latest).abs() <= PRECISION) {
+    if is_recorded(connection, now)? {
         return Ok(());
     }
-    if let Some(step) = latest.map(|latest| latest - now).filter(|step| *step > 0) {
+    if let Some(step) = latest(connection)?.map(|latest| latest - now).filter(|step| *step > 0) {
         let sql = "update postrider_items set due = max(?1, due - ?2) where owner is not null and due > ?1";
         connection.execute(sql, [now + GRACE, step])?;
     }

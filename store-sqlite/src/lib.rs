@@ -112,6 +112,7 @@ mod lanes;
 mod lookups;
 mod migrations;
 mod outbox;
+mod outlook;
 #[cfg(test)]
 mod plans;
 mod readers;
@@ -127,10 +128,11 @@ use std::{any::Any, path::Path, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
-    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, mark_call,
+    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
+    mark_call,
 };
 use postrider_sqlite::{Handle, OpenFile};
 use rusqlite::{OptionalExtension, params};
@@ -396,6 +398,20 @@ impl Store for SqliteStore {
         self.work.subscribe()
     }
 
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
+        let (queries, now) = (queries.to_vec(), Env::system().timestamp().timestamp_micros());
+        let read = move |connection: &rusqlite::Connection| {
+            let answers = queries.iter().map(|query| outlook::read(connection, query, now));
+            Ok((answers.collect::<Result<_, _>>()?, clock::is_recorded(connection, now)?))
+        };
+        let (answers, is_time_recorded) = self.lookups.read(read).await?;
+        if !is_time_recorded {
+            // An idle process claims nothing, and would not notice that the clock was set back.
+            self.writer.run_grouped(Origin::Store, |tx| tx.observe_clock()).await?;
+        }
+        Ok(answers)
+    }
+
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {
         *self.last_disk_full.borrow()
     }
@@ -414,7 +430,10 @@ impl Store for SqliteStore {
     }
 
     fn supports(&self, feature: StoreFeature) -> bool {
-        matches!(feature, StoreFeature::Tenants | StoreFeature::ErasedStreams)
+        matches!(
+            feature,
+            StoreFeature::Tenants | StoreFeature::ErasedStreams | StoreFeature::Outlook
+        )
     }
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {

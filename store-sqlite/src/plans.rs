@@ -3,7 +3,7 @@
 use postrider_patterns::store::SagaGroup;
 use rusqlite::Connection;
 
-use crate::{lanes, migrations::TABLES, outbox, saga_groups};
+use crate::{lanes, migrations::TABLES, outbox, outlook, saga_groups};
 
 /// Returns the steps of a query that read the store's tables or sort.
 fn plan(sql: &str) -> Vec<String> {
@@ -28,6 +28,14 @@ fn assert_searches(sql: &str, ranges: &[&str]) {
 fn claims_read_only_due_items() {
     assert_searches(lanes::DUE, &["(kind=? AND due"]);
     assert_searches(lanes::DUE_SAGAS_IN_LANE, &["(tenant=? AND lane=? AND due"]);
+}
+
+#[test]
+fn a_poll_reads_one_item_of_each_kind() {
+    let mut plan = plan(outlook::ITEMS);
+    plan.retain(|step| step != "SCAN CONSTANT ROW");
+    assert!(plan.iter().all(|step| step.starts_with("SEARCH")), "{plan:#?}");
+    assert!(plan[1].contains("(kind=? AND due"), "{plan:#?}");
 }
 
 #[test]

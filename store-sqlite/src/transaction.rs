@@ -109,10 +109,15 @@ impl<'a> Transaction<'a> {
         let sql = "update postrider_items set version = version + 1, due = ?3, owner = ?4
             where kind = ?1 and key = ?2 returning key, version, data, due, owner";
         let keys = keys.map_err(|error| explain("claim", &error))?;
-        self.count_write();
-        clock::observe(self, now).map_err(|error| self.explain(&error))?;
+        self.observe_clock()?;
         let claim = |key| self.find(sql, params![kind, key, due, owner], read_item).transpose();
         keys.iter().filter_map(claim).collect()
+    }
+
+    pub(crate) fn observe_clock(&self) -> Result<()> {
+        self.count_write();
+        let now = Env::system().timestamp().timestamp_micros();
+        clock::observe(self, now).map_err(|error| self.explain(&error))
     }
 
     pub(crate) fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {

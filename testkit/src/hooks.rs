@@ -9,8 +9,8 @@ use postrider_core::{Env, Result};
 use postrider_patterns::{
     Changes, Store,
     store::{
-        Backlog, EventQuery, Item, ItemQuery, Lane, OutboxMessage, OutboxQuery, QueuedMessage,
-        SagaGroup, StoreFeature, StoredEvent, Tenant,
+        Backlog, EventQuery, Item, ItemQuery, Lane, OutboxMessage, OutboxQuery, Outlook,
+        OutlookQuery, QueuedMessage, SagaGroup, StoreFeature, StoredEvent, Tenant,
     },
 };
 use tokio::sync::watch;
@@ -49,6 +49,11 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
     /// Follows an operation that has succeeded, and has read this many `rows`. An error replaces its result.
     fn after(&self, _call: Call<'_>, _rows: usize) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
+    }
+
+    /// Lets the patterns claim items of this kind although none is due.
+    fn seems_due(&self, _kind: &str) -> bool {
+        false
     }
 
     fn subscribe(&self, store: &dyn Store) -> watch::Receiver<()> {
@@ -160,6 +165,17 @@ impl<H: Hooks> Store for HookedStore<H> {
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
         self.call(Call::read("outbox", ""), self.inner.outbox(query), Vec::len).await
+    }
+
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
+        let outlook = async {
+            let mut answers = self.inner.outlook(queries).await?;
+            for (query, answer) in queries.iter().zip(&mut answers) {
+                answer.is_due |= self.hooks.seems_due(&query.kind);
+            }
+            Ok(answers)
+        };
+        self.call(Call::read("outlook", ""), outlook, |_| 0).await
     }
 
     async fn lane(&self, kind: &str, key: &str) -> Result<Lane> {

@@ -47,19 +47,6 @@ pub(crate) fn spawn(work: impl Future<Output: Send> + Send + 'static) -> DropGua
     ended.drop_guard()
 }
 
-/// Runs `round` after each `interval`. `failure` is the text for the log.
-pub(crate) async fn repeat<E: Display, F: Future<Output = Result<(), E>>>(
-    interval: Duration,
-    failure: &str,
-    round: impl Fn() -> F,
-) -> Infallible {
-    let failures = Failures::default();
-    loop {
-        sleep(interval).await;
-        failures.check(failure, round().await);
-    }
-}
-
 /// The maximum pause after a failed renewal.
 pub(crate) const RENEWAL_RETRY_PAUSE: Duration = Duration::from_secs(1);
 

@@ -10,14 +10,14 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Escaped, Result};
+use postrider_core::Result;
 use tokio::time::timeout;
 use tokio_util::sync::DropGuard;
 use uuid::Uuid;
 
 use crate::{
     background::{self, Backoff},
-    store::{EventQuery, Store, StoredEvent, kinds::ERASURE},
+    store::{EventQuery, Reporter, Store, StoredEvent, kinds::ERASURE},
 };
 
 const SLOTS: u64 = 1 << 16;
@@ -134,6 +134,7 @@ async fn read_page(
 
 async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>, mut last: Option<Place>) {
     let mut commits = store.subscribe();
+    let reporter = Reporter::new(&store, "events for cached answers not read");
     let (mut backoff, mut has_failed) = (STORE_BACKOFF, false);
     loop {
         commits.mark_unchanged();
@@ -144,18 +145,13 @@ async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>, mut last: Op
             read_page(&*store, &changes, &mut last).await
         };
         has_failed = read.is_err();
-        match read {
-            Ok(has_more) => {
-                backoff = STORE_BACKOFF;
-                if has_more {
-                    continue;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(error = %Escaped(&error), "events not read; cached answers may be outdated");
-                backoff.wait().await;
-                continue;
-            }
+        let Some(has_more) = reporter.check(read) else {
+            backoff.wait().await;
+            continue;
+        };
+        backoff = STORE_BACKOFF;
+        if has_more {
+            continue;
         }
         let commit = async {
             if commits.changed().await.is_err() {

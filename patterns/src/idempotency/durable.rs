@@ -16,7 +16,7 @@ use crate::{
     background::{boxed, spawn_boxed},
     error::HandlerError,
     store::{
-        LEASE_RECOVERY, Store, Tenant, Tenants, delete_due, kinds::IDEMPOTENCY_KEY, with_clock_of,
+        Duty, LEASE_RECOVERY, Next, Store, Tenant, Tenants, kinds::IDEMPOTENCY_KEY, with_clock_of,
     },
 };
 
@@ -176,8 +176,10 @@ impl DurableIdempotencyStore {
     }
 
     /// Deletes keys after their retention.
-    async fn clean_up(&self) -> postrider_core::Result<()> {
-        delete_due(&*self.store, IDEMPOTENCY_KEY, self.env.new_id(), CLEANUP_INTERVAL).await
+    async fn clean_up(store: Arc<dyn Store>) {
+        // New keys start it, so a process that has none does nothing.
+        let duty = Duty::new(&store, IDEMPOTENCY_KEY);
+        while duty.check(duty.sweep(CLEANUP_INTERVAL).await) == Some(Next::Now) {}
     }
 }
 
@@ -209,12 +211,7 @@ impl IdempotencyStore for DurableIdempotencyStore {
         let complete = |key: &mut _, now| KeyState::complete(key, claim, reply.clone(), now);
         self.update(claim.key, complete).await?;
         if self.is_cleanup_due() {
-            let keys = self.clone();
-            spawn_boxed(async move {
-                if let Err(error) = keys.clean_up().await {
-                    tracing::warn!(error = %Escaped(&error), "old idempotency keys not deleted");
-                }
-            });
+            spawn_boxed(Self::clean_up(Arc::clone(&self.store)));
         }
         Ok(())
     }

@@ -18,12 +18,9 @@ use super::{
     session::{Link, Session, Until},
     survey::{Reports, Survey},
 };
-use crate::{
-    background::Failures,
-    store::{
-        ABSENT_AFTER, Lease, StoreFeature, Tenant, Tenants,
-        kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
-    },
+use crate::store::{
+    ABSENT_AFTER, Board, Lease, Reporter, StoreFeature, Tenant, Tenants,
+    kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
 };
 
 /// How often a relay without the common lease checks its owner.
@@ -200,7 +197,9 @@ impl Leader {
     async fn survey(&self) -> Result<Survey> {
         let Link { store, env, .. } = &self.link;
         let presences = Tenants::new(store).presences().await?;
-        Ok(Survey::new(&self.tenant, presences, store.backlog(OUTBOX).await?, env.timestamp()))
+        let may_have_messages = Board::of(store).may_have(OUTBOX).await;
+        let backlog = if may_have_messages { store.backlog(OUTBOX).await? } else { Vec::new() };
+        Ok(Survey::new(&self.tenant, presences, backlog, env.timestamp()))
     }
 
     /// Reports the messages that no relay publishes, and publishes those of adoptable tenants.
@@ -243,12 +242,10 @@ impl Leader {
     async fn survey_regularly(&self, role: &watch::Sender<Role>, surveys: &watch::Sender<Survey>) {
         let Link { store, env, .. } = &self.link;
         let (mut work, mut reports) = (store.subscribe(), Reports::default());
-        let failures = Failures::default();
+        let reporter = Reporter::new(store, "tenants of the outbox not read");
         loop {
             let start = env.now();
-            let Some(survey) =
-                failures.check("tenants of the outbox not read", self.survey().await)
-            else {
+            let Some(survey) = reporter.check(self.survey().await) else {
                 sleep(OWNER_INTERVAL).await;
                 continue;
             };

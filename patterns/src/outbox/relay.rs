@@ -89,6 +89,10 @@ impl OutboxRelay {
         self
     }
 
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
+    }
+
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
         self.check()?;
         Ok(ConsumerPlan::empty().using([Arc::clone(&self.store)]))
@@ -156,7 +160,7 @@ impl OutboxRelay {
                 () = abort.cancelled() => None,
                 never = tenants.stay_present(OUTBOX, &lanes), if !rests => match never {},
                 ended = relay => ended.err(),
-                never = merger.run() => match never {},
+                () = merger.run() => None,
             };
             if let Some(error) = &error {
                 tracing::error!(error = %Escaped(&error), "outbox relay ended");

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     background::Backoff,
     consumer::{Count, Counters},
-    store::{Changes, OutboxQuery, QueuedMessage, Store, Tenant, kinds::OUTBOX},
+    store::{Changes, OutboxQuery, QueuedMessage, Reporter, Store, Tenant, kinds::OUTBOX},
 };
 
 /// The number of messages that are read at once, depending on their size.
@@ -80,6 +80,9 @@ pub(super) struct Session<'a> {
     /// Counts reads, so that their kinds take turns.
     turn: usize,
     store_backoff: Backoff,
+    /// For reads and for commits, because the success of one must not hide the failure of the other.
+    reads: Reporter,
+    commits: Reporter,
 }
 
 /// Looks again at the IDs that the scan has passed, for messages whose transactions took longer.
@@ -99,7 +102,13 @@ enum Read {
 impl<'a> Session<'a> {
     pub(super) fn new(link: &'a Link, tenants: Vec<Tenant>) -> Self {
         let now = link.env.now();
+        let subject = tenants.first().map_or("", Tenant::as_str);
+        let [reads, commits] =
+            ["outbox not read", "published messages not deleted from the outbox"]
+                .map(|failure| Reporter::new(&link.store, failure).about(subject));
         Self {
+            reads,
+            commits,
             link,
             tenants,
             work: link.store.subscribe(),
@@ -145,12 +154,19 @@ impl<'a> Session<'a> {
                     .chain(self.next_scan)
                     .fold(self.next_poll, Instant::min);
                 let wake = (self.buffer.has_room() && !is_stopping).then_some(next_read);
+                let is_idle = self.publishing.is_empty() && self.buffer.next_read_at().is_none();
+                let may_have_work = async {
+                    wait_until(wake).await;
+                    if is_idle && next_read == self.next_poll {
+                        self.reads.board().wait_for(OUTBOX, Duration::ZERO, |it| it.exists).await;
+                    }
+                };
                 tokio::select! {
                     biased;
                     Some(report) = self.publishing.join_next() => self.finish(report, stop).await?,
                     () = stop.cancelled(), if !is_stopping => {}
                     Ok(()) = self.work.changed(), if !is_stopping => self.notified(),
-                    () = wait_until(wake) => {}
+                    () = may_have_work => {}
                 }
             }
         }
@@ -202,7 +218,7 @@ impl<'a> Session<'a> {
         }
         let start = self.link.env.now();
         let page = self.link.store.outbox(&query).await;
-        let Some(mut page) = self.check(page).await else { return };
+        let Some(mut page) = self.check(self.reads.clone(), page).await else { return };
         let now = self.link.env.now();
         let last_id = page.last().map_or(query.after, |queued| queued.message.id);
         let is_full = page.len() == query.max;
@@ -303,7 +319,7 @@ impl<'a> Session<'a> {
             self.link.store.commit(changes).await
         };
         let moved = moved.await;
-        if self.check(moved).await.is_some() {
+        if self.check(self.commits.clone(), moved).await.is_some() {
             tracing::error!(
                 error = %Escaped(&error), key, id,
                 "cannot publish a message of the outbox; see `postrider messages list`"
@@ -332,27 +348,24 @@ impl<'a> Session<'a> {
             self.link.store.commit(changes).await
         };
         let deleted = deleted.await;
-        if self.check(deleted).await.is_some() {
+        if self.check(self.commits.clone(), deleted).await.is_some() {
             self.buffer.forget(&mem::take(&mut self.published));
         }
     }
 
     /// Waits after an error of the store.
-    async fn check<T>(&mut self, result: Result<T>) -> Option<T> {
-        match result {
-            Ok(value) => {
-                self.doubt_after_silence();
-                (self.store_backoff, self.last_answer) = (STORE_BACKOFF, self.link.env.now());
-                Some(value)
-            }
-            Err(error) => {
-                tracing::warn!(error = %Escaped(&error), "outbox not available; retrying");
-                self.link.counters.last_failure.set(self.link.env.timestamp(), &error);
-                self.doubtful = self.buffer.last_id();
-                self.store_backoff.wait().await;
-                None
-            }
+    async fn check<T>(&mut self, reporter: Reporter, result: Result<T>) -> Option<T> {
+        let Link { counters, env, .. } = self.link;
+        let value =
+            reporter.check(result.inspect_err(|it| counters.last_failure.set(env.timestamp(), it)));
+        if value.is_some() {
+            self.doubt_after_silence();
+            (self.store_backoff, self.last_answer) = (STORE_BACKOFF, env.now());
+        } else {
+            self.doubtful = self.buffer.last_id();
+            self.store_backoff.wait().await;
         }
+        value
     }
 
     fn count(&self, outcome: Count) {

@@ -20,7 +20,10 @@ use super::{
 use crate::{
     background::Backoff,
     consumer::PauseSwitch,
-    store::{Changes, Item, ItemQuery, PRESENCE_INTERVAL, Tenant, kinds::SCHEDULE, needs_polling},
+    store::{
+        Changes, Item, ItemQuery, PRESENCE_INTERVAL, Reporter, Tenant, kinds::SCHEDULE,
+        needs_polling,
+    },
 };
 
 /// How often to look for the changes of operators and of other instances.
@@ -67,27 +70,31 @@ impl Instance {
         let (store, pause) = (Arc::clone(&self.shared.clients.store), self.pause.clone());
         // A busy database notifies of each message, so only a store that is not polled is followed.
         let (mut changes, is_polled) = (store.subscribe(), needs_polling(&*store));
-        let mut backoff = None;
+        let reporter = Reporter::new(&store, "schedules not available");
+        let (board, mut backoff) = (reporter.board(), STORE_BACKOFF);
         while !stop.is_cancelled() {
             changes.mark_unchanged();
             let is_paused = pause.is_paused();
-            let wait = match self.pass(!is_paused).await {
-                Ok(wait) => {
-                    backoff = None;
-                    wait
-                }
-                Err(error) => {
-                    if backoff.is_none() {
-                        tracing::warn!(error = %Escaped(&error), "schedules not available; retrying");
-                    }
-                    self.shared.counters.last_failure.set(self.shared.env.timestamp(), &error);
-                    backoff.get_or_insert(STORE_BACKOFF).next_delay()
+            // Before the pass, so that no change is missed.
+            let seen = stop.run_until_cancelled(board.versions(SCHEDULE)).await.flatten();
+            let passed = self.pass(!is_paused).await.inspect_err(|error| {
+                self.shared.counters.last_failure.set(self.shared.env.timestamp(), error);
+            });
+            let wait = reporter.check(passed).inspect(|_| backoff = STORE_BACKOFF);
+            let wait = wait.unwrap_or_else(|| backoff.next_delay());
+            // A trouble can end without a change of the schedules.
+            let seen = seen.filter(|_| self.entries.iter().all(|it| it.trouble.is_none()));
+            let changed = async {
+                sleep(POLL_INTERVAL).await;
+                while seen.is_some() && board.versions(SCHEDULE).await == seen {
+                    sleep(POLL_INTERVAL / 2).await;
                 }
             };
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = sleep(if is_polled { wait.min(POLL_INTERVAL) } else { wait }) => {}
+                () = sleep(wait) => {}
+                () = changed, if is_polled => {}
                 Ok(()) = changes.changed(), if !is_polled => {}
                 () = pause.unpaused(), if is_paused => {}
             }

@@ -28,7 +28,7 @@ use crate::{
 /// A store that takes longer does not delay the start.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Commits the ticks of [schedules](Schedule), and publishes them with an [`OutboxRelay`] of its own.
+/// Commits the ticks of [schedules](Schedule), and publishes them with an [`OutboxRelay`]. The parts of a service share one.
 ///
 /// Start it in every instance of a program. None of them is a leader: all try to commit a tick, and one succeeds. If instances
 /// define a schedule differently, the stored definition stays in force until the last instance that has it stops.
@@ -39,6 +39,8 @@ pub struct Scheduler {
     schedules: Vec<Schedule>,
     has_run_time_schedules: bool,
     service: Option<String>,
+    /// Whether another part of its service publishes the outbox.
+    shares_relay: bool,
 }
 
 impl Scheduler {
@@ -49,6 +51,7 @@ impl Scheduler {
             schedules: Vec::new(),
             has_run_time_schedules: false,
             service: None,
+            shares_relay: false,
         }
     }
 
@@ -67,6 +70,14 @@ impl Scheduler {
 
     pub(crate) fn of_service(self, name: &str) -> Self {
         Self { service: Some(name.to_owned()), ..self }
+    }
+
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
+    }
+
+    pub(crate) const fn share_relay(&mut self) {
+        self.shares_relay = true;
     }
 
     fn check(&self, transport: &Arc<dyn Transport>) -> Result<Vec<Checked>> {
@@ -127,8 +138,12 @@ impl Scheduler {
         let names = names.flatten().chain(self.has_run_time_schedules.then(String::new));
         let offer = Offer::new(Work::Schedules(Record::merge), names);
         let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
-        let relay = OutboxRelay::new(&self.store).resting();
-        let relay = relay.start_after(transport, Hold::new(Duration::ZERO)).await?;
+        let relay = (!self.shares_relay).then(|| {
+            OutboxRelay::new(&self.store)
+                .resting()
+                .start_after(transport, Hold::new(Duration::ZERO))
+        });
+        let relay = OptionFuture::from(relay).await.transpose()?;
         let (env, service) = (with_clock_of(&self.store, transport.env()), self.service);
         let counters = Arc::new(Counters::new("schedules"));
         let mut schedules = Schedules::new(&self.store, tenant.clone()).on(transport);
@@ -168,7 +183,7 @@ impl Scheduler {
 #[must_use = "dropping it stops the scheduler"]
 pub struct RunningScheduler {
     ticks: Running,
-    relay: Running,
+    relay: Option<Running>,
     membership: Membership,
     schedules: Schedules,
     troubles: [Troubles; 2],
@@ -195,15 +210,14 @@ impl RunningScheduler {
     }
 
     pub(crate) async fn stop_or(self, deadline: Duration, hurry: &CancellationToken) -> StopReport {
-        let (ticks, relay) =
-            (self.ticks.stop_or(deadline, hurry), self.relay.stop_or(deadline, hurry));
-        let report = tokio::join!(ticks, relay).0;
+        let relay = OptionFuture::from(self.relay.map(|it| it.stop_or(deadline, hurry)));
+        let report = tokio::join!(self.ticks.stop_or(deadline, hurry), relay).0;
         hurry.run_until_cancelled(self.membership.leave()).await;
         report
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
-        vec![self.ticks.gauge(), self.relay.gauge()]
+        [&self.ticks].into_iter().chain(&self.relay).map(Running::gauge).collect()
     }
 
     /// Those of the program's schedules, and of the ones that were set at run time.

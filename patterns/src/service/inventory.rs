@@ -55,6 +55,7 @@ pub(super) struct StoreEntry {
     pub(super) outbox: Sample<OutboxSnapshot>,
     absent_tenants: Sample<()>,
     clock: Sample<()>,
+    duties: Sample<()>,
     jobs: Sample<()>,
     handlers: Sample<()>,
 }
@@ -78,14 +79,16 @@ impl Inventory {
             let users = parts.iter().filter(|part| contains(&part.stores, store));
             let relay =
                 users.clone().find_map(|part| Some((part.plan.part.clone(), relay_of(part)?)));
+            let probe = sampler.probe(service, store);
             StoreEntry {
+                duties: sampler.duties(store, probe.clone()),
                 outbox: sampler.outbox(store, relay),
                 absent_tenants: sampler.absent_tenants(store),
                 clock: sampler.clock(store),
                 jobs: sampler.jobs(store, users.clone().flat_map(loops_of).collect()),
                 handlers: sampler.handlers(store, users.clone().flat_map(loops_of).collect()),
                 parts: users.map(|part| part.plan.part.clone()).collect(),
-                probe: sampler.probe(service, store),
+                probe,
             }
         };
         Self {
@@ -149,6 +152,7 @@ impl StoreEntry {
         problems.extend(self.outbox.problems());
         problems.extend(self.absent_tenants.problems());
         problems.extend(self.clock.problems());
+        problems.extend(self.duties.problems());
         problems.extend(self.jobs.problems());
         problems.extend(self.handlers.problems());
         problems

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::{plan::PartPlan, sampling::Work};
 use crate::{
     consumer::{ConsumerPlan, Gauge, Running, StopReport},
-    store::Store,
+    store::{Store, Tenant},
 };
 
 /// When a part starts and stops. Parts start in this order, after all of them have [declared](Part::declare).
@@ -30,6 +30,9 @@ impl Phase {
         [&[Self::Background], &[Self::Consumers, Self::Sagas], &[Self::Relays]];
 }
 
+/// The name of a part that is only a relay.
+pub(super) const RELAY: &str = "outbox";
+
 pub(super) type Starting = BoxFuture<'static, Result<Box<dyn Started>>>;
 
 /// A part before its start.
@@ -44,6 +47,14 @@ pub(super) trait Part: Send {
 
     /// Offers a store of the service to a part that has none.
     fn set_default_store(&mut self, _store: &Arc<dyn Store>) {}
+
+    /// Returns the outbox for which the part starts a relay.
+    fn relayed_outbox(&self, _transport: &Arc<dyn Transport>) -> Option<(Arc<dyn Store>, Tenant)> {
+        None
+    }
+
+    /// Leaves that outbox to another part.
+    fn share_relay(&mut self) {}
 
     /// Whether it takes no new messages while the service finishes its requests.
     fn stops_early(&self) -> bool {
@@ -63,6 +74,20 @@ pub(super) trait Part: Send {
     }
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting;
+}
+
+/// Leaves each outbox to the last of its parts, which stops after the others. A part that is only a relay always runs.
+pub(super) fn share_relays(parts: &mut [Box<dyn Part>], transport: &Arc<dyn Transport>) {
+    let mut parts: Vec<_> = parts.iter_mut().rev().collect();
+    parts.sort_by_key(|part| part.name() != RELAY);
+    let mut relayed = Vec::<(Arc<dyn Store>, Tenant)>::new();
+    for part in parts {
+        let Some((store, tenant)) = part.relayed_outbox(transport) else { continue };
+        if relayed.iter().any(|it| Arc::ptr_eq(&it.0, &store) && it.1 == tenant) {
+            part.share_relay();
+        }
+        relayed.push((store, tenant));
+    }
 }
 
 /// A part that runs. Dropping it stops it at once.

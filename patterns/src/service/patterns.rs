@@ -7,7 +7,7 @@ use postrider_core::{Result, Transport};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    part::{Part, Phase, Started, Starting, starting},
+    part::{Part, Phase, RELAY, Started, Starting, starting},
     sampling::{ProjectionWork, Work},
 };
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     rpc::RpcServer,
     saga::{RunningSagas, SagaClient, SagaWatch, Sagas},
     schedule::{RunningScheduler, Scheduler},
-    store::Store,
+    store::{Store, Tenant},
     streaming::StreamReceiver,
     version::Tolerance,
     work_queue::Worker,
@@ -113,7 +113,11 @@ impl Part for (EventBus, Subscription) {
 
 impl Part for OutboxRelay {
     fn name(&self) -> String {
-        "outbox".to_owned()
+        RELAY.to_owned()
+    }
+
+    fn relayed_outbox(&self, transport: &Arc<dyn Transport>) -> Option<(Arc<dyn Store>, Tenant)> {
+        Some((self.store(), Tenant::of(transport)))
     }
 
     fn phase(&self) -> Phase {
@@ -134,7 +138,15 @@ impl Part for Scheduler {
         "scheduler".to_owned()
     }
 
-    /// It contains a relay, which may be the one that publishes the last messages of handlers.
+    fn relayed_outbox(&self, transport: &Arc<dyn Transport>) -> Option<(Arc<dyn Store>, Tenant)> {
+        Some((self.store(), Tenant::of(transport)))
+    }
+
+    fn share_relay(&mut self) {
+        self.share_relay();
+    }
+
+    /// It may contain the relay that publishes the last messages of handlers.
     fn phase(&self) -> Phase {
         Phase::Relays
     }
@@ -227,6 +239,14 @@ impl Started for StartedProjection {
 impl Part for Sagas {
     fn name(&self) -> String {
         "sagas".to_owned()
+    }
+
+    fn relayed_outbox(&self, _: &Arc<dyn Transport>) -> Option<(Arc<dyn Store>, Tenant)> {
+        self.relayed_outbox()
+    }
+
+    fn share_relay(&mut self) {
+        self.share_relay();
     }
 
     fn phase(&self) -> Phase {

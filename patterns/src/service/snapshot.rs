@@ -211,7 +211,7 @@ pub enum ProblemKind {
     NoInstance,
     /// The broker is unreachable, blocks publishers, or waits for a lock.
     Broker,
-    /// The store is unreachable, refuses changes, or has another time than the instance.
+    /// The store is unreachable, refuses changes, or has another time than the instance. Or background work on it keeps failing.
     Store,
     /// A queue, exchange or consumer is missing.
     Missing,

@@ -11,7 +11,7 @@ use super::{
     health::{self, ServiceMonitor},
     host::{Service, announcement_name, failed},
     inventory::Inventory,
-    part::{Part, RunningPart},
+    part::{Part, RunningPart, share_relays},
     plan::PartPlan,
     remote::{Agent, Pauses},
     running::RunningService,
@@ -75,6 +75,7 @@ impl Service {
     async fn start_until(mut self, signals: &Signals) -> Result<RunningService> {
         self.transport = Defaults::sharing_a_queue(&self.transport);
         let plan = self.plan()?;
+        share_relays(&mut self.parts, &self.transport);
         for part in &plan.parts {
             if part.handler_timeout.is_some_and(|timeout| timeout > self.stop_deadline) {
                 tracing::warn!(

@@ -1,4 +1,6 @@
 //! The kinds of the items that the patterns store. Users' items share the table, so new kinds begin with `postrider.`.
+//!
+//! Each kind needs a row in `duty/table.rs`.
 
 /// Unfinished sagas. They have a kind of their own, so that work on them does not become slower with the number of
 /// finished sagas.
@@ -36,6 +38,10 @@ pub(crate) const TASK_MERGE: &str = "postrider.task_merge";
 
 /// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
 pub(crate) const TASK_KEY: &str = "postrider.task_key";
+
+/// Lets a [`TASK_KEY`] be deleted as soon as no task needs it, under the same key. Earlier releases delete each due key
+/// without a look at its task, so that is due only when no task can need it.
+pub(crate) const TASK_KEY_END: &str = "postrider.task_key_end";
 
 /// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.
 pub(crate) const TASK_WORKER: &str = "postrider.task_worker";

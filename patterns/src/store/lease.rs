@@ -6,7 +6,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Changes, Expected, Item, ItemChange, ItemQuery, Store, stall::lapse};
+use super::{
+    Changes, Expected, Item, ItemChange, ItemQuery, Outlook, Reporter, Store, stall::lapse,
+};
 
 /// The time between attempts to acquire the lease, or to renew it after an error.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -20,6 +22,7 @@ pub(crate) struct Lease {
     kind: String,
     owner: Uuid,
     duration: Duration,
+    reporter: Reporter,
 }
 
 impl Lease {
@@ -30,7 +33,9 @@ impl Lease {
         duration: Duration,
     ) -> Self {
         let (env, owner) = (env.clone(), env.new_id());
-        Self { store: Arc::clone(store), env, kind: kind.into(), owner, duration }
+        let kind = kind.into();
+        let reporter = Reporter::new(store, "lease not available").about(&kind);
+        Self { store: Arc::clone(store), env, kind, owner, duration, reporter }
     }
 
     pub(crate) const fn owned_by(mut self, owner: Uuid) -> Self {
@@ -75,15 +80,15 @@ impl Lease {
     async fn acquire(&self) -> Instant {
         loop {
             let end = self.env.deadline(self.duration);
-            match self.try_acquire().await {
-                Ok(true) => return end,
-                Ok(false) => {}
-                Err(error) => tracing::warn!(
-                    error = %Escaped(&error), kind = self.kind,
-                    "lease not available"
-                ),
+            let is_acquired = self.reporter.check(self.try_acquire().await);
+            if is_acquired == Some(true) {
+                return end;
             }
             sleep(PAUSE).await;
+            if is_acquired.is_some() {
+                let is_free = |it: Outlook| it.is_due || !it.exists;
+                self.reporter.board().wait_for(&self.kind, Duration::ZERO, is_free).await;
+            }
         }
     }
 
@@ -128,11 +133,8 @@ impl Lease {
     async fn renew(&self) -> Option<Instant> {
         loop {
             let end = self.env.deadline(self.duration);
-            match self.try_renew().await {
-                Ok(is_owner) => return is_owner.then_some(end),
-                Err(error) => {
-                    tracing::warn!(error = %Escaped(&error), kind = self.kind, "lease not renewed");
-                }
+            if let Some(is_owner) = self.reporter.check(self.try_renew().await) {
+                return is_owner.then_some(end);
             }
             sleep(PAUSE).await;
         }

@@ -34,7 +34,7 @@
 
 mod changes;
 mod clock;
-mod due;
+mod duty;
 mod envelope;
 mod event;
 mod in_memory;
@@ -45,6 +45,7 @@ mod members;
 mod message;
 pub(crate) mod nulls;
 mod outbox_backlog;
+mod outlook;
 mod pages;
 mod saga_group;
 mod stall;
@@ -63,6 +64,9 @@ use postrider_core::{Env, Error, ErrorKind, Result, recording::DatabaseId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+// For the test that breaks each kind.
+#[doc(hidden)]
+pub use self::duty::claimed_kinds;
 // For the command `backlog`.
 #[doc(hidden)]
 pub use self::kinds::{PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
@@ -76,13 +80,14 @@ pub use self::{
     in_memory::InMemoryStore,
     item::{Item, ItemQuery},
     message::{OutboxMessage, OutboxQuery, QueuedMessage},
+    outlook::{Outlook, OutlookQuery},
     saga_group::SagaGroup,
     tenant::{Backlog, Lane, Tenant},
     tenants::{TenantInfo, Tenants},
 };
 pub(crate) use self::{
     clock::{is_ahead, with_clock_of},
-    due::{delete_due, delete_due_with},
+    duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
     envelope::{decode, decode_envelope, encode},
     lease::Lease,
     outbox_backlog::outbox_backlog,
@@ -106,6 +111,8 @@ pub enum StoreFeature {
     Tenants,
     /// The store applies [`Changes::erased_streams`].
     ErasedStreams,
+    /// The store implements [`Store::outlook`]. Without it, each kind of background work polls the store with its own calls.
+    Outlook,
 }
 
 /// Whether other processes can change the store without a notification. Otherwise it is in the memory of this one.
@@ -218,6 +225,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// notification earlier. Default: after 0.4 seconds, because other processes may change the store.
     fn poll_interval(&self, _kind: &str) -> Duration {
         Duration::from_millis(400)
+    }
+
+    /// Returns for each query whether there is work, without changing any item. A process that is idle makes only this call
+    /// in each [poll interval](Self::poll_interval), so it should not become slower with the number of items. Default:
+    /// [`Outlook::UNKNOWN`] for each.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
+        Ok(vec![Outlook::UNKNOWN; queries.len()])
     }
 
     /// Returns the current time of the database server, without I/O. Default: none, as for a store without a server.

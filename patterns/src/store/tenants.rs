@@ -7,8 +7,8 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{
-    Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant,
-    decode, encode, is_ahead,
+    Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Reporter, Store, StoreFeature,
+    Tenant, decode, encode, is_ahead,
     kinds::{
         MEMBER, PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR,
     },
@@ -16,7 +16,6 @@ use super::{
     stranded::{is_defined_schedule, with_schedulers},
     with_clock_of,
 };
-use crate::background::Failures;
 
 /// How often an instance records its presence.
 pub(crate) const PRESENCE_INTERVAL: Duration = Duration::from_secs(20);
@@ -280,9 +279,9 @@ impl Tenants {
         if !self.store.supports(StoreFeature::Tenants) {
             return pending().await;
         }
-        let failures = Failures::default();
+        let reporter = Reporter::new(&self.store, "presence not recorded").about(kind);
         loop {
-            failures.check("presence not recorded", self.record_presence(kind, lanes).await);
+            reporter.check(self.record_presence(kind, lanes).await);
             sleep(PRESENCE_INTERVAL).await;
         }
     }

@@ -16,7 +16,7 @@ use crate::{
     error::PublishError,
     io::for_outbox,
     message::MessageId,
-    store::{Changes, ItemChange, Lane},
+    store::{Changes, Lane},
     telemetry,
 };
 
@@ -178,7 +178,7 @@ impl Inner {
         &self,
         name: &str,
         envelopes: &[Envelope],
-        key: Option<ItemChange>,
+        key: Option<Changes>,
     ) -> Result<()> {
         let tasks = self.stored_tasks()?;
         let dispatch =

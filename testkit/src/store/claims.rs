@@ -7,7 +7,7 @@ use futures_util::future;
 use postrider_core::{Env, ErrorKind};
 use postrider_patterns::{
     idempotency::{Claim, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore},
-    store::{Changes, Expected, Item, ItemChange, Store},
+    store::{Changes, Expected, Item, ItemChange, OutlookQuery, Store, StoreFeature},
 };
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -25,6 +25,7 @@ const SHORT: Duration = Duration::from_millis(100);
 pub(super) fn tests() -> Vec<Test> {
     vec![
         Test::new(claims_the_longest_due_first),
+        Test::new(the_outlook_shows_what_is_due),
         Test::new(leases_of_decades_are_not_shortened),
         Test::new(expired_claims_are_taken_over),
         Test::new(renewed_claims_do_not_expire),
@@ -201,4 +202,28 @@ async fn repeated_requests_are_not_handled_while_the_first_still_runs(database: 
         servers[first].complete(&claim(key, first), None).await.unwrap();
         assert!(claim_all(key).await.iter().all(|status| *status == ClaimStatus::Completed(None)));
     }
+}
+
+async fn the_outlook_shows_what_is_due(database: Database) {
+    let (store, other) = (database.open().await, database.open().await);
+    let queries = [OutlookQuery::new(KIND).with_versions(), OutlookQuery::new("outbox")];
+    let assert_outlook = async |exists: bool, is_due: bool, versions, has_messages: bool| {
+        let [items, outbox] = other.outlook(&queries).await.unwrap().try_into().unwrap();
+        let found = [items.exists, items.is_due, outbox.exists, outbox.is_due];
+        let expected = [exists, is_due, has_messages, has_messages];
+        if other.supports(StoreFeature::Outlook) {
+            assert_eq!((found, items.versions), (expected, Some(versions)));
+        } else {
+            assert!(found.into_iter().zip(expected).all(|(found, is_true)| found || !is_true));
+        }
+    };
+    assert_outlook(false, false, 0, false).await;
+    store.commit(Changes::new().item(put("never", "data"))).await.unwrap();
+    assert_outlook(true, false, 1, false).await;
+    store.commit(Changes::new().item(due("now", 1))).await.unwrap();
+    assert_outlook(true, true, 2, false).await;
+    claim(&*store, owner(1), LONG, 1).await;
+    assert_outlook(true, false, 3, false).await;
+    store.commit(Changes::new().publish("key", message("body"))).await.unwrap();
+    assert_outlook(true, false, 3, true).await;
 }

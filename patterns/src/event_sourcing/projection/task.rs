@@ -16,7 +16,10 @@ use crate::{
     background::Backoff,
     consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
     error::{ErrorClass, HandlerError},
-    store::{Changes, EventQuery, ItemChange, Lease, Store, StoredEvent, kinds::PROJECTION_PAUSE},
+    store::{
+        Changes, EventQuery, ItemChange, Lease, Reporter, Store, StoredEvent,
+        kinds::PROJECTION_PAUSE,
+    },
 };
 
 /// How long a start waits for the broker to tell whether the projection is paused.
@@ -73,6 +76,7 @@ impl ProjectionTask {
     async fn follow(&self) {
         let stop = &self.control.stop;
         let mut work = self.store.subscribe();
+        let reporter = Reporter::new(&self.store, "projection failed").about(&self.name);
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
         let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
         stop.run_until_cancelled(timeout(PAUSE_LOOKUP, self.pause.allows())).await;
@@ -81,15 +85,18 @@ impl ProjectionTask {
                 Ok(()) => self.catch_up(&mut failed).await,
                 Err(error) => Err(error),
             };
-            if progress.is_ok() {
+            let progress = reporter.check(progress.inspect_err(|error| {
+                self.counters.last_failure.set(self.store.timestamp(), error);
+            }));
+            if progress.is_some() {
                 store_backoff = STORE_BACKOFF;
             }
             if retried_position != failed.position {
                 (retried_position, event_backoff) = (failed.position, EVENT_BACKOFF);
             }
             let delay = match progress {
-                Ok(Progress::Handled) => continue,
-                Ok(Progress::Idle) => {
+                Some(Progress::Handled) => continue,
+                Some(Progress::Idle) => {
                     tokio::select! {
                         biased;
                         Ok(()) = work.changed() => {}
@@ -99,16 +106,9 @@ impl ProjectionTask {
                     }
                     continue;
                 }
-                Ok(Progress::BatchFailed) => PAUSE,
-                Ok(Progress::EventFailed) => event_backoff.next_delay(),
-                Err(error) => {
-                    tracing::warn!(
-                        error = %Escaped(&error), projection = self.name,
-                        "projection failed; retrying"
-                    );
-                    self.counters.last_failure.set(self.store.timestamp(), &error);
-                    store_backoff.next_delay()
-                }
+                Some(Progress::BatchFailed) => PAUSE,
+                Some(Progress::EventFailed) => event_backoff.next_delay(),
+                None => store_backoff.next_delay(),
             };
             stop.run_until_cancelled(sleep(delay)).await;
         }

@@ -14,9 +14,10 @@ use super::{
     storage::UNFINISHED,
 };
 use crate::{
-    background::Failures,
     saga::steps::StepSaga,
-    store::{ABSENT_AFTER, Backlog, Lane, PRESENCE_INTERVAL, StoreFeature, Tenant, Tenants},
+    store::{
+        ABSENT_AFTER, Backlog, Lane, PRESENCE_INTERVAL, Reporter, StoreFeature, Tenant, Tenants,
+    },
 };
 
 /// Precedes the lanes of all functions of an instance, separated by NUL. They share one presence.
@@ -96,9 +97,9 @@ impl Instance {
             unattended_since: BTreeMap::new(),
             warned_at: BTreeMap::new(),
         };
-        let failures = Failures::default();
+        let reporter = Reporter::new(&self.store, "presence of sagas not recorded");
         while !self.stop.is_cancelled() {
-            failures.check("presence of sagas not recorded", self.survey(&mut survey).await);
+            reporter.check(self.survey(&mut survey).await);
             sleep(PRESENCE_INTERVAL).await;
         }
     }

@@ -1,7 +1,7 @@
 //! The failed attempts of steps, which are stored beside their saga. A saga without any stores and reads nothing here.
 //!
 //! Earlier releases neither update nor delete these items. So readers compare them with the saga, and instances
-//! [sweep](sweep) them.
+//! [sweep](sweep_marks) them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     error::HandlerError,
     saga::{Action, Effect, Progress},
     store::{
-        Changes, Item, ItemChange, ItemQuery, Lane, Store, delete_due_with,
+        Changes, Duty, Item, ItemChange, ItemQuery, Lane, Next, Store,
         kinds::{FAILED_ATTEMPTS, FAILING_SAGA},
     },
 };
@@ -216,19 +216,20 @@ impl Failures {
     }
 }
 
-/// Deletes the marks of sagas that no longer fail, and the attempts of deleted sagas.
-pub(super) async fn sweep(store: &dyn Store, owner: Uuid, retention: Duration) -> Result<()> {
-    let attempts_lease = retention.clamp(CHECK_MARK_AFTER, CHECK_ATTEMPTS_AFTER);
-    for (kind, lease) in [(FAILING_SAGA, CHECK_MARK_AFTER), (FAILED_ATTEMPTS, attempts_lease)] {
-        let unless_needed = |item: Item| async move {
-            let is_needed = match Record::from_item(&item) {
-                Some(mark) if kind == FAILING_SAGA => mark.failing_saga(store).await?.is_some(),
-                Some(record) => record.has_saga(store).await?,
-                None => false,
-            };
-            Ok((!is_needed).then(Changes::new))
-        };
-        delete_due_with(store, kind, owner, lease, unless_needed).await?;
-    }
-    Ok(())
+/// Deletes the marks of sagas that no longer fail.
+pub(super) async fn sweep_marks(duty: &Duty<'_>) -> Result<Next> {
+    let unless_failing = |item: Item| async move {
+        let Some(mark) = Record::from_item(&item) else { return Ok(Some(Changes::new())) };
+        Ok(mark.failing_saga(&**duty.store()).await?.is_none().then(Changes::new))
+    };
+    duty.sweep_with(CHECK_MARK_AFTER, unless_failing).await
+}
+
+/// Deletes the attempts of deleted sagas.
+pub(super) async fn sweep_attempts(duty: &Duty<'_>, retention: Duration) -> Result<Next> {
+    let unless_needed = |item: Item| async move {
+        let Some(record) = Record::from_item(&item) else { return Ok(Some(Changes::new())) };
+        Ok((!record.has_saga(&**duty.store()).await?).then(Changes::new))
+    };
+    duty.sweep_with(retention.clamp(CHECK_MARK_AFTER, CHECK_ATTEMPTS_AFTER), unless_needed).await
 }

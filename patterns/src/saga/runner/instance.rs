@@ -6,51 +6,46 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, ErrorKind, Escaped, Result, Transport, watch};
+use futures_util::FutureExt;
+use postrider_core::{Env, ErrorKind, Result, Transport};
 use serde_json::Value;
 use tokio::{
     sync::{Notify, OnceCell},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
 
 use super::{
     active_saga::{ActiveSaga, Terms},
-    alarms::Alarms,
-    events, failures,
-    info::{SagaInfo, SagaStatus},
+    events,
+    info::SagaInfo,
     intake::Intake,
-    lanes::{self, Lanes, function_lane},
+    lanes::{Lanes, function_lane},
     outcomes::Outcomes,
     sagas::Options,
     sending::task_queues,
     slots::{Slot, Slots},
     steps::StepRunner,
-    storage::{FINISHED, PAGE, UNFINISHED, commit, journal_name, read_journal},
+    storage::{PAGE, UNFINISHED, commit, journal_name, read_journal},
     task,
-    trace::{self, Trace},
+    trace::Trace,
     verify::log_warning,
 };
 use crate::{
-    background::{self, Failures, RENEWAL_RETRY_PAUSE, boxed},
+    background::{RENEWAL_RETRY_PAUSE, boxed},
     consumer::{Count, Counters},
     pubsub::EventBus,
     saga::{JournalEntry, SagaFunction, other_waits::Samples, patches, steps::Report},
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Store, delete_due,
-        delete_due_with,
-        kinds::{SAGA_MAIL, SAGA_RECEIPT},
+        Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Next,
+        Reporter, Store, kinds::SAGA_MAIL,
     },
     work_queue::WorkQueue,
 };
 
 /// How often an instance with active sagas looks for changes by other processes.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The maximum time before a claim. Without it, each event of a saga would cause one. It is random, so that each instance
-/// has the same chance.
-const MAX_CLAIM_DELAY: Duration = Duration::from_millis(40);
 
 const MAX_CLAIMS: usize = 100;
 
@@ -66,8 +61,6 @@ const MANY_STEPS: usize = 256;
 
 /// The names of steps can come from data.
 const MAX_WARNINGS: usize = 100;
-
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Everything that the sagas of one instance share.
 #[derive(Debug)]
@@ -194,7 +187,7 @@ impl Instance {
         saga.set_stored();
         statuses.into_iter().for_each(|status| events::record(status, saga.info()));
         if let Some(time) = saga.released_until() {
-            self.alarms.set(time, self.env.timestamp());
+            self.alarms.set(time);
         }
         if saga.is_at_rest() && saga.info().has_outcome() {
             self.outcomes.publish(saga.info());
@@ -284,56 +277,42 @@ impl Instance {
             self.deliver_mail(),
             self.renew_leases(),
             self.watch_items(),
-            self.delete_finished_sagas()
+            self.clean_up()
         );
     }
 
     async fn claim_sagas(self: &Arc<Self>) {
-        let (mut work, mut count) = (self.store.subscribe(), self.slots.watch_count());
-        let mut lanes = self.lanes.watch();
-        while !self.stop.is_cancelled() {
-            let has_more = self.claim(&mut lanes).await.unwrap_or_else(|error| {
-                tracing::warn!(error = %Escaped(&error), "no sagas claimed; retrying");
-                false
-            });
+        let duty = Duty::new(&self.store, UNFINISHED);
+        let duty = duty.gathering(&self.has_child, &self.env).with_alarms(&self.alarms);
+        // What the last round has seen.
+        let seen = Mutex::new((self.lanes.watch(), false));
+        let seen = || seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = || async {
+            let ((mut lanes, is_full), mut count) = (seen().clone(), self.slots.watch_count());
             tokio::select! {
                 biased;
-                Ok(()) = work.changed() => {}
-                Ok(()) = count.changed(), if has_more => {}
-                () = sleep(self.store.poll_interval(UNFINISHED)), if !has_more => {}
-                Ok(()) = lanes.changed() => {}
-                // Its sagas must not be late.
-                () = self.alarms.next(&self.env) => continue,
-                () = self.stop.cancelled() => {}
+                _changed = lanes.changed() => {}
+                _any = count.wait_for(|it| it.used() < self.options.max_active).map(drop), if is_full => {}
             }
-            self.delay_claim(&self.has_child).await;
-        }
-    }
-
-    /// Waits up to [`MAX_CLAIM_DELAY`], unless this instance knows that there is something to claim.
-    pub(super) async fn delay_claim(&self, known: &Notify) {
-        let _elapsed =
-            timeout(MAX_CLAIM_DELAY.mul_f64(self.env.random_unit()), known.notified()).await;
-    }
-
-    /// Returns whether more sagas may be due.
-    async fn claim(self: &Arc<Self>, lanes: &mut watch::Receiver<lanes::State>) -> Result<bool> {
-        // A stop waits for this token. If it dropped the future, the database could still complete the claim after the handover.
-        let _claiming = self.tasks.token();
-        loop {
-            let max = self.options.max_active.saturating_sub(self.slots.count()).min(MAX_CLAIMS);
-            if max == 0 || self.stop.is_cancelled() {
-                return Ok(true);
+        };
+        let round = || async {
+            // A stop waits for this token. If it dropped the future, the database could still complete the claim after the handover.
+            let _claiming = self.tasks.token();
+            let (lanes, max) = (Arc::clone(&seen().0.borrow_and_update().claimed), self.room());
+            seen().1 = max == 0;
+            if max == 0 {
+                return Ok(Next::Idle);
             }
-            let (lease, lanes) =
-                (self.options.lease, Arc::clone(&lanes.borrow_and_update().claimed));
-            let items = self.store.claim_in(UNFINISHED, &lanes, self.owner, lease, max).await?;
-            let is_last = items.len() < max;
+            let items = duty.claim(Some(&lanes), self.owner, self.options.lease, max).await?;
             items.iter().for_each(|item| self.take_over(item));
-            if is_last {
-                return Ok(false);
-            }
-        }
+            Ok(Next::now_if(items.len() == max))
+        };
+        duty.run_or(&self.stop, changed, round).await;
+    }
+
+    /// Returns how many sagas the next claim may take.
+    fn room(&self) -> usize {
+        self.options.max_active.saturating_sub(self.slots.count()).min(MAX_CLAIMS)
     }
 
     /// Continues a saga that belongs to this instance, or passes its item to its task.
@@ -344,7 +323,7 @@ impl Instance {
     }
 
     async fn renew_leases(&self) {
-        let failures = Failures::default();
+        let reporter = Reporter::new(&self.store, "leases of sagas not renewed");
         let interval = self.options.lease / 3;
         let mut pause = interval;
         loop {
@@ -355,7 +334,7 @@ impl Instance {
             if self.slots.all().active > 0 {
                 let start = self.env.now();
                 let renewed = self.store.renew(UNFINISHED, self.owner, self.options.lease).await;
-                pause = match failures.check("leases of sagas not renewed", renewed) {
+                pause = match reporter.check(renewed) {
                     // Commits that have waited as long may have stored older leases since.
                     Some(()) => interval.saturating_sub(self.env.now() - start),
                     None => interval.min(RENEWAL_RETRY_PAUSE),
@@ -370,12 +349,11 @@ impl Instance {
     }
 
     async fn watch_items(self: &Arc<Self>) {
+        let reporter = Reporter::new(&self.store, "commands for sagas not read");
         loop {
             self.wait_for_sagas().await;
             sleep(WATCH_INTERVAL).await;
-            if let Err(error) = self.read_items().await {
-                tracing::warn!(error = %Escaped(&error), "commands for sagas not read; retrying");
-            }
+            reporter.check(self.read_items().await);
         }
     }
 
@@ -399,48 +377,5 @@ impl Instance {
                 return Ok(());
             }
         }
-    }
-
-    async fn delete_finished_sagas(&self) {
-        let round = || async {
-            let deleted = self.delete_due_sagas().await;
-            deleted.and(failures::sweep(&*self.store, self.owner, self.options.retention).await)
-        };
-        background::repeat(CLEANUP_INTERVAL, "finished sagas not deleted", round).await;
-    }
-
-    /// Whether the parent of a finished saga can still undo it. That parent may have finished, and be undone by its own.
-    async fn may_be_undone(&self, child: &SagaInfo) -> Result<bool> {
-        let Some(address) = child.parent.as_ref().filter(|_| !child.is_detached) else {
-            return Ok(false);
-        };
-        // In this order, a parent is found that ends or is reopened between the queries.
-        for kind in [UNFINISHED, FINISHED, UNFINISHED] {
-            let Some(item) = self.store.item(kind, &address.saga).await? else { continue };
-            let Ok(parent) = SagaInfo::from_item(&item) else { return Ok(true) };
-            let is_child = parent.parent.is_some() && !parent.is_detached;
-            let is_open =
-                kind == UNFINISHED || (parent.status == SagaStatus::Completed && is_child);
-            return Ok(is_open && parent.run_id() == address.run_id);
-        }
-        Ok(false)
-    }
-
-    async fn delete_due_sagas(&self) -> Result<()> {
-        let with_journal = |saga: Item| async move {
-            let changes = Changes::new().delete_journal(journal_name(&saga.key));
-            let Ok(info) = SagaInfo::from_item(&saga) else { return Ok(Some(changes)) };
-            if self.may_be_undone(&info).await? {
-                return Ok(None);
-            }
-            Ok(Some(if info.has_run_journal {
-                changes.delete_journal(info.journal())
-            } else {
-                changes
-            }))
-        };
-        delete_due(&*self.store, SAGA_RECEIPT, self.owner, CLEANUP_INTERVAL).await?;
-        delete_due_with(&*self.store, FINISHED, self.owner, CLEANUP_INTERVAL, with_journal).await?;
-        trace::delete_unused(&*self.store, self.owner).await
     }
 }

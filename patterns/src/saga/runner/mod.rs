@@ -4,8 +4,8 @@
 //! [`Instance`](instance::Instance) claims sagas and keeps their leases.
 
 mod active_saga;
-mod alarms;
 mod attendance;
+mod cleanup;
 mod client;
 mod commands;
 mod effects;

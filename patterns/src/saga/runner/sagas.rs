@@ -11,7 +11,6 @@ use tokio::sync::{Notify, OnceCell};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    alarms::Alarms,
     client::SagaClient,
     info::SagaInfo,
     instance::Instance,
@@ -36,7 +35,7 @@ use crate::{
     saga::{
         Saga, SagaFunction, SagaInput, other_waits::Samples, payload::first_name, steps::StepSaga,
     },
-    store::{Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
+    store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
 
 /// The saga functions of a program.
@@ -55,6 +54,8 @@ pub struct Sagas {
     event_queues: Vec<String>,
     options: Options,
     outbox_grace: Duration,
+    /// Whether another part of its service publishes the outbox.
+    shares_relay: bool,
     started: watch::Sender<Option<RunningSagas>>,
 }
 
@@ -81,6 +82,7 @@ impl Sagas {
             events: BTreeSet::new(),
             event_queues: Vec::new(),
             outbox_grace: Duration::from_secs(10),
+            shares_relay: false,
             started: watch::Sender::default(),
             options: Options {
                 lease: Duration::from_secs(10),
@@ -194,6 +196,15 @@ impl Sagas {
         SagasHandle(self.started.subscribe())
     }
 
+    pub(crate) fn relayed_outbox(&self) -> Option<(Arc<dyn Store>, Tenant)> {
+        let has_relay = self.options.publishes_events || self.options.accepts_requests;
+        has_relay.then(|| (Arc::clone(&self.store), Tenant::of(&self.transport)))
+    }
+
+    pub(crate) const fn share_relay(&mut self) {
+        self.shares_relay = true;
+    }
+
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
         self.check()?;
         let naming = Defaults::of(&self.transport).naming;
@@ -243,6 +254,7 @@ impl Sagas {
             functions,
             options,
             outbox_grace,
+            shares_relay,
             started,
             events,
             event_queues,
@@ -263,7 +275,7 @@ impl Sagas {
         // Before the relay, whose hold also covers the messages that are taken over.
         let offer = Offer { has_relay, lease: options.lease, ..offer(&lanes) };
         let membership = Membership::join(&store, Identity::of(&*transport), offer).await;
-        if has_relay {
+        if has_relay && !shares_relay {
             tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
         }
         let env = with_clock_of(&store, transport.env());
@@ -280,6 +292,7 @@ impl Sagas {
             functions,
             options,
             steps,
+            alarms: Alarms::new(&env),
             env,
             bus,
             transport: json,
@@ -287,7 +300,6 @@ impl Sagas {
             slots: Arc::default(),
             has_child: Notify::new(),
             has_mail: Notify::new(),
-            alarms: Alarms::default(),
             intake: Intake::new(event_queues),
             warnings: Mutex::default(),
             outcomes: Arc::default(),

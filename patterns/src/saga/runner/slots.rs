@@ -48,7 +48,7 @@ pub(super) struct Count {
 }
 
 impl Count {
-    const fn used(self) -> usize {
+    pub(super) const fn used(self) -> usize {
         self.active.saturating_sub(self.lent)
     }
 }

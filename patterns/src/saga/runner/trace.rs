@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     message::headers,
-    store::{Changes, Item, ItemChange, Store, delete_due_with, kinds::SAGA_TRACE},
+    store::{Changes, Duty, Item, ItemChange, Next, Store, kinds::SAGA_TRACE},
     telemetry,
 };
 
@@ -72,9 +72,10 @@ pub(super) async fn span(store: &dyn Store, info: &SagaInfo, trace: Option<Trace
 }
 
 /// Deletes the traces of sagas that have ended.
-pub(super) async fn delete_unused(store: &dyn Store, owner: Uuid) -> Result<()> {
+pub(super) async fn sweep(duty: &Duty<'_>) -> Result<Next> {
+    let store = duty.store();
     let if_ended = |trace: Item| async move {
         Ok(store.item(UNFINISHED, &trace.key).await?.is_none().then(Changes::new))
     };
-    delete_due_with(store, SAGA_TRACE, owner, CHECK_INTERVAL, if_ended).await
+    duty.sweep_with(CHECK_INTERVAL, if_ended).await
 }

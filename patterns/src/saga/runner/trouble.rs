@@ -17,7 +17,8 @@ use super::{
     storage::{FINISHED, PAGE, UNFINISHED},
 };
 use crate::store::{
-    Backlog, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature, kinds::FAILING_SAGA,
+    Backlog, Board, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature,
+    kinds::{FAILING_SAGA, SAGA_MAIL},
 };
 
 /// The pause between two counts of the backlog, relative to the time that one takes.
@@ -119,8 +120,17 @@ impl SagaWatch {
     /// Returns the number of unfinished sagas, and the first `max` that need attention.
     pub(crate) async fn read(&self, max: usize) -> Result<(u64, SagaTrouble)> {
         let Some(instance) = self.client.instance.upgrade() else { return Ok(Default::default()) };
+        let board = Board::of(&self.client.store);
+        if !board.may_have(UNFINISHED).await {
+            return Ok(Default::default());
+        }
         let survey = Survey { store: &*self.client.store, lanes: Some(&instance.lanes) };
-        let trouble = survey.trouble(max).await?;
+        let trouble = if board.may_have(FAILING_SAGA).await {
+            survey.trouble(max).await?
+        } else {
+            let (stuck, sagas) = survey.stuck(max).await?;
+            SagaTrouble { stuck, failing: 0, sagas }
+        };
         let backlog = || self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
         let (start, last) = (instance.env.now(), *backlog());
         if let Some((count, _)) = last.filter(|(_, until)| start < *until) {
@@ -137,6 +147,9 @@ impl SagaWatch {
     pub(crate) async fn full_inboxes(&self) -> Result<Vec<(String, String)>> {
         let Some(instance) = self.client.instance.upgrade() else { return Ok(Vec::new()) };
         let mut own = Vec::new();
+        if !Board::of(&self.client.store).may_have(SAGA_MAIL).await {
+            return Ok(own);
+        }
         for (id, problem) in self.client.full_inboxes().await? {
             let lane = self.client.store.lane(UNFINISHED, &id).await?;
             if instance.lanes.is_responsible(&lane, None) {

@@ -4,17 +4,16 @@ use std::{
     collections::BTreeMap, convert::Infallible, future::pending, slice, sync::Arc, time::Duration,
 };
 
-use chrono::DateTime;
+use chrono::{DateTime, Utc};
 use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Result};
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Mutex, Notify, watch},
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    background::Failures,
     consumer::{PauseSwitch, brief},
     schedule::{
         Schedule,
@@ -23,8 +22,8 @@ use crate::{
         record::Record,
     },
     store::{
-        Changes, Item, ItemQuery, Lane, Tenant, Tenants, is_ahead, kinds::RUN_TIME_SCHEDULE,
-        needs_polling,
+        Changes, Duty, Item, ItemQuery, Lane, Next, Reporter, Tenant, Tenants, is_ahead,
+        kinds::RUN_TIME_SCHEDULE, needs_polling,
     },
 };
 
@@ -34,7 +33,7 @@ const BATCH: usize = 200;
 /// The ticks of an instance that crashes are this late.
 const LEASE: Duration = Duration::from_secs(10);
 
-const ERROR_PAUSE: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time until a schedule is tried again that has failed, and one that waits for its previous run.
 const FAILURE_PAUSE: Duration = Duration::from_secs(30);
@@ -42,6 +41,7 @@ const OVERLAP_PAUSE: Duration = Duration::from_secs(5);
 
 /// Another instance may have the next turn of a schedule, so its trouble is forgotten after this time.
 const TROUBLE_TIME: Duration = Duration::from_secs(120);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_TROUBLES: usize = 20;
 
 pub(in crate::schedule) struct Runner {
@@ -51,6 +51,7 @@ pub(in crate::schedule) struct Runner {
     troubles: watch::Sender<Vec<(String, Trouble)>>,
     /// Notified when the clock has gone back.
     set_back: Notify,
+    last_time: watch::Sender<DateTime<Utc>>,
 }
 
 impl Runner {
@@ -62,6 +63,7 @@ impl Runner {
             pause,
             troubles: watch::Sender::default(),
             set_back: Notify::new(),
+            last_time: watch::Sender::new(shared.env.timestamp()),
         }
     }
 
@@ -74,6 +76,7 @@ impl Runner {
             biased;
             () = self.run_due(stop) => {}
             never = self.stay_present() => match never {},
+            never = self.watch_clock() => match never {},
             never = self.follow_clock() => match never {},
         }
     }
@@ -92,41 +95,52 @@ impl Runner {
 
     async fn run_due(&self, stop: &CancellationToken) {
         let Shared { clients, env, counters, .. } = &*self.shared;
-        let (store, failures) = (&clients.store, Failures::default());
-        let (mut changes, is_polled) = (store.subscribe(), needs_polling(&**store));
-        let (mut troubles, mut last_time) = (BTreeMap::new(), env.timestamp());
-        while stop.run_until_cancelled(self.pause.opened()).await.is_some() && !stop.is_cancelled()
-        {
-            changes.mark_unchanged();
-            if is_ahead(last_time, env.timestamp()) {
-                self.set_back.notify_one();
+        let duty = Duty::new(&clients.store, RUN_TIME_SCHEDULE);
+        let troubles = Mutex::new(BTreeMap::new());
+        let round = || async {
+            if stop.run_until_cancelled(self.pause.opened()).await.is_none() {
+                return Ok(Next::Idle);
             }
-            last_time = env.timestamp();
-            let batch = self.batch(&mut troubles).await;
-            let batch =
-                batch.inspect_err(|error| counters.last_failure.set(env.timestamp(), error));
-            let wait = match failures.check("schedules not available", batch) {
-                Some(0) => store.poll_interval(RUN_TIME_SCHEDULE),
-                Some(_) => Duration::ZERO,
-                None => ERROR_PAUSE,
-            };
-            let wait = if self.publish(&mut troubles) { wait.min(TROUBLE_TIME) } else { wait };
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                () = sleep(wait) => {}
-                // A busy database notifies of each message.
-                Ok(()) = changes.changed(), if !is_polled => {}
-            }
+            self.check_clock();
+            let mut troubles = troubles.lock().await;
+            let batch = self.batch(&duty, &mut troubles).await;
+            let has_troubles = self.publish(&mut troubles);
+            Ok(
+                match batch
+                    .inspect_err(|error| counters.last_failure.set(env.timestamp(), error))?
+                {
+                    0 if has_troubles => Next::Within(CHECK_INTERVAL),
+                    claimed => Next::now_if(claimed > 0),
+                },
+            )
+        };
+        duty.run(stop, round).await;
+    }
+
+    fn check_clock(&self) {
+        let now = self.shared.env.timestamp();
+        if is_ahead(self.last_time.send_replace(now), now) {
+            self.set_back.notify_one();
         }
     }
 
+    /// After the clock has gone back, no schedule is due, so no round would notice.
+    async fn watch_clock(&self) -> Infallible {
+        while needs_polling(&*self.shared.clients.store) {
+            sleep(CLOCK_INTERVAL).await;
+            self.check_clock();
+        }
+        pending().await
+    }
+
     /// Returns the number of claimed schedules.
-    async fn batch(&self, troubles: &mut BTreeMap<String, (Trouble, Instant)>) -> Result<usize> {
-        let Shared { clients, env, .. } = &*self.shared;
-        let lanes = slice::from_ref(&self.lane);
-        let due =
-            clients.store.claim_in(RUN_TIME_SCHEDULE, lanes, env.new_id(), LEASE, BATCH).await?;
+    async fn batch(
+        &self,
+        duty: &Duty<'_>,
+        troubles: &mut BTreeMap<String, (Trouble, Instant)>,
+    ) -> Result<usize> {
+        let env = &self.shared.env;
+        let due = duty.claim(Some(slice::from_ref(&self.lane)), env.new_id(), LEASE, BATCH).await?;
         let turns = join_all(due.iter().map(|item| self.turn(item))).await;
         let mut outage = None;
         for (item, turn) in due.iter().zip(turns) {
@@ -188,13 +202,13 @@ impl Runner {
 
     /// Finds the schedules that a clock which was ahead has made due too late.
     async fn follow_clock(&self) -> Infallible {
-        let failures = Failures::default();
+        let reporter = Reporter::new(&self.shared.clients.store, "schedules not set back");
         // Without a server, the clock may have been wrong while no instance ran.
         if self.shared.clients.store.clock().is_some() {
             self.set_back.notified().await;
         }
         loop {
-            while failures.check("schedules not set back", self.make_due().await).is_none() {
+            while reporter.check(self.make_due().await).is_none() {
                 sleep(FAILURE_PAUSE).await;
             }
             self.set_back.notified().await;

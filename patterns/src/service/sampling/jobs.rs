@@ -15,7 +15,8 @@ use crate::{
         snapshot::{Problem, ProblemKind, Severity},
     },
     store::{
-        Backlog, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, has_run_time_scheduler,
+        Backlog, Board, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant,
+        has_run_time_scheduler,
         kinds::{PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_QUEUE},
         with_clock_of, without_worker,
     },
@@ -75,6 +76,9 @@ impl Watch {
     }
 
     async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
+        if !Board::of(&self.store).may_have(kind).await {
+            return Ok(Vec::new());
+        }
         let mut backlog = self.store.backlog(kind).await?;
         backlog.retain(|it| it.lane.tenant == self.tenant);
         Ok(backlog)

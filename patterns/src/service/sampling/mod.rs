@@ -3,6 +3,7 @@
 //! Each queue and store has a loop of its own. One that does not answer therefore delays no other.
 
 mod clock;
+mod duties;
 mod handlers;
 mod jobs;
 mod outbox;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
+use postrider_core::Result;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT, pause, read};
@@ -13,7 +14,11 @@ use crate::{
         problems::counted,
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
-    store::{PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants, stranded, with_clock_of},
+    store::{
+        Board, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
+        kinds::{OUTBOX, TASK_MERGE, UNPUBLISHED_MESSAGE},
+        stranded, with_clock_of,
+    },
 };
 
 /// A message that is the oldest for this time is not being published.
@@ -34,7 +39,7 @@ impl Sampler {
     ) -> Sample<OutboxSnapshot> {
         let (env, tenant) =
             (with_clock_of(store, self.transport.env()), Tenant::of(&self.transport));
-        let store = Arc::clone(store);
+        let board = Board::of(store);
         self.add(|output| async move {
             let problem = |severity, message| Problem {
                 part: relay.as_ref().map(|(part, _)| part.clone()),
@@ -44,7 +49,7 @@ impl Sampler {
             let (mut oldest, mut has_messages) = (None::<(u64, Instant)>, false);
             loop {
                 let start = env.now();
-                let Some(status) = read(OutboxStatus::read_for(&store, &tenant), &output, &unreadable).await else {
+                let Some(status) = read(status(&board, &tenant), &output, &unreadable).await else {
                     // No relay could work meanwhile.
                                         (oldest, has_messages) = (None, false);
 
@@ -111,6 +116,15 @@ impl Sampler {
             }
         })
     }
+}
+
+async fn status(board: &Board, tenant: &Tenant) -> Result<OutboxStatus> {
+    for kind in [OUTBOX, TASK_MERGE, UNPUBLISHED_MESSAGE] {
+        if board.may_have(kind).await {
+            return OutboxStatus::read_for(board.store(), tenant).await;
+        }
+    }
+    Ok(OutboxStatus::default())
 }
 
 fn since(earlier: DateTime<Utc>, now: DateTime<Utc>) -> Duration {

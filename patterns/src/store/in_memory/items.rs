@@ -117,6 +117,14 @@ impl Items {
         due.into_iter().take(max).map(|(_, key)| key.clone()).collect()
     }
 
+    pub(super) fn has_due(&self, now: DateTime<Utc>) -> bool {
+        self.due.values().filter_map(BTreeSet::first).any(|(due, _)| *due <= now)
+    }
+
+    pub(super) fn versions(&self) -> u64 {
+        self.by_key.values().map(|(item, _)| item.version).sum()
+    }
+
     /// Returns when to look for due items.
     pub(super) fn next_due(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let first = self.due.values().filter_map(BTreeSet::first);

@@ -19,8 +19,8 @@ use uuid::Uuid;
 use self::{items::Items, outbox::Outbox};
 use super::{
     Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, Lane, OutboxMessage, OutboxQuery,
-    QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant, check_stream,
-    encode_envelope, kinds,
+    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
+    check_stream, encode_envelope, kinds,
 };
 
 /// Keeps durable state in the memory of this process, for tests and simulations. It is lost when the process ends.
@@ -158,6 +158,21 @@ impl Store for InMemoryStore {
         let now = self.env.timestamp();
         let next = self.state().kinds.get(kind).and_then(|items| items.next_due(now));
         next.map_or(Duration::MAX, |due| (due - now).to_std().unwrap_or_default())
+    }
+
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
+        let (state, now) = (self.state(), self.env.timestamp());
+        let answer = |query: &OutlookQuery| {
+            let has_messages =
+                query.kind == kinds::OUTBOX && state.outbox.tenants().next().is_some();
+            let items = state.kinds.get(&query.kind);
+            Outlook::new(
+                has_messages || items.is_some_and(|it| it.len() > 0),
+                has_messages || items.is_some_and(|it| it.has_due(now)),
+                query.sums_versions.then(|| items.map_or(0, Items::versions)),
+            )
+        };
+        Ok(queries.iter().map(answer).collect())
     }
 
     fn env(&self) -> Env {

@@ -19,11 +19,11 @@ use super::{
     transfer::Transfer,
 };
 use crate::{
-    background::{Backoff, Failures, keep_renewed},
+    background::{Backoff, keep_renewed},
     store::{
-        Changes, Item, ItemChange, LEASE_RECOVERY, Lane, OutboxQuery, PRESENCE_INTERVAL, Store,
-        Tenant, Tenants, encode,
-        kinds::{FINISHED_SAGA, MEMBER, PARKED_TASK, SAGA, SUCCESSOR},
+        Board, Changes, Item, ItemChange, LEASE_RECOVERY, Lane, OutboxQuery, PRESENCE_INTERVAL,
+        Reporter, Store, Tenant, Tenants, encode,
+        kinds::{FINISHED_SAGA, MEMBER, OUTBOX, PARKED_TASK, SAGA, SUCCESSOR, TASK_MERGE},
         leases_end,
         members::{Member, Members, PERMANENT, Record, has_unknown_parts},
         needs_polling,
@@ -118,7 +118,8 @@ impl Candidate {
     async fn check_regularly(&self, starting: DropGuard) {
         let (mut changes, is_polled) = (self.store.subscribe(), needs_polling(&*self.store));
         let (mut starting, mut progress) = (Some(starting), Progress::default());
-        let (mut backoff, failures) = (BACKOFF, Failures::default());
+        let mut backoff = BACKOFF;
+        let reporter = Reporter::new(&self.store, "absent tenants not checked");
         loop {
             changes.mark_unchanged();
             let found = self.check(&mut progress, starting.is_some()).await;
@@ -138,7 +139,7 @@ impl Candidate {
                 backoff = BACKOFF;
             }
             if !found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
-                failures.check("absent tenants not checked", found);
+                reporter.check(found);
             }
             sleep(CHECK_INTERVAL).await;
             let is_resting = !is_polled && pause == PRESENCE_INTERVAL;
@@ -260,7 +261,12 @@ impl Candidate {
         if progress.next_outbox_check.is_some_and(|next| env.now() < next) {
             return Ok(());
         }
-        progress.next_outbox_check = Some(env.deadline(PRESENCE_INTERVAL));
+        let is_repeat =
+            progress.next_outbox_check.replace(env.deadline(PRESENCE_INTERVAL)).is_some();
+        let board = Board::of(&self.store);
+        if is_repeat && !board.may_have(OUTBOX).await && !board.may_have(TASK_MERGE).await {
+            return Ok(());
+        }
         for backlog in crate::store::outbox_backlog(&*self.store).await? {
             let tenant = backlog.lane.tenant;
             if self.may_take(&tenant)

@@ -24,7 +24,6 @@ use super::{
     rules::Bucket,
 };
 use crate::{
-    background::Failures,
     consumer::{Disposition, HandlerRunner, Inlet, MiddlewareStack, Process, Received},
     error::HandlerError,
     store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE, with_clock_of},
@@ -55,7 +54,6 @@ pub(in crate::work_queue) struct Limiter {
     pub(super) parking: Parking,
     pub(super) delivery_limit: u32,
     pub(super) stopping: CancellationToken,
-    pub(super) claim_failures: Failures,
     /// Held by the one drain that waits for a handler, so that all lines together take turns with the queue.
     pub(super) queueing: Mutex<()>,
     /// Held by the one running task that may have crashed its process.
@@ -75,14 +73,13 @@ impl Limiter {
         let (lines, new_lines) = Lines::new(queue);
         let buckets = Buckets::new(Arc::clone(store), with_clock_of(store, transport.env()), lines);
         let parking = Parking::new(&buckets, Lane::new(Tenant::of(transport), queue));
-        let (stopping, claim_failures, queueing, suspect, suspect_settled) = Default::default();
+        let (stopping, queueing, suspect, suspect_settled) = Default::default();
         let limiter = Self {
             rules,
             buckets,
             parking,
             delivery_limit,
             stopping,
-            claim_failures,
             queueing,
             suspect,
             suspect_settled,

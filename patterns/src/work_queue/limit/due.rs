@@ -4,7 +4,10 @@ use std::{
     convert::Infallible,
     future::pending,
     slice,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -23,7 +26,7 @@ use crate::{
     background::boxed,
     consumer::Inlet,
     store::{
-        Item, Tenants,
+        Duty, Item, Next, Tenants, decode,
         kinds::{LIMIT_BUCKET, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
         leases_end, needs_polling,
     },
@@ -73,9 +76,7 @@ pub(in crate::work_queue) async fn resume_parked(
         biased;
         () = limiter.stopping.cancelled() => {}
         () = draining => {}
-        never = claim_lines(&limiter, &inlet) => match never {},
-        never = recover_tasks(&limiter) => match never {},
-        never = delete_buckets(&limiter) => match never {},
+        _ = async { tokio::join!(claim_lines(&limiter, &inlet), recover_tasks(&limiter), delete_buckets(&limiter)) } => {}
         never = stay_present(&limiter) => match never {},
         never = count(&limiter, &inlet, &has_lines) => match never {},
     }
@@ -94,74 +95,60 @@ async fn stay_present(limiter: &Limiter) -> Infallible {
     tenants.stay_present(PARKED_TASK, slice::from_ref(&limiter.parking.lane)).await
 }
 
-/// Claims items. If there are none, it waits for at least `pause`, and with `may_idle` until there may be some.
-/// Returns `None` after an error.
-async fn claim(
-    limiter: &Limiter,
-    (kind, lease, max): (&str, Duration, usize),
-    pause: Duration,
-    may_idle: bool,
-) -> Option<Vec<Item>> {
-    let (store, worker) = (&limiter.buckets.store, limiter.buckets.worker);
-    let mut work = store.subscribe();
-    // Buckets are shared between queues, and any worker can delete them.
-    let claimed = if kind == LIMIT_BUCKET {
-        store.claim(kind, worker, lease, max).await
-    } else {
-        store.claim_in(kind, slice::from_ref(&limiter.parking.lane), worker, lease, max).await
-    };
-    match limiter.claim_failures.check("due items not claimed", claimed) {
-        Some(items) if !items.is_empty() => return Some(items),
-        Some(_) if may_idle => {
-            sleep(if limiter.rules.is_empty() { UNLIMITED_PAUSE } else { pause }).await;
-            tokio::select! {
-                biased;
-                Ok(()) = work.changed() => {}
-                () = sleep(store.poll_interval(kind)) => {}
-            }
-        }
-        Some(_) => sleep(pause).await,
-        None => {
-            sleep(PAUSE).await;
-            return None;
-        }
-    }
-    Some(Vec::new())
+/// A worker without limits only runs the tasks that an earlier deploy has parked, so it looks less often.
+fn duty(limiter: &Limiter, kind: &'static str, rest: Duration) -> Duty<'static> {
+    let rest = if limiter.rules.is_empty() { UNLIMITED_PAUSE } else { rest };
+    Duty::new(&limiter.buckets.store, kind).resting(rest)
 }
 
-async fn claim_lines(limiter: &Limiter, inlet: &Inlet) -> Infallible {
-    let (lines, mut eager) = (&limiter.buckets.lines, 0_u32);
-    loop {
+async fn claim_lines(limiter: &Limiter, inlet: &Inlet) {
+    let Buckets { lines, worker, env, .. } = &*limiter.buckets;
+    let duty = duty(limiter, LIMIT_LINE, LINE_PAUSE).prompt();
+    let lanes = slice::from_ref(&limiter.parking.lane);
+    let (eager, was_idle) = (AtomicU32::new(0), AtomicBool::new(false));
+    let round = || async {
+        // Otherwise this worker could always be the first to claim a line that it leaves to others.
+        if was_idle.swap(false, Relaxed) && lines.has_left.swap(false, Relaxed) {
+            sleep(LINE_LEASE.mul_f64(1.0 + env.random_unit())).await;
+        }
         inlet.opened().await;
         let max = lines.room().min(MAX_CLAIMED);
         // The alarms of a crowded worker must not wait for the next poll.
-        eager = if lines.is_crowded() { EAGER_CLAIMS } else { eager.saturating_sub(1) };
+        let left = eager.load(Relaxed).saturating_sub(1);
+        let left = if lines.is_crowded() { EAGER_CLAIMS } else { left };
+        eager.store(left, Relaxed);
         if max == 0 {
-            sleep(LINE_PAUSE).await;
-            continue;
+            return Ok(Next::Within(LINE_PAUSE));
         }
-        let due = claim(limiter, (LIMIT_LINE, LINE_LEASE, max), LINE_PAUSE, eager == 0)
-            .await
-            .unwrap_or_default();
-        // Otherwise this worker could always be the first to claim a line that it leaves to others.
-        if due.is_empty() && lines.has_left.swap(false, Ordering::Relaxed) {
-            sleep(LINE_LEASE.mul_f64(1.0 + limiter.buckets.env.random_unit())).await;
-        }
-        for line in due {
-            lines.add(&line.key);
-        }
-    }
+        let due = duty.claim(Some(lanes), *worker, LINE_LEASE, max).await?;
+        due.iter().for_each(|line| lines.add(&line.key));
+        was_idle.store(due.is_empty(), Relaxed);
+        Ok(match due.len() {
+            0 if left > 0 => Next::Within(LINE_PAUSE),
+            claimed => Next::now_if(claimed > 0),
+        })
+    };
+    duty.run(&limiter.stopping, round).await;
 }
 
-async fn recover_tasks(limiter: &Limiter) -> Infallible {
-    loop {
-        // Also at first, because a worker may start because an outage has ended.
-        outlast_outage(limiter).await;
-        while let Some(lost) = claim(limiter, (RESUMED_TASK, LEASE, MAX_CLAIMED), PAUSE, true).await
-        {
-            log(join_all(lost.into_iter().map(|task| resumed::recover(limiter, task))).await);
+async fn recover_tasks(limiter: &Limiter) {
+    let duty = &duty(limiter, RESUMED_TASK, PAUSE);
+    let lanes = slice::from_ref(&limiter.parking.lane);
+    let recover = |item: Item| async move {
+        let Some(task) = duty.readable(&item, decode(&item.data)) else { return Ok(()) };
+        resumed::recover(limiter, &item, task).await
+    };
+    // Also at first, because a worker may start because an outage has ended.
+    let had_outage = AtomicBool::new(true);
+    let round = || async {
+        if had_outage.swap(false, Relaxed) || duty.has_seen_outage(RECOVERY_GRACE) {
+            outlast_outage(limiter).await;
         }
-    }
+        let lost = duty.claim(Some(lanes), limiter.buckets.worker, LEASE, MAX_CLAIMED).await;
+        let lost = lost.inspect_err(|_| had_outage.store(true, Relaxed))?;
+        each(lost, recover).await
+    };
+    duty.run(&limiter.stopping, round).await;
 }
 
 /// Waits until the store has answered for [`RECOVERY_GRACE`].
@@ -174,23 +161,29 @@ async fn outlast_outage(limiter: &Limiter) {
     }
 }
 
-async fn delete_buckets(limiter: &Limiter) -> Infallible {
-    let Buckets { store, env, .. } = &*limiter.buckets;
+async fn delete_buckets(limiter: &Limiter) {
+    let (Buckets { store, env, worker, .. }, duty) =
+        (&*limiter.buckets, &duty(limiter, LIMIT_BUCKET, PAUSE));
     let delete = |bucket: Item| async move {
-        store.commit(buckets::delete(&bucket, leases_end(&**store, env.timestamp()))?).await
+        let deletion = buckets::delete(&bucket, leases_end(&**store, env.timestamp()));
+        let Some(deletion) = duty.readable(&bucket, deletion) else { return Ok(()) };
+        store.commit(deletion).await
     };
-    loop {
-        let idle = claim(limiter, (LIMIT_BUCKET, LEASE, MAX_CLAIMED), PAUSE, true).await;
-        log(join_all(idle.into_iter().flatten().map(delete)).await);
-    }
+    // Buckets are shared between queues, and any worker can delete them.
+    let round =
+        || async { each(duty.claim(None, *worker, LEASE, MAX_CLAIMED).await?, delete).await };
+    duty.run(&limiter.stopping, round).await;
 }
 
-/// An item that was not changed is due again after its lease.
-fn log(results: Vec<Result<()>>) {
-    let mut errors = results.into_iter().filter_map(Result::err);
-    if let Some(error) = errors.find(|error| error.kind() != ErrorKind::Conflict) {
-        tracing::warn!(error = %Escaped(&error), "expired items of limits not changed; retrying");
-    }
+/// Changes each item in a commit of its own. One that was not changed is due again after its lease.
+async fn each<F: Future<Output = Result<()>>>(
+    items: Vec<Item>,
+    change: impl Fn(Item) -> F,
+) -> Result<Next> {
+    let next = Next::now_if(!items.is_empty());
+    let mut errors =
+        join_all(items.into_iter().map(change)).await.into_iter().filter_map(Result::err);
+    errors.find(|error| error.kind() != ErrorKind::Conflict).map_or(Ok(next), Err)
 }
 
 /// Reports the number of parked tasks, while there are any.
@@ -205,7 +198,11 @@ async fn count(limiter: &Limiter, inlet: &Inlet, has_lines: &Notify) -> Infallib
             let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
             inlet.counters().set_parked(own.map_or(0, |backlog| backlog.count));
             is_idle = own.is_none();
-            log(vec![wrong_clock::repair(limiter).await]);
+            if let Err(error) = wrong_clock::repair(limiter).await
+                && error.kind() != ErrorKind::Conflict
+            {
+                tracing::warn!(error = %Escaped(&error), "due times of limits not checked; retrying");
+            }
             let total: u64 = lanes.iter().map(|backlog| backlog.count).sum();
             let factor = u32::try_from(1 + total / TASKS_PER_INTERVAL).unwrap_or(u32::MAX);
             interval = COUNT_INTERVAL.saturating_mul(factor).min(MAX_COUNT_INTERVAL);

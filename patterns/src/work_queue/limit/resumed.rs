@@ -26,7 +26,7 @@ use crate::{
     consumer::{FromStore, Inlet},
     error::{HandlerError, codes},
     store::{
-        Changes, Expected, Item, ItemChange, decode,
+        Changes, Expected, Item, ItemChange,
         kinds::{PARKED_TASK, RESUMED_TASK},
     },
 };
@@ -149,8 +149,7 @@ impl Resumed {
 }
 
 /// Returns a task to its line whose lease has ended.
-pub(super) async fn recover(limiter: &Limiter, claimed: Item) -> Result<()> {
-    let mut task: Parked = decode(&claimed.data)?;
+pub(super) async fn recover(limiter: &Limiter, claimed: &Item, mut task: Parked) -> Result<()> {
     task.crashes = task.crashes.saturating_add(1);
     park_again(limiter, (&claimed.key, claimed.version), &task).await
 }

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     SubmissionKey, Tasks,
     dispatch::{Messages, Submission, with_id},
+    key_end,
+    record::Record,
     records::Records,
     submission_key::RETENTION,
     unique_key::{Key, Verdict},
@@ -82,14 +84,14 @@ impl Debounce {
             let sequence = Some(key.next_sequence());
             task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
             let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
-            (if_new.item(key), Expected::Absent, now + self.max_wait)
+            (if_new.and(key), Expected::Absent, now + self.max_wait)
         };
         let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
         let envelopes = vec![encode_envelope(&task)?.into()];
         let data = encode(&Messages { time: now, envelopes, latest: Some(latest) })?;
         let copy = ItemChange::put(TASK_DISPATCH, &*id, data).expect(expected);
         tasks.records().store.commit(changes.item(copy.due_at(due).in_lane(lane.clone()))).await?;
-        tasks.publish_after(&lane.name, (due - now).to_std().unwrap_or_default());
+        tasks.publish_at(&lane.name, due);
         Ok((expected != Expected::Absent).then_some(id))
     }
 }
@@ -106,7 +108,12 @@ async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option
 /// Records that a task starts, if it is debounced. It is skipped if a later one with its key has started.
 ///
 /// A later task that only waits does not count, or steady submissions would keep all of them from running.
-pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) -> Result<Verdict> {
+pub(super) async fn take_turn(
+    records: &Records,
+    message: &Message,
+    id: &str,
+    task: &Record,
+) -> Result<Verdict> {
     let place = message.headers.get(headers::DEBOUNCED).and_then(HeaderValue::as_text);
     let parse =
         |(key, number): (&str, &str)| Some((format!("{key}.started"), number.parse().ok()?));
@@ -122,11 +129,9 @@ pub(super) async fn take_turn(records: &Records, message: &Message, id: &str) ->
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
         let data = encode(&Key { task: id.to_owned(), sequence: Some(own), ..Key::default() })?;
         let change = ItemChange::put(TASK_KEY, &*key, data).expect(expected);
-        match records
-            .store
-            .commit(Changes::new().item(change.due_at(records.now() + RETENTION)))
-            .await
-        {
+        let end = key_end::after_task(&key, task, records.now())?;
+        let changes = Changes::new().item(change.due_at(records.now() + RETENTION)).item(end);
+        match records.store.commit(changes).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             committed => return committed.map(|()| Verdict::Run),
         }

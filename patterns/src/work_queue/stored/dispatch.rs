@@ -14,7 +14,6 @@ use postrider_core::{
     Transport,
 };
 use serde::{Deserialize, Serialize};
-use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use super::{Tasks, record::Record, records::Records};
@@ -23,8 +22,8 @@ use crate::{
     error::HandlerError,
     io::{TtlPublisher, protect_delay},
     store::{
-        Changes, Expected, Item, ItemChange, Lane, Store, Tenant, decode, decode_envelope, encode,
-        encode_envelope,
+        Changes, Duty, Expected, Item, ItemChange, Lane, Next, Store, Tenant, decode,
+        decode_envelope, encode, encode_envelope,
         kinds::{TASK, TASK_DISPATCH},
         needs_polling, with_clock_of,
     },
@@ -101,10 +100,10 @@ impl<'a> Dispatch<'a> {
         transport: &dyn Transport,
         tasks: &'a Tasks,
         lane: Lane,
-        (envelopes, key): (&'a [Envelope], Option<ItemChange>),
+        (envelopes, key): (&'a [Envelope], Option<Changes>),
     ) -> Result<Self> {
         let (Records { store, .. }, has_key) = (tasks.records(), key.is_some());
-        let mut changes = key.into_iter().fold(Changes::new(), Changes::item);
+        let mut changes = key.unwrap_or_default();
         for envelope in envelopes {
             envelope.check("submit", transport.capabilities())?;
             changes = changes.item(Submission(envelope).record(&lane.tenant)?);
@@ -178,6 +177,7 @@ impl<'a> Dispatch<'a> {
         clock: &Env,
     ) -> Result<()> {
         let (mut rest, mut envelopes) = (Vec::new(), self.envelopes.iter());
+        let mut result = Ok(());
         while let Some(envelope) = envelopes.next() {
             let task = Submission(envelope);
             if !records.read(task.id()).await?.is_some_and(|it| it.record.is_untouched()) {
@@ -192,17 +192,17 @@ impl<'a> Dispatch<'a> {
                     records.update(task.id(), |record, now| record.fail(&error, 0, now)).await?;
                 }
                 Err(error) => {
-                    tracing::warn!(task = task.id(), error = %Escaped(&error), "task not published; retrying");
                     rest.push(envelope);
                     // Each further task would wait for the broker as long, and then overtake this one.
                     if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Unknown) {
                         rest.extend(envelopes.by_ref());
                     }
+                    result = Err(error.with_context("task", task.id()));
                 }
             }
         }
         let rest = self.rest(rest, clock.timestamp_after(LEASE))?;
-        self.store.commit(Changes::new().item(rest)).await
+        self.store.commit(Changes::new().item(rest)).await.and(result)
     }
 }
 
@@ -211,34 +211,31 @@ fn published_later(cause: Error) -> Error {
     Error::new(ErrorKind::Unknown, "submit", why).with_source(cause)
 }
 
-/// Publishes the interrupted submissions to `queue`, and its debounced tasks that are due.
+/// One round that publishes the interrupted submissions to `queue`, and its debounced tasks that are due.
 pub(super) async fn resume(
+    duty: &Duty<'_>,
     transport: &Arc<dyn Transport>,
     records: &Records,
     queue: &str,
-) -> Result<()> {
+) -> Result<Next> {
     let (store, lanes) = (&*records.store, [Lane::new(Tenant::of(transport), queue)]);
-    let (clock, publisher) = (&with_clock_of(&records.store, transport.env()), OnceCell::new());
-    loop {
-        // A new one, so that a copy which has failed is not renewed with the next ones.
-        let owner = clock.new_id();
-        let due = store.claim_in(TASK_DISPATCH, &lanes, owner, LEASE, MAX_RESUMED).await?;
-        if due.is_empty() {
-            return Ok(());
-        }
-        let open = || TtlPublisher::open(transport, clock);
-        let publisher = &**publisher.get_or_try_init(open).await?;
-        let resumed = due.into_iter().map(|item| async move {
-            let messages: Messages = decode(&item.data)?;
-            let (time, envelopes) = (messages.time, &*messages.decode_envelopes()?);
-            let dispatch =
-                Dispatch { store, key: item.key, owner, time, envelopes, has_key: false };
-            dispatch
-                .during(dispatch.resume(publisher, transport.capabilities(), records, clock))
-                .await
-        });
-        join_all(resumed).await.into_iter().collect::<Result<()>>()?;
+    let clock = &with_clock_of(&records.store, transport.env());
+    // A new one, so that a copy which has failed is not renewed with the next ones.
+    let owner = clock.new_id();
+    let due = duty.claim(Some(&lanes), owner, LEASE, MAX_RESUMED).await?;
+    if due.is_empty() {
+        return Ok(Next::Idle);
     }
+    let publisher = &*TtlPublisher::open(transport, clock).await?;
+    let resumed = due.into_iter().map(|item| async move {
+        let decoded = decode::<Messages>(&item.data);
+        let decoded = decoded.and_then(|it| Ok((it.time, it.decode_envelopes()?)));
+        let Some((time, envelopes)) = duty.readable(&item, decoded) else { return Ok(()) };
+        let dispatch =
+            Dispatch { store, key: item.key, owner, time, envelopes: &envelopes, has_key: false };
+        dispatch.during(dispatch.resume(publisher, transport.capabilities(), records, clock)).await
+    });
+    join_all(resumed).await.into_iter().collect::<Result<()>>().map(|()| Next::Now)
 }
 
 /// Returns the messages in an item of the kind [`TASK_DISPATCH`].

@@ -2,29 +2,29 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::join_all, stream};
 use postrider_core::{ConsumerOptions, ErrorKind, Escaped, Result, Transport};
-use tokio::{
-    sync::Notify,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{alarms::Alarms, dispatch, lost::Search, notices, records::Records, step_task};
+use super::{dispatch, key_end, lost::Search, notices, records::Records, step_task};
 use crate::{
-    background::{self, Failures},
+    background,
     consumer::{Defaults, Obstacles},
     io::{Need, declare_quietly},
     message::status_queue,
     store::{
-        Changes, Item, ItemChange, Lane, StoreFeature, Tenant, delete_due, delete_due_with,
-        kinds::{TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE, TASK_WORKER},
+        Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, StoreFeature, Tenant,
+        kinds::{
+            TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_KEY_END, TASK_QUEUE, TASK_WORKER,
+        },
+        with_clock_of,
     },
 };
 
 const PREFETCH: u16 = 64;
 
-/// The minimum time between two rounds of chores, and between attempts to consume.
+/// The minimum time between two rounds of a duty, and between attempts to consume.
 const INTERVAL: Duration = Duration::from_secs(15);
 
 const CLEANUP_LEASE: Duration = Duration::from_secs(60);
@@ -92,7 +92,8 @@ impl Keeper {
         role: Role,
         obstacles: Obstacles,
     ) -> Self {
-        let (caught_up, alarms) = (CancellationToken::new(), Arc::default());
+        let alarms = Arc::new(Alarms::new(&with_clock_of(&records.store, transport.env())));
+        let caught_up = CancellationToken::new();
         let work = Work {
             transport: Arc::clone(transport),
             records: records.clone(),
@@ -110,24 +111,33 @@ impl Keeper {
 
 impl Work {
     async fn own(&self) {
-        let Self { transport, records, queue, obstacles, noticed, .. } = self;
+        let Self { transport, records, queue, obstacles, noticed, alarms, .. } = self;
         if self.role != Role::Reader {
-            let search = Search { transport, records, queue, obstacles, noticed };
-            tokio::join!(self.do_chores(), self.publish_debounced(), search.run());
+            let search = Search { transport, records, queue, obstacles, noticed, alarms };
+            tokio::join!(self.announce(), self.dispatch(), self.clean_up(), search.run());
         }
     }
 
-    async fn publish_debounced(&self) {
-        let failures = Failures::default();
-        loop {
-            self.alarms.next().await;
-            let published = dispatch::resume(&self.transport, &self.records, &self.queue).await;
-            failures.check("debounced tasks not published", published);
+    fn duty(&self, kind: &'static str) -> Duty<'_> {
+        Duty::new(&self.records.store, kind).resting(INTERVAL)
+    }
+
+    async fn dispatch(&self) {
+        let duty = self.duty(TASK_DISPATCH).with_alarms(&self.alarms);
+        let round = || dispatch::resume(&duty, &self.transport, &self.records, &self.queue);
+        duty.run(&CancellationToken::new(), round).await;
+    }
+
+    async fn announce(&self) {
+        let reporter = Reporter::new(&self.records.store, "queue of stored tasks not recorded");
+        let reporter = reporter.about(&self.queue);
+        while reporter.check(self.try_announce().await).is_none() {
+            sleep(INTERVAL).await;
         }
     }
 
     /// Lets the services of this queue's workers know that it has stored tasks.
-    async fn announce(&self) -> Result<()> {
+    async fn try_announce(&self) -> Result<()> {
         let (store, tenant) = (&self.records.store, Tenant::of(&self.transport));
         let key = tenant.item_key(&self.queue);
         if !store.supports(StoreFeature::Tenants) || store.item(TASK_QUEUE, &key).await?.is_some() {
@@ -190,38 +200,21 @@ impl Work {
         }
     }
 
-    async fn do_chores(&self) {
-        let store = &self.records.store;
-        let (mut changes, failures) = (store.subscribe(), Failures::default());
-        let mut is_announced = false;
-        loop {
-            changes.mark_unchanged();
-            is_announced = is_announced || self.announce().await.is_ok();
-            let kinds = [TASK_DISPATCH, TASK, TASK_KEY, TASK_WORKER, TASK_ANSWER];
-            let resumed = dispatch::resume(&self.transport, &self.records, &self.queue).await;
-            let mut idle = kinds.map(|kind| store.poll_interval(kind)).into_iter().min();
-            if failures
-                .check("stored tasks not maintained", resumed.and(self.clean_up().await))
-                .is_none()
-            {
-                idle = None;
-            }
-            sleep(INTERVAL).await;
-            let rest = idle.unwrap_or_default().saturating_sub(INTERVAL);
-            let _changed = timeout(rest, changes.changed()).await;
-        }
-    }
-
     /// Deletes the due items of all queues. Unfinished tasks are never due.
-    async fn clean_up(&self) -> Result<()> {
-        let (store, owner) = (&self.records.store, self.transport.env().new_id());
+    async fn clean_up(&self) {
         let unless_awaited = |task: Item| async move {
-            Ok((!step_task::is_awaited(&**store, &task.key).await?).then(Changes::new))
+            Ok((!step_task::is_awaited(&*self.records.store, &task.key).await?).then(Changes::new))
         };
-        delete_due_with(&**store, TASK, owner, CLEANUP_LEASE, unless_awaited).await?;
-        for kind in [TASK_KEY, TASK_WORKER, TASK_ANSWER] {
-            delete_due(&**store, kind, owner, CLEANUP_LEASE).await?;
-        }
-        Ok(())
+        let never = &CancellationToken::new();
+        let sweep = |kind| async move {
+            let duty = self.duty(kind);
+            duty.run(never, || duty.sweep(CLEANUP_LEASE)).await;
+        };
+        let [tasks, key_ends] = [TASK, TASK_KEY_END].map(|kind| self.duty(kind));
+        tokio::join!(
+            tasks.run(never, || tasks.sweep_with(CLEANUP_LEASE, unless_awaited)),
+            key_ends.run(never, || key_end::sweep(&key_ends)),
+            join_all([TASK_KEY, TASK_WORKER, TASK_ANSWER].map(sweep)),
+        );
     }
 }

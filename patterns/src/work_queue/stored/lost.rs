@@ -11,7 +11,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use super::{
     StoredStatus,
-    dispatch::{self, Messages},
+    dispatch::Messages,
     record::queue_owner,
     records::{Records, Versioned},
     roll_call::{self, Answers},
@@ -19,10 +19,9 @@ use super::{
     suspects::Suspects,
 };
 use crate::{
-    background::Failures,
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
-        Changes, ItemChange, ItemQuery, Lane, Tenant, encode,
+        Alarms, Changes, ItemChange, ItemQuery, Lane, Reporter, Tenant, encode,
         kinds::{TASK, TASK_DISPATCH},
         needs_polling,
     },
@@ -51,6 +50,8 @@ pub(super) struct Search<'a> {
     pub(super) obstacles: &'a Obstacles,
     /// Notified when a notice has changed a record.
     pub(super) noticed: &'a Notify,
+    /// Those of the duty that publishes tasks from the store.
+    pub(super) alarms: &'a Alarms,
 }
 
 enum Round {
@@ -75,12 +76,13 @@ enum Fate {
 impl Search<'_> {
     pub(super) async fn run(&self) -> Infallible {
         let (store, env) = (&self.records.store, self.transport.env());
-        let (mut changes, failures) = (store.subscribe(), Failures::default());
+        let mut changes = store.subscribe();
+        let reporter = Reporter::new(store, "lost tasks not searched").about(self.queue);
         let (mut cursor, mut undecided, mut quiet_since) = (String::new(), None, env.now());
         sleep(INTERVAL).await;
         loop {
             changes.mark_unchanged();
-            let round = failures.check("lost tasks not searched", self.round(&mut cursor).await);
+            let round = reporter.check(self.round(&mut cursor).await);
             if !matches!(round, Some(Round::Undecided(..))) {
                 undecided = None;
             }
@@ -194,7 +196,7 @@ impl Search<'_> {
         }
         if let tasks @ 1.. = with(Fate::Renewed).count() {
             tracing::warn!(queue, tasks, "lost tasks are published again for their duplicates");
-            dispatch::resume(transport, records, queue).await?;
+            self.alarms.ring();
         }
         match with(Fate::Unknown).min() {
             Some(example) => Ok(Round::Undecided(with(Fate::Unknown).count(), example.clone())),

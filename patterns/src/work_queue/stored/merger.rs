@@ -4,29 +4,28 @@
 //! submissions would make the user's transactions conflict. So a commit stores the record and an item. Any relay then takes the
 //! items of each key in order, each in one commit that only one of them can make.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Envelope, Error, ErrorKind, Result, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     StoredStatus, SubmissionKey, Tasks, dispatch::Submission, record::Record, records::Versioned,
 };
 use crate::{
-    background::Failures,
     io::from_outbox,
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, StoreFeature, Tenant, decode,
-        decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
+        Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Store, StoreFeature,
+        Tenant, decode, decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
     },
     work_queue::options::Merge,
 };
 
 const PAGE: usize = 100;
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 
 /// The pause after a round without tasks, relative to its time, and at most. Without it, each commit of a message or an event
 /// would cost a read.
@@ -115,21 +114,11 @@ impl Merger {
         Self { transport: Arc::clone(transport), tasks, tenant: Tenant::of(transport) }
     }
 
-    pub(crate) async fn run(&self) -> Infallible {
-        let store = &self.tasks.records().store;
-        let (mut work, failures) = (store.subscribe(), Failures::default());
-        loop {
-            work.mark_unchanged();
-            if failures.check("keys of committed tasks not checked", self.round().await).is_none() {
-                sleep(PAUSE_AFTER_FAILURE).await;
-                continue;
-            }
-            tokio::select! {
-                biased;
-                Ok(()) = work.changed() => {}
-                () = sleep(store.poll_interval(TASK_MERGE)) => {}
-            }
-        }
+    /// Runs until it is dropped.
+    pub(crate) async fn run(&self) {
+        let duty = Duty::new(&self.tasks.records().store, TASK_MERGE).prompt();
+        let round = || async { self.round().await.map(|()| Next::Idle) };
+        duty.run(&CancellationToken::new(), round).await;
     }
 
     async fn round(&self) -> Result<()> {
@@ -166,7 +155,9 @@ impl Merger {
             let page = store.items(&query).await?;
             for item in &page {
                 match Box::pin(self.merge(item)).await {
-                    Err(error) if error.kind() == ErrorKind::Invalid => invalid = Some(error),
+                    Err(error) if error.kind() == ErrorKind::Invalid => {
+                        invalid = Some(error.with_context("item", item.key.clone()));
+                    }
                     merged => merged?,
                 }
             }
@@ -235,7 +226,7 @@ impl Merger {
             }
             _ if key.holder().is_some() => key.join(&task).await.map(|_| duplicate)?,
             _ => waiting(task.delay)?
-                .item(key.take(&id, task.delay, None)?)
+                .and(key.take(&id, task.delay, None)?)
                 .publish(&*id, stored)
                 .for_tenant(&self.tenant),
         };

@@ -2,7 +2,6 @@
 //!
 //! Each task has one [record](record::Record). All changes of it expect its version, so each race has one winner.
 
-mod alarms;
 mod debounce;
 mod direct;
 mod dispatch;
@@ -10,6 +9,7 @@ mod excerpt;
 mod forms;
 mod info;
 mod keeper;
+mod key_end;
 mod lost;
 mod marks;
 mod merger;

@@ -163,7 +163,7 @@ impl Recorder {
                 match key {
                     _ if record.status != StoredStatus::Running => Ok(Verdict::Run),
                     Some(key) => unique_key::take(&self.shared, key, id, &record, expires).await,
-                    None => debounce::take_turn(&self.shared.records, message, id).await,
+                    None => debounce::take_turn(&self.shared.records, message, id, &record).await,
                 }
             };
             let verdict = patiently(&mut wait, may_run).await?;

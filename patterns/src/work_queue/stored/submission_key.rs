@@ -8,7 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use postrider_core::{Envelope, HeaderValue, Result};
 
-use super::{StoredStatus, Tasks, dispatch::with_id, records::Versioned, spare, unique_key::Key};
+use super::{
+    StoredStatus, Tasks, dispatch::with_id, key_end, marks, records::Versioned, spare,
+    unique_key::Key,
+};
 use crate::{
     message::{derived_id, headers},
     store::{
@@ -17,7 +20,7 @@ use crate::{
     work_queue::options::Merge,
 };
 
-/// How long a key is kept after its task is due. Deleting it earlier would only let a duplicate run.
+/// How long a key is kept at most after its task is due. Deleting it earlier would only let a duplicate run.
 pub(super) const RETENTION: Duration = Duration::from_secs(49 * 24 * 60 * 60);
 
 /// A key as it was read.
@@ -32,6 +35,8 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
     sequence: i64,
     /// The end of the time to live of the submitted task.
     expires_at: Option<i64>,
+    /// That of the submitted task.
+    retention: Duration,
 }
 
 impl<'a> SubmissionKey<'a> {
@@ -65,8 +70,16 @@ impl<'a> SubmissionKey<'a> {
         let (key, records) = (Self::name(tenant, task, merge, first_name), tasks.records());
         let expires_at =
             task.message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int);
-        let free =
-            Self { tasks, key, expected: Expected::Absent, holder: None, sequence: 0, expires_at };
+        let retention = marks::retention(&task.message);
+        let free = Self {
+            tasks,
+            key,
+            expected: Expected::Absent,
+            holder: None,
+            sequence: 0,
+            expires_at,
+            retention,
+        };
         let Some(item) = records.store.item(TASK_KEY, &free.key).await? else { return Ok(free) };
         let last: Key = decode(&item.data)?;
         // A task that expires outside its queue is recorded as waiting until its turn comes.
@@ -133,16 +146,18 @@ impl<'a> SubmissionKey<'a> {
         self.tasks.records().now().timestamp_millis().max(self.sequence.saturating_add(1))
     }
 
-    /// Returns the change that gives the key to a new task, which is published after `delay`.
+    /// Returns the changes that give the key to a new task, which is published after `delay`.
     pub(in crate::work_queue) fn take(
         &self,
         id: &str,
         delay: Duration,
         sequence: Option<i64>,
-    ) -> Result<ItemChange> {
+    ) -> Result<Changes> {
         let expires_at = self.expires_at;
         let data = encode(&Key { task: id.to_owned(), done_at: None, sequence, expires_at })?;
-        let due = self.tasks.records().now() + delay + RETENTION;
-        Ok(ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected).due_at(due))
+        let published = self.tasks.records().now() + delay;
+        let key = ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected);
+        let end = key_end::at(&self.key, published + self.retention, None)?;
+        Ok(Changes::new().item(key.due_at(published + RETENTION)).item(end))
     }
 }

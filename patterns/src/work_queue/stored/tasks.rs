@@ -4,6 +4,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Escaped, Message, Result, Transport};
 use serde::de::DeserializeOwned;
@@ -39,6 +40,9 @@ const REDRIVE_TIME: Duration = Duration::from_millis(50);
 
 /// How often a waiter looks whether the worker of a task that is being cancelled has vanished.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The clock of the store may be a little behind its last reading.
+const ALARM_MARGIN: Duration = Duration::from_millis(20);
 
 const LIST_PAGE: usize = 200;
 
@@ -311,11 +315,11 @@ impl Tasks {
         withdrawn.map_or(Ok(Changes::new()), |record| record.changes(id, version))
     }
 
-    /// Looks for the due debounced tasks of a [maintained](Self::maintain) queue after `delay`.
-    pub(super) fn publish_after(&self, queue: &str, delay: Duration) {
+    /// Looks for the due debounced tasks of a [maintained](Self::maintain) queue at this time.
+    pub(super) fn publish_at(&self, queue: &str, time: DateTime<Utc>) {
         let Some(broker) = &self.broker else { return };
         if let Some(keeper) = broker.keepers().get(queue) {
-            keeper.alarms.set(broker.transport.env().deadline(delay));
+            keeper.alarms.set(time.max(self.records.now()) + ALARM_MARGIN);
         }
     }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    StoredStatus,
+    StoredStatus, key_end,
     marks::MAX_RETENTION,
     presence::{POLL_INTERVAL, Presence},
     record::Record,
@@ -27,7 +27,7 @@ use crate::{
 /// Submission times are in milliseconds. If the order is unclear, the task is handled.
 const PRECISION: TimeDelta = TimeDelta::milliseconds(1);
 
-/// A key is kept for this time and the retention of its task. The handler must not run longer.
+/// A key is kept at most for this time and the retention of its task. The handler must not run longer.
 const MAX_RUN: TimeDelta = TimeDelta::days(49);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -137,7 +137,8 @@ pub(super) async fn take(
         let retention = task.retention_seconds.min(MAX_RETENTION.as_secs()).cast_signed();
         let due = records.now() + MAX_RUN + TimeDelta::seconds(retention);
         let change = ItemChange::put(TASK_KEY, &*key, taken).expect(expected).due_at(due);
-        match records.store.commit(changes.item(change)).await {
+        let end = key_end::after_task(&key, task, records.now())?;
+        match records.store.commit(changes.item(change).item(end)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             committed => return committed.map(|()| Verdict::Run),
         }

@@ -15,7 +15,6 @@ use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use postrider_core::{ErrorKind, Escaped, Result};
 use serde_json::Value;
-use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::{
@@ -27,9 +26,8 @@ use super::{
     storage::{FINISHED, UNFINISHED},
 };
 use crate::{
-    background::Failures,
     saga::Outcome,
-    store::{Changes, Expected, Item, ItemChange, ItemQuery, kinds::SAGA_MAIL},
+    store::{Changes, Duty, Expected, Item, ItemChange, ItemQuery, Next, kinds::SAGA_MAIL},
     work_queue::{Tasks, step_task},
 };
 
@@ -88,40 +86,27 @@ impl Instance {
     /// Runs until the instance stops.
     pub(super) async fn deliver_mail(self: &Arc<Self>) {
         let postman = self.postman();
-        let (mut work, failures) = (self.store.subscribe(), Failures::default());
-        while !self.stop.is_cancelled() {
-            work.mark_unchanged();
+        let duty = Duty::new(&self.store, SAGA_MAIL).gathering(&self.has_mail, &self.env);
+        let round = || async {
             // A stop waits for this token, because claimed letters would wait for their lease.
-            let delivering = self.tasks.token();
-            let claimed = self.store.claim(SAGA_MAIL, self.owner, self.options.lease, ROUND).await;
-            let is_any = claimed.as_ref().is_ok_and(|items| !items.is_empty());
-            let delivered = match claimed {
-                // Boxed, because most programs never have mail.
-                Ok(items) if is_any => Box::pin(postman.round(items)).await,
-                claimed => claimed.map(drop),
-            };
-            drop(delivering);
-            let has_more = is_any && delivered.is_ok();
-            failures.check("mail of sagas not delivered", delivered);
-            if !has_more {
-                tokio::select! {
-                    biased;
-                    Ok(()) = work.changed() => {}
-                    () = sleep(self.store.poll_interval(SAGA_MAIL)) => {}
-                    () = self.stop.cancelled() => {}
-                }
-                self.delay_claim(&self.has_mail).await;
+            let _delivering = self.tasks.token();
+            let items = duty.claim(None, self.owner, self.options.lease, ROUND).await?;
+            if items.is_empty() {
+                return Ok(Next::Idle);
             }
-        }
+            // Boxed, because most programs never have mail.
+            Box::pin(postman.round(&duty, items)).await.map(|()| Next::Now)
+        };
+        duty.run(&self.stop, round).await;
     }
 }
 
 impl Postman {
     /// Returns the first error, after it has tried all letters.
-    async fn round(&self, items: Vec<Item>) -> Result<()> {
+    async fn round(&self, duty: &Duty<'_>, items: Vec<Item>) -> Result<()> {
         let (mut jobs, mut signals, mut events) =
             (Vec::<Job<'_>>::new(), BTreeMap::<_, Vec<_>>::new(), Vec::new());
-        let (mut topics, mut result) = (BTreeSet::new(), Ok(()));
+        let mut topics = BTreeSet::new();
         for item in items {
             if step_task::of_notice(&item.key).is_some() {
                 jobs.push(Box::pin(self.notice(item.key)));
@@ -143,13 +128,13 @@ impl Postman {
                     }
                     events.push((item, event.until));
                 }
-                Err(error) => result = Err(error),
+                Err(error) => duty.unreadable(&item.key, &error),
             }
         }
         jobs.extend(
             signals.into_iter().map(|(saga, items)| Box::pin(self.signals(saga, items)) as Job<'_>),
         );
-        result = self.deliver_all(jobs).await.and(result);
+        let mut result = self.deliver_all(jobs).await;
         // Otherwise a wait would miss its event.
         if result.is_ok() {
             let keep = |(item, until)| Box::pin(self.keep_event(item, until)) as Job<'_>;

@@ -10,23 +10,37 @@ const HORIZON: TimeDelta = TimeDelta::seconds(60);
 /// Limits the number of alarms, and of the claims that they cause.
 const RESOLUTION: TimeDelta = TimeDelta::milliseconds(10);
 
-/// The times at which sagas that this instance has released are due again.
-#[derive(Debug, Default)]
-pub(super) struct Alarms(watch::Sender<BTreeSet<DateTime<Utc>>>);
+/// The times at which items that this process has stored are due.
+#[derive(Debug)]
+pub(crate) struct Alarms {
+    times: watch::Sender<BTreeSet<DateTime<Utc>>>,
+    clock: Env,
+}
 
 impl Alarms {
-    pub(super) fn set(&self, time: DateTime<Utc>, now: DateTime<Utc>) {
+    pub(crate) fn new(clock: &Env) -> Self {
+        Self { times: watch::Sender::default(), clock: clock.clone() }
+    }
+
+    pub(crate) fn set(&self, time: DateTime<Utc>) {
+        let now = self.clock.timestamp();
         if time > now
             && time - now <= HORIZON
             && let Ok(time) = time.duration_round_up(RESOLUTION)
         {
-            self.0.send_if_modified(|times| times.insert(time) && times.first() == Some(&time));
+            self.times.send_if_modified(|times| times.insert(time) && times.first() == Some(&time));
         }
     }
 
+    /// Starts a round at once.
+    pub(crate) fn ring(&self) {
+        self.times.send_modify(|times| _ = times.insert(self.clock.timestamp()));
+    }
+
     /// Waits until an alarm is due, and removes all that are. Cancellation safe.
-    pub(super) async fn next(&self, env: &Env) {
-        let mut times = self.0.subscribe();
+    pub(super) async fn next(&self) {
+        let env = &self.clock;
+        let mut times = self.times.subscribe();
         loop {
             let first = times.borrow_and_update().first().copied();
             let due = async {
@@ -38,7 +52,7 @@ impl Alarms {
                 biased;
                 first = due => {
                     let now = env.timestamp().max(first);
-                    return self.0.send_modify(|times| times.retain(|time| *time > now));
+                    return self.times.send_modify(|times| times.retain(|time| *time > now));
                 }
                 _earlier = times.changed() => {}
             }
