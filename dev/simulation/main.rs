@@ -2,6 +2,7 @@
 
 mod advice;
 mod coverage;
+mod duties;
 mod generated;
 mod history;
 mod messages;
@@ -105,6 +106,13 @@ fn duplicates_have_live_twins() {
     run_seeds(&simulation, seeds("POSTRIDER_SIMULATION_SEEDS", 30..60), async |site| {
         scenario::run(site, Plan::of_twins, &coverage).await;
     });
+}
+
+/// Among all faults, claims rarely fail for long enough to be a problem.
+#[test]
+fn failing_claims_are_reported() {
+    let simulation = simulation().faults(&[Fault::FailingClaims]);
+    check(&simulation, seeds("POSTRIDER_SIMULATION_SEEDS", 0..12));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{prelude::*, schedule::Missed};
-use postrider_testkit::simulation::Site;
+use postrider_testkit::simulation::{Fault, Site};
 use tokio::time::sleep;
 
 use crate::{
@@ -37,7 +37,11 @@ pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) 
             redrive(&site, plan).await;
         }
     };
-    tokio::join!(site.end_faults(), operator);
+    tokio::select! {
+        biased;
+        _ = async { tokio::join!(site.end_faults(), operator) } => {}
+        () = expect_reports(&site, &history) => {}
+    }
 
     let faults_ended = site.elapsed();
     loop {
@@ -54,6 +58,34 @@ pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) 
         // A shorter interval would repeat a redrive while its tasks still wait.
         if plan.repair_at.is_some() && waited.as_secs() % 20 < 5 {
             redrive(&site, plan).await;
+        }
+    }
+}
+
+/// Panics if claims have failed for a minute without a problem. Other faults can restart the instances that count that time.
+async fn expect_reports(site: &Site, history: &History) {
+    loop {
+        sleep(LOOK_INTERVAL).await;
+        let (incidents, now) = (site.incidents(), site.elapsed());
+        if incidents.iter().any(|it| it.fault != Fault::FailingClaims) {
+            continue;
+        }
+        for incident in
+            incidents.iter().filter(|it| (it.start + 60 * SECOND..it.end).contains(&now))
+        {
+            let feature = match &*incident.subject {
+                "saga" | "postrider.saga_mail" => Feature::Sagas,
+                "postrider.limit_line" => Feature::Limited,
+                "postrider.run_time_schedule" => Feature::Scheduled,
+                _ => continue,
+            };
+            let facts = history.facts();
+            let mut problems = facts.instances.values().flat_map(|it| it.monitor.health().problems);
+            let is_reported = problems.any(|it| it.subject.as_ref() == Some(&incident.subject));
+            assert!(
+                is_reported || !history.plan.has(feature),
+                "the promise 'true health' is broken: no problem shows {incident:?}"
+            );
         }
     }
 }

@@ -40,12 +40,15 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::UntilStarted)) {
         // A committed task keeps its own ID, so any task of its key can stand for it.
         let is_joined = case.record(item).is_some_and(|it| it.status == StoredStatus::Duplicate);
-        let peers = case.sent(Kind::Task).map(|(it, _)| it).filter(|it| {
+        let mut peers = case.sent(Kind::Task).map(|(it, _)| it).filter(|it| {
             it.number == item.number
                 || (is_joined && it.has(Feature::UntilStarted) && it.customer == item.customer)
         });
-        let tasks: Vec<_> = peers.filter_map(|it| case.record(it)).collect();
+        // A submission that has failed with `Unknown` has no ID, and so no record here.
+        let is_dead = |it: &Item| case.reports.dead_letter(it.number, Role::Worker).is_some();
+        let tasks: Vec<_> = peers.clone().filter_map(|it| case.record(it)).collect();
         if tasks.is_empty()
+            || peers.any(is_dead)
             || tasks
                 .iter()
                 .any(|it| !matches!(it.status, StoredStatus::Done | StoredStatus::Duplicate))

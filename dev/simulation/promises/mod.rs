@@ -118,6 +118,7 @@ impl<'a> Case<'a> {
             F::LostConnection,
             F::BrokerOutage,
             F::StoreOutage,
+            F::FailingClaims,
             F::UnknownCommit,
             F::UnknownConfirm,
         ];

@@ -10,7 +10,7 @@ const FIRST_FAULT: Duration = Duration::from_secs(2);
 /// In milliseconds. Some are longer than the leases and timeouts of the patterns.
 const LENGTHS: [u64; 8] = [0, 100, 500, 1_500, 3_000, 6_000, 12_000, 40_000];
 
-/// A kind of fault. Faults overlap. All but deploys last from an instant to 40 seconds.
+/// A kind of fault. Faults overlap. Most of them last from an instant to 40 seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Fault {
@@ -36,6 +36,8 @@ pub enum Fault {
     Deploy,
     /// A deploy that is undone later.
     Rollback,
+    /// The store fails all claims of one kind of background work, for up to 80 seconds. Its other calls succeed.
+    FailingClaims,
 }
 
 impl Fault {
@@ -52,6 +54,7 @@ impl Fault {
         Self::WrongClock,
         Self::Deploy,
         Self::Rollback,
+        Self::FailingClaims,
     ];
 }
 
@@ -61,7 +64,7 @@ impl Fault {
 pub struct Incident {
     /// Its kind.
     pub fault: Fault,
-    /// The name of the process, or of a purged queue. Otherwise `broker` or `store`.
+    /// The name of the process, of a purged queue, or the kind of the failing claims. Otherwise `broker` or `store`.
     pub subject: String,
     /// When it began.
     pub start: Duration,

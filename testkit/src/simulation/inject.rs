@@ -13,6 +13,7 @@ use super::{
     Fault,
     fault::Planned,
     link::{Host, Trap, Trouble, World},
+    store::CLAIMED_KINDS,
 };
 use crate::lock;
 
@@ -73,6 +74,12 @@ impl Injector {
                 };
                 world.record(fault, "store", length, &format!("{what} {whom}"));
                 cut.iter().for_each(|host| host.suffer(trouble, length, env));
+                sleep(length).await;
+            }
+            Fault::FailingClaims => {
+                let (kind, length) = (CLAIMED_KINDS[form % CLAIMED_KINDS.len()], 2 * length);
+                world.record(fault, kind, length, "cannot be claimed");
+                hosts.iter().for_each(|host| host.suffer(Trouble::ClaimsFail(kind), length, env));
                 sleep(length).await;
             }
             Fault::UnknownCommit | Fault::UnknownConfirm | Fault::Duplicate => {

@@ -81,6 +81,8 @@ pub(super) enum Trouble {
     Disconnected,
     StoreRefuses,
     StoreIsSilent,
+    /// With the kind of the items.
+    ClaimsFail(&'static str),
     /// The fault strikes some of the operations.
     Flaky(Fault),
 }

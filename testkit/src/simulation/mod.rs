@@ -95,7 +95,8 @@ impl Default for Simulation {
 impl Simulation {
     /// Creates a simulation with the defaults of the other methods.
     pub fn new() -> Self {
-        let faults = Fault::ALL.iter().copied().filter(|it| *it != Fault::Purge).collect();
+        let is_usual = |it: &Fault| !matches!(it, Fault::Purge | Fault::FailingClaims);
+        let faults = Fault::ALL.iter().copied().filter(is_usual).collect();
         let duration = Duration::from_secs(30);
         let time_limit = Duration::from_secs(3_600);
         Self { seeds: 0..50, faults, max_faults: 8, duration, time_limit, runs_twice: false }
@@ -107,7 +108,8 @@ impl Simulation {
         self
     }
 
-    /// Sets the kinds of faults that a seed chooses from. Default: all but [`Fault::Purge`], which loses accepted messages.
+    /// Sets the kinds of faults that a seed chooses from. Default: all but [`Fault::Purge`], which loses accepted messages, and
+    /// [`Fault::FailingClaims`].
     pub fn faults(mut self, faults: &[Fault]) -> Self {
         self.faults = faults.to_vec();
         self

@@ -23,6 +23,15 @@ use crate::{
 /// How long a call waits for a silent store.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The kinds whose claims can fail. Work waits for each of them.
+pub(super) const CLAIMED_KINDS: [&str; 5] = [
+    "saga",
+    "postrider.saga_mail",
+    "postrider.task_dispatch",
+    "postrider.limit_line",
+    "postrider.run_time_schedule",
+];
+
 #[derive(Debug)]
 pub(super) struct StoreLink(pub(super) Arc<Link>);
 
@@ -60,6 +69,9 @@ impl Hooks for StoreLink {
             link.reach("before a commit");
         }
         self.travel(ErrorKind::Unavailable).await?;
+        if call.method.starts_with("claim") && self.seems_due(call.kind) {
+            return Err(Error::new(ErrorKind::Unavailable, "claim", "the index is damaged"));
+        }
         call.changes.map_or(Ok(()), |_| self.lose_answer("gets no answer to a commit that is lost"))
     }
 
@@ -80,6 +92,10 @@ impl Hooks for StoreLink {
             lock(&link.subscribers).retain(|subscriber| subscriber.send(()).is_ok());
         }
         Ok(())
+    }
+
+    fn seems_due(&self, kind: &str) -> bool {
+        CLAIMED_KINDS.iter().any(|it| *it == kind && self.0.has(Trouble::ClaimsFail(it)).is_some())
     }
 
     fn subscribe(&self, _store: &dyn Store) -> watch::Receiver<()> {
