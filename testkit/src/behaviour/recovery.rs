@@ -12,6 +12,7 @@ use super::{
     Behaviour,
     need::{CONNECTION_LOSS, OUTAGE},
     support::{message_to, numbers, publisher_on},
+    watermill::{bodies, collect},
 };
 use crate::{
     TestContext,
@@ -186,7 +187,8 @@ async fn recovers_from_rapid_connection_losses(ctx: TestContext) {
     }
     ctx.wait_until_ready(&connection.transport).await;
     ctx.publish(&queue, numbers(0..50)).await;
-    assert_eq!(reader.bodies(50).await, numbers(0..50));
+    // Neither side may have noticed the last loss yet. What the old connection then gets arrives late, or twice.
+    assert_eq!(collect(&mut reader, 50).await, bodies(0..50));
     ctx.wait_for_consumers(&queue, 1).await;
     assert_eq!(connection.transport.health().consumers.len(), 1);
 }

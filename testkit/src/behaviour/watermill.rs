@@ -39,13 +39,13 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
     ]
 }
 
-fn bodies(range: Range<usize>) -> BTreeSet<String> {
+pub(super) fn bodies(range: Range<usize>) -> BTreeSet<String> {
     numbers(range).into_iter().collect()
 }
 
 /// Acks deliveries until `expected` different messages were received. Duplicates must be
 /// redeliveries.
-async fn collect(reader: &mut TestConsumer, expected: usize) -> BTreeSet<String> {
+pub(super) async fn collect(reader: &mut TestConsumer, expected: usize) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     while seen.len() < expected {
         let delivery = reader.next().await;
