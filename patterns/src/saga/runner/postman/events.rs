@@ -11,6 +11,7 @@ use crate::{
     saga::{
         Effect,
         runner::{
+            commands::Seen,
             failed_attempts::FailedAttempts,
             failures::{Failures, read_attempts},
             info::SagaInfo,
@@ -53,10 +54,12 @@ impl Postman {
 
     /// Gives the next events of a topic to the waits of a saga, in order. Only its state shows which events it has had, so
     /// this is part of the change of that. Returns the letters that are due, although no event is left for them.
+    /// The events of the `arrivals` need not be read again.
     pub(super) async fn assign_events(
         &self,
         saga: &mut SagaInfo,
         topic: Uuid,
+        arrivals: &[Arrival],
         deletions: &mut Changes,
     ) -> Result<Vec<Item>> {
         let waits = self.client.waits(mail::own_wait_prefix(topic, saga.run_id())).await?;
@@ -64,7 +67,17 @@ impl Postman {
         for (item, wait) in waits {
             if has_more && saga.result_of(wait.of.step).is_none() {
                 let wait = Wait { after: wait.after.max(saga.last_event(topic)), ..wait };
-                if let Some(end) = self.client.next_event(&wait).await? {
+                let is_next = |it: &&Arrival| {
+                    let is_unseen = |(_, event): (_, Seen)| {
+                        event.position > wait.after && event.until >= wait.since
+                    };
+                    it.to == wait.of && it.end.seen.is_some_and(is_unseen)
+                };
+                let end = match arrivals.iter().find(is_next) {
+                    Some(arrival) => Some(arrival.end.clone()),
+                    None => self.client.next_event(&wait).await?,
+                };
+                if let Some(end) = end {
                     saga.add_end(wait.of.step, end);
                     deletions.items.push(mail::deletion(item.key));
                     continue;

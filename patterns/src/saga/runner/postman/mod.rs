@@ -243,7 +243,8 @@ impl Postman {
         }
         let mut unserved = Vec::new();
         for topic in topics {
-            unserved.extend(self.assign_events(&mut open.info, topic, &mut deletions).await?);
+            unserved
+                .extend(self.assign_events(&mut open.info, topic, arrivals, &mut deletions).await?);
         }
         if open.info != before || !deletions.is_empty() {
             self.client.save(open, deletions).await?;
