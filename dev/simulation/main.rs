@@ -1,6 +1,7 @@
 //! Runs a service with all patterns under the faults of the testkit's simulation. See the README.
 
 mod advice;
+mod backlog;
 mod coverage;
 mod duties;
 mod generated;

@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -46,6 +46,7 @@ pub(crate) struct Database {
     hosts: Hosts,
     pub(crate) id: DatabaseId,
     pub(crate) schema: Schema,
+    pub(crate) has_indexes: AtomicBool,
     permits: Semaphore,
     table_permits: [Semaphore; TABLES.len()],
     /// When it has looked for the sessions with locks. Held while it does.
@@ -90,6 +91,7 @@ impl Database {
             hosts: Hosts::new(&url)?,
             id: url.database,
             schema: url.schema,
+            has_indexes: AtomicBool::new(false),
             permits: Semaphore::new(MAX_CONNECTIONS),
             table_permits: TABLES.map(|_| Semaphore::new(MAX_CONNECTIONS_OF_TABLE)),
             lockers_sought: tokio::sync::Mutex::default(),
@@ -280,7 +282,7 @@ async fn acquire(permits: &Semaphore) -> Result<Option<SemaphorePermit<'_>>, Fai
 }
 
 /// A proxy sees no data during a long statement either.
-async fn keep_open(connection: &Connection) -> Infallible {
+pub(crate) async fn keep_open(connection: &Connection) -> Infallible {
     loop {
         sleep(PING_INTERVAL).await;
         connection.ping();

@@ -126,9 +126,13 @@
 mod changes;
 mod clock;
 mod database;
+mod indexes;
 mod lookups;
 mod migrations;
 mod outlook;
+#[cfg(test)]
+mod plans;
+mod search;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod upkeep;
@@ -141,22 +145,24 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result, recording::DatabaseId};
 use postrider_patterns::store::{
-    Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage,
-    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent,
-    Tenant, mark_call,
+    Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, ItemSearch, Lane, MAX_KEY_BYTES,
+    OutboxMessage, OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Selection, Store,
+    StoreFeature, StoredEvent, Tenant, mark_call,
 };
 use postrider_postgres::Value;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::sleep};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
 pub use self::{
     changes::to_json,
+    indexes::index_statements,
     migrations::{MIGRATIONS, migration_scripts},
 };
 
 use self::{
-    changes::to_integer, database::Database, lookups::Lookups, migrations::TABLES, writer::Writer,
+    changes::to_integer, database::Database, indexes::Indexes, lookups::Lookups,
+    migrations::TABLES, writer::Writer,
 };
 
 /// Re-exports of the dependencies that appear in this API, so that your code can use the same versions.
@@ -194,11 +200,16 @@ impl PostgresStore {
         let database = Arc::new(Database::new(url)?);
         let mut connection =
             database.connect().await.map_err(|failure| failure.explain("connect"))?;
-        if TABLES.verify(&connection.client, &database.schema, &[]).await? < MIGRATIONS.len() {
+        let applied = TABLES.verify(&connection.client, &database.schema, &[]).await?;
+        if applied < MIGRATIONS.len() {
             TABLES.apply(&mut connection.client, &database.schema).await?;
+        }
+        if applied == 0 {
+            database.index_new_table(&connection).await;
         }
         database.read_clock(&connection).await.map_err(|failure| failure.explain("connect"))?;
         database.keep(connection);
+        let _repeated_by_the_upkeep = database.look_for_indexes().await;
         tokio::spawn(upkeep::run(Arc::downgrade(&database)));
         let work = watch::Sender::default();
         let writer = Writer::start(Arc::clone(&database), work.clone());
@@ -236,6 +247,23 @@ impl PostgresStore {
         let database = Database::new(url)?;
         let connection = database.connect().await.map_err(|failure| failure.explain("connect"))?;
         TABLES.missing(&connection.client, &database.schema).await
+    }
+
+    /// Builds the [indexes](index_statements) that the database lacks, and waits until it has all. Writers go on meanwhile.
+    ///
+    /// Without this call, the store builds them in the background. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// `Unauthorized` if an index is missing and the user does not own the tables, and the errors of the server.
+    pub async fn build_indexes(&self) -> Result<()> {
+        loop {
+            match self.database.build_indexes().await? {
+                Indexes::Complete => return Ok(()),
+                Indexes::NotAllowed => return Err(indexes::not_allowed()),
+                Indexes::Missing | Indexes::Building => sleep(Duration::from_secs(1)).await,
+            }
+        }
     }
 
     /// Returns the SQL that applies changes in a transaction of your own: `select postrider.commit($1)`, with the schema of
@@ -297,13 +325,14 @@ impl Store for PostgresStore {
 
     async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
         let ItemQuery { kind, prefix, after, owner, skip, max, saga_group, .. } = query;
-        let in_group = saga_group.map_or(String::new(), in_saga_group);
+        let in_group = |group| search::in_saga_group(group, self.database.has_indexes());
+        let (of_kind, key) = saga_group.map_or_else(|| ("kind = $1".to_owned(), "key"), in_group);
         // Two statements, because one would not use the index of the owner.
         let owned = if owner.is_some() { "owner = $6" } else { "$6::uuid is null" };
         let sql = format!(
             "select key, version, data, due, owner from postrider.items
-            where kind = $1 and key >= $2 and key <= $3 and (key <> $4 or $4 = '') and {owned} {in_group}
-            order by key limit $5 offset $7"
+            where {of_kind} and {key} >= $2 and {key} <= $3 and (key <> $4 or $4 = '') and {owned}
+            order by {key} limit $5 offset $7"
         );
         // No key with this prefix sorts after this one.
         let last = format!("{prefix}{}", "\u{10ffff}".repeat(MAX_KEY_BYTES / 4));
@@ -468,10 +497,36 @@ impl Store for PostgresStore {
         Ok(rows.iter().map(backlog).collect())
     }
 
+    async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
+        if !self.database.has_indexes() || !search::WAITING_KINDS.contains(&kind) {
+            return self.backlog(kind).await;
+        }
+        let rows = self.query("read", &search::limited_count(), &[&kind, &to_integer(max)]).await?;
+        Ok(rows.iter().map(backlog).collect())
+    }
+
+    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+        if !self.database.has_indexes() {
+            return Ok(None);
+        }
+        let (status, owner) = match search.selection {
+            Selection::Status(status) | Selection::Newest(status) => (Some(status), None),
+            Selection::Undated(owner) => (None, Some(owner)),
+            Selection::Due { owner, .. } => (None, owner),
+            Selection::Open { .. } => (None, None),
+        };
+        let after = search.after.clone().unwrap_or_default();
+        let max = to_integer(search.max as u64);
+        let values: [&dyn Value; 7] =
+            [&search.kind, &status, &owner, &&after.time[..], &after.due, &after.key, &max];
+        let rows = self.query("read", &search::statement(search), &values).await?;
+        Ok(Some(rows.iter().map(item).collect()))
+    }
+
     async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        let in_group = in_saga_group(group);
+        let (in_group, _) = search::in_saga_group(group, self.database.has_indexes());
         let sql = format!(
-            "select tenant, lane, count(*) from postrider.items where kind = $1 {in_group} group by tenant, lane"
+            "select tenant, lane, count(*) from postrider.items where {in_group} group by tenant, lane"
         );
         Ok(self.query("read", &sql, &[&kind]).await?.iter().map(backlog).collect())
     }
@@ -501,20 +556,6 @@ fn claim_sql(due: &str) -> String {
         )
         select * from claimed
         order by array_position(array(select key from due order by due, key), key)"
-    )
-}
-
-/// Returns the condition for a group of sagas, with its `and`.
-///
-/// It has no index. One that reads `data` would end the heap-only updates of all checkpoints and rows of views.
-fn in_saga_group(group: SagaGroup) -> String {
-    let statuses = match group {
-        SagaGroup::Undone => "= 'compens'",
-        SagaGroup::Stuck => "not in ('running', 'complet', 'compens')",
-        _ => "in ('running', 'complet')",
-    };
-    format!(
-        r#"and substring(data from position(',"status":"'::bytea in data) + 11 for 7) {statuses}"#
     )
 }
 

@@ -1,16 +1,23 @@
-//! The background work of a store: keeps its idle connections open, and names what prevents the vacuum.
+//! The background work of a store: keeps its idle connections open, builds its indexes, and names what prevents the vacuum.
 
-use std::{sync::Weak, time::Duration};
+use std::{mem, sync::Weak, time::Duration};
 
+use postrider_core::Escaped;
 use postrider_postgres::{PING_INTERVAL, VacuumWatch};
 use tokio::time::sleep;
 
-use crate::database::Database;
+use crate::{
+    database::Database,
+    indexes::{Indexes, not_allowed},
+};
 
 const CHECK: Duration = Duration::from_secs(15);
 
 /// Autovacuum comes once a minute at most, so a shorter transaction hardly delays it.
 const LONG: Duration = Duration::from_secs(60);
+
+/// The pause after a build has failed, and between two looks at complete indexes. Each build reads the whole table.
+const INDEX_PAUSE: Duration = Duration::from_secs(10 * 60);
 
 /// Returns after the store has been dropped.
 pub(crate) async fn run(database: Weak<Database>) {
@@ -32,5 +39,30 @@ pub(crate) async fn run(database: Weak<Database>) {
     tokio::select! {
         () = ping => {}
         () = watch_vacuum => {}
+        () = build_indexes(&database) => {}
+    }
+}
+
+async fn build_indexes(database: &Weak<Database>) {
+    let mut has_warned = false;
+    // Not at once, so that a short command changes no table.
+    let mut pause = CHECK;
+    loop {
+        sleep(pause).await;
+        let Some(database) = database.upgrade() else { return };
+        pause = match database.build_indexes().await {
+            Ok(Indexes::Complete) => INDEX_PAUSE,
+            Ok(Indexes::NotAllowed) if !mem::replace(&mut has_warned, true) => {
+                tracing::warn!(error = %Escaped(&not_allowed()), "lists and checks read all tasks and sagas");
+                CHECK
+            }
+            Ok(_) => CHECK,
+            Err(error) => {
+                if !database.has_indexes() {
+                    tracing::warn!(error = %Escaped(&error), "indexes of the store not built; retrying");
+                }
+                INDEX_PAUSE
+            }
+        };
     }
 }

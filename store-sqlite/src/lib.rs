@@ -117,6 +117,7 @@ mod outlook;
 mod plans;
 mod readers;
 mod saga_groups;
+mod search;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod transaction;
@@ -130,9 +131,9 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
-    Backlog, Changes, EventQuery, Item, ItemQuery, Lane, MAX_KEY_BYTES, OutboxMessage, OutboxQuery,
-    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
-    mark_call,
+    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, MAX_KEY_BYTES, OutboxMessage,
+    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent,
+    Tenant, mark_call,
 };
 use postrider_sqlite::{Handle, OpenFile};
 use rusqlite::{OptionalExtension, params};
@@ -463,6 +464,16 @@ impl Store for SqliteStore {
     async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
         let kind = kind.to_owned();
         self.readers.read(move |connection| lanes::backlog(connection, &kind)).await
+    }
+
+    async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
+        let kind = kind.to_owned();
+        self.readers.read(move |connection| search::backlog_up_to(connection, &kind, max)).await
+    }
+
+    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+        let search = search.clone();
+        self.readers.read(move |connection| search::run(connection, &search)).await.map(Some)
     }
 
     async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {

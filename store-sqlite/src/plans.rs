@@ -1,9 +1,10 @@
 //! Tests that frequent queries do not become slower with the size of the tables.
 
-use postrider_patterns::store::SagaGroup;
+use postrider_patterns::store::{ItemSearch, Position, SagaGroup, Selection};
 use rusqlite::Connection;
+use uuid::Uuid;
 
-use crate::{lanes, migrations::TABLES, outbox, outlook, saga_groups};
+use crate::{lanes, migrations::TABLES, outbox, outlook, saga_groups, search};
 
 /// Returns the steps of a query that read the store's tables or sort.
 fn plan(sql: &str) -> Vec<String> {
@@ -54,4 +55,30 @@ fn stuck_and_undone_sagas_are_found_without_reading_the_others() {
         assert_searches(&page, &["(kind=? AND <expr>=? AND key>?)"]);
         assert!(plan(&saga_groups::count_sql(group))[0].contains("(kind=? AND <expr>=?)"));
     }
+}
+
+#[test]
+fn searches_begin_at_their_position_and_sort_only_running_work() {
+    let connection = Connection::open_in_memory().unwrap();
+    TABLES.apply(&connection).unwrap();
+    let owned = "insert into postrider_items (kind, key, version, data, owner) values ('postrider.task', '', 1, x'', x'01')";
+    connection.execute(owned, []).unwrap();
+    let due = |owner| Selection::Due { owner, is_descending: false };
+    let task = "postrider.task";
+    for (kind, selection, range) in [
+        (task, Selection::Status(b"fail"), "(<expr>=? AND key>?)"),
+        (task, Selection::Newest(b"fail"), "(<expr>=? AND <expr><?)"),
+        (task, Selection::Open { is_descending: true }, "(kind=? AND owner=? AND key<?)"),
+        (task, Selection::Undated(Uuid::nil()), "(owner=? AND due=? AND key>?)"),
+        (task, due(Some(Uuid::nil())), "(owner=? AND (due,key)>(?,?))"),
+        (task, due(None), "(kind=? AND (due,key)>(?,?))"),
+        ("saga", Selection::Newest(b"f"), "(kind=? AND <expr>=? AND <expr><?)"),
+    ] {
+        let mut search = ItemSearch::new(kind, selection, 1);
+        search.after = Some(Position::default());
+        assert_searches(&search::parts(&connection, &search).unwrap()[0].sql, &[range]);
+    }
+    let [next_lane, first_lane, ..] = search::counting_statements();
+    assert_searches(&next_lane, &["(kind=? AND tenant=? AND lane>?)"]);
+    assert_searches(&first_lane, &["(kind=? AND tenant>?)"]);
 }

@@ -9,8 +9,8 @@ use postrider_core::{Env, Result};
 use postrider_patterns::{
     Changes, Store,
     store::{
-        Backlog, EventQuery, Item, ItemQuery, Lane, OutboxMessage, OutboxQuery, Outlook,
-        OutlookQuery, QueuedMessage, SagaGroup, StoreFeature, StoredEvent, Tenant,
+        Backlog, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxMessage, OutboxQuery,
+        Outlook, OutlookQuery, QueuedMessage, SagaGroup, StoreFeature, StoredEvent, Tenant,
     },
 };
 use tokio::sync::watch;
@@ -184,6 +184,16 @@ impl<H: Hooks> Store for HookedStore<H> {
 
     async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
         self.call(Call::read("backlog", kind), self.inner.backlog(kind), |it| total(it)).await
+    }
+
+    async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
+        self.call(Call::read("backlog", kind), self.inner.backlog_up_to(kind, max), |it| total(it))
+            .await
+    }
+
+    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+        let rows = |found: &Option<Vec<Item>>| found.as_ref().map_or(0, Vec::len);
+        self.call(Call::read("search", search.kind), self.inner.search(search), rows).await
     }
 
     async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {

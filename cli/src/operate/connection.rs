@@ -63,7 +63,11 @@ impl StoreOption {
     }
 
     pub(crate) async fn migrate(self) -> Result<()> {
-        advise(postrider::store(&self.url()?).await, "store").map(drop)
+        let store = advise(postrider::store(&self.url()?).await, "store")?;
+        match PostgresStore::of(&store) {
+            Ok(store) => advise(store.build_indexes().await, "store"),
+            Err(_) => Ok(()),
+        }
     }
 
     pub(crate) const fn is_set(&self) -> bool {

@@ -104,6 +104,9 @@ struct Filter {
     /// List only sagas after this ID
     #[arg(long, value_name = "SAGA", default_value = "", allow_hyphen_values = true)]
     after: String,
+    /// Begin with the sagas that have started or ended last. --after then takes what the previous page suggests
+    #[arg(long)]
+    newest_first: bool,
     /// Maximum number of sagas
     #[arg(long, default_value_t = 100)]
     max: usize,
@@ -157,12 +160,13 @@ pub(crate) async fn run(Arguments { store, ids, command }: Arguments) -> Result<
 }
 
 async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
-    let Filter { status, id, name: function, after, max, json } = filter;
+    let Filter { status, id, name: function, after, newest_first, max, json } = filter;
     let status =
         status.unwrap_or(if id.is_some() { SagaFilter::All } else { SagaFilter::Unfinished });
     let mut query =
         SagaQuery::new(status, max).with_prefix(id.unwrap_or_default()).with_after(after);
     query.name = function;
+    query.newest_first = newest_first;
     let page = sagas.page(&query).await?;
     if json {
         return output::json(&page.sagas.iter().map(to_json).collect::<Vec<_>>());

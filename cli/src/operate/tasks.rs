@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List stored tasks in the order of their IDs
+    /// List stored tasks in the order of their IDs, or the newest first
     List(Filter),
     /// Show the status, progress and error of a task
     Status {
@@ -76,6 +76,9 @@ struct Filter {
     /// List only tasks after this ID
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     after: Option<String>,
+    /// Begin with the tasks that have changed last. --after then takes what the previous page suggests
+    #[arg(long)]
+    newest_first: bool,
     /// Maximum number of tasks
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
@@ -142,10 +145,11 @@ async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
 }
 
 async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
-    let Filter { status, queue, containing, after, max } = filter;
+    let Filter { status, queue, containing, after, newest_first, max } = filter;
     let (mut query, mut found) = (TaskQuery::default().with_max(max as usize), Vec::new());
     (query.status, query.queue, query.after) = (status, queue, after.map(MessageId::from));
     query.text.clone_from(&containing);
+    query.newest_first = newest_first;
     // A page ends early when the store has searched many tasks.
     loop {
         let page = tasks.list(&query).await?;

@@ -16,7 +16,7 @@ use postrider_patterns::{
 };
 use serde::Deserialize;
 
-use super::stored::{ROWS, read};
+use super::stored::{ROWS, read, up_to_many};
 use crate::{
     app::App,
     change::{Change, Done},
@@ -33,6 +33,10 @@ pub(super) fn routes() -> Router<App> {
 
 fn queue_link(path: &str, lane: &Lane, name: &str, value: &str) -> String {
     link(path, &[("tenant", lane.tenant.as_str()), ("queue", &lane.name), (name, value)])
+}
+
+fn parked_count(queue: &Backlog) -> String {
+    up_to_many(queue.count)
 }
 
 #[derive(Default, Deserialize)]
@@ -69,11 +73,11 @@ struct List {
 
 async fn list(State(app): State<App>, Query(it): Query<Selection>) -> Result<Page, Failure> {
     let (parked, lane) = (ParkedTasks::new(&app.store()?), it.lane());
-    let (queues, mut page) = (read(parked.queues()).await?, ParkedPage::default());
+    let (queues, mut page) = (read(parked.queues_up_to_many()).await?, ParkedPage::default());
     if queues.iter().any(|queue| queue.lane == lane) {
         page = read(parked.list(&lane, Some(&it.after), ROWS)).await?;
     }
-    // Counting reads all parked tasks.
+    // A store without indexes counts all parked tasks for each refresh.
     Ok(Page::new("Parked tasks", &List { queues, lane, page, now: app.now() })?
         .live_every(Duration::from_secs(5)))
 }

@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_patterns::{codec::ReadableBody, operations::explain};
+use postrider_patterns::{
+    Store,
+    codec::ReadableBody,
+    operations::explain,
+    store::{MANY, has_indexes, is_cursor},
+};
 use tokio::time::timeout;
 
 use crate::{format, page::Failure};
@@ -31,6 +36,16 @@ pub(super) async fn read<T>(reading: impl Future<Output = Result<T>>) -> Result<
 /// Returns the beginning of a body, as JSON if possible.
 pub(super) fn body(content_type: Option<&str>, body: &[u8]) -> String {
     format::short(ReadableBody::new(content_type, body).as_str(), MAX_BODY_CHARS)
+}
+
+/// Whether a list can begin with the newest without reading everything. A link with an ID as `after` keeps the order of IDs.
+pub(super) async fn is_newest_first(store: &dyn Store, after: &str) -> Result<bool, Failure> {
+    Ok((after.is_empty() || is_cursor(after)) && read(has_indexes(store)).await?)
+}
+
+/// Writes a count that may have ended above [`MANY`].
+pub(super) fn up_to_many(number: u64) -> String {
+    if number > MANY { format!("more than {}", format::count(MANY)) } else { format::count(number) }
 }
 
 #[cfg(test)]

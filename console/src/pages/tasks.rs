@@ -11,11 +11,12 @@ use axum::{
 };
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
-    CancelOutcome, StoredStatus, TaskInfo, Tasks, message::MessageId, work_queue::TaskQuery,
+    CancelOutcome, StoredStatus, TaskInfo, Tasks, message::MessageId, store::MANY,
+    work_queue::TaskQuery,
 };
 use serde::Deserialize;
 
-use super::stored::{MAX_BODY_CHARS, ROWS, read};
+use super::stored::{MAX_BODY_CHARS, ROWS, is_newest_first, read};
 use crate::{
     app::App,
     change::{Change, Done},
@@ -23,7 +24,7 @@ use crate::{
     page::{Failure, Page},
 };
 
-/// The store has no index by status, so the tabs count only the first tasks. Pages bound the memory for their results.
+/// In a store without indexes, the tabs count only the first tasks. Pages bound the memory for their results.
 const COUNTED_PAGES: usize = 4;
 const COUNTED_PER_PAGE: usize = 250;
 
@@ -98,20 +99,22 @@ struct Tab {
     label: &'static str,
     link: String,
     is_current: bool,
-    /// `12`, or `12+` if there may be more. `None` if nothing is known.
+    /// `12` or `more than 12`. `None` if nothing is known.
     count: Option<String>,
     class: &'static str,
 }
 
-/// The statuses of the first tasks in the store.
+/// For each status, how many tasks were found, and whether these are all.
 #[derive(Default)]
-struct Counts {
-    statuses: Vec<StoredStatus>,
-    is_complete: bool,
-}
+struct Counts(Vec<(StoredStatus, u64, bool)>);
 
 impl Counts {
     async fn of(tasks: &Tasks) -> postrider_core::Result<Self> {
+        if let Some(counts) = tasks.counts().await? {
+            return Ok(Self(
+                counts.iter().map(|it| (it.status, it.found, it.is_complete)).collect(),
+            ));
+        }
         let mut statuses = Vec::new();
         let mut query = TaskQuery::default().with_max(COUNTED_PER_PAGE);
         for _ in 0..COUNTED_PAGES {
@@ -122,21 +125,25 @@ impl Counts {
                 break;
             }
         }
-        Ok(Self { statuses, is_complete: query.after.is_none() })
+        let count = |status: &StoredStatus| {
+            let found = statuses.iter().filter(|it| *it == status).count() as u64;
+            (*status, found, query.after.is_none())
+        };
+        Ok(Self(StoredStatus::ALL.iter().map(count).collect()))
     }
 
     fn tab(&self, status: Option<StoredStatus>, search: &Search) -> Tab {
         let name = status.map_or("", StoredStatus::as_str);
-        let found = self.statuses.iter().filter(|it| status.is_none_or(|status| status == **it));
-        let found = found.count() as u64;
+        let mut counts = self.0.iter().filter(|it| status.is_none_or(|status| status == it.0));
+        let found: u64 = counts.clone().map(|it| it.1).sum();
         Tab {
             label: status.map_or("All", StoredStatus::as_str),
             link: search.link(name, ""),
             is_current: search.status == name,
             count: match found {
-                _ if self.is_complete => Some(count(found)),
+                _ if !self.0.is_empty() && counts.all(|it| it.2) => Some(count(found)),
                 0 => None,
-                _ => Some(format!("{}+", count(found))),
+                _ => Some(format!("more than {}", count(MANY.min(found - 1)))),
             },
             class: if status == Some(StoredStatus::Failed) && found > 0 { "bad" } else { "" },
         }
@@ -150,18 +157,28 @@ struct List {
     tabs: Vec<Tab>,
     tasks: Vec<TaskInfo>,
     next: Option<String>,
+    is_newest_first: bool,
     now: DateTime<Utc>,
 }
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
-    let tasks = Tasks::new(&app.store()?);
-    let page = read(tasks.list(&search.query()?)).await?;
+    let store = app.store()?;
+    let (tasks, mut query) = (Tasks::new(&store), search.query()?);
+    query.newest_first = is_newest_first(&*store, &search.after).await?;
+    let page = read(tasks.list(&query)).await?;
     // The list is useful without the counts.
     let counts = read(Counts::of(&tasks)).await.unwrap_or_default();
     let mut tabs = vec![counts.tab(None, &search)];
     tabs.extend(StoredStatus::ALL.iter().map(|status| counts.tab(Some(*status), &search)));
     let next = page.next.map(|id| search.link(&search.status, id.as_str()));
-    let list = List { search, tabs, tasks: page.tasks, next, now: app.now() };
+    let list = List {
+        search,
+        tabs,
+        tasks: page.tasks,
+        next,
+        is_newest_first: query.newest_first,
+        now: app.now(),
+    };
     // A filter makes each refresh read many tasks.
     Ok(Page::new("Tasks", &list)?.live_every(Duration::from_secs(5)))
 }

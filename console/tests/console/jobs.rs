@@ -168,7 +168,7 @@ async fn the_tabs_count_at_most_a_thousand_tasks() {
     let post = Postrider::new(&transport()).with_store(&store);
     for (added, tabs) in [
         (1_000, "All 1,000 queued 1,000 running 0"),
-        (1, "All 1,000+ queued 1,000+ running retrying"),
+        (1, "All more than 1,000 queued more than 1,000 running 0"),
     ] {
         for _ in 0..added {
             post.submit_with(&Echo(String::new()), SubmitOptions::default().stored())

@@ -13,8 +13,8 @@ use crate::{
     saga::SagaClient,
     service::{Problem, ProblemKind, Severity, remote::wire::Link},
     store::{
-        Store, Tenant, Tenants, has_run_time_scheduler, kinds::PARKED_TASK, stranded,
-        with_clock_of, with_run_time_schedules, without_worker,
+        Counting, MANY, Store, Tenant, Tenants, has_run_time_scheduler, kinds::PARKED_TASK,
+        stranded, with_clock_of, with_run_time_schedules, without_worker,
     },
 };
 
@@ -81,8 +81,11 @@ fn degraded(kind: ProblemKind, part: &str, subject: Option<&str>, message: Strin
 
 async fn sagas(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
     let client = SagaClient::new(store);
-    let (trouble, unattended, full) =
-        tokio::try_join!(client.trouble(MAX_SAGAS), client.unattended(), client.full_inboxes())?;
+    let (trouble, unattended, full) = tokio::try_join!(
+        client.trouble_with(Counting::UpToMany, MAX_SAGAS),
+        client.unattended(),
+        client.full_inboxes()
+    )?;
     let listed = trouble.sagas.iter().filter_map(|saga| {
         let message = format!("saga '{}' ({}): {}", saga.id, saga.name, brief(saga.trouble()?));
         Some(degraded(ProblemKind::Saga, "sagas", Some(&saga.id), message))
@@ -95,6 +98,7 @@ async fn sagas(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
     );
     let total = trouble.stuck + trouble.failing;
     if total > MAX_SAGAS as u64 {
+        let total = if total > MANY { format!("more than {MANY}") } else { total.to_string() };
         let message = format!("{total} sagas are stuck or keep failing");
         problems.push(degraded(ProblemKind::Saga, "sagas", None, message));
     }
@@ -114,7 +118,7 @@ async fn unattended_work(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<Flee
     let Link { transport, naming } = link;
     let mut own = Tenant::of(&Defaults::of(transport).naming(naming.clone()).on(transport));
     let env = &with_clock_of(store, transport.env());
-    let listed = Tenants::new(store).with_env(env.clone()).list().await?;
+    let listed = Tenants::new(store).with_env(env.clone()).list_with(Counting::UpToMany).await?;
     // The in-memory broker of a tool is never that of a program.
     let running: Vec<_> = listed.iter().filter(|it| it.is_running).collect();
     if let ([only], "memory://") = (&running[..], transport.url()) {
@@ -122,7 +126,7 @@ async fn unattended_work(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<Flee
     }
     let absent = stranded(&**store, listed, &own, env.timestamp()).await?;
     let mut problems: Vec<_> = absent.iter().map(|it| Problem::stranded(it, &own)).collect();
-    let mut parked = store.backlog(PARKED_TASK).await?;
+    let mut parked = Counting::UpToMany.backlog(&**store, PARKED_TASK).await?;
     parked.retain(|it| it.lane.tenant == own);
     let parked = without_worker(store, parked, env.timestamp()).await?;
     problems.extend(parked.iter().map(Problem::parked_without_worker));

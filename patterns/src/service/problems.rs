@@ -6,7 +6,7 @@ use super::{
     health::{PartHealth, PartState, ServiceHealth},
     snapshot::{Problem, ProblemKind, Severity},
 };
-use crate::consumer::brief;
+use crate::{consumer::brief, store::MANY};
 
 /// Each reason why a running service is not ready is a problem with the severity `Down`.
 pub(super) fn of_health(health: &ServiceHealth) -> Vec<Problem> {
@@ -86,4 +86,13 @@ fn with_cause(state: &str, cause: Option<impl std::fmt::Display>) -> String {
 /// Returns the number with the words that fit it.
 pub(super) fn counted(number: u64, one: &str, several: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { several })
+}
+
+/// As [`counted`], for a count that may have ended above [`MANY`].
+pub(super) fn counted_up_to_many(number: u64, one: &str, several: &str) -> String {
+    if number > MANY {
+        format!("more than {MANY} {several}")
+    } else {
+        counted(number, one, several)
+    }
 }

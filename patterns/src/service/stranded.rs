@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     command_line::command_line,
-    problems::counted,
+    problems::counted_up_to_many,
     snapshot::{Problem, ProblemKind, Severity},
 };
 use crate::store::{Tenant, TenantInfo};
@@ -39,8 +39,10 @@ impl Problem {
         work.retain(|(_, count, ..)| *count > 0);
         let kind = work.first().map_or(ProblemKind::Unknown, |(kind, ..)| *kind);
         let verb = if matches!(work[..], [(_, 1, ..)]) { "waits" } else { "wait" };
-        let work: Vec<_> =
-            work.iter().map(|(_, count, one, several)| counted(*count, one, several)).collect();
+        let work: Vec<_> = work
+            .iter()
+            .map(|(_, count, one, several)| counted_up_to_many(*count, one, several))
+            .collect();
         let reassignment = Reassignment { from: tenant.clone(), to: own.clone() };
         let command = reassignment.command();
         let message = format!(

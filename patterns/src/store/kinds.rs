@@ -25,7 +25,7 @@ pub(crate) const SAGA_RECEIPT: &str = "postrider.saga_receipt";
 /// The state of each idempotency key. It is due when it must be deleted.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 
-/// The status and result of a stored task, by its ID. It is due when it must be deleted.
+/// The status and result of a stored task, by its ID. It is due when it must be deleted, or in a century while it waits long.
 pub(crate) const TASK: &str = "postrider.task";
 
 /// The messages of stored tasks that are being submitted. It is due if their submitter has crashed, or when the quiet time of
@@ -51,6 +51,15 @@ pub(crate) const TASK_QUEUE: &str = "postrider.task_queue";
 
 /// The answer of a worker to a roll call, by the IDs of both. It is due when it must be deleted.
 pub(crate) const TASK_ANSWER: &str = "postrider.task_answer";
+
+/// Exists while a process looks for the overdue tasks of a queue among the parked ones. It is due when another may take over.
+pub(crate) const TASK_SEARCH: &str = "postrider.task_search";
+
+/// The types and versions that the workers of a long queue have handled, by its tenant and name.
+pub(crate) const TASK_HANDLERS: &str = "postrider.task_handlers";
+
+/// The last count of a large backlog, by its kind.
+pub(crate) const TALLY: &str = "postrider.tally";
 
 /// The state of a schedule, by its tenant and name.
 pub(crate) const SCHEDULE: &str = "postrider.schedule";

@@ -37,6 +37,7 @@ mod clock;
 mod duty;
 mod envelope;
 mod event;
+mod finder;
 mod in_memory;
 mod item;
 pub(crate) mod kinds;
@@ -48,9 +49,11 @@ mod outbox_backlog;
 mod outlook;
 mod pages;
 mod saga_group;
+mod search;
 mod stall;
 mod stranded;
 mod takeover;
+mod tally;
 mod tenant;
 mod tenants;
 mod unattended;
@@ -70,6 +73,15 @@ pub use self::duty::claimed_kinds;
 // For the command `backlog`.
 #[doc(hidden)]
 pub use self::kinds::{PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
+// For the console.
+#[doc(hidden)]
+pub use self::{
+    finder::{has_indexes, is_cursor},
+    tally::MANY,
+};
+// For the stores of this project.
+#[doc(hidden)]
+pub use self::search::{Position, Selection};
 // For the claims of the SQLite store.
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
@@ -82,6 +94,7 @@ pub use self::{
     message::{OutboxMessage, OutboxQuery, QueuedMessage},
     outlook::{Outlook, OutlookQuery},
     saga_group::SagaGroup,
+    search::ItemSearch,
     tenant::{Backlog, Lane, Tenant},
     tenants::{TenantInfo, Tenants},
 };
@@ -89,12 +102,14 @@ pub(crate) use self::{
     clock::{is_ahead, with_clock_of},
     duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
     envelope::{decode, decode_envelope, encode},
+    finder::{Finder, read_cursor, write_cursor},
     lease::Lease,
     outbox_backlog::outbox_backlog,
-    pages::visit_slowly,
+    pages::Pages,
     stall::{lease_holds_until, leases_end},
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
+    tally::{Counting, sagas_up_to_many},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
     unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
 };
@@ -353,6 +368,26 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn backlog(&self, _kind: &str) -> Result<Vec<Backlog>> {
         Ok(Vec::new())
+    }
+
+    /// As [`backlog`](Self::backlog), but the count of a lane may end at `max`, so that it takes a limited time. The default
+    /// implementation counts all.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn backlog_up_to(&self, kind: &str, _max: u64) -> Result<Vec<Backlog>> {
+        self.backlog(kind).await
+    }
+
+    /// Answers a search from an index, or returns `None` if the store has none. Patterns then read the [`items`](Self::items),
+    /// which takes longer the more there are. A wrapper forwards it unless it changes the data. Default: `None`.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn search(&self, _search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+        Ok(None)
     }
 
     /// Counts the sagas of a group in each lane. The kind is `saga` or `finished_saga`. Returns them in any order. The

@@ -8,18 +8,58 @@ use super::{Item, ItemQuery, Store};
 /// The pause after a page is this multiple of the time that reading it has taken.
 const PAUSE_FACTOR: u32 = 4;
 
-/// Visits all items of `query`, whose maximum is the size of a page. The store has most of its time for other work meanwhile.
-pub(crate) async fn visit_slowly(
-    store: &dyn Store,
-    mut query: ItemQuery,
-    mut visit: impl FnMut(&Item) + Send,
-) -> Result<()> {
-    loop {
+const PAGE: usize = 200;
+const PAGES_OF_SLICE: usize = 5;
+
+/// Reads all items of a query, or each time the next slice of them. The store has most of its time for other work meanwhile.
+#[derive(Debug, Default)]
+pub(crate) struct Pages {
+    after: String,
+    /// How many more pages this visit may read. `None`: all.
+    left: Option<usize>,
+    /// How many items this visit has read.
+    pub(crate) items: usize,
+    has_ended: bool,
+    is_complete: bool,
+}
+
+impl Pages {
+    /// Begins a visit of all items, or of the slice after the last visit.
+    pub(crate) fn begin(&mut self, reads_all: bool) {
+        if reads_all || self.has_ended {
+            self.after.clear();
+        }
+        self.left = (!reads_all).then_some(PAGES_OF_SLICE);
+        self.items = 0;
+        self.has_ended = false;
+        self.is_complete = self.after.is_empty();
+    }
+
+    /// Whether the last visit has read all items.
+    pub(crate) const fn is_complete(&self) -> bool {
+        self.is_complete && self.has_ended
+    }
+
+    /// Returns the next page of `query`, whose position and maximum are ignored. `None` at the end of the visit.
+    pub(crate) async fn next(
+        &mut self,
+        store: &dyn Store,
+        query: &ItemQuery,
+    ) -> Result<Option<Vec<Item>>> {
+        if self.has_ended || self.left == Some(0) {
+            return Ok(None);
+        }
         let start = store.env().now();
+        let query = ItemQuery { max: PAGE, after: self.after.clone(), ..query.clone() };
         let page = store.items(&query).await?;
-        page.iter().for_each(&mut visit);
-        let Some(last) = page.get(query.max - 1) else { return Ok(()) };
-        query.after.clone_from(&last.key);
-        sleep(start.elapsed() * PAUSE_FACTOR).await;
+        self.items += page.len();
+        self.left = self.left.map(|left| left - 1);
+        if let Some(last) = page.get(PAGE - 1) {
+            self.after.clone_from(&last.key);
+            sleep(start.elapsed() * PAUSE_FACTOR).await;
+        } else {
+            self.has_ended = true;
+        }
+        Ok(Some(page))
     }
 }

@@ -16,6 +16,17 @@ pub enum SagaGroup {
 }
 
 impl SagaGroup {
+    /// Stands for the group in an index.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn letter(self) -> &'static [u8] {
+        match self {
+            Self::Forward => b"f",
+            Self::Undone => b"u",
+            Self::Stuck => b"s",
+        }
+    }
+
     /// Returns the group of the saga with this [`data`](super::Item::data).
     #[must_use]
     pub fn of(data: &[u8]) -> Self {

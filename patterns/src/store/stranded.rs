@@ -7,13 +7,11 @@ use postrider_core::Result;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
-    ABSENT_AFTER, Item, ItemQuery, Lane, Store, Tenant, TenantInfo,
+    ABSENT_AFTER, Finder, Item, ItemQuery, Lane, Store, Tenant, TenantInfo,
     kinds::{LIMIT_LINE, SCHEDULER},
 };
 
-const PAGE: usize = 1_000;
-
-/// The tenant of a line costs a query, so only this many of each page are looked up, and one of each queue. Their order is that of hashes.
+/// The tenant of a line costs a query, so only this many of each page are looked up, and one of each queue.
 const SAMPLES: usize = 20;
 
 /// Returns the absent tenants other than `own`, with only the work that nothing runs.
@@ -24,8 +22,11 @@ pub(crate) async fn stranded(
     now: DateTime<Utc>,
 ) -> Result<Vec<TenantInfo>> {
     listed.retain(|it| !it.is_running && !it.tenant.is_none() && it.tenant != *own);
-    let has_parked_tasks = listed.iter().any(|it| it.parked_tasks > 0);
-    let late = if has_parked_tasks { with_late_tasks(store, now).await? } else { BTreeSet::new() };
+    let has_all = |late: &BTreeSet<Lane>| {
+        let mut parking = listed.iter().filter(|it| it.parked_tasks > 0);
+        parking.all(|it| late.iter().any(|lane| lane.tenant == it.tenant))
+    };
+    let late = with_late_tasks(store, now, has_all).await?;
     for info in &mut listed {
         // A relay on the same virtual host publishes for a tenant that never had one.
         if info.last_seen.is_none() && info.tenant.shares_virtual_host(own) {
@@ -39,27 +40,29 @@ pub(crate) async fn stranded(
     Ok(listed)
 }
 
-/// Returns the lanes with parked tasks that no worker has looked at in time. Workers of earlier releases record no presence.
+/// Returns lanes with parked tasks that no worker has looked at in time, at least until they `suffice`. Workers of earlier
+/// releases record no presence.
 pub(super) async fn with_late_tasks(
     store: &dyn Store,
     now: DateTime<Utc>,
+    suffice: impl Fn(&BTreeSet<Lane>) -> bool + Send,
 ) -> Result<BTreeSet<Lane>> {
-    let (mut query, mut lanes) = (ItemQuery::new(LIMIT_LINE, PAGE), BTreeSet::new());
-    loop {
-        let page = store.items(&query).await?;
-        let late = page.iter().filter(|it| it.due.is_some_and(|due| due < now - ABSENT_AFTER));
+    let (mut finder, mut lanes) = (Finder::due_from(LIMIT_LINE, None), BTreeSet::new());
+    let is_late = |line: &Item| line.due.is_some_and(|due| due < now - ABSENT_AFTER);
+    while !finder.has_ended() && !suffice(&lanes) {
+        let page = finder.next(store).await?;
         // The key of a line ends with its queue.
         let mut queues = BTreeSet::new();
-        for (index, line) in late.enumerate() {
-            if queues.insert(line.key.rsplit('.').next()) || index < SAMPLES {
+        for (index, (_, line)) in page.iter().enumerate() {
+            if is_late(line) && (queues.insert(line.key.rsplit('.').next()) || index < SAMPLES) {
                 lanes.insert(store.lane(LIMIT_LINE, &line.key).await?);
             }
         }
-        match page.last() {
-            Some(last) if page.len() == PAGE => query.after.clone_from(&last.key),
-            _ => return Ok(lanes),
+        if !finder.is_scanning() && page.last().is_none_or(|(_, line)| !is_late(line)) {
+            break;
         }
     }
+    Ok(lanes)
 }
 
 /// Whether an item is that of a schedule which no operator has removed.

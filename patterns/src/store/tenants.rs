@@ -121,14 +121,19 @@ impl Tenants {
     ///
     /// The errors of the store.
     pub async fn list(&self) -> Result<Vec<TenantInfo>> {
+        self.list_with(super::Counting::Exact).await
+    }
+
+    /// `counting` applies to sagas and parked tasks.
+    pub(crate) async fn list_with(&self, counting: super::Counting) -> Result<Vec<TenantInfo>> {
         let mut tenants = BTreeMap::<Tenant, TenantInfo>::new();
         for Backlog { lane, count } in super::outbox_backlog(&*self.store).await? {
             tenants.entry(lane.tenant).or_default().messages += count;
         }
-        for Backlog { lane, count } in self.store.backlog(SAGA).await? {
+        for Backlog { lane, count } in counting.backlog(&*self.store, SAGA).await? {
             tenants.entry(lane.tenant).or_default().sagas += count;
         }
-        for Backlog { lane, count } in self.store.backlog(PARKED_TASK).await? {
+        for Backlog { lane, count } in counting.backlog(&*self.store, PARKED_TASK).await? {
             tenants.entry(lane.tenant).or_default().parked_tasks += count;
         }
         let schedules = self.store.items(&ItemQuery::new(SCHEDULE, usize::MAX)).await?;

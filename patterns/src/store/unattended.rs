@@ -1,12 +1,12 @@
 //! Finds the parked tasks and the schedules of a tenant that no instance runs.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use chrono::{DateTime, Utc};
 use postrider_core::Result;
 
 use super::{
-    Backlog, ItemQuery, Store, Tenant, Tenants,
+    Backlog, ItemQuery, Lane, Store, Tenant, Tenants,
     kinds::{PARKED_TASK, RUN_TIME_SCHEDULE},
     needs_polling,
     stranded::with_late_tasks,
@@ -23,10 +23,9 @@ pub(crate) async fn without_worker(
         present.retain(|it| it.kind == PARKED_TASK && it.is_recent(now));
         parked.retain(|backlog| present.iter().all(|it| it.lane != backlog.lane));
     }
-    if !parked.is_empty() {
-        let late = with_late_tasks(&**store, now).await?;
-        parked.retain(|backlog| late.contains(&backlog.lane));
-    }
+    let has_all = |late: &BTreeSet<Lane>| parked.iter().all(|it| late.contains(&it.lane));
+    let late = with_late_tasks(&**store, now, has_all).await?;
+    parked.retain(|backlog| late.contains(&backlog.lane));
     Ok(parked)
 }
 

@@ -85,6 +85,14 @@ impl Known {
         self.0.contains_key(name)
     }
 
+    /// Returns each name with each of its versions.
+    pub(crate) fn forms(&self) -> impl Iterator<Item = (&str, Option<u32>)> {
+        self.0.iter().flat_map(|(name, versions)| {
+            let known = versions.iter().flatten().map(|version| Some(*version));
+            known.chain(versions.is_none().then_some(None)).map(|version| (name.as_str(), version))
+        })
+    }
+
     /// An unknown `version` counts as one that it has.
     pub(crate) fn has(&self, name: &str, version: Option<u32>) -> bool {
         let has_version = |known: &Option<BTreeSet<u32>>| {

@@ -78,6 +78,8 @@ pub use limit::{Limit, ParkedPage, ParkedTask, ParkedTasks};
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
+#[doc(hidden)]
+pub use stored::TaskCount;
 pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
 pub(crate) use stored::{
     Form, Merger, dispatched_envelopes, oldest_unmerged, step_task, unmerged_envelope,

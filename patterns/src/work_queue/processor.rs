@@ -180,8 +180,7 @@ impl TaskProcessor {
         let claim = match self.recorder_of(message, info) {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
-                let beginning =
-                    recorder.begin(message, info, (codec, submitted), received.expires, wait);
+                let beginning = recorder.begin(message, info, (codec, submitted), received, wait);
                 // Boxed, because this future is part of that of each delivery.
                 match Box::pin(beginning).await {
                     Begun::Run(run) => listeners.stored = Some(run),

@@ -3,6 +3,7 @@
 mod connections;
 mod crash;
 mod failover;
+mod indexes;
 mod locks;
 mod own_server;
 #[path = "../support/mod.rs"]

@@ -32,6 +32,7 @@ mod flawed;
 mod outbox;
 mod projections;
 mod queries;
+mod searches;
 mod support;
 mod tasks;
 mod tenants;
@@ -92,6 +93,7 @@ fn tests() -> impl Iterator<Item = Test> {
         entities::tests(),
         projections::tests(),
         queries::tests(),
+        searches::tests(),
         claims::tests(),
         outbox::tests(),
         tasks::tests(),

@@ -39,6 +39,7 @@ pub(super) struct Counter<'a> {
     /// `None` counts all tenants, because a program can choose a tenant that its URL does not show.
     pub(super) tenant: Option<Tenant>,
     pub(super) queues: Vec<String>,
+    pub(super) max_parked: Option<u64>,
 }
 
 impl Counter<'_> {
@@ -63,6 +64,7 @@ impl Counter<'_> {
             let unpublished = unpublished.iter().filter(|it| it.lane.name == *name);
             let parked =
                 self.sum(&parked, name).await? + unpublished.map(|it| it.count).sum::<u64>();
+            let parked = parked.min(self.max_parked.unwrap_or(u64::MAX));
             let resumed = self.sum(&resumed, name).await?;
             let consumers = u64::from(info.consumers);
             let running = match info.unsettled {
@@ -83,7 +85,10 @@ impl Counter<'_> {
 
     async fn stored(&self, kind: &str) -> Result<Vec<store::Backlog>> {
         let Some(store) = &self.store else { return Ok(Vec::new()) };
-        let mut lanes = store.backlog(kind).await?;
+        let mut lanes = match self.max_parked.filter(|_| kind != RESUMED_TASK) {
+            Some(max) => store.backlog_up_to(kind, max).await?,
+            None => store.backlog(kind).await?,
+        };
         lanes.retain(|it| self.tenant.as_ref().is_none_or(|tenant| it.lane.tenant == *tenant));
         Ok(lanes)
     }

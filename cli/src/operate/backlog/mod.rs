@@ -33,6 +33,10 @@ pub(crate) struct Arguments {
     /// Count only in the broker, because the workers have no store
     #[arg(long)]
     no_store: bool,
+    /// Count at most this many parked tasks of a queue, so that the time does not grow with their number
+    #[arg(long, value_name = "TASKS", conflicts_with = "no_store")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    max_parked: Option<u64>,
     #[command(flatten)]
     services: Services,
     #[command(flatten)]
@@ -42,7 +46,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
-    let Arguments { queues, json, bind, no_store, services, store, tenant } = arguments;
+    let Arguments { queues, json, bind, no_store, max_parked, services, store, tenant } = arguments;
     if !no_store && !store.is_set() {
         let reason = "parked tasks cannot be counted without the store; add --store URL, or --no-store if the workers have none";
         return Err(UsageError(reason).into());
@@ -50,7 +54,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let store = if no_store { None } else { Some(store.open().await?) };
     let counting = services.with(async move |transport, _| {
         let (fleet, tenant) = (Fleet::new(transport), tenant.get());
-        let counter = Counter { transport, fleet, store, tenant, queues };
+        let counter = Counter { transport, fleet, store, tenant, queues, max_parked };
         match bind {
             Some(address) => serve::run(&counter, address).await,
             None if json => output::json(&counter.read().await?),

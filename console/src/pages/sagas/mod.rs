@@ -19,7 +19,7 @@ use postrider_patterns::saga::{
 use serde::Deserialize;
 
 use self::timeline::{Entry, Repair};
-use super::stored::{ROWS, read};
+use super::stored::{ROWS, is_newest_first, read, up_to_many};
 use crate::{
     app::App,
     format::{link, without_arguments},
@@ -78,29 +78,35 @@ struct List {
     sagas: Vec<SagaInfo>,
     first: String,
     next: Option<String>,
+    is_newest_first: bool,
     now: DateTime<Utc>,
 }
 
 struct Tab {
     label: &'static str,
-    count: u64,
+    count: String,
     class: &'static str,
     link: String,
     is_current: bool,
 }
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
-    let client = SagaClient::new(&app.store()?);
+    let store = app.store()?;
+    let client = SagaClient::new(&store);
     let filter = if search.status.is_empty() { SagaFilter::All } else { search.status.parse()? };
-    let query = SagaQuery::new(filter, ROWS).with_prefix(&*search.id).with_after(&*search.after);
+    let mut query =
+        SagaQuery::new(filter, ROWS).with_prefix(&*search.id).with_after(&*search.after);
+    query.newest_first = search.id.is_empty()
+        && filter != SagaFilter::Failing
+        && is_newest_first(&*store, &search.after).await?;
     let (counts, page) =
-        read(async { tokio::try_join!(client.counts(), client.page(&query)) }).await?;
+        read(async { tokio::try_join!(client.counts_up_to_many(), client.page(&query)) }).await?;
     let to = |status: &str, after: &str| {
         link("/sagas", &[("status", status), ("id", &search.id), ("after", after)])
     };
     let tab = |label, tab: SagaFilter, count, alarm| Tab {
         label,
-        count,
+        count: up_to_many(count),
         class: if count > 0 { alarm } else { "" },
         link: to(&tab.to_string(), ""),
         is_current: tab == filter,
@@ -117,8 +123,16 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
         tab("Compensated", status(SagaStatus::Compensated), counts.compensated, ""),
     ];
     let (first, next) = (to(&search.status, ""), page.next.map(|id| to(&search.status, &id)));
-    let list = List { search, tabs, sagas: page.sagas, first, next, now: app.now() };
-    // The database counts all sagas for each refresh.
+    let list = List {
+        search,
+        tabs,
+        sagas: page.sagas,
+        first,
+        next,
+        is_newest_first: query.newest_first,
+        now: app.now(),
+    };
+    // A store without indexes counts all sagas for each refresh.
     Ok(Page::new("Sagas", &list)?.live_every(Duration::from_secs(5)))
 }
 

@@ -16,7 +16,8 @@ use super::{
 use crate::{
     saga::steps::StepSaga,
     store::{
-        ABSENT_AFTER, Backlog, Lane, PRESENCE_INTERVAL, Reporter, StoreFeature, Tenant, Tenants,
+        ABSENT_AFTER, Backlog, Counting, Lane, PRESENCE_INTERVAL, Reporter, StoreFeature, Tenant,
+        Tenants,
     },
 };
 
@@ -144,7 +145,8 @@ impl Instance {
     /// Counts the sagas in the lanes that this instance does not offer. It tries those of patches that it has not met.
     async fn work_of_others(&self) -> Result<BTreeMap<Lane, u64>> {
         let (lanes, mut work) = (&self.lanes, BTreeMap::<_, u64>::new());
-        for Backlog { lane, count, .. } in self.store.backlog(UNFINISHED).await? {
+        let backlog = Counting::UpToMany.backlog(&*self.store, UNFINISHED).await?;
+        for Backlog { lane, count, .. } in backlog {
             let lane = unparked(&lane);
             let is_own_patch =
                 patched_function(&lane).is_some_and(|it| lanes.functions.contains(it));

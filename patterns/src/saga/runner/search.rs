@@ -1,6 +1,6 @@
 //! Finds sagas for operators.
 
-use std::{fmt, str::FromStr};
+use std::{collections::BTreeSet, fmt, str::FromStr};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Error, ErrorKind, Result};
@@ -15,7 +15,9 @@ use super::{
 use crate::{
     message::abbreviates,
     saga::JournalEntry,
-    store::{ItemQuery, SagaGroup, kinds::FAILING_SAGA},
+    store::{
+        Finder, ItemQuery, SagaGroup, Selection, kinds::FAILING_SAGA, read_cursor, write_cursor,
+    },
 };
 
 /// The number of IDs in the error for an ambiguous prefix.
@@ -79,6 +81,11 @@ pub struct SagaQuery {
     pub name: Option<String>,
     /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
     pub after: String,
+    /// Whether to begin with the sagas that have ended last, or started last if they are unfinished. Default: false.
+    ///
+    /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
+    /// With a [`prefix`](Self::prefix), or in a store without [indexes](crate::Store::search), a page can read all sagas.
+    pub newest_first: bool,
     /// The maximum number of sagas.
     pub max: usize,
 }
@@ -87,7 +94,14 @@ impl SagaQuery {
     /// Selects the first `max` sagas.
     #[must_use]
     pub const fn new(filter: SagaFilter, max: usize) -> Self {
-        Self { filter, prefix: String::new(), name: None, after: String::new(), max }
+        Self {
+            filter,
+            prefix: String::new(),
+            name: None,
+            after: String::new(),
+            newest_first: false,
+            max,
+        }
     }
 
     /// Sets [`prefix`](Self::prefix).
@@ -111,6 +125,13 @@ impl SagaQuery {
         self
     }
 
+    /// Sets [`newest_first`](Self::newest_first).
+    #[must_use]
+    pub const fn with_newest_first(mut self) -> Self {
+        self.newest_first = true;
+        self
+    }
+
     fn items(&self, kind: &str) -> ItemQuery {
         // One more shows whether there is a next page.
         let max = if self.name.is_some() { PAGE } else { self.max.saturating_add(1).min(PAGE) };
@@ -122,7 +143,7 @@ impl SagaQuery {
     }
 }
 
-/// Sagas in the order of their IDs.
+/// Sagas in the order of their IDs, or the newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct SagaPage {
@@ -157,6 +178,19 @@ impl SagaClient {
         if query.prefix.contains('\0') || query.after.contains('\0') {
             return Ok(SagaPage::default());
         }
+        let SagaPage { sagas, next } =
+            match query.newest_first && query.filter != SagaFilter::Failing {
+                true => self.newest(query).await?,
+                false => self.by_id(query).await?,
+            };
+        if self.store.items(&ItemQuery::new(FAILING_SAGA, 1)).await?.is_empty() {
+            return Ok(SagaPage { sagas, next });
+        }
+        let sagas = stream::iter(sagas).map(|info| self.with_failing(info));
+        Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
+    }
+
+    async fn by_id(&self, query: &SagaQuery) -> Result<SagaPage> {
         let mut sagas = match query.filter {
             SagaFilter::Failing => self.find_failing(query).await?,
             SagaFilter::Status(status) if status.is_final() => self.scan(FINISHED, query).await?,
@@ -174,11 +208,46 @@ impl SagaClient {
         let has_more = sagas.len() > query.max;
         sagas.truncate(query.max);
         let next = sagas.last().filter(|_| has_more).map(|last| last.id.clone());
-        if self.store.items(&ItemQuery::new(FAILING_SAGA, 1)).await?.is_empty() {
-            return Ok(SagaPage { sagas, next });
+        Ok(SagaPage { sagas, next })
+    }
+
+    async fn newest(&self, query: &SagaQuery) -> Result<SagaPage> {
+        let all = [SagaGroup::Forward, SagaGroup::Undone, SagaGroup::Stuck];
+        let (kinds, groups): (&[&'static str], _) = match query.filter {
+            SagaFilter::Status(status) if status.is_final() => (&[FINISHED], vec![status.group()]),
+            SagaFilter::Status(status) => (&[UNFINISHED], vec![status.group()]),
+            SagaFilter::All => (&[UNFINISHED, FINISHED], all.to_vec()),
+            _ => (&[UNFINISHED], all.to_vec()),
+        };
+        let mut selections = Vec::new();
+        for kind in kinds {
+            selections.extend(groups.iter().map(|it| (*kind, Selection::Newest(it.letter()))));
         }
-        let sagas = stream::iter(sagas).map(|info| self.with_failing(info));
-        Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
+        let [mut after] = read_cursor(&query.after)?;
+        let mut finder = Finder::new(selections, after.as_ref(), query.max.saturating_add(1));
+        let mut sagas = Vec::new();
+        // A saga that ends between two searches is found twice, first with its last state.
+        let mut listed = BTreeSet::new();
+        while !finder.has_ended() {
+            for (position, item) in finder.next(&*self.store).await? {
+                let mut info = SagaInfo::describe(&item, false);
+                // Its state does not show of which kind it is.
+                if info.is_unreadable() && self.store.item(UNFINISHED, &item.key).await?.is_none() {
+                    info = SagaInfo::describe(&item, true);
+                }
+                if info.id.starts_with(&query.prefix)
+                    && query.selects_name(&info.name)
+                    && listed.insert(item.key)
+                {
+                    if sagas.len() == query.max {
+                        return Ok(SagaPage { sagas, next: Some(write_cursor(&[after])) });
+                    }
+                    sagas.push(info);
+                }
+                after = Some(position);
+            }
+        }
+        Ok(SagaPage { sagas, next: None })
     }
 
     /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.

@@ -7,23 +7,26 @@ use std::{
 
 use postrider_core::Result;
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     client::SagaClient,
     failures::Record,
     info::SagaInfo,
     lanes::{Lanes, is_parked},
+    slots::Count,
     storage::{FINISHED, PAGE, UNFINISHED},
 };
 use crate::store::{
-    Backlog, Board, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature,
+    Backlog, Board, Counting, Item, ItemQuery, Lane, MANY, SagaGroup, Store, StoreFeature,
     kinds::{FAILING_SAGA, SAGA_MAIL},
+    sagas_up_to_many,
 };
 
 /// The pause between two counts of the backlog, relative to the time that one takes.
 const COUNT_PAUSE_FACTOR: u32 = 100;
 const MAX_COUNT_PAUSE: Duration = Duration::from_secs(30);
+const LARGE_COUNT_PAUSE: Duration = Duration::from_secs(10);
 
 /// The number of failing sagas up to which their count is exact. Each costs two reads.
 const CONFIRMED_MARKS: usize = 10;
@@ -84,10 +87,39 @@ impl SagaClient {
             count(UNFINISHED, SagaGroup::Stuck),
             store.count_items(FINISHED),
             count(FINISHED, SagaGroup::Undone),
-            Survey { store, lanes: None }.failing(CONFIRMED_MARKS),
+            Survey { store, lanes: None, counting: Counting::Exact }.failing(CONFIRMED_MARKS),
         )?;
         let running = unfinished.saturating_sub(compensating + stuck);
         let completed = finished.saturating_sub(compensated);
+        Ok(SagaCounts { running, compensating, stuck, completed, compensated, failing })
+    }
+
+    /// As [`counts`](Self::counts), but a count above 1,000 may be too low.
+    #[doc(hidden)]
+    pub async fn counts_up_to_many(&self) -> Result<SagaCounts> {
+        let store = &*self.store;
+        let count = |kind, group| sagas_up_to_many(store, kind, group);
+        let (
+            Some(running),
+            Some(compensating),
+            Some(stuck),
+            Some(completed),
+            Some(damaged),
+            Some(compensated),
+        ) = tokio::try_join!(
+            count(UNFINISHED, SagaGroup::Forward),
+            count(UNFINISHED, SagaGroup::Undone),
+            count(UNFINISHED, SagaGroup::Stuck),
+            count(FINISHED, SagaGroup::Forward),
+            count(FINISHED, SagaGroup::Stuck),
+            count(FINISHED, SagaGroup::Undone),
+        )?
+        else {
+            return self.counts().await;
+        };
+        let survey = Survey { store, lanes: None, counting: Counting::UpToMany };
+        let (failing, _) = survey.failing(CONFIRMED_MARKS).await?;
+        let completed = completed + damaged;
         Ok(SagaCounts { running, compensating, stuck, completed, compensated, failing })
     }
 
@@ -99,7 +131,11 @@ impl SagaClient {
     ///
     /// See [`SagaClient`].
     pub async fn trouble(&self, max: usize) -> Result<SagaTrouble> {
-        Survey { store: &*self.store, lanes: None }.trouble(max).await
+        self.trouble_with(Counting::Exact, max).await
+    }
+
+    pub(crate) async fn trouble_with(&self, counting: Counting, max: usize) -> Result<SagaTrouble> {
+        Survey { store: &*self.store, lanes: None, counting }.trouble(max).await
     }
 }
 
@@ -107,14 +143,23 @@ impl SagaClient {
 #[derive(Debug)]
 pub(crate) struct SagaWatch {
     client: SagaClient,
+    last: Mutex<Last>,
+}
+
+#[derive(Debug, Default)]
+struct Last {
     /// The last count of unfinished sagas, and until when it is used.
-    backlog: Mutex<Option<(u64, Instant)>>,
+    backlog: Option<(u64, Instant)>,
+    /// Has changed if the instance has run a saga since the last reading.
+    slots: Option<watch::Receiver<Count>>,
+    /// Whether it has run one since the last count of unfinished sagas.
+    has_run_sagas: bool,
 }
 
 impl SagaWatch {
     /// `client` is that of the instance's [`RunningSagas`](super::RunningSagas).
-    pub(crate) const fn new(client: SagaClient) -> Self {
-        Self { client, backlog: Mutex::new(None) }
+    pub(crate) fn new(client: SagaClient) -> Self {
+        Self { client, last: Mutex::default() }
     }
 
     /// Returns the number of unfinished sagas, and the first `max` that need attention.
@@ -124,22 +169,29 @@ impl SagaWatch {
         if !board.may_have(UNFINISHED).await {
             return Ok(Default::default());
         }
-        let survey = Survey { store: &*self.client.store, lanes: Some(&instance.lanes) };
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = last().slots.replace(instance.slots.watch_count());
+        let has_changed = before.is_some_and(|it| it.has_changed().unwrap_or(true));
+        last().has_run_sagas |= has_changed;
+        let counting = Counting::Shared { has_changed };
+        let survey = Survey { store: &*self.client.store, lanes: Some(&instance.lanes), counting };
         let trouble = if board.may_have(FAILING_SAGA).await {
             survey.trouble(max).await?
         } else {
             let (stuck, sagas) = survey.stuck(max).await?;
             SagaTrouble { stuck, failing: 0, sagas }
         };
-        let backlog = || self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
-        let (start, last) = (instance.env.now(), *backlog());
-        if let Some((count, _)) = last.filter(|(_, until)| start < *until) {
+        let (start, backlog) = (instance.env.now(), last().backlog);
+        if let Some((count, _)) = backlog.filter(|(_, until)| start < *until) {
             return Ok((count, trouble));
         }
-        let count = survey.count(UNFINISHED).await?;
+        let counting = Counting::Shared { has_changed: last().has_run_sagas };
+        let count = Survey { counting, ..survey }.count(UNFINISHED).await?;
         // One slow answer of the store must not freeze the count.
         let pause = ((instance.env.now() - start) * COUNT_PAUSE_FACTOR).min(MAX_COUNT_PAUSE);
-        *backlog() = Some((count, start + pause));
+        let pause = if count > MANY { pause.max(LARGE_COUNT_PAUSE) } else { pause };
+        last().backlog = Some((count, start + pause));
+        last().has_run_sagas = false;
         Ok((count, trouble))
     }
 
@@ -165,6 +217,7 @@ struct Survey<'a> {
     store: &'a dyn Store,
     /// The lanes of the instance whose sagas are wanted. `None`: all sagas.
     lanes: Option<&'a Lanes>,
+    counting: Counting,
 }
 
 impl Survey<'_> {
@@ -180,7 +233,7 @@ impl Survey<'_> {
         if self.lanes.is_none() || !self.store.supports(StoreFeature::Tenants) {
             return self.store.count_items(kind).await;
         }
-        Ok(sum(&self.own(self.store.backlog(kind).await?)))
+        Ok(sum(&self.own(self.counting.backlog(self.store, kind).await?)))
     }
 
     fn own(self, mut backlogs: Vec<Backlog>) -> Vec<Backlog> {
@@ -190,7 +243,7 @@ impl Survey<'_> {
 
     /// Returns the number of stuck sagas, and the first ones.
     async fn stuck(self, max: usize) -> Result<(u64, Vec<SagaInfo>)> {
-        let backlogs = self.own(self.store.count_sagas(UNFINISHED, SagaGroup::Stuck).await?);
+        let backlogs = self.own(self.counting.stuck_sagas(self.store).await?);
         let (count, mut sagas) = (sum(&backlogs), Vec::new());
         let has_parked = backlogs.iter().any(|backlog| is_parked(&backlog.lane));
         let mut query = ItemQuery::new(UNFINISHED, max.saturating_add(1).min(PAGE))

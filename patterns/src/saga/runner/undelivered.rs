@@ -6,9 +6,9 @@ use postrider_core::Result;
 use super::{
     attendance::Attendance,
     client::SagaClient,
-    info::SagaStatus,
+    info::{SagaInfo, SagaStatus},
     mail::{self, Letter, SignalLetter},
-    storage::PAGE,
+    storage::{PAGE, UNFINISHED},
 };
 use crate::store::{ABSENT_AFTER, ItemQuery, Tenants, kinds::SAGA_MAIL};
 
@@ -40,8 +40,10 @@ impl SagaClient {
         if !Attendance::read(&Tenants::new(store), &self.env()).await?.is_empty() {
             return Ok(None);
         }
-        let sagas = self.list(Some(SagaStatus::Running), "", PAGE).await?;
-        let unstarted = sagas.iter().find(|it| it.input.is_some() && it.started_at < long_ago);
+        let first = store.items(&ItemQuery::new(UNFINISHED, PAGE)).await?;
+        let sagas = first.iter().map(|item| SagaInfo::describe(item, false));
+        let mut sagas = sagas.filter(|it| it.status == SagaStatus::Running);
+        let unstarted = sagas.find(|it| it.input.is_some() && it.started_at < long_ago);
         Ok(unstarted.map(|it| {
             format!(
                 "saga '{}' ({}) waits for its start, but no running service has sagas",

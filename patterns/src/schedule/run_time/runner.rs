@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Result};
 use tokio::{
     sync::{Mutex, Notify, watch},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -22,13 +22,16 @@ use crate::{
         record::Record,
     },
     store::{
-        Changes, Duty, Item, ItemQuery, Lane, Next, Reporter, Tenant, Tenants, is_ahead,
+        Changes, Duty, Item, ItemQuery, Lane, MANY, Next, Reporter, Tenant, Tenants, is_ahead,
         kinds::RUN_TIME_SCHEDULE, needs_polling,
     },
 };
 
 /// With more items, PostgreSQL takes a slower path.
 const BATCH: usize = 200;
+
+/// Between two pages of a search for the effects of a clock that was probably right.
+const SLOW_PAUSE: Duration = Duration::from_secs(15);
 
 /// The ticks of an instance that crashes are this late.
 const LEASE: Duration = Duration::from_secs(10);
@@ -204,20 +207,24 @@ impl Runner {
     async fn follow_clock(&self) -> Infallible {
         let reporter = Reporter::new(&self.shared.clients.store, "schedules not set back");
         // Without a server, the clock may have been wrong while no instance ran.
-        if self.shared.clients.store.clock().is_some() {
+        let mut is_urgent = self.shared.clients.store.clock().is_some();
+        if is_urgent {
             self.set_back.notified().await;
         }
         loop {
-            while reporter.check(self.make_due().await).is_none() {
+            while reporter.check(self.make_due(is_urgent).await).is_none() {
                 sleep(FAILURE_PAUSE).await;
             }
             self.set_back.notified().await;
+            is_urgent = true;
         }
     }
 
-    async fn make_due(&self) -> Result<()> {
+    /// Reads many slowly while nothing shows that the clock was wrong, so that a start does not read all schedules.
+    async fn make_due(&self, mut is_urgent: bool) -> Result<()> {
         let Shared { clients, tenant, env, .. } = &*self.shared;
         let mut query = ItemQuery::new(RUN_TIME_SCHEDULE, BATCH).with_prefix(tenant.item_key(""));
+        let mut read = 0;
         loop {
             let (page, mut changes) = (clients.store.items(&query).await?, Changes::new());
             for item in &page {
@@ -229,6 +236,7 @@ impl Runner {
                 }
             }
             if !changes.is_empty() {
+                is_urgent = true;
                 match clients.store.commit(changes).await {
                     Err(error) if error.kind() == ErrorKind::Conflict => continue,
                     committed => committed?,
@@ -236,6 +244,14 @@ impl Runner {
             }
             let Some(last) = page.get(BATCH - 1) else { return Ok(()) };
             query.after.clone_from(&last.key);
+            read += page.len() as u64;
+            if !is_urgent
+                && read >= MANY
+                && timeout(SLOW_PAUSE, self.set_back.notified()).await.is_ok()
+            {
+                is_urgent = true;
+                query.after.clear();
+            }
         }
     }
 }

@@ -15,8 +15,8 @@ use crate::{
         record::Record,
     },
     store::{
-        Changes, Item, ItemQuery, Store, Tenant, decode_envelope, encode_envelope,
-        kinds::RUN_TIME_SCHEDULE, visit_slowly,
+        Changes, Item, ItemQuery, Pages, Store, Tenant, decode_envelope, encode_envelope,
+        kinds::RUN_TIME_SCHEDULE,
     },
     version,
     work_queue::{Form, SubmitOptions},
@@ -95,10 +95,11 @@ pub(crate) fn scheduled_envelope(item: &Item) -> Result<Option<Envelope>> {
 pub(crate) async fn visit_schedules(
     store: &dyn Store,
     tenant: &Tenant,
+    pages: &mut Pages,
     mut visit: impl FnMut(&str, Form<'_>) + Send,
 ) -> Result<()> {
-    let query = ItemQuery::new(RUN_TIME_SCHEDULE, 200).with_prefix(tenant.item_key(""));
-    let schedule = |item: &Item| {
+    let query = ItemQuery::new(RUN_TIME_SCHEDULE, 0).with_prefix(tenant.item_key(""));
+    let mut schedule = |item: &Item| {
         // The scheduler reports a damaged one.
         let Ok(Record { stored: Some(Stored { task, .. }), .. }) = Record::decode(Some(item))
         else {
@@ -109,7 +110,10 @@ pub(crate) async fn visit_schedules(
         let name = Tenant::split_item_key(&item.key).1;
         visit(&task.queue, Form { name, task_type: &task.task_type, version });
     };
-    visit_slowly(store, query, schedule).await
+    while let Some(page) = pages.next(store, &query).await? {
+        page.iter().for_each(&mut schedule);
+    }
+    Ok(())
 }
 
 #[async_trait]

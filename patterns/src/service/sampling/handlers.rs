@@ -1,11 +1,13 @@
 //! Finds the schedules and tasks in a store that this release can no longer handle, before they are due.
+//!
+//! A search reads only a slice of many. It reads all if that shows a problem, or if an earlier release had more handlers.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use postrider_core::{Capability, Escaped, Result, Transport};
 use tokio::time::sleep;
 
-use super::{Reading, Sample, Sampler};
+use super::{Reading, Sample, Sampler, earlier_handlers::EarlierHandlers};
 use crate::{
     background::Backoff,
     consumer::{Defaults, Gauge},
@@ -14,14 +16,14 @@ use crate::{
         problems::counted,
         snapshot::{Problem, ProblemKind, Severity},
     },
-    store::{Lane, Store, Tenant},
+    store::{Lane, Pages, Store, Tenant},
     work_queue::{Form, visit_waiting},
 };
 
 /// Instances of the previous release still write during a deploy. Later, there is rarely anything new.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(15 * 60));
 
-/// A search reads all that waits, so the pause is at least this multiple of its time.
+/// A search can read all that waits, so the pause is at least this multiple of its time.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Unless a repair is awaited, the pause is at least this for each schedule and task, so many cost no more than few.
@@ -38,8 +40,9 @@ struct Search {
     parts: Vec<(String, Gauge)>,
     /// The queues of schedules that had no consumer at the last search.
     deserted: Vec<String>,
-    /// How many schedules and tasks the last search has read.
-    items: u32,
+    schedules: Pages,
+    /// For each worker.
+    tasks: Vec<[Pages; 2]>,
 }
 
 /// How many there are of each kind, with the name of the first.
@@ -66,23 +69,25 @@ impl Sampler {
             tenant,
             parts,
             deserted: Vec::new(),
-            items: 0,
+            schedules: Pages::default(),
+            tasks: Vec::new(),
         };
         self.add(|output| async move {
-            let mut backoff = BACKOFF;
+            let (mut backoff, mut has_problems) = (BACKOFF, false);
             let is_scheduler = |(part, _): &(String, Gauge)| part == "scheduler";
-            while search.workers().next().is_some() || search.parts.iter().any(is_scheduler) {
+            while workers(&search.parts).next().is_some() || search.parts.iter().any(is_scheduler) {
                 let start = search.transport.env().now();
                 // The probe reports errors of the store.
-                let found = search.run().await;
+                let found = search.run(has_problems).await;
                 if !found.as_ref().is_ok_and(|problems| problems.is_empty()) {
                     // A repair should show soon.
                     backoff = BACKOFF;
                 }
                 let mut pause = backoff.next_delay().max(start.elapsed() * PAUSE_FACTOR);
                 if let Ok(problems) = found {
+                    has_problems = !problems.is_empty();
                     if problems.iter().all(|it| it.severity == Severity::Notice) {
-                        pause = pause.max(PAUSE_PER_ITEM * search.items);
+                        pause = pause.max(PAUSE_PER_ITEM * search.items());
                     }
                     output.send_replace(Reading::new((), problems));
                 }
@@ -92,45 +97,92 @@ impl Sampler {
     }
 }
 
-fn lacks_handler(worker: &Gauge, task: Form<'_>) -> bool {
+fn lacks_handler(worker: &Gauge, task_type: &str, version: Option<u32>) -> bool {
     worker.counters.demand.handlers.get().is_some_and(|(known, shares_queue)| {
-        !known.has(task.task_type, task.version)
-            && (known.has_name(task.task_type) || !shares_queue)
+        !known.has(task_type, version) && (known.has_name(task_type) || !shares_queue)
     })
 }
 
+/// By the kind of the problem, the part, its queue, and the type with its version.
+type Lacking = Cases<(ProblemKind, String, String, (String, Option<u32>))>;
+
+/// With the name of its part, and of its queue without a prefix.
+fn workers(parts: &[(String, Gauge)]) -> impl Iterator<Item = (&String, &Gauge, &String)> {
+    parts.iter().filter_map(|(part, it)| Some((part, it, it.counters.demand.lane.get()?)))
+}
+
 impl Search {
-    /// With the name of its part, and of its queue without a prefix.
-    fn workers(&self) -> impl Iterator<Item = (&String, &Gauge, &String)> {
-        self.parts.iter().filter_map(|(part, it)| Some((part, it, it.counters.demand.lane.get()?)))
+    /// How many schedules and tasks the last search has read.
+    fn items(&self) -> u32 {
+        let tasks: usize = self.tasks.iter().flatten().map(|it| it.items).sum();
+        u32::try_from(self.schedules.items + tasks).unwrap_or(u32::MAX)
     }
 
-    async fn run(&mut self) -> Result<Vec<Problem>> {
+    /// Returns the work that lacks a handler, and the schedules for other queues.
+    async fn read(&mut self, reads_all: bool) -> Result<(Lacking, Cases<String>)> {
         let (mut lacking, mut elsewhere) = (Cases(BTreeMap::new()), Cases(BTreeMap::new()));
         let mut add = |kind, (part, worker): (&String, &Gauge), task: Form<'_>| {
-            if lacks_handler(worker, task) {
+            if lacks_handler(worker, task.task_type, task.version) {
                 let form = (task.task_type.to_owned(), task.version);
                 lacking.add((kind, part.clone(), worker.queue.to_string(), form), task.name);
             }
         };
-        let mut items = 0_u32;
-        let schedule = |queue: &str, task: Form<'_>| {
-            items = items.saturating_add(1);
-            match self.workers().find(|it| it.2 == queue) {
-                Some((part, worker, _)) => add(ProblemKind::Schedule, (part, worker), task),
-                None => elsewhere.add(queue.to_owned(), task.name),
-            }
+        let Self { store, tenant, parts, schedules, tasks, .. } = self;
+        let workers: Vec<_> = workers(parts).collect();
+        let schedule = |queue: &str, task: Form<'_>| match workers.iter().find(|it| it.2 == queue) {
+            Some(&(part, worker, _)) => add(ProblemKind::Schedule, (part, worker), task),
+            None => elsewhere.add(queue.to_owned(), task.name),
         };
-        visit_schedules(&*self.store, &self.tenant, schedule).await?;
-        for (part, worker, lane) in self.workers().collect::<Vec<_>>() {
-            let lane = Lane::new(self.tenant.clone(), &**lane);
-            let task = |task: Form<'_>| {
-                items = items.saturating_add(1);
-                add(ProblemKind::Backlog, (part, worker), task);
-            };
-            visit_waiting(&*self.store, (&lane, &worker.queue), task).await?;
+        schedules.begin(reads_all);
+        visit_schedules(&**store, tenant, schedules, schedule).await?;
+        tasks.resize_with(workers.len(), Default::default);
+        for (&(part, worker, lane), pages) in workers.iter().zip(tasks) {
+            let lane = Lane::new(tenant.clone(), &**lane);
+            for it in &mut *pages {
+                it.begin(reads_all);
+            }
+            let is_lacking = |task: Form<'_>| lacks_handler(worker, task.task_type, task.version);
+            let task = |task: Form<'_>| add(ProblemKind::Backlog, (part, worker), task);
+            visit_waiting(&**store, (&lane, &worker.queue), pages, is_lacking, task).await?;
         }
-        self.items = items;
+        Ok((lacking, elsewhere))
+    }
+
+    /// Reads a slice, and then all if there is a reason.
+    async fn search(&mut self, has_problems: bool) -> Result<(Lacking, Cases<String>)> {
+        let mut found = self.read(has_problems).await?;
+        if self.schedules.is_complete() && self.tasks.iter().flatten().all(Pages::is_complete) {
+            return Ok(found);
+        }
+        let mut earlier = Vec::new();
+        for (_, worker, lane) in workers(&self.parts).collect::<Vec<_>>() {
+            let handlers = EarlierHandlers::read(&*self.store, self.tenant.item_key(lane)).await?;
+            earlier.push((worker.clone(), handlers));
+        }
+        let has_dropped_handler = earlier.iter().any(|(worker, handlers)| {
+            handlers.any(|name, version| lacks_handler(worker, name, version))
+        });
+        let mut has_reason = has_dropped_handler || !found.0.0.is_empty();
+        for queue in found.1.0.keys() {
+            has_reason |= self.deserted_queue(queue).await.is_some();
+        }
+        if has_reason {
+            found = self.read(true).await?;
+        }
+        let is_clean = has_reason && found.0.0.is_empty();
+        for (worker, handlers) in earlier {
+            if let Some((own, _)) = worker.counters.demand.handlers.get() {
+                let is_unused =
+                    |name: &str, version| is_clean && lacks_handler(&worker, name, version);
+                // What it has found matters more. The next search repeats this.
+                let _reported_by_the_probe = handlers.update(&*self.store, own, is_unused).await;
+            }
+        }
+        Ok(found)
+    }
+
+    async fn run(&mut self, has_problems: bool) -> Result<Vec<Problem>> {
+        let (lacking, elsewhere) = self.search(has_problems).await?;
         let mut problems = self.without_worker(elsewhere).await;
         for ((kind, part, queue, (task_type, version)), (count, first)) in lacking.0 {
             let version = version.map_or_else(String::new, |it| format!("version {it} of "));
@@ -158,14 +210,21 @@ impl Search {
         Ok(problems)
     }
 
+    /// Returns the name of a queue in the broker, if it has no consumer.
+    async fn deserted_queue(&self, queue: &str) -> Option<String> {
+        if !self.transport.capabilities().has(Capability::QueueCounts) {
+            return None;
+        }
+        let queue = Defaults::of(&self.transport).naming.task_queue(queue);
+        let info = self.transport.queue_info(&queue).await.ok()?;
+        info.is_none_or(|it| it.consumers == 0).then_some(queue)
+    }
+
     /// Only a notice, because workers may be scaled to zero.
     async fn without_worker(&mut self, schedules: Cases<String>) -> Vec<Problem> {
         let (before, mut problems) = (std::mem::take(&mut self.deserted), Vec::new());
-        let has_counts = self.transport.capabilities().has(Capability::QueueCounts);
-        for (queue, (count, first)) in schedules.0.into_iter().filter(|_| has_counts) {
-            let queue = Defaults::of(&self.transport).naming.task_queue(&queue);
-            let info = self.transport.queue_info(&queue).await;
-            if info.is_ok_and(|info| info.is_none_or(|it| it.consumers == 0)) {
+        for (queue, (count, first)) in schedules.0 {
+            if let Some(queue) = self.deserted_queue(&queue).await {
                 let message = format!(
                     "{} to queue '{queue}', such as '{}', and it has no worker; start one, or remove them",
                     counted(count, "schedule submits", "schedules submit"),

@@ -11,11 +11,11 @@ use super::{INTERVAL, Reading, Sample, Sampler, TIMEOUT, pause};
 use crate::{
     consumer::Gauge,
     service::{
-        problems::counted,
+        problems::counted_up_to_many,
         snapshot::{Problem, ProblemKind, Severity},
     },
     store::{
-        Backlog, Board, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant,
+        Backlog, Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant,
         has_run_time_scheduler,
         kinds::{PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_QUEUE},
         with_clock_of, without_worker,
@@ -79,7 +79,7 @@ impl Watch {
         if !Board::of(&self.store).may_have(kind).await {
             return Ok(Vec::new());
         }
-        let mut backlog = self.store.backlog(kind).await?;
+        let mut backlog = Counting::UpToMany.backlog(&*self.store, kind).await?;
         backlog.retain(|it| it.lane.tenant == self.tenant);
         Ok(backlog)
     }
@@ -114,7 +114,7 @@ impl Watch {
         let mut problems = Vec::new();
         for backlog in &parked {
             let (queue, tasks) =
-                (&backlog.lane.name, counted(backlog.count, "task waits", "tasks wait"));
+                (&backlog.lane.name, counted_up_to_many(backlog.count, "task waits", "tasks wait"));
             let time = now - *self.parked_since.entry(queue.clone()).or_insert(now);
             let part = self.workers().find(|(.., lane)| *lane == queue).map(|(part, ..)| part);
             // After a start or an outage, a worker needs some time to look at its tasks.

@@ -4,6 +4,7 @@
 
 mod clock;
 mod duties;
+mod earlier_handlers;
 mod handlers;
 mod jobs;
 mod outbox;

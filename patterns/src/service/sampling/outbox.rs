@@ -15,7 +15,7 @@ use crate::{
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
     store::{
-        Board, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
+        Board, Counting, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
         kinds::{OUTBOX, TASK_MERGE, UNPUBLISHED_MESSAGE},
         stranded, with_clock_of,
     },
@@ -95,7 +95,7 @@ impl Sampler {
             loop {
                 let start = env.now();
                 let reading = async {
-                    let listed = tenants.list().await?;
+                    let listed = tenants.list_with(Counting::UpToMany).await?;
                     work = listed.iter().map(|it| it.messages + it.sagas + it.parked_tasks).sum();
                     stranded(&*store, listed, &own, env.timestamp()).await
                 };

@@ -6,7 +6,7 @@ use std::{
 use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
-use crate::store::{Item, ItemChange, ItemQuery, Lane, SagaGroup, Tenant};
+use crate::store::{Item, ItemChange, ItemQuery, ItemSearch, Lane, SagaGroup, Selection, Tenant};
 
 /// How often to look again while an item is due. The caller may be unable to claim it, because of its lane.
 const DUE_POLL_INTERVAL: TimeDelta = TimeDelta::milliseconds(400);
@@ -129,6 +129,18 @@ impl Items {
     pub(super) fn next_due(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let first = self.due.values().filter_map(BTreeSet::first);
         first.map(|(due, _)| if *due > now { *due } else { now + DUE_POLL_INTERVAL }).min()
+    }
+
+    pub(super) fn search(&self, search: &ItemSearch) -> Vec<Item> {
+        let items: Box<dyn Iterator<Item = &Item>> = match search.selection {
+            Selection::Undated(owner) | Selection::Due { owner: Some(owner), .. } => {
+                Box::new(self.owned_keys(owner).map(|key| &self.by_key[key].0))
+            }
+            _ => Box::new(self.by_key.values().map(|(item, _)| item)),
+        };
+        let mut found = items.filter(|item| search.finds(item)).cloned().collect();
+        search.arrange(&mut found);
+        found
     }
 
     pub(super) fn select(&self, query: &ItemQuery) -> Vec<Item> {

@@ -18,9 +18,9 @@ use uuid::Uuid;
 
 use self::{items::Items, outbox::Outbox};
 use super::{
-    Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, Lane, OutboxMessage, OutboxQuery,
-    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
-    check_stream, encode_envelope, kinds,
+    Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, ItemSearch, Lane, OutboxMessage,
+    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent,
+    Tenant, check_stream, encode_envelope, kinds,
 };
 
 /// Keeps durable state in the memory of this process, for tests and simulations. It is lost when the process ends.
@@ -214,6 +214,17 @@ impl Store for InMemoryStore {
             state.kinds.get(kind).into_iter().flat_map(Items::lanes).cloned().collect()
         };
         Ok(count(lanes.iter()))
+    }
+
+    async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
+        let lanes = self.backlog(kind).await?.into_iter();
+        Ok(lanes.map(|it| Backlog::new(it.lane, it.count.min(max))).collect())
+    }
+
+    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+        Ok(Some(
+            self.state().kinds.get(search.kind).map(|it| it.search(search)).unwrap_or_default(),
+        ))
     }
 
     async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {

@@ -10,7 +10,8 @@ use serde::Serialize;
 use super::{lines::suffix_of, parked::parked_envelope};
 use crate::{
     store::{
-        Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Store, kinds::PARKED_TASK,
+        Backlog, Changes, Counting, Expected, Item, ItemChange, ItemQuery, Lane, Store,
+        kinds::PARKED_TASK,
     },
     work_queue::Tasks,
 };
@@ -63,7 +64,17 @@ impl ParkedTasks {
     ///
     /// See [`ParkedTasks`].
     pub async fn queues(&self) -> Result<Vec<Backlog>> {
-        let mut queues = self.store.backlog(PARKED_TASK).await?;
+        self.count(Counting::Exact).await
+    }
+
+    /// As [`queues`](Self::queues), but a count above 1,000 may be too low.
+    #[doc(hidden)]
+    pub async fn queues_up_to_many(&self) -> Result<Vec<Backlog>> {
+        self.count(Counting::UpToMany).await
+    }
+
+    async fn count(&self, counting: Counting) -> Result<Vec<Backlog>> {
+        let mut queues = counting.backlog(&*self.store, PARKED_TASK).await?;
         queues.sort_by(|a, b| a.lane.cmp(&b.lane));
         Ok(queues)
     }

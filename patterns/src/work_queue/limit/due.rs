@@ -26,7 +26,7 @@ use crate::{
     background::boxed,
     consumer::Inlet,
     store::{
-        Duty, Item, Next, Tenants, decode,
+        Counting, Duty, Item, Next, Tenants, decode,
         kinds::{LIMIT_BUCKET, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
         leases_end, needs_polling,
     },
@@ -49,7 +49,7 @@ const EAGER_CLAIMS: u32 = 50;
 /// After an outage, the leases of running tasks have ended, too. Their workers renew or settle them within this time.
 const RECOVERY_GRACE: Duration = Duration::from_secs(5);
 
-/// A count reads all parked tasks. So the interval grows by itself for each [`TASKS_PER_INTERVAL`].
+/// The count of a busy worker reads all parked tasks. So the interval grows by itself for each [`TASKS_PER_INTERVAL`].
 const COUNT_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_COUNT_INTERVAL: Duration = Duration::from_secs(600);
 const TASKS_PER_INTERVAL: u64 = 10_000;
@@ -189,12 +189,15 @@ async fn each<F: Future<Output = Result<()>>>(
 /// Reports the number of parked tasks, while there are any.
 async fn count(limiter: &Limiter, inlet: &Inlet, has_lines: &Notify) -> Infallible {
     let (mut is_idle, mut interval) = (limiter.rules.is_empty(), COUNT_INTERVAL);
+    let mut received = 0;
     loop {
         if is_idle {
             has_lines.notified().await;
         }
         is_idle = false;
-        if let Ok(lanes) = limiter.buckets.store.backlog(PARKED_TASK).await {
+        let before = std::mem::replace(&mut received, inlet.counters().received());
+        let counting = Counting::Shared { has_changed: received != before };
+        if let Ok(lanes) = counting.backlog(&*limiter.buckets.store, PARKED_TASK).await {
             let own = lanes.iter().find(|backlog| backlog.lane == limiter.parking.lane);
             inlet.counters().set_parked(own.map_or(0, |backlog| backlog.count));
             is_idle = own.is_none();

@@ -23,18 +23,15 @@ use super::{buckets::Buckets, lines::suffix_of};
 use crate::{
     consumer::Received,
     store::{
-        Changes, Item, ItemChange, ItemQuery, Lane, Store, decode, decode_envelope, encode,
+        Changes, Item, ItemChange, ItemQuery, Lane, Pages, Store, decode, decode_envelope, encode,
         encode_envelope,
         kinds::{LIMIT_LINE, PARKED_TASK},
-        visit_slowly,
     },
     work_queue::DEFAULT_PRIORITY,
 };
 
 /// After this time, other workers also look at a line with new tasks.
 const HEAD_START: Duration = Duration::from_millis(500);
-
-const PAGE: usize = 200;
 
 /// The instance with the handler may be gone by then.
 const RESERVATION: Duration = Duration::from_secs(5 * 60);
@@ -65,20 +62,28 @@ pub(crate) fn parked_envelope(item: &Item) -> Result<Envelope> {
     decode_envelope(&decode::<Parked>(&item.data)?.envelope)
 }
 
-/// Visits the messages of the parked tasks of a queue.
+/// Visits the wanted messages among the parked tasks of a queue.
 pub(in crate::work_queue) async fn visit_parked(
     store: &dyn Store,
     lane: &Lane,
+    pages: &mut Pages,
+    is_wanted: impl Fn(&Message) -> bool + Sync,
     mut visit: impl FnMut(&Message) + Send,
 ) -> Result<()> {
-    let (suffix, mut lines) = (suffix_of(&lane.name), Vec::new());
-    let line = |item: &Item| lines.extend(item.key.ends_with(&suffix).then(|| item.key.clone()));
-    visit_slowly(store, ItemQuery::new(LIMIT_LINE, PAGE), line).await?;
-    for line in lines {
-        if store.lane(LIMIT_LINE, &line).await? == *lane {
-            let query = ItemQuery::new(PARKED_TASK, PAGE).with_prefix(format!("{line}/"));
-            let task = |item: &Item| parked_envelope(item).iter().for_each(|it| visit(&it.message));
-            visit_slowly(store, query, task).await?;
+    let (suffix, query) = (suffix_of(&lane.name), ItemQuery::new(PARKED_TASK, 0));
+    // All tasks of a line have one lane, which costs a query.
+    let mut last_line = (String::new(), false);
+    while let Some(page) = pages.next(store, &query).await? {
+        for item in page {
+            let line = item.key.split('/').next().unwrap_or_default();
+            let envelope = line.ends_with(&suffix).then(|| parked_envelope(&item).ok()).flatten();
+            let Some(envelope) = envelope.filter(|it| is_wanted(&it.message)) else { continue };
+            if last_line.0 != line {
+                last_line = (line.to_owned(), store.lane(LIMIT_LINE, line).await? == *lane);
+            }
+            if last_line.1 {
+                visit(&envelope.message);
+            }
         }
     }
     Ok(())

@@ -29,6 +29,7 @@ use crate::{
         Changes, Expected, Item, ItemChange,
         kinds::{PARKED_TASK, RESUMED_TASK},
     },
+    work_queue::stored::end_parking,
 };
 
 /// The lease of a task grows by a random part of itself for each crash, up to this number of crashes.
@@ -103,7 +104,7 @@ impl Resumed {
         (info.failures, info.header_failures, info.first_failed) =
             (failures, failures, first_failed);
         let acked = Arc::new(Acked::default());
-        let delivery = Delivery::new(envelope, info, 0, Arc::clone(&acked) as _);
+        let delivery = Delivery::new(Arc::clone(&envelope), info, 0, Arc::clone(&acked) as _);
         let running = async {
             Box::pin(inlet.handle(delivery, &stored, slot)).await;
             let (is_done, unrecorded) =
@@ -111,6 +112,10 @@ impl Resumed {
             unrecorded.fetch_add(is_done.into(), Ordering::Relaxed);
             if self.settle(&limiter, is_done).await {
                 unrecorded.fetch_sub(is_done.into(), Ordering::Relaxed);
+                if is_done {
+                    let _ends_by_itself =
+                        end_parking(&*limiter.buckets.store, &envelope.message).await;
+                }
             }
         };
         let renew = || limiter.buckets.store.renew(RESUMED_TASK, self.id, self.lease).map_ok(drop);

@@ -9,11 +9,9 @@ use super::{
     usage::IMPLAUSIBLE,
 };
 use crate::store::{
-    Changes, Expected, Item, ItemChange, ItemQuery, decode, is_ahead,
+    Changes, Expected, Finder, Item, ItemChange, decode, is_ahead,
     kinds::{LIMIT_LINE, RESUMED_TASK},
 };
-
-const PAGE: usize = 200;
 
 pub(super) async fn repair(limiter: &Limiter) -> Result<()> {
     let buckets @ Buckets { store, env, lines, .. } = &*limiter.buckets;
@@ -36,14 +34,13 @@ pub(super) async fn repair(limiter: &Limiter) -> Result<()> {
 }
 
 /// Returns the items that are due more than `time` from now.
-async fn due_after(buckets: &Buckets, kind: &str, time: Duration) -> Result<Vec<Item>> {
-    let (mut query, mut found) = (ItemQuery::new(kind, PAGE), Vec::new());
-    loop {
-        let page = buckets.store.items(&query).await?;
-        let (next, latest) =
-            (page.get(PAGE - 1).map(|last| last.key.clone()), buckets.env.timestamp_after(time));
-        found.extend(page.into_iter().filter(|it| it.due.is_some_and(|due| is_ahead(due, latest))));
-        let Some(next) = next else { return Ok(found) };
-        query.after = next;
+async fn due_after(buckets: &Buckets, kind: &'static str, time: Duration) -> Result<Vec<Item>> {
+    let mut finder = Finder::due_from(kind, Some(buckets.env.timestamp_after(time)));
+    let mut found = Vec::new();
+    while !finder.has_ended() {
+        let page = finder.next(&*buckets.store).await?.into_iter().map(|(_, item)| item);
+        let latest = buckets.env.timestamp_after(time);
+        found.extend(page.filter(|it| it.due.is_some_and(|due| is_ahead(due, latest))));
     }
+    Ok(found)
 }

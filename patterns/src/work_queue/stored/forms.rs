@@ -1,15 +1,13 @@
 //! The types and versions of the tasks that wait in a store.
 
-use postrider_core::Result;
+use postrider_core::{Message, Result};
 
 use super::{marks::stored_id, record::queue_owner, records::Versioned};
 use crate::{
-    store::{Item, ItemQuery, Lane, Store, kinds::TASK, visit_slowly},
+    store::{ItemQuery, Lane, Pages, Store, kinds::TASK},
     version,
     work_queue::limit::visit_parked,
 };
-
-const PAGE: usize = 200;
 
 /// A task that will be handled later.
 #[derive(Debug, Clone, Copy)]
@@ -21,37 +19,39 @@ pub(crate) struct Form<'a> {
     pub(crate) version: Option<u32>,
 }
 
-/// Visits the unfinished stored tasks of a queue, and its other parked ones. `queue` is the name of `lane` in the broker.
+/// Visits the wanted ones among the unfinished stored tasks of a queue, and among its other parked ones. Each has its own `pages`.
+/// `queue` is the name of `lane` in the broker.
 pub(crate) async fn visit_waiting(
     store: &dyn Store,
     (lane, queue): (&Lane, &str),
+    [stored, parked]: &mut [Pages; 2],
+    is_wanted: impl Fn(Form<'_>) -> bool + Sync,
     mut visit: impl FnMut(Form<'_>) + Send,
 ) -> Result<()> {
-    let query = ItemQuery::new(TASK, PAGE).owned_by(queue_owner(&lane.tenant, queue));
-    let stored = |item: &Item| {
-        if let Ok(Versioned { record, .. }) = Versioned::decode(item)
-            && !record.status.is_finished()
-        {
-            visit(Form {
+    let query = ItemQuery::new(TASK, 0).owned_by(queue_owner(&lane.tenant, queue));
+    while let Some(page) = stored.next(store, &query).await? {
+        for item in page {
+            let Ok(Versioned { record, .. }) = Versioned::decode(&item) else { continue };
+            let form = Form {
                 name: &item.key,
                 task_type: &record.task_type,
                 version: record.type_version,
-            });
+            };
+            if !record.status.is_finished() && is_wanted(form) {
+                visit(form);
+            }
         }
-    };
-    visit_slowly(store, query, stored).await?;
-    visit_parked(store, lane, |message| {
-        // The type of another system's task may be in its body.
-        if let Some(task_type) =
-            message.message_type.as_deref().filter(|_| stored_id(message).is_none())
-        {
-            let name = message.message_id.as_deref().unwrap_or_default();
-            visit(Form {
-                name,
-                task_type,
-                version: version::header::of_own_task(&message.headers),
-            });
-        }
+    }
+    let is_wanted = |message: &Message| unstored_form(message).is_some_and(&is_wanted);
+    visit_parked(store, lane, parked, is_wanted, |it| {
+        unstored_form(it).into_iter().for_each(&mut visit);
     })
     .await
+}
+
+fn unstored_form(message: &Message) -> Option<Form<'_>> {
+    // The type of another system's task may be in its body.
+    let task_type = message.message_type.as_deref().filter(|_| stored_id(message).is_none())?;
+    let name = message.message_id.as_deref().unwrap_or_default();
+    Some(Form { name, task_type, version: version::header::of_own_task(&message.headers) })
 }

@@ -148,15 +148,20 @@ pub struct TaskQuery {
     /// A text in the ID, the type, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
     /// (as `name=value`), in any case. Default: any.
     pub text: Option<String>,
-    /// The page begins after this ID. Default: at the first task.
+    /// The page begins after this ID, or after the [`next`](TaskPage::next) of a page. Default: at the first task.
     pub after: Option<MessageId>,
+    /// Whether to begin with the tasks that have changed last. Default: false.
+    ///
+    /// Among themselves, queued tasks are in the descending order of their IDs, and done ones in that of the end of their retention.
+    /// [`after`](Self::after) must then be the `next` of a page. A store without [indexes](crate::Store::search) reads all tasks.
+    pub newest_first: bool,
     /// The maximum number of tasks, at least 1. Default: 100.
     pub max: usize,
 }
 
 impl Default for TaskQuery {
     fn default() -> Self {
-        Self { queue: None, status: None, text: None, after: None, max: 100 }
+        Self { queue: None, status: None, text: None, after: None, newest_first: false, max: 100 }
     }
 }
 
@@ -189,6 +194,13 @@ impl TaskQuery {
         self
     }
 
+    /// Sets [`newest_first`](Self::newest_first).
+    #[must_use]
+    pub const fn with_newest_first(mut self) -> Self {
+        self.newest_first = true;
+        self
+    }
+
     /// Sets [`max`](Self::max).
     #[must_use]
     pub const fn with_max(mut self, tasks: usize) -> Self {
@@ -201,7 +213,7 @@ impl TaskQuery {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct TaskPage {
-    /// The tasks, in the order of their IDs.
+    /// The tasks, in the order of the query.
     pub tasks: Vec<TaskInfo>,
     /// The [`after`](TaskQuery::after) of the next page. `None` on the last page.
     pub next: Option<MessageId>,

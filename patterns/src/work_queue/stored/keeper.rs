@@ -200,7 +200,7 @@ impl Work {
         }
     }
 
-    /// Deletes the due items of all queues. Unfinished tasks are never due.
+    /// Deletes the due items of all queues. Unfinished tasks never come due.
     async fn clean_up(&self) {
         let unless_awaited = |task: Item| async move {
             Ok((!step_task::is_awaited(&*self.records.store, &task.key).await?).then(Changes::new))

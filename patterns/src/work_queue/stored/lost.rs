@@ -8,6 +8,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Capability, ErrorKind, Escaped, QueueInfo, Result, Transport};
 use tokio::{sync::Notify, time::sleep};
+use uuid::Uuid;
 
 use super::{
     StoredStatus,
@@ -16,13 +17,13 @@ use super::{
     records::{Records, Versioned},
     roll_call::{self, Answers},
     spare,
-    suspects::Suspects,
+    suspects::{Cursor, Suspects},
 };
 use crate::{
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
-        Alarms, Changes, ItemChange, ItemQuery, Lane, Reporter, Tenant, encode,
-        kinds::{TASK, TASK_DISPATCH},
+        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, Reporter, Tenant, encode, is_ahead,
+        kinds::{PARKED_TASK, TASK, TASK_DISPATCH, TASK_SEARCH},
         needs_polling,
     },
 };
@@ -40,6 +41,9 @@ const RECORDING_TIME: Duration = Duration::from_secs(5);
 
 /// The pause is at least this multiple of the time that reading the store has taken.
 const PAUSE_FACTOR: u32 = 20;
+
+/// After this time, another process may join the search among the parked tasks.
+const TURN: Duration = Duration::from_secs(30);
 
 const CONCURRENT_COMMITS: usize = 64;
 
@@ -78,7 +82,7 @@ impl Search<'_> {
         let (store, env) = (&self.records.store, self.transport.env());
         let mut changes = store.subscribe();
         let reporter = Reporter::new(store, "lost tasks not searched").about(self.queue);
-        let (mut cursor, mut undecided, mut quiet_since) = (String::new(), None, env.now());
+        let (mut cursor, mut undecided, mut quiet_since) = (None, None, env.now());
         sleep(INTERVAL).await;
         loop {
             changes.mark_unchanged();
@@ -122,7 +126,7 @@ impl Search<'_> {
         self.obstacles.add(Obstacle { queue: queue.to_owned(), reason })
     }
 
-    async fn round(&self, cursor: &mut String) -> Result<Round> {
+    async fn round(&self, cursor: &mut Option<Cursor>) -> Result<Round> {
         let Self { transport, records, queue, .. } = *self;
         let (tenant, env) = (Tenant::of(transport), transport.env());
         let owner = queue_owner(&tenant, queue);
@@ -137,8 +141,10 @@ impl Search<'_> {
         let start = env.now();
         let mut suspects = Suspects::find(records, owner, cursor).await?;
         let next = suspects.next.filter(|_| suspects.is_empty());
-        suspects.clear_stored(records, &tenant).await?;
-        // Many delayed or parked tasks make the search slow. It then runs less often.
+        if !suspects.is_empty() && !self.clear_in_turn(&mut suspects, owner, &tenant).await? {
+            return Ok(Round::Waiting(Duration::ZERO));
+        }
+        // Many tasks can make the search slow, above all in a store without indexes. It then runs less often.
         let rest = (env.now() - start) * PAUSE_FACTOR;
         if suspects.is_empty() {
             sleep(rest.saturating_sub(INTERVAL)).await;
@@ -147,6 +153,37 @@ impl Search<'_> {
         }
         sleep(SECOND_LOOK).await;
         self.decide(suspects, &tenant).await
+    }
+
+    /// Removes the suspects whose messages are in the store. Returns false if another process does that, because it can read
+    /// all parked tasks. Those that it finds there are no suspects for the others afterwards.
+    async fn clear_in_turn(
+        &self,
+        suspects: &mut Suspects,
+        owner: Uuid,
+        tenant: &Tenant,
+    ) -> Result<bool> {
+        let Self { records, .. } = *self;
+        let store = &*records.store;
+        if store.items(&ItemQuery::new(PARKED_TASK, 1)).await?.is_empty() {
+            return suspects.clear_stored(records, tenant).await.map(|()| true);
+        }
+        let (key, now) = (owner.to_string(), records.now());
+        let expected = match store.item(TASK_SEARCH, &key).await? {
+            None => Expected::Absent,
+            Some(turn) if turn.due.is_some_and(|end| end > now && !is_ahead(end - TURN, now)) => {
+                return Ok(false);
+            }
+            Some(ended) => Expected::Version(ended.version),
+        };
+        let turn = ItemChange::put(TASK_SEARCH, &*key, "").due_at(now + TURN).owned_by(owner);
+        match store.commit(Changes::new().item(turn.expect(expected))).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => return Ok(false),
+            taken => taken?,
+        }
+        let cleared = suspects.clear_stored(records, tenant).await;
+        store.commit(Changes::new().item(ItemChange::delete(TASK_SEARCH, key))).await?;
+        cleared.map(|()| true)
     }
 
     async fn decide(&self, mut suspects: Suspects, tenant: &Tenant) -> Result<Round> {

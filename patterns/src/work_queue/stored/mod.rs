@@ -10,6 +10,7 @@ mod forms;
 mod info;
 mod keeper;
 mod key_end;
+mod listing;
 mod lost;
 mod marks;
 mod merger;
@@ -29,6 +30,7 @@ mod tasks;
 mod turns;
 mod unique_key;
 mod waiters;
+mod waiting;
 
 pub(super) use self::{
     debounce::Debounce,
@@ -42,6 +44,7 @@ pub(super) use self::{
     run::Run,
     submission_key::SubmissionKey,
     turns::Turns,
+    waiting::end_parking,
 };
 pub(crate) use self::{
     dispatch::dispatched_envelopes,
@@ -50,6 +53,7 @@ pub(crate) use self::{
 };
 pub use self::{
     info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},
+    listing::TaskCount,
     status::StoredStatus,
     tasks::Tasks,
 };

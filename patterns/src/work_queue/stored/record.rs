@@ -8,7 +8,7 @@ use postrider_core::{Message, Result};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{StoredStatus, excerpt::Excerpt, marks, step_task};
+use super::{StoredStatus, excerpt::Excerpt, marks, step_task, waiting};
 use crate::{
     codec::Codec,
     error::{ErrorClass, HandlerError, codes, shorten},
@@ -133,7 +133,8 @@ impl Record {
     }
 
     /// Returns the change that writes the record. It is due when it can be deleted, and has an owner while that worker
-    /// should cancel its handler. Otherwise its [queue](queue_owner) owns it while its message is expected.
+    /// should cancel its handler. Otherwise its [queue](queue_owner) owns it while its message is expected,
+    /// and it is [due far ahead](waiting) if that takes long.
     pub(super) fn put(&self, id: &str, version: Option<u64>) -> Result<ItemChange> {
         let expected = version.map_or(Expected::Absent, Expected::Version);
         let mut change = ItemChange::put(TASK, id, encode(self)?).expect(expected);
@@ -144,8 +145,14 @@ impl Record {
                 self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
         } else if change.owner.is_none() && (self.expected_at.is_some() || self.is_awaited) {
             change.owner = Some(queue_owner(&self.tenant, &self.queue));
+            change.due = self.delayed_until().and_then(waiting::due_for);
         }
         Ok(change)
+    }
+
+    /// Returns when the message is expected, if that is long after the last change.
+    pub(super) fn delayed_until(&self) -> Option<DateTime<Utc>> {
+        self.expected_at.filter(|expected| *expected - self.updated_at > waiting::LONG)
     }
 
     /// As [`put`](Self::put), with the notice for a saga that waits for the end of the task.

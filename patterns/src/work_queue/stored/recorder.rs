@@ -21,7 +21,7 @@ use super::{
 use crate::{
     background::{self, Failures},
     codec::Codec,
-    consumer::{Counters, Disposition, Obstacles, StoreWait},
+    consumer::{Counters, Disposition, Obstacles, Received, StoreWait},
     error::{ErrorClass, HandlerError, codes},
     message::{headers, status_queue},
     store::{Store, Tenant},
@@ -109,17 +109,19 @@ impl Recorder {
         message: &Message,
         info: &DeliveryInfo,
         (codec, submitted): (Codec, Option<DateTime<Utc>>),
-        expires: Option<Instant>,
+        received: &Received<'_>,
         mut wait: StoreWait,
     ) -> Begun {
         self.demand.cancel();
+        let expires = received.expires;
         let id = marks::stored_id(message).unwrap_or_default();
         let submitted = submitted.unwrap_or_else(|| self.shared.records.now());
         let fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
         let is_first = !info.redelivered && info.attempt == 1 && fresh.redrives == 0;
         let is_cancelled = self.shared.cancelled.contains(id);
-        let assumed =
-            (is_first && !is_cancelled).then(|| Versioned { record: fresh.clone(), version: 1 });
+        // The search for lost tasks changes the version of a parked one.
+        let assumed = (is_first && !is_cancelled && received.stored.is_none())
+            .then(|| Versioned { record: fresh.clone(), version: 1 });
         let run = Run::new(&self.shared, id, codec, wait.clone(), assumed);
         // The handler of an earlier delivery may still run, and a saga undoes its task as soon as that has ended. If the
         // worker has vanished, the saga ends the task.

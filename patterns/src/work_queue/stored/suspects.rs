@@ -15,11 +15,13 @@ use super::{
     presence::Presence,
     record::Record,
     records::{Records, Versioned},
+    waiting,
 };
 use crate::{
     consumer::RetryPolicy,
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, OutboxQuery, Tenant, decode, is_ahead,
+        Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Selection,
+        Tenant, decode, is_ahead,
         kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
     },
     work_queue::limit::parked_envelope,
@@ -33,6 +35,7 @@ const MAX_SUSPECTS: usize = 100_000;
 
 /// Items can contain messages.
 const PAGE: usize = 200;
+const FIRST_PAGE: usize = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
@@ -42,32 +45,78 @@ pub(super) struct Suspects {
     pub(super) next: Option<DateTime<Utc>>,
 }
 
+/// Reads the tasks of a queue that may be overdue: first those that do not [wait long](waiting), and then the others by their time.
+#[derive(Debug)]
+pub(super) struct Cursor {
+    finder: Finder,
+    has_reached_waiting: bool,
+}
+
+impl Cursor {
+    fn new(selection: Selection) -> Self {
+        // Usually, the first waiting task shows that none is overdue.
+        let finder = Finder::new([(TASK, selection)], None, FIRST_PAGE);
+        Self { finder, has_reached_waiting: matches!(selection, Selection::Due { .. }) }
+    }
+}
+
 impl Suspects {
-    /// Reads the records of `owner` after the ID `cursor`, and moves that on.
-    pub(super) async fn find(records: &Records, owner: Uuid, cursor: &mut String) -> Result<Self> {
+    /// Reads the records of `owner`. If there are too many suspects, it leaves the position of the next search in `rest`.
+    pub(super) async fn find(
+        records: &Records,
+        owner: Uuid,
+        rest: &mut Option<Cursor>,
+    ) -> Result<Self> {
         let (mut found, mut presences) = (Self::default(), BTreeMap::new());
+        let mut cursor = rest.take().unwrap_or_else(|| Cursor::new(Selection::Undated(owner)));
         while found.versions.len() < MAX_SUSPECTS {
-            let query = ItemQuery::new(TASK, PAGE).owned_by(owner).with_after(&*cursor);
-            let page = records.store.items(&query).await?;
-            *cursor = page.get(PAGE - 1).map(|last| last.key.clone()).unwrap_or_default();
-            for item in page {
-                let Ok(Versioned { record, version }) = Versioned::decode(&item) else { continue };
-                let now = records.now();
-                let overdue_at = match overdue_at(&record, now) {
-                    _ if is_running(records, &record, &mut presences).await? => now + GRACE,
-                    time => time,
-                };
-                if overdue_at <= now {
-                    found.versions.insert(item.key, version);
-                } else {
-                    found.next = Some(found.next.map_or(overdue_at, |next| next.min(overdue_at)));
-                }
+            let page = cursor.finder.next(&*records.store).await?;
+            let is_scanning = cursor.finder.is_scanning();
+            let last_waits =
+                page.last().and_then(|(_, it)| waiting::until(it)) > Some(records.now());
+            let unmarked = found.add(records, page, &mut presences).await?;
+            if !is_scanning {
+                waiting::commit_unless_changed(&*records.store, unmarked).await?;
             }
-            if cursor.is_empty() {
-                break;
+            if !cursor.finder.has_ended() && (is_scanning || !last_waits) {
+                continue;
+            }
+            if is_scanning || cursor.has_reached_waiting {
+                return Ok(found);
+            }
+            cursor = Cursor::new(Selection::Due { owner: Some(owner), is_descending: false });
+        }
+        *rest = Some(cursor);
+        Ok(found)
+    }
+
+    /// Returns changes that give a due time to the delayed tasks of earlier releases.
+    async fn add(
+        &mut self,
+        records: &Records,
+        page: Vec<(Position, Item)>,
+        presences: &mut BTreeMap<Uuid, Presence>,
+    ) -> Result<Vec<ItemChange>> {
+        let mut unmarked = Vec::new();
+        for (_, item) in page {
+            let Ok(Versioned { record, version }) = Versioned::decode(&item) else { continue };
+            let now = records.now();
+            let overdue_at = match overdue_at(&record, now) {
+                _ if is_running(records, &record, presences).await? => now + GRACE,
+                time => time.max(waiting::until(&item).unwrap_or(time)),
+            };
+            if overdue_at <= now {
+                self.versions.insert(item.key, version);
+                continue;
+            }
+            self.next = Some(self.next.map_or(overdue_at, |next| next.min(overdue_at)));
+            if item.due.is_none() && record.delayed_until() > Some(now + waiting::LONG) {
+                let put = record.put(&item.key, Some(version))?;
+                // With the stored data, which may have fields of a later release.
+                unmarked.push(ItemChange { data: Some(item.data), ..put });
             }
         }
-        Ok(found)
+        Ok(unmarked)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -89,10 +138,15 @@ impl Suspects {
             let mut query = ItemQuery::new(kind, PAGE);
             while !self.is_empty() {
                 let page = records.store.items(&query).await?;
+                let mut cleared = Vec::new();
                 for item in &page {
                     for envelope in envelopes(records, kind, item).await? {
-                        self.versions.remove(envelope.message.message_id.as_deref().unwrap_or(""));
+                        let id = envelope.message.message_id.as_deref().unwrap_or("");
+                        cleared.extend(self.versions.remove_entry(id));
                     }
+                }
+                if kind == PARKED_TASK {
+                    waiting::while_parked(&*records.store, cleared, records.now()).await?;
                 }
                 let Some(last) = page.get(PAGE - 1) else { break };
                 query.after.clone_from(&last.key);

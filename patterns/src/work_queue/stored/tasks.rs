@@ -15,7 +15,7 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
-    CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery,
+    CancelOutcome, StoredStatus, TaskInfo,
     keeper::{Keeper, Role},
     marks::{is_key, stored_id},
     presence::Presence,
@@ -28,7 +28,7 @@ use crate::{
     consumer::{Awaited, Obstacles},
     io::Declarations,
     message::MessageId,
-    store::{Changes, ItemQuery, Store, Tenant, Tenants, kinds::TASK},
+    store::{Changes, Store, Tenant, Tenants},
     work_queue::TaskError,
 };
 
@@ -43,11 +43,6 @@ const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The clock of the store may be a little behind its last reading.
 const ALARM_MARGIN: Duration = Duration::from_millis(20);
-
-const LIST_PAGE: usize = 200;
-
-/// The number of records that one call of `list` reads at most.
-const MAX_SCANNED: usize = 10_000;
 
 /// Reads, awaits and cancels [stored](crate::SubmitOptions::stored) tasks by their IDs, in any process. Clones share
 /// their background work.
@@ -233,52 +228,6 @@ impl Tasks {
         })
     }
 
-    /// Returns tasks in the order of their IDs, which is that of their submission unless a schedule or a caller has chosen them.
-    /// Cancellation safe.
-    ///
-    /// A call reads at most 10,000 tasks, so a page can be short or empty although it has a [next](TaskPage::next) one.
-    /// Tasks that only a later release can read are left out.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the maximum of the query is 0, and the errors of the store.
-    pub async fn list(&self, query: &TaskQuery) -> Result<TaskPage> {
-        if query.max == 0 {
-            return Err(Error::new(ErrorKind::Invalid, "list", "the maximum is 0; set at least 1"));
-        }
-        let (mut page, mut presences, mut tenants) =
-            (TaskPage::default(), BTreeMap::new(), BTreeMap::new());
-        let mut items = ItemQuery::new(TASK, LIST_PAGE);
-        // No key contains NUL, and PostgreSQL refuses it.
-        let after = query.after.as_ref().and_then(|id| id.as_str().split('\0').next());
-        after.unwrap_or_default().clone_into(&mut items.after);
-        for _ in 0..MAX_SCANNED / LIST_PAGE {
-            let found = self.records.store.items(&items).await?;
-            let is_last = found.len() < LIST_PAGE;
-            for item in found {
-                if page.tasks.len() == query.max {
-                    return Ok(TaskPage { next: Some(items.after.into()), ..page });
-                }
-                items.after.clone_from(&item.key);
-                let Ok(Versioned { record, .. }) = Versioned::decode(&item) else { continue };
-                let is_visible = match tenants.entry(record.tenant.clone()) {
-                    Entry::Occupied(known) => *known.get(),
-                    Entry::Vacant(new) => *new.insert(self.sees(&record.tenant).await?),
-                };
-                if is_visible && query.queue.as_ref().is_none_or(|queue| *queue == record.queue) {
-                    let task = self.describe(item.key.into(), record, &mut presences).await?;
-                    let is_wanted = query.status.is_none_or(|it| it == task.status)
-                        && query.text.iter().all(|it| task.contains(it));
-                    page.tasks.extend(is_wanted.then_some(task));
-                }
-            }
-            if is_last {
-                return Ok(page);
-            }
-        }
-        Ok(TaskPage { next: Some(items.after.into()), ..page })
-    }
-
     /// Returns whether a task is unfinished. If so, the loss of its message will be noticed.
     pub(crate) async fn holds_up(&self, id: &MessageId) -> Result<bool> {
         let is_unfinished = self.get(id).await?.is_some_and(|task| !task.status.is_finished());
@@ -375,7 +324,7 @@ impl Tasks {
         Ok(self.sees(&record.tenant).await?.then_some(record))
     }
 
-    async fn sees(&self, tenant: &Tenant) -> Result<bool> {
+    pub(super) async fn sees(&self, tenant: &Tenant) -> Result<bool> {
         if self.tenant.as_ref().is_none_or(|own| own == tenant) {
             return Ok(true);
         }
@@ -410,7 +359,7 @@ impl Tasks {
 
     /// Adds what the worker of a running task knows. If it has vanished, the broker has queued the task again, and
     /// a requested cancellation takes effect.
-    async fn describe(
+    pub(super) async fn describe(
         &self,
         id: MessageId,
         record: Record,

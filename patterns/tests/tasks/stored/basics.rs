@@ -33,6 +33,7 @@ tests! {
         thousands_of_waiters_share_their_reads,
         concurrent_first_submissions_share_their_declarations,
         lists_tasks_in_pages,
+        a_store_without_indexes_lists_the_newest_first_too,
         tenants_see_only_their_tasks;
 }
 
@@ -293,4 +294,22 @@ async fn tenants_see_only_their_tasks(world: &World) {
     let (from, to) = (Tenant::of(&setup.transport), Tenant::of(&staging));
     Tenants::new(&setup.store).reassign(&from, &to).await.unwrap();
     assert!(other.get(&id).await.unwrap().is_some());
+}
+
+async fn a_store_without_indexes_lists_the_newest_first_too(world: &World) {
+    let (setup, mut ids) = (Setup::new(world).await, Vec::new());
+    for number in 0..3 {
+        ids.insert(0, setup.submit(number).await);
+        sleep(2 * SECOND).await;
+    }
+    setup.tasks.cancel(&ids[2]).await.unwrap();
+    ids.rotate_right(1);
+    let tasks = Tasks::new(&setup.counting().0);
+    let query = TaskQuery::default().with_newest_first().with_max(2);
+    let first = tasks.list(&query).await.unwrap();
+    let second = tasks.list(&query.with_after(first.next.unwrap())).await.unwrap();
+    assert!(first.tasks.iter().chain(&second.tasks).map(|it| &it.id).eq(&ids));
+    assert_eq!(second.next, None);
+    let cancelled = tasks.list(&TaskQuery::default().with_status(StoredStatus::Cancelled)).await;
+    assert!(cancelled.unwrap().tasks.iter().map(|it| &it.id).eq(&ids[..1]));
 }

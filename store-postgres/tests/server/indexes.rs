@@ -1,0 +1,76 @@
+//! The indexes of searches are built apart from the start and the writers.
+
+use std::time::Duration;
+
+use futures_util::future::join;
+use postrider_core::ErrorKind;
+use postrider_patterns::store::{Changes, ItemChange, Store, has_indexes};
+use postrider_store_postgres::{MIGRATIONS, PostgresStore, index_statements};
+use tokio::time::sleep;
+
+use crate::support::{TestDatabase, connect, execute, server_url};
+
+/// With the tables of an earlier release.
+async fn without_indexes() -> TestDatabase {
+    let database = TestDatabase::create().await;
+    execute(&database.url, &MIGRATIONS.concat()).await;
+    database
+}
+
+#[tokio::test]
+async fn a_build_holds_up_no_start_or_commit_and_is_repeated_after_an_interruption() {
+    let database = without_indexes().await;
+    // A build waits for this transaction.
+    let writer = connect(&database.url).await;
+    writer
+        .batch_execute("begin; insert into postrider.items values ('k', '', 1, '')")
+        .await
+        .unwrap();
+    let (store, observer) = (database.open().await, connect(&database.url).await);
+    assert!(!has_indexes(&store).await.unwrap());
+    let interrupt = async {
+        let waiting = "select pid from pg_stat_progress_create_index
+            where datname = current_database() and phase = 'waiting for writers before build'";
+        while observer.query(waiting, &[]).await.unwrap().is_empty() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let other = database.open().await;
+        other.commit(Changes::new().item(ItemChange::put("saga", "a", ""))).await.unwrap();
+        assert_eq!(other.backlog_up_to("saga", 5).await.unwrap()[0].count, 1);
+        observer
+            .batch_execute(&format!("select pg_cancel_backend(pid) from ({waiting}) it"))
+            .await
+            .unwrap();
+    };
+    assert!(join(store.build_indexes(), interrupt).await.0.is_err());
+    assert!(!has_indexes(&database.open().await).await.unwrap());
+
+    writer.batch_execute("commit").await.unwrap();
+    let other = database.open().await;
+    let (first, second) = join(store.build_indexes(), other.build_indexes()).await;
+    first.and(second).unwrap();
+    assert!(has_indexes(&store).await.unwrap() && has_indexes(&other).await.unwrap());
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn a_user_who_does_not_own_the_tables_uses_the_indexes_of_an_administrator() {
+    let database = without_indexes().await;
+    let user = format!("user_{}", database.name);
+    let grants = format!(
+        "create role {user}; grant usage on schema postrider to {user};
+        grant select, insert, update, delete on all tables in schema postrider to {user}"
+    );
+    execute(&database.url, &grants).await;
+    let url = format!("{}?options=-c%20role%3D{user}", database.url);
+    let store = PostgresStore::connect(&url).await.unwrap();
+    assert_eq!(store.build_indexes().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    for statement in index_statements(&url).unwrap() {
+        execute(&database.url, &statement).await;
+    }
+    store.build_indexes().await.unwrap();
+    assert!(has_indexes(&store).await.unwrap());
+    store.commit(Changes::new().item(ItemChange::put("saga", "a", ""))).await.unwrap();
+    database.delete().await;
+    execute(&server_url(), &format!("drop role {user}")).await;
+}
