@@ -179,7 +179,8 @@ async fn rows_beside(copies: usize) -> [usize; 4] {
 #[tokio::test(start_paused = true)]
 async fn waiting_and_finished_work_is_not_read() {
     let (few, many) = (rows_beside(1_100).await, rows_beside(3_300).await);
-    assert!(few.iter().zip(many).all(|(few, many)| many < few + 100), "{few:?} {many:?}");
+    // The slow check of the schedules ends later.
+    assert!(few.iter().zip(many).all(|(few, many)| many <= few + few / 20), "{few:?} {many:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,7 +38,7 @@ pub(crate) enum Indexes {
 
 /// Returns the statements that create the indexes of a store, for the schema in its URL, without connecting.
 ///
-/// With them, lists and regular checks do not read all tasks and sagas. A store creates them by itself if its user owns the tables.
+/// The indexes keep lists and regular checks from reading all tasks and sagas. A store builds them if its user owns the tables.
 /// Each statement needs to run outside of a transaction, and lets the writers go on.
 ///
 /// # Errors

@@ -11,7 +11,7 @@ const PAUSE_FACTOR: u32 = 4;
 const PAGE: usize = 200;
 const PAGES_OF_SLICE: usize = 5;
 
-/// Reads all items of a query, or each time the next slice of them. The store has most of its time for other work meanwhile.
+/// Reads the items of a query in visits. A visit covers all items or the next slice, and pauses between pages to leave the store to other work.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
     after: String,
@@ -40,7 +40,7 @@ impl Pages {
         self.is_complete && self.has_ended
     }
 
-    /// Returns the next page of `query`, whose position and maximum are ignored. `None` at the end of the visit.
+    /// Returns the next page, or `None` at the end of the visit. It ignores the position and the maximum of `query`.
     pub(crate) async fn next(
         &mut self,
         store: &dyn Store,

@@ -174,7 +174,7 @@ impl Search {
             if let Some((own, _)) = worker.counters.demand.handlers.get() {
                 let is_unused =
                     |name: &str, version| is_clean && lacks_handler(&worker, name, version);
-                // What it has found matters more. The next search repeats this.
+                // A failed update must not hide the problems that were found. The next search repeats it.
                 let _reported_by_the_probe = handlers.update(&*self.store, own, is_unused).await;
             }
         }

@@ -155,8 +155,8 @@ impl Search<'_> {
         self.decide(suspects, &tenant).await
     }
 
-    /// Removes the suspects whose messages are in the store. Returns false if another process does that, because it can read
-    /// all parked tasks. Those that it finds there are no suspects for the others afterwards.
+    /// Removes the suspects whose messages are in the store. This can read all parked tasks, so only one process does it
+    /// at a time, and marks the parked ones for all. Returns false if another process has the turn.
     async fn clear_in_turn(
         &self,
         suspects: &mut Suspects,

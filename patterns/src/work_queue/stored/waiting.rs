@@ -53,7 +53,7 @@ pub(super) async fn while_parked(
     commit_unless_changed(store, changes.collect()).await
 }
 
-/// Lets the search look at a parked task again, whose message may have returned to the broker without a change of its record.
+/// Returns a task to the search after its parking. Its message may have gone back to the broker without a change of its record.
 pub(in crate::work_queue) async fn end_parking(store: &dyn Store, message: &Message) -> Result<()> {
     let Some(id) = stored_id(message) else { return Ok(()) };
     let is_waiting = |item: &Item| item.due.is_some() && item.owner.is_some();
