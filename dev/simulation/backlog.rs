@@ -141,11 +141,13 @@ async fn rows_beside(copies: usize) -> [usize; 4] {
     post.start_saga("nap", "sleeper", &1).await.unwrap();
     post.start_saga("nap", "finished", &0).await.unwrap();
     post.set_schedule(Schedule::every("yearly", 365 * DAY), &CHORE).await.unwrap();
+    sleep(SECOND).await;
+    shop.multiply("postrider.parked_task", None, copies).await;
     sleep(MINUTE).await;
     for id in [&*done, &*delayed, &*parked] {
         shop.multiply(TASK, Some(id.as_str()), copies).await;
     }
-    for kind in ["saga", "finished_saga", "postrider.parked_task", "postrider.run_time_schedule"] {
+    for kind in ["saga", "finished_saga", "postrider.run_time_schedule"] {
         shop.multiply(kind, None, copies).await;
     }
     sleep(20 * SECOND).await;
@@ -260,4 +262,31 @@ async fn lists_begin_with_the_newest_and_show_everything_once() {
         counts.iter().filter(|it| it.found > 0).map(|it| (it.status.as_str(), it.found)).collect();
     assert_eq!(counts, [("done", 4), ("failed", 4), ("queued", 4)].into());
     assert!(Tasks::new(store).list(&newest.with_after(tasks[0].clone())).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parked_task_that_is_gone_or_unreadable_is_noticed() {
+    const PARKED: &str = "postrider.parked_task";
+    let shop @ Shop { post, store, .. } = &Shop::new();
+    let service = shop.service().start().await.unwrap();
+    let mut ids = Vec::new();
+    for _ in 0..3 {
+        ids.push(post.submit_with(&Rationed, stored()).await.unwrap());
+        sleep(MINUTE).await;
+    }
+    let [torn, gone] = store.items(&ItemQuery::new(PARKED, 3)).await.unwrap().try_into().unwrap();
+    let mut record = ItemChange::put(TASK, "torn", "\u{1}");
+    record.owner = store.item(TASK, ids[2].as_str()).await.unwrap().unwrap().owner;
+    let changes = [
+        ItemChange::put(PARKED, &*torn.key, "\u{1}"),
+        ItemChange::delete(PARKED, gone.key),
+        record,
+    ];
+    store.commit(changes.into_iter().fold(Changes::new(), Changes::item)).await.unwrap();
+    sleep(7 * MINUTE).await;
+    assert_eq!(shop.list(TaskQuery::default().with_status(StoredStatus::Failed)).await.len(), 2);
+    let problems = problems(&service);
+    for kind in [TASK, PARKED] {
+        assert!(problems.contains(&format!("of the kind '{kind}' is unreadable")), "{problems}");
+    }
 }

@@ -26,6 +26,17 @@ const TURN: &str =
     "begin isolation level read committed; set local idle_in_transaction_session_timeout = 0;
     select pg_try_advisory_xact_lock(hashtext('postrider'), 3)";
 
+/// `if not exists` also accepts an index that an interrupted build has left.
+const CHECK: &str = "do $$
+declare
+    invalid text := (select string_agg(indexrelid::regclass::text, ', ') from pg_index
+        where indrelid = pg_typeof(null::postrider.items)::text::regclass and not indisvalid);
+begin
+    if invalid is not null then
+        raise exception 'an interrupted build has left %; run `reindex index concurrently` for each', invalid;
+    end if;
+end $$";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Indexes {
     Complete,
@@ -39,14 +50,15 @@ pub(crate) enum Indexes {
 /// Returns the statements that create the indexes of a store, for the schema in its URL, without connecting.
 ///
 /// The indexes keep lists and regular checks from reading all tasks and sagas. A store builds them if its user owns the tables.
-/// Each statement needs to run outside of a transaction, and lets the writers go on.
+/// Each statement needs to run outside of a transaction, and lets the writers go on. The last one fails if an index is not valid.
 ///
 /// # Errors
 ///
 /// `Invalid` if the URL is invalid.
 pub fn index_statements(url: &str) -> Result<Vec<String>> {
     let schema = Url::parse(url)?.schema;
-    Ok(indexes().iter().map(|index| creation(&schema, index, "concurrently")).collect())
+    let creations = indexes().map(|index| creation(&schema, &index, "concurrently"));
+    Ok(creations.into_iter().chain([schema.rewrite(CHECK)]).collect())
 }
 
 fn creation(schema: &Schema, (name, definition): &(&str, String), manner: &str) -> String {

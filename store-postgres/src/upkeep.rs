@@ -16,7 +16,7 @@ const CHECK: Duration = Duration::from_secs(15);
 /// Autovacuum comes once a minute at most, so a shorter transaction hardly delays it.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The pause after a build has failed, and between two looks at complete indexes. Each build reads the whole table.
+/// Between two looks at complete indexes. The pause after failed builds grows to this, because each reads the whole table.
 const INDEX_PAUSE: Duration = Duration::from_secs(10 * 60);
 
 /// Returns after the store has been dropped.
@@ -61,7 +61,7 @@ async fn build_indexes(database: &Weak<Database>) {
                 if !database.has_indexes() {
                     tracing::warn!(error = %Escaped(&error), "indexes of the store not built; retrying");
                 }
-                INDEX_PAUSE
+                (2 * pause).min(INDEX_PAUSE)
             }
         };
     }

@@ -46,6 +46,9 @@ async fn a_build_holds_up_no_start_or_commit_and_is_repeated_after_an_interrupti
     assert!(!has_indexes(&database.open().await).await.unwrap());
 
     writer.batch_execute("commit").await.unwrap();
+    let check = index_statements(&database.url).unwrap().pop().unwrap();
+    let error = observer.batch_execute(&check).await.unwrap_err();
+    assert!(format!("{error:?}").contains("has left postrider.items_status"), "{error:?}");
     let other = database.open().await;
     let (first, second) = join(store.build_indexes(), other.build_indexes()).await;
     first.and(second).unwrap();

@@ -84,6 +84,7 @@ pub struct SagaQuery {
     /// Whether to begin with the sagas that have ended last, or started last if they are unfinished. Default: false.
     ///
     /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
+    /// A saga that ends between two pages can be missed.
     /// With a [`prefix`](Self::prefix), or in a store without [indexes](crate::Store::search), a page can read all sagas.
     pub newest_first: bool,
     /// The maximum number of sagas.

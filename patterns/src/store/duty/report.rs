@@ -207,7 +207,8 @@ impl Reporter {
         }
     }
 
-    pub(super) fn unreadable(&self, key: &str, lease: Duration, error: &Error) {
+    /// Reports an item of the kind that it is [about](Self::about), until a little after `lease`.
+    pub(crate) fn unreadable(&self, key: &str, lease: Duration, error: &Error) {
         let failure = Series::new(error, lease.saturating_add(CLAIM_TIME));
         let mut reports = self.board.reports();
         let report = reports.0.entry(self.key.clone()).or_default();

@@ -18,7 +18,7 @@ use super::{
     definition::DEFAULT_LEASE,
     further::{First, Full, Further},
     lines,
-    parked::Parked,
+    parked::{Parked, SET_ASIDE},
     resumed::{Resumed, is_suspect},
     rules::{Bucket, is_for_others},
     usage::{Bounds, millis},
@@ -426,7 +426,7 @@ impl Drain {
     }
 
     async fn set_aside(&self, item: Item) -> Result<Round> {
-        let aside = ItemChange::put(PARKED_TASK, format!("unreadable/{}", item.key), item.data);
+        let aside = ItemChange::put(PARKED_TASK, format!("{SET_ASIDE}{}", item.key), item.data);
         let changes = Changes::new()
             .item(ItemChange::delete(PARKED_TASK, item.key).expect(Expected::Version(item.version)))
             .item(aside.in_lane(self.limiter.parking.lane.clone()));

@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use postrider_core::{ErrorKind, Escaped, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use tokio::{sync::Notify, time::sleep};
 
 use super::{
@@ -20,13 +20,14 @@ use super::{
     buckets::{self, Buckets},
     drain::Drain,
     lines::NewLines,
+    parked::{SET_ASIDE, parked_envelope},
     resumed, wrong_clock,
 };
 use crate::{
     background::boxed,
     consumer::Inlet,
     store::{
-        Counting, Duty, Item, Next, Tenants, decode,
+        Counting, Duty, Item, ItemQuery, Next, Reporter, Tenants, decode,
         kinds::{LIMIT_BUCKET, LIMIT_LINE, PARKED_TASK, RESUMED_TASK},
         leases_end, needs_polling,
     },
@@ -209,7 +210,25 @@ async fn count(limiter: &Limiter, inlet: &Inlet, has_lines: &Notify) -> Infallib
             let total: u64 = lanes.iter().map(|backlog| backlog.count).sum();
             let factor = u32::try_from(1 + total / TASKS_PER_INTERVAL).unwrap_or(u32::MAX);
             interval = COUNT_INTERVAL.saturating_mul(factor).min(MAX_COUNT_INTERVAL);
+            if !is_idle {
+                let _reported_by_the_probe = report_set_aside(limiter, interval).await;
+            }
         }
         sleep(interval).await;
     }
+}
+
+/// Keeps the first tasks that workers could not read as problems, until the next look after `interval`.
+async fn report_set_aside(limiter: &Limiter, interval: Duration) -> Result<()> {
+    let store = &limiter.buckets.store;
+    let reporter = Reporter::new(store, "a parked task is set aside").about(PARKED_TASK);
+    let unknown = || Error::new(ErrorKind::Invalid, "decode", "another release could not read it");
+    for item in store.items(&ItemQuery::new(PARKED_TASK, 5).with_prefix(SET_ASIDE)).await? {
+        reporter.unreadable(
+            &item.key,
+            interval,
+            &parked_envelope(&item).err().unwrap_or_else(unknown),
+        );
+    }
+    Ok(())
 }

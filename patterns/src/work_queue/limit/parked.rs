@@ -33,6 +33,9 @@ use crate::{
 /// After this time, other workers also look at a line with new tasks.
 const HEAD_START: Duration = Duration::from_millis(500);
 
+/// Precedes the key of a task that a worker could not read.
+pub(super) const SET_ASIDE: &str = "unreadable/";
+
 /// The instance with the handler may be gone by then.
 const RESERVATION: Duration = Duration::from_secs(5 * 60);
 

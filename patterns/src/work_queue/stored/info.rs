@@ -150,10 +150,10 @@ pub struct TaskQuery {
     pub text: Option<String>,
     /// The page begins after this ID, or after the [`next`](TaskPage::next) of a page. Default: at the first task.
     pub after: Option<MessageId>,
-    /// Whether to begin with the tasks that have changed last. Default: false.
+    /// Whether to begin with the tasks that have changed last, to the second. Default: false.
     ///
     /// Among themselves, queued tasks are in the descending order of their IDs, and done ones in that of the end of their retention.
-    /// [`after`](Self::after) must then be the `next` of a page. A store without [indexes](crate::Store::search) reads all tasks.
+    /// A task that changes between two pages can be missed. [`after`](Self::after) must be the `next` of a page. A store without [indexes](crate::Store::search) reads all tasks.
     pub newest_first: bool,
     /// The maximum number of tasks, at least 1. Default: 100.
     pub max: usize,

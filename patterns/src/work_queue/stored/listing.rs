@@ -217,16 +217,27 @@ impl Tasks {
                 Done => (DONE, Some(last_done(self.records().now()))),
                 _ => (Selection::Status(letters(status)), None),
             };
-            let search = ItemSearch::new(TASK, selection, max);
-            let search = ItemSearch { after, is_for_counting: true, ..search };
-            let Some(items) = self.records().store.search(&search).await? else { return Ok(None) };
-            let found =
-                items.iter().filter(|it| ItemSearch::status(TASK, &it.data) == letters(status));
-            counts.push(TaskCount {
-                status,
-                found: found.count() as u64,
-                is_complete: items.len() < max,
-            });
+            let mut search = ItemSearch {
+                after,
+                is_for_counting: true,
+                ..ItemSearch::new(TASK, selection, max)
+            };
+            let mut count = TaskCount { status, found: 0, is_complete: false };
+            // Queued and done tasks share their indexes with others.
+            for _ in 0..MAX_SCANNED / max {
+                let Some(items) = self.records().store.search(&search).await? else {
+                    return Ok(None);
+                };
+                let found =
+                    items.iter().filter(|it| ItemSearch::status(TASK, &it.data) == letters(status));
+                count.found += found.count() as u64;
+                count.is_complete = items.len() < max;
+                if count.is_complete || count.found > MANY {
+                    break;
+                }
+                search.after = items.last().map(|last| search.position(last));
+            }
+            counts.push(count);
         }
         // As in a list, a task whose worker has vanished is queued.
         if let [queued, running, ..] = &mut counts[..]

@@ -22,7 +22,8 @@ use super::{
 use crate::{
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
-        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, Reporter, Tenant, encode, is_ahead,
+        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, MANY, Reporter, Tenant, encode,
+        is_ahead,
         kinds::{PARKED_TASK, TASK, TASK_DISPATCH, TASK_SEARCH},
         needs_polling,
     },
@@ -155,8 +156,8 @@ impl Search<'_> {
         self.decide(suspects, &tenant).await
     }
 
-    /// Removes the suspects whose messages are in the store. This can read all parked tasks, so only one process does it
-    /// at a time, and marks the parked ones for all. Returns false if another process has the turn.
+    /// Removes the suspects whose messages are in the store. This can read all parked tasks. If they are many, only one
+    /// process does it at a time, and marks the parked ones for all. Returns false if another process has the turn.
     async fn clear_in_turn(
         &self,
         suspects: &mut Suspects,
@@ -165,8 +166,8 @@ impl Search<'_> {
     ) -> Result<bool> {
         let Self { records, .. } = *self;
         let store = &*records.store;
-        if store.items(&ItemQuery::new(PARKED_TASK, 1)).await?.is_empty() {
-            return suspects.clear_stored(records, tenant).await.map(|()| true);
+        if store.items(&ItemQuery::new(PARKED_TASK, 1).with_skip(MANY as usize)).await?.is_empty() {
+            return suspects.clear_stored(records, tenant, false).await.map(|()| true);
         }
         let (key, now) = (owner.to_string(), records.now());
         let expected = match store.item(TASK_SEARCH, &key).await? {
@@ -181,7 +182,7 @@ impl Search<'_> {
             Err(error) if error.kind() == ErrorKind::Conflict => return Ok(false),
             taken => taken?,
         }
-        let cleared = suspects.clear_stored(records, tenant).await;
+        let cleared = suspects.clear_stored(records, tenant, true).await;
         store.commit(Changes::new().item(ItemChange::delete(TASK_SEARCH, key))).await?;
         cleared.map(|()| true)
     }
@@ -189,7 +190,7 @@ impl Search<'_> {
     async fn decide(&self, mut suspects: Suspects, tenant: &Tenant) -> Result<Round> {
         let Self { transport, records, queue, .. } = *self;
         let again = Ok(Round::Searched);
-        suspects.clear_stored(records, tenant).await?;
+        suspects.clear_stored(records, tenant, false).await?;
         let mut empty = None;
         for _ in 0..LOOKS {
             empty = self.empty_queue().await?;
@@ -212,7 +213,7 @@ impl Search<'_> {
             },
         };
         sleep(RECORDING_TIME).await;
-        suspects.clear_stored(records, tenant).await?;
+        suspects.clear_stored(records, tenant, false).await?;
         // A worker that has ended meanwhile has returned its prefetch.
         if answers == Answers::Busy
             || self.has_lost_consumers(consumers).await?

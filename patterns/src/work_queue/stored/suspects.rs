@@ -20,8 +20,8 @@ use super::{
 use crate::{
     consumer::RetryPolicy,
     store::{
-        Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Selection,
-        Tenant, decode, is_ahead,
+        Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Reporter,
+        Selection, Tenant, decode, is_ahead,
         kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
     },
     work_queue::limit::parked_envelope,
@@ -29,6 +29,9 @@ use crate::{
 
 /// A message may need this long to reach a worker, and to be recorded as running.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// Longer than the usual time between two searches.
+const REPORT_TIME: Duration = Duration::from_secs(45);
 
 /// Bounds the memory. The next search goes on after the last one.
 const MAX_SUSPECTS: usize = 100_000;
@@ -99,7 +102,14 @@ impl Suspects {
     ) -> Result<Vec<ItemChange>> {
         let mut unmarked = Vec::new();
         for (_, item) in page {
-            let Ok(Versioned { record, version }) = Versioned::decode(&item) else { continue };
+            let Versioned { record, version } = match Versioned::decode(&item) {
+                Ok(readable) => readable,
+                Err(error) => {
+                    let reporter = Reporter::new(&records.store, "a stored task is not watched");
+                    reporter.about(TASK).unreadable(&item.key, REPORT_TIME, &error);
+                    continue;
+                }
+            };
             let now = records.now();
             let overdue_at = match overdue_at(&record, now) {
                 _ if is_running(records, &record, presences).await? => now + GRACE,
@@ -124,7 +134,13 @@ impl Suspects {
     }
 
     /// Removes the tasks whose messages are in the store. The places are read in the order in which a message passes them.
-    pub(super) async fn clear_stored(&mut self, records: &Records, tenant: &Tenant) -> Result<()> {
+    /// With `marks_parked`, the parked ones [wait](waiting::while_parked) outside of later searches.
+    pub(super) async fn clear_stored(
+        &mut self,
+        records: &Records,
+        tenant: &Tenant,
+        marks_parked: bool,
+    ) -> Result<()> {
         let mut outbox = OutboxQuery::new([tenant.clone()], PAGE);
         while !self.is_empty() {
             let page = records.store.outbox(&outbox).await?;
@@ -145,7 +161,7 @@ impl Suspects {
                         cleared.extend(self.versions.remove_entry(id));
                     }
                 }
-                if kind == PARKED_TASK {
+                if kind == PARKED_TASK && marks_parked {
                     waiting::while_parked(&*records.store, cleared, records.now()).await?;
                 }
                 let Some(last) = page.get(PAGE - 1) else { break };

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The time in which the service parks a task, and its search for lost ones finds that.
+/// The time in which the search for lost tasks finds the parked one.
 const SETTLING: Duration = Duration::from_secs(50);
 
 #[derive(Serialize, Deserialize, Task)]
@@ -70,11 +70,15 @@ pub(crate) async fn fill(url: &str, count: u32) -> Result {
     for (number, errand) in errands.iter().enumerate() {
         post.saga(number.to_string()).start(errand).await?;
     }
+    sleep(Duration::from_secs(5)).await;
+    copy(url, "'postrider.parked_task'", count).await?;
     sleep(SETTLING).await;
     running.stop().await;
     post.transport().close(Duration::from_secs(5)).await?;
     drop(post);
-    copy(url, count).await?;
+    let others = "'saga', 'finished_saga', 'postrider.task', 'postrider.task_dispatch', 'postrider.task_key', \
+                  'postrider.run_time_schedule'";
+    copy(url, others, count).await?;
     // While a service does work, it stores the count of a large backlog.
     let post = Postrider::open(url).await?;
     let running = service(&post).start().await?;
@@ -83,13 +87,12 @@ pub(crate) async fn fill(url: &str, count: u32) -> Result {
     Ok(post.transport().close(Duration::from_secs(5)).await?)
 }
 
-async fn copy(url: &str, count: u32) -> Result {
+async fn copy(url: &str, kinds: &str, count: u32) -> Result {
     let sql = format!(
         "with recursive numbers(number) as (select 1 union all select number + 1 from numbers where number < {count})
         insert into ITEMS (kind, key, version, data, due, owner, tenant, lane)
         select kind, key || '-' || (1000000 + number), version, data, due, owner, tenant, lane from ITEMS, numbers
-        where kind in ('saga', 'finished_saga', 'postrider.task', 'postrider.parked_task', 'postrider.task_dispatch',
-            'postrider.task_key', 'postrider.run_time_schedule')"
+        where kind in ({kinds})"
     );
     if let Some(path) = url.strip_prefix("sqlite:") {
         return Ok(Connection::open(path)?.execute_batch(&sql.replace("ITEMS", "postrider_items"))?);
