@@ -103,6 +103,15 @@ struct Task<'a> {
 impl Task<'_> {
     /// Returns the status in which the saga is at rest.
     async fn run(mut self) -> Result<SagaStatus, Interruption> {
+        let ended = self.advance().await;
+        if matches!(ended, Err(Interruption::Changed)) {
+            // The saga is loaded again, and may then undo their steps at once.
+            Box::pin(self.effects.end_closures()).await;
+        }
+        ended
+    }
+
+    async fn advance(&mut self) -> Result<SagaStatus, Interruption> {
         loop {
             let now = self.instance.env.timestamp();
             let has_failed = self.effects.report_failures(&mut self.saga, now);

@@ -323,3 +323,37 @@ async fn a_saga_is_stuck_only_after_the_closures_that_it_may_undo() {
     assert!(problem(in_time(saga.run(&Flow)).await).contains("refused"));
     assert!(start.elapsed() >= 10 * SECOND);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_at_the_last_moment_lets_no_undo_overtake_its_closure() {
+    static HAS_ENDED: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+    let world = World::new();
+    let flow = async |saga: Saga, _: Flow| {
+        let slow = saga.run("slow", async |_| {
+            sleep(10 * SECOND).await;
+            HAS_ENDED.get_or_init(|| ());
+            Ok(())
+        });
+        let undo = async |_| {
+            HAS_ENDED
+                .get()
+                .copied()
+                .ok_or_else(|| HandlerError::rejected("EARLY", "the step may still take effect"))
+        };
+        tokio::select! {
+            ended = slow.undo_run(undo) => ended?,
+            () = saga.sleep(SECOND) => {}
+        }
+        Ok::<_, HandlerError>(Vec::new())
+    };
+    let (_service, saga) = (world.start(|it| it.saga_fn(flow)).await, world.post.saga("1"));
+    saga.start(&Flow).await.unwrap();
+    sleep(SECOND - Duration::from_millis(5)).await;
+    let elsewhere = postrider::saga::SagaClient::new(&world.store);
+    elsewhere.cancel("1", "too late").await.unwrap();
+    sleep(20 * SECOND).await;
+    assert_eq!(
+        elsewhere.status("1").await.unwrap().unwrap().status,
+        postrider::saga::SagaStatus::Compensated
+    );
+}
