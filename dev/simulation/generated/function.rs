@@ -139,9 +139,13 @@ impl Interpreter {
             Node::Child { .. } | Node::Work(Work { kind: Kind::Task, .. }) => Runner::Awaited(key),
             _ => Runner::Other,
         };
-        let runners = keyed().map(runner).collect();
+        let mut runners: Vec<_> = keyed().map(runner).collect();
         let running = keyed().map(|(node, key)| Box::pin(self.attempt(saga, node, key)));
         let (outcome, winner, _losers) = select_all(running).await;
+        // The ledger has the time at which a task has succeeded, which may be after a redrive.
+        if outcome.is_err() && matches!(nodes[winner], Node::Work(_)) {
+            runners[winner] = Runner::Other;
+        }
         let (root, received) = (self.root.clone(), self.received.lock().unwrap().clone());
         let race = Race { root, runners, winner, decided_at: saga.now(), received };
         self.world.ledger().races.insert(key, race);

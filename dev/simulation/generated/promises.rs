@@ -127,7 +127,10 @@ impl Judge<'_> {
                 .is_ok_and(|time| times.iter().any(|it| it.contains(&time)))
         };
         let is_second = |it: &Attempt| is_in(&self.faults.doubled, it.start) && it.start <= done;
-        is_in(&self.faults.cut_off, done)
+        let has_lost_lease = |times: &Range<Duration>| {
+            start < self.started_at + times.end && done >= self.started_at + times.start
+        };
+        self.faults.cut_off.iter().any(has_lost_lease)
             || effect.undos.values().any(|it| is_in(&self.faults.cut_off, *it))
             || effect.attempts[index + 1..].iter().any(is_second)
             || (index > 0 && is_in(&self.faults.doubled, start))
