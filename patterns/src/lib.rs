@@ -141,9 +141,9 @@ pub use streaming::{
 };
 pub use version::Earlier;
 pub use work_queue::{
-    CancelOutcome, DEFAULT_PRIORITY, Limit, StoredStatus, SubmitOptions, Task, TaskError,
-    TaskHandle, TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks, WorkQueue,
-    WorkQueueBuilder, Worker,
+    CancelOutcome, ChangeOutcome, DEFAULT_PRIORITY, Limit, StoredStatus, SubmitOptions, Task,
+    TaskError, TaskHandle, TaskInfo, TaskProgress, TaskState, TaskStatus, TaskWithResult, Tasks,
+    WorkQueue, WorkQueueBuilder, Worker,
 };
 
 /// Re-exports of the dependencies that appear in this API, so that your code can use the same versions.

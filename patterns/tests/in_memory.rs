@@ -4,6 +4,7 @@ mod brokers;
 mod errors;
 mod event_sourcing;
 mod project;
+mod repairs;
 mod saga;
 mod schedules;
 mod support;

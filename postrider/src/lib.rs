@@ -86,8 +86,8 @@ pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{Batch, BatchLimits, Earlier, encoded};
 pub use postrider_patterns::{
-    CallOptions, CancelOutcome, Changes, Codec, CommandBus, Context, DeadLetters, Defaults,
-    ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,
+    CallOptions, CancelOutcome, ChangeOutcome, Changes, Codec, CommandBus, Context, DeadLetters,
+    Defaults, ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,
     OutboxRelay, Outgoing, Page, Projection, PublishError, QueryBus, QueryCache, Recorded, Request,
     RetryPolicy, RpcClient, RpcError, RpcServer, Running, RunningService, Service, Store,
     StoredStatus, StreamError, StreamReceiver, StreamSender, SubmitOptions, Subscription, Task,

@@ -120,6 +120,9 @@ impl HandlerRunner {
             }
         };
         timer.end(&result);
+        if let (Err(error), Some(task)) = (&result, context.task_result()) {
+            task.run.note_failure(error);
+        }
         self.judge(received, result, 0)
     }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, atomic::AtomicBool};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use postrider_core::Headers;
 
 use crate::{
@@ -23,7 +24,7 @@ pub(crate) enum KeySource {
 /// Where the result of a stored task is committed.
 pub(crate) struct TaskResult {
     pub(crate) codec: Codec,
-    pub(crate) key: Arc<dyn DurableKey>,
+    pub(crate) run: Arc<dyn StoredRun>,
     /// Set by middleware that skips the task.
     pub(crate) is_duplicate: Arc<AtomicBool>,
 }
@@ -33,6 +34,16 @@ pub(crate) struct TaskResult {
 pub(crate) trait DurableKey: Send + Sync {
     /// Reads the key. Returns `None` if the message has none.
     async fn read(&self) -> Result<Option<CompleteKey>, HandlerError>;
+}
+
+/// One attempt of a stored task. Its key is the task's record.
+#[async_trait]
+pub(crate) trait StoredRun: DurableKey {
+    fn checkpoint(&self) -> Option<Bytes>;
+
+    async fn save_checkpoint(&self, data: Bytes) -> Result<(), HandlerError>;
+
+    fn note_failure(&self, error: &HandlerError);
 }
 
 /// Returns the changes that complete a key with an encoded reply, or `None` if another handler has claimed it.

@@ -73,6 +73,7 @@ mod attempts;
 mod awaited;
 mod batch;
 mod carried;
+mod checkpoints;
 mod consume_loop;
 mod context;
 mod copies;
@@ -123,7 +124,7 @@ pub(crate) use self::{
     flush::Flush,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
     inlet::Inlet,
-    key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, TaskResult},
+    key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, StoredRun, TaskResult},
     last_failure::{LastFailure, brief},
     middleware::{Middleware, MiddlewareStack},
     obstacles::{Obstacle, Obstacles},

@@ -66,6 +66,10 @@ impl StoreWait {
         self
     }
 
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
     pub(crate) const fn has_waited(&self) -> bool {
         self.since.is_some()
     }

@@ -23,10 +23,13 @@ pub(super) fn count_redrive(copy: &mut Message) {
 /// Without the notice, the task counts as failed until a worker starts it.
 pub(super) async fn announce_redrive(publisher: &dyn Publisher, queue: &str, dead: &Message) {
     let Some((count, id)) = next_redrive(dead).zip(dead.message_id.clone()) else { return };
-    let notice = Message::new("")
+    let mut notice = Message::new("")
         .with_type(REDRIVE_NOTICE)
         .with_correlation_id(id)
         .with_header(headers::REDRIVES, count);
+    if let Some(generation) = dead.headers.get(headers::GENERATION) {
+        notice.headers.set(headers::GENERATION, generation.clone());
+    }
     let notice = Envelope::new(Address::queue(status_queue(queue)), notice);
     if let Err(error) = publisher.publish(notice).await {
         tracing::debug!(queue, error = %Escaped(&error), "redrive of a stored task not announced");

@@ -39,7 +39,8 @@ pub const RESULT_UNSENDABLE: &str = "RESULT_UNSENDABLE";
 pub const RESULT_TOO_LARGE: &str = "RESULT_TOO_LARGE";
 /// The broker has dead-lettered a stored task, because its queue was full or a consumer rejected it.
 pub const DEAD_LETTERED: &str = "DEAD_LETTERED";
-/// The message of a stored task is no longer in its queue, for example after a purge. There is no dead letter.
+/// The message of a stored task is no longer in its queue, for example after a purge or a restore. There is no dead letter,
+/// and the task may have run.
 pub const MESSAGE_LOST: &str = "MESSAGE_LOST";
 /// The store of the worker has no record of a stored task. The task runs if it is redriven.
 pub const TASK_NOT_STORED: &str = "TASK_NOT_STORED";

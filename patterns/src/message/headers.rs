@@ -84,6 +84,8 @@ pub const STORED: &str = "postrider-stored";
 pub const RETENTION_SECONDS: &str = "postrider-retention-seconds";
 /// How often a stored task was redriven.
 pub const REDRIVES: &str = "postrider-redrives";
+/// In a stored task that was changed while it waited: a number that is higher in each later message of that task.
+pub const GENERATION: &str = "postrider-generation";
 /// How often a message was left to the other consumers of a [shared queue](crate::Worker::share_queue).
 pub const PASSES: &str = "postrider-passes";
 /// The slot of an event's key, from 0 to 63, as text.

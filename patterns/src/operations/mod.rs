@@ -4,6 +4,9 @@
 //! instances, queues and problems, also of services without a running instance. It pauses and resumes a part on all
 //! instances. `postrider status`, `pause` and `resume` use it.
 //!
+//! A [`SagaSelection`] or [`TaskSelection`] repairs many pieces of work at once, and the [`ChangeLog`] records who did that.
+//! After a restore, a [`Reconciliation`] lists where the store and the broker disagree.
+//!
 //! # Example: pause a worker
 //!
 //! ```
@@ -38,23 +41,36 @@
 
 mod activity;
 mod answers;
+mod change_log;
 mod edges;
 mod explain;
 mod fleet;
 mod lookups;
 mod merge;
+mod moments;
 mod names;
 mod overview;
 mod problems;
+mod reconciliation;
 #[doc(hidden)]
 pub mod relocation;
 mod repairs;
+mod saga_selection;
+mod selection;
 mod store_problems;
+mod task_selection;
 
+#[doc(hidden)]
+pub use self::moments::{future_time, past_time};
 pub use self::{
     activity::{Activity, RunningHandler},
+    change_log::{ChangeLog, ChangeRecord},
     explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
+    reconciliation::{Disagreement, DisagreementKind, Reconciliation},
+    saga_selection::{SagaRepair, SagaSelection},
+    selection::{RepairOptions, RepairReport, Skipped},
+    task_selection::{TaskRepair, TaskSelection},
 };
 pub use crate::service::command_line::shell_word;

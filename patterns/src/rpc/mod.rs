@@ -58,6 +58,7 @@
 mod bus;
 mod client;
 mod control;
+mod repeats;
 mod request;
 mod server;
 mod unconfirmed;
@@ -68,6 +69,7 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use crate::codec::Limits;
 pub use crate::error::{DomainError, RejectionDetail, RpcError};
+pub(crate) use repeats::repeated_key;
 pub(crate) use server::MAX_WAITING;
 
 pub(crate) use bus::{Bus, CommandBody, QueryBody};

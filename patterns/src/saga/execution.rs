@@ -302,14 +302,14 @@ impl Execution {
     ///   breaks a rule
     /// - [`StuckReason::FailedAfterPivot`] and [`StuckReason::NotFinite`]
     pub fn turn(&mut self, at: DateTime<Utc>) -> Result<Option<JournalEntry>, StuckReason> {
-        self.checked_turn(at, |_, _| Ok(()))
+        self.checked_turn(at, |_, _, _| Ok(()))
     }
 
     /// As [`turn`](Self::turn). `check` can mark the entry. One that it refuses does not change the progress.
     pub(super) fn checked_turn(
         &mut self,
         at: DateTime<Utc>,
-        check: impl Fn(&mut JournalEntry, &Progress) -> Result<(), StuckReason>,
+        check: impl Fn(&mut JournalEntry, &Progress, &State) -> Result<(), StuckReason>,
     ) -> Result<Option<JournalEntry>, StuckReason> {
         let is_ready = self.input.is_some()
             || self.shared.waker.has_foreign_wait()
@@ -318,7 +318,9 @@ impl Execution {
             return Ok(None);
         }
         let mut entry = self.run(at, None)?;
-        entry.iter_mut().try_for_each(|entry| check(entry, &self.progress))?;
+        entry
+            .iter_mut()
+            .try_for_each(|entry| check(entry, &self.progress, &self.shared.state()))?;
         Ok(entry.inspect(|entry| self.apply(entry)))
     }
 

@@ -58,7 +58,8 @@ impl SagaFunction {
                     shared.state().has_invalid_input = true;
                     HandlerError::invalid(format!("cannot decode the input of the saga: {error}"))
                 })?;
-                let result = function(saga, input).await?;
+                let result = function(saga, input).await;
+                let result = result.inspect_err(|_| shared.state().has_returned_error = true)?;
                 let Encoded { value, is_lossy } = encode(&result)?;
                 let shape = shared.shape(&result, &value);
                 let mut state = shared.state();

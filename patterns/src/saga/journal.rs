@@ -29,6 +29,9 @@ pub(super) struct Addressee {
     /// The input with which the signal starts an absent saga.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub(super) start: Option<Value>,
+    /// Whether it also replaces a saga that has ended.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) starts_again: bool,
 }
 
 /// The parameters of a call that is a command.

@@ -19,7 +19,12 @@ impl Saga {
         id: impl Into<SagaId<I>>,
         signal: &impl Signal,
     ) -> Step<'_, Result<(), HandlerError>> {
-        let to = Addressee { id: id.into().to_string(), function: I::NAME.to_owned(), start: None };
+        let to = Addressee {
+            id: id.into().to_string(),
+            function: I::NAME.to_owned(),
+            start: None,
+            starts_again: false,
+        };
         Step::call(self, Call::signal(to, name_of(signal), signal), signal, decode)
     }
 }
@@ -52,6 +57,16 @@ impl<T> Step<'_, T> {
                 }
             })
     }
+
+    /// As [`or_start`](Self::or_start), but also if the saga with the ID has ended; see
+    /// [`SagaRef::or_start_again`](super::SagaRef::or_start_again).
+    pub fn or_start_again<I: SagaInput>(self, input: &I) -> Self {
+        self.or_start(input).with(|request| {
+            if let Action::Call(Call { addressee: Some(to), .. }) = &mut request.action {
+                to.starts_again = true;
+            }
+        })
+    }
 }
 
 impl Step<'_, Result<(), HandlerError>> {
@@ -62,7 +77,11 @@ impl Step<'_, Result<(), HandlerError>> {
     /// is stuck.
     pub fn undo_signal<S: Signal>(self, signal: &S) -> Self {
         let undo = match self.addressee() {
-            Some(to) => Call::signal(Addressee { start: None, ..to.clone() }, S::NAME, signal),
+            Some(to) => Call::signal(
+                Addressee { start: None, starts_again: false, ..to.clone() },
+                S::NAME,
+                signal,
+            ),
             None => Err(HandlerError::unsupported("only a signal can be undone by `undo_signal`")),
         };
         self.with_undo(undo)

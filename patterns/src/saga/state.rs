@@ -7,6 +7,7 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
+    time::Duration,
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -17,6 +18,7 @@ use super::{
     function::{StepClosure, UndoClosure},
     journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest, whole_millis},
     patches::Patches,
+    payload::Route,
     shape::Shape,
     stuck::StuckReason,
     waker::SagaWaker,
@@ -103,6 +105,10 @@ pub(super) struct NewStep {
     pub(super) undo: Option<UndoClosure>,
     /// Set for a typed signal. The step passes over the values that its type cannot decode.
     pub(super) accepts: Option<Accepts>,
+    /// Replaces the option of the instance.
+    pub(super) hold_time: Option<Duration>,
+    /// Unlike that in the request, it is also known after a replay.
+    pub(super) route: Route,
 }
 
 /// Tries to decode a signal.
@@ -125,6 +131,10 @@ pub(super) struct State {
     pub(super) turn: Turn,
     /// Whether the function never ran, because it cannot decode its input.
     pub(super) has_invalid_input: bool,
+    /// Whether the error of the function is its own decision, and no panic.
+    pub(super) has_returned_error: bool,
+    /// That of the step whose result the function has last received.
+    pub(super) hold_time_of_cause: Option<Duration>,
     pub(super) is_replay: bool,
     pub(super) earlier_runs: u64,
     pub(super) told: Told,
@@ -386,6 +396,20 @@ impl State {
         self.running.get_mut(self.slot_of.get(step)?)?.parts.closure.take()
     }
 
+    pub(super) fn return_closure(&mut self, step: StepId, closure: Option<StepClosure>) {
+        if let Some(running) = self.slot_of.get(step).and_then(|slot| self.running.get_mut(slot)) {
+            running.parts.closure = closure;
+        }
+    }
+
+    pub(super) fn hold_time(&self, step: StepId) -> Option<Duration> {
+        self.running.get(self.slot_of.get(step)?)?.parts.hold_time
+    }
+
+    pub(super) fn route(&self, step: StepId) -> Option<Route> {
+        Some(self.running.get(self.slot_of.get(step)?)?.parts.route)
+    }
+
     /// Adds a step, and returns its slot.
     pub(super) fn start_step(
         &mut self,
@@ -420,6 +444,7 @@ impl State {
                 .get(&slot)
                 .is_some_and(|it| it.signal.is_some() && it.parts.accepts.is_none());
             self.told.replies.extend(has_no_reply.then_some((step, None)));
+            self.hold_time_of_cause = self.hold_time(step);
             self.stop_step(slot);
             return Some((step, outcome));
         }

@@ -23,6 +23,9 @@ use crate::{
     rpc::{Request, SentTo},
 };
 
+/// A repeated call must find its idempotency key, which services keep for a week.
+pub(super) const MAX_HOLD_TIME: Duration = Duration::from_secs(6 * 24 * 60 * 60);
+
 /// Converts the result of a step. `None`: the function cannot continue with an error.
 type Decoder<T> = fn(&mut Outcome) -> Option<T>;
 
@@ -83,9 +86,11 @@ impl<'a, T> Step<'a, T> {
         let is_lossy = payload.as_ref().is_ok_and(|it| it.is_lossy);
         let shape = payload.as_ref().map(|it| saga.shared.shape(value, &it.value.data));
         let shape = shape.unwrap_or_default();
+        let route = payload.as_ref().map(|it| it.value.route).unwrap_or_default();
         let action = payload.map(|it| action(it.value));
         let lossy = action.as_ref().ok().filter(|_| is_lossy).map(|it| format!("the step {it}"));
         let mut step = Self::new(saga, action, decode);
+        step.parts.route = route;
         (step.parts.shape, step.lossy) = (shape, lossy);
         step
     }
@@ -238,6 +243,13 @@ impl<T> Step<'_, Result<T, HandlerError>> {
             _ => {}
         }
         self
+    }
+
+    /// Sets how long a failure of this step is held, at most six days. Use zero if the function has a fallback. Default:
+    /// [`Sagas::hold_failures`](super::Sagas::hold_failures), which describes holds. Changing it needs no patch.
+    pub fn hold_failures(mut self, time: Duration) -> Self {
+        self.parts.hold_time = Some(time);
+        self.unless(time > MAX_HOLD_TIME, "a failure can be held for at most six days")
     }
 
     /// Sets the maximum number of retries before the function receives the error. Default: 3; on RabbitMQ they begin

@@ -1,3 +1,4 @@
+use chrono::{DateTime, Utc};
 use thiserror::Error;
 
 use super::journal::{Cause, JournalEntry, StepId, StepRequest, short};
@@ -52,6 +53,17 @@ pub enum StuckReason {
     FailedAfterPivot {
         /// The step, unless the function returned the error.
         step: Option<StepId>,
+        /// The error.
+        error: HandlerError,
+    },
+    /// A failure is [held](super::Sagas::hold_failures).
+    #[error("the saga is held until {until}: {error}")]
+    #[non_exhaustive]
+    Held {
+        /// The step, unless the function has panicked.
+        step: Option<StepId>,
+        /// When the function receives the failure.
+        until: DateTime<Utc>,
         /// The error.
         error: HandlerError,
     },

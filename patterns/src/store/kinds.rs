@@ -28,7 +28,7 @@ pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 /// The status and result of a stored task, by its ID. It is due when it must be deleted, or in a century while it waits long.
 pub(crate) const TASK: &str = "postrider.task";
 
-/// The messages of stored tasks that are being submitted. It is due if their submitter has crashed, or when the quiet time of
+/// The messages of stored tasks that are being submitted or changed. It is due if their submitter has crashed, or when the quiet time of
 /// a debounced task ends.
 pub const TASK_DISPATCH: &str = "postrider.task_dispatch";
 
@@ -115,6 +115,10 @@ pub(crate) const SUCCESSOR: &str = "postrider.successor";
 /// Written regularly to check that the store accepts changes, by the name of the service.
 pub(crate) const PROBE: &str = "postrider.probe";
 
+/// The last restore that an operator has declared.
+pub(crate) const RESTORE: &str = "postrider.restore";
+/// A change by an operator, once by its time and once for each subject. It is due when it must be deleted.
+pub(crate) const CHANGE: &str = "postrider.change";
 /// The usage of one key of a limit. It is due when it must be deleted.
 pub(crate) const LIMIT_BUCKET: &str = "postrider.limit_gate";
 

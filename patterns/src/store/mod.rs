@@ -48,6 +48,7 @@ pub(crate) mod nulls;
 mod outbox_backlog;
 mod outlook;
 mod pages;
+mod restore;
 mod saga_group;
 mod search;
 mod stall;
@@ -93,6 +94,7 @@ pub use self::{
     item::{Item, ItemQuery},
     message::{OutboxMessage, OutboxQuery, QueuedMessage},
     outlook::{Outlook, OutlookQuery},
+    restore::{Restore, Restored},
     saga_group::SagaGroup,
     search::ItemSearch,
     tenant::{Backlog, Lane, Tenant},

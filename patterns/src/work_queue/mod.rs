@@ -78,13 +78,15 @@ pub use limit::{Limit, ParkedPage, ParkedTask, ParkedTasks};
 pub use options::SubmitOptions;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
-#[doc(hidden)]
-pub use stored::TaskCount;
-pub use stored::{CancelOutcome, StoredStatus, TaskInfo, TaskPage, TaskQuery, Tasks};
+pub use stored::{
+    CancelOutcome, ChangeOutcome, StoredStatus, TaskFailure, TaskInfo, TaskPage, TaskQuery, Tasks,
+};
 pub(crate) use stored::{
     Form, Merger, dispatched_envelopes, oldest_unmerged, step_task, unmerged_envelope,
     visit_waiting,
 };
+#[doc(hidden)]
+pub use stored::{TaskCount, queue_of_lane};
 pub use stored_submit::Submitted;
 pub use task::{Task, TaskWithResult};
 pub(crate) use topology::default_topology;

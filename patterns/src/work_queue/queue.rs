@@ -35,6 +35,7 @@ pub(super) struct Inner {
     pub(super) publisher: InstrumentedPublisher,
     /// Set if the broker can record stored tasks itself.
     pub(super) direct: Option<stored::Direct>,
+    pub(super) has_middleware: bool,
     pub(super) naming: Naming,
     pub(super) limits: Limits,
     pub(super) max_handles: usize,
@@ -390,11 +391,12 @@ impl WorkQueueBuilder {
     /// [`ErrorKind::Unsupported`] if the transport lacks a capability, and errors of [`Transport::publisher`].
     pub async fn connect(self) -> Result<WorkQueue> {
         Need::WORK_QUEUE.check(&*self.transport)?;
-        let publisher = TtlPublisher::open(&self.transport, &self.clock()).await?;
+        let mut publisher = TtlPublisher::open(&self.transport, &self.clock()).await?;
+        if let Some(store) = self.store.as_ref().filter(|_| self.has_middleware()) {
+            publisher = stored::CopyKeeper::around(publisher, store, self.transport.env());
+        }
         // Middleware may drop or repeat a message, which must have one record in any case.
-        let has_middleware = !self.middleware.is_empty()
-            || !Defaults::of(&self.transport).publisher_middleware.is_empty();
-        let store = self.store.as_deref().filter(|_| !has_middleware);
+        let store = self.store.as_deref().filter(|_| !self.has_middleware());
         let direct = store.and_then(|it| stored::Direct::new(&self.transport, it, self.clock()));
         Ok(self.build(publisher, direct))
     }
@@ -404,6 +406,11 @@ impl WorkQueueBuilder {
     pub fn for_outbox(self) -> Result<WorkQueue> {
         Need::WORK_QUEUE.check(&*self.transport)?;
         Ok(self.build(Arc::new(OutboxOnly), None))
+    }
+
+    fn has_middleware(&self) -> bool {
+        !self.middleware.is_empty()
+            || !Defaults::of(&self.transport).publisher_middleware.is_empty()
     }
 
     fn clock(&self) -> Env {
@@ -421,6 +428,7 @@ impl WorkQueueBuilder {
         WorkQueue {
             inner: Arc::new(Inner {
                 clock,
+                has_middleware: self.has_middleware(),
                 tenant: Tenant::of(&self.transport),
                 stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
                 sent: SentRoutes::of(&self.transport),

@@ -181,8 +181,14 @@ impl Inner {
         key: Option<Changes>,
     ) -> Result<()> {
         let tasks = self.stored_tasks()?;
-        let dispatch =
-            Dispatch::begin(&*self.transport, tasks, self.lane(name), (envelopes, key)).await?;
+        let dispatch = Dispatch::begin(
+            &*self.transport,
+            tasks,
+            self.lane(name),
+            (envelopes, key),
+            self.has_middleware,
+        )
+        .await?;
         let publishing = async {
             let mut verdicts = self.publisher.publish_all(envelopes).await;
             for (verdict, envelope) in verdicts.iter_mut().zip(envelopes) {

@@ -1,5 +1,6 @@
 //! Keeps the table of `docs/brokers.md` true, by using each pattern on each broker and without each capability.
 
+mod repairs;
 mod scenarios;
 #[allow(clippy::duplicate_mod, reason = "not each target has both users")]
 #[path = "../../../transport-sqlite/tests/support/harness.rs"]
@@ -17,6 +18,24 @@ use self::scenarios::{Outcome, PATTERNS, Pattern, Stage};
 
 const PAGE: &str = include_str!("../../../docs/brokers.md");
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// They have no row, because they need nothing but stored tasks and sagas.
+const REPAIRS: &[Pattern] = &[
+    Pattern {
+        title: "a bad deploy",
+        names: &[],
+        run: |stage| Box::pin(repairs::bad_deploy(stage, orders())),
+    },
+    Pattern {
+        title: "a changed task",
+        names: &[],
+        run: |stage| Box::pin(repairs::changed_task(stage)),
+    },
+];
+
+fn orders() -> u64 {
+    std::env::var("POSTRIDER_HELD_SAGAS").map_or(12, |it| it.parse().expect("a number"))
+}
 
 /// The lines of the table, as cells.
 fn table() -> Vec<Vec<&'static str>> {
@@ -94,7 +113,9 @@ async fn run_in_memory(pattern: &Pattern, withdrawn: Option<Capability>) -> Outc
 
 #[tokio::test(start_paused = true)]
 async fn in_memory() {
-    for (pattern, cell) in column("in memory") {
+    for (pattern, cell) in
+        column("in memory").into_iter().chain(REPAIRS.iter().map(|it| (it, "yes")))
+    {
         assert_cell(run_in_memory(pattern, None).await, pattern, cell, "memory");
     }
 }
@@ -142,7 +163,8 @@ mod servers {
     }
 
     async fn check(harness: &dyn BrokerHarness, title: &str) {
-        for (pattern, cell) in column(title) {
+        for (pattern, cell) in column(title).into_iter().chain(REPAIRS.iter().map(|it| (it, "yes")))
+        {
             let (broker, prefix) = (harness.broker(&[]).await.unwrap(), unique_prefix());
             let transport = broker.connect().await.unwrap().transport;
             let name = transport.messaging_system();

@@ -2,9 +2,10 @@
 
 use super::{Postrider, TaskId};
 use crate::{
-    CancelOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result, SubmitOptions,
-    Task, TaskInfo, TaskWithResult,
+    CancelOutcome, ChangeOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result,
+    SubmitOptions, Task, TaskInfo, TaskWithResult,
     error::StdHandlerError,
+    reexports::chrono::{DateTime, Utc},
     version::Versions,
     work_queue::{Submitted, TaskError},
 };
@@ -126,6 +127,40 @@ impl Postrider {
     pub async fn cancel<T: Task>(&self, id: &TaskId<T>) -> Result<CancelOutcome> {
         self.status(id).await?;
         self.tasks().await?.cancel(id).await
+    }
+
+    /// Ends the delay of a stored task, or its wait for a retry. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// As [`reschedule`](Self::reschedule).
+    pub async fn run_now<T: Task>(&self, id: &TaskId<T>) -> Result<ChangeOutcome> {
+        self.status(id).await?;
+        self.tasks().await?.run_now(id).await
+    }
+
+    /// Sets when a waiting stored task runs. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status) and [`Tasks::reschedule`](crate::Tasks::reschedule).
+    pub async fn reschedule<T: Task>(
+        &self,
+        id: &TaskId<T>,
+        time: DateTime<Utc>,
+    ) -> Result<ChangeOutcome> {
+        self.status(id).await?;
+        self.tasks().await?.reschedule(id, time).await
+    }
+
+    /// Replaces the payload of a waiting stored task. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// As [`status`](Self::status) and [`Tasks::replace`](crate::Tasks::replace).
+    pub async fn replace<T: Task>(&self, id: &TaskId<T>, task: &T) -> Result<ChangeOutcome> {
+        self.status(id).await?;
+        self.tasks().await?.replace(id, task).await
     }
 
     /// Call it before the work queue is opened, which can wait for the broker.

@@ -139,7 +139,7 @@ impl Context {
             }
         };
         let result = match self.task_result() {
-            Some(task) => self.outside_timeout(task.key.read()).await?.map(|it| (task.codec, it)),
+            Some(task) => self.outside_timeout(task.run.read()).await?.map(|it| (task.codec, it)),
             None => None,
         };
         Ok(Completion { context: self.clone(), complete, result })

@@ -31,6 +31,7 @@ use crate::{
     rpc::{
         Bus,
         control::{self, Instance},
+        repeats::first_key,
         wire::RequestHead,
         withdraw::{command_key, request_key},
     },
@@ -93,8 +94,9 @@ impl Process for Processor {
             Ok(found) => found,
             Err(error) => return self.reply(&request, Err(&error)).await,
         };
-        let key =
-            if is_broadcast { None } else { self.idempotency_key(&request, accepts.first_name()) };
+        let key_by = |rule| self.idempotency_key(&request, accepts.first_name(), rule);
+        let key = if is_broadcast { None } else { key_by(|key| Some(key)) };
+        let lasting_key = key.map(|key| key_by(first_key).unwrap_or(key));
         let (envelope, env) = (Arc::clone(envelope), self.replies.env.clone());
         let claim = key.map(|key| Claim::new(key, env.new_id()));
         let keys = self.durable_keys.as_ref().filter(|_| matches!(method, Method::Unary(_)));
@@ -102,7 +104,7 @@ impl Process for Processor {
             keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));
         let context = Context::new(envelope, info.clone(), env, abort)
             .with_deadline(deadline)
-            .with_idempotency_key(key.map(IdempotencyKey::as_uuid))
+            .with_idempotency_key(lasting_key.map(IdempotencyKey::as_uuid))
             .with_reply_format(format)
             .with_key_source(source);
         let call = match format.bus {
@@ -172,13 +174,21 @@ impl Processor {
         })
     }
 
-    fn idempotency_key(&self, request: &Request<'_>, method: &str) -> Option<IdempotencyKey> {
+    /// `rule` chooses the part of the client's key that counts.
+    fn idempotency_key(
+        &self,
+        request: &Request<'_>,
+        method: &str,
+        rule: fn(&str) -> Option<&str>,
+    ) -> Option<IdempotencyKey> {
         match self.replies.bus {
             None => {
                 let (caller, key) = self.caller_and_key(request)?;
-                Some(request_key(&self.service, method, caller, key))
+                Some(request_key(&self.service, method, caller, rule(key)?))
             }
-            Some(Bus::Commands) => Some(command_key(&self.service, method, request.command_id?)),
+            Some(Bus::Commands) => {
+                Some(command_key(&self.service, method, rule(request.command_id?)?))
+            }
             Some(Bus::Queries) => None,
         }
     }

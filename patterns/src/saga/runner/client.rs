@@ -233,11 +233,17 @@ impl SagaClient {
             saga,
             function: None,
             start: None,
+            starts_again: false,
+            earlier_receipt: None,
             name,
             value,
             sent_at: whole_millis(self.now()),
             key: None,
         })
+    }
+
+    pub(crate) const fn store(&self) -> &Arc<dyn Store> {
+        &self.store
     }
 
     pub(super) fn env(&self) -> Env {

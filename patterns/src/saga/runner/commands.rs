@@ -28,6 +28,9 @@ pub(super) enum Command {
         /// Earlier releases ignore this field, and drop it when they write the state.
         #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
         sent_at: Option<DateTime<Utc>>,
+        /// The input of the saga that gets the signal if this one ends without reading it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        next_input: Option<Box<(Value,)>>,
     },
     Cancel(HandlerError),
     /// A step was undone by hand.
@@ -41,10 +44,14 @@ pub(super) enum Command {
         #[serde(with = "ts_milliseconds")]
         sent_at: DateTime<Utc>,
         receipt: Uuid,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        next_input: Option<Box<(Value,)>>,
     },
     Ended(StepId, Box<End>),
     /// The parent has cancelled or undone its step.
     Recall,
+    /// The task of a step has failed, and must be submitted again.
+    Rerun(StepId),
 }
 
 /// The end of a child or a task, or the arrival of an event.
@@ -59,6 +66,9 @@ pub(super) struct End {
     /// For an event, its topic and its place there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) seen: Option<(Uuid, Seen)>,
+    /// Set if a declared restore may have caused the failure. The saga holds it until then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) held_until: Option<DateTime<Utc>>,
 }
 
 /// The last event of a topic that a saga has received.
@@ -81,7 +91,7 @@ pub(super) struct StepAddress {
 
 impl End {
     pub(super) fn settled(outcome: Outcome, at: DateTime<Utc>) -> Self {
-        Self { outcome, at: whole_millis(at), is_settled: true, seen: None }
+        Self { outcome, at: whole_millis(at), is_settled: true, seen: None, held_until: None }
     }
 }
 
@@ -92,6 +102,23 @@ impl Command {
             Self::Signal { name, value, .. } | Self::Request { name, value, .. } => {
                 Some((name, value))
             }
+            _ => None,
+        }
+    }
+
+    /// The tuple distinguishes the input null from none.
+    pub(super) fn next_input(&self) -> Option<&Value> {
+        match self {
+            Self::Signal { next_input, .. } | Self::Request { next_input, .. } => {
+                Some(&next_input.as_ref()?.0)
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) const fn receipt(&self) -> Option<Uuid> {
+        match self {
+            Self::Request { receipt, .. } => Some(*receipt),
             _ => None,
         }
     }
@@ -115,6 +142,7 @@ impl Command {
             Self::Skip(step) => format!("skip the undo of step {step}"),
             Self::Answer(step, value) => format!("answer step {step} with {}", short(value)),
             Self::Ended(step, _) => format!("the end of step {step}"),
+            Self::Rerun(step) => format!("rerun the task of step {step}"),
             Self::Recall => "cancellation by its parent".to_owned(),
         }
     }

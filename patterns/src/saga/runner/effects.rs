@@ -30,6 +30,9 @@ struct Started {
 impl Effects {
     /// Cancels the effects that are not among `needed`, which must be sorted, and starts the new ones.
     pub(super) fn update(&mut self, saga: &mut ActiveSaga, needed: &[Effect], steps: &StepRunner) {
+        for step in saga.take_repeated() {
+            self.started.remove(&Effect::Execute(step));
+        }
         self.started.retain(|effect, started| {
             let is_needed = needed.binary_search(effect).is_ok();
             if !is_needed {
@@ -100,6 +103,19 @@ impl Effects {
                 Some(_) if has_ended => Some(first),
                 deadline => Some(first.min(deadline.or_else(|| retries.get(effect).copied())?)),
             }
+        })
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.retries
+            .send_if_modified(|state| mem::replace(&mut state.is_paused, is_paused) != is_paused);
+    }
+
+    /// Whether a call, a closure or an undo is in an attempt.
+    pub(super) fn has_attempts(&self, saga: &ActiveSaga) -> bool {
+        let resting = &self.retries.borrow().between_attempts;
+        self.started.iter().any(|(effect, started)| {
+            !started.has_ended && !resting.contains(effect) && saga.deadline(*effect).is_none()
         })
     }
 

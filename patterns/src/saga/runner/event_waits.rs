@@ -183,7 +183,13 @@ impl SagaClient {
                     };
                     let at = whole_millis(at);
                     let seen = Some((topic, Seen { position, until }));
-                    return Ok(Some(End { outcome: Ok(data), at, is_settled: false, seen }));
+                    return Ok(Some(End {
+                        outcome: Ok(data),
+                        at,
+                        is_settled: false,
+                        seen,
+                        held_until: None,
+                    }));
                 }
             }
             let Some(last) = page.get(query.max - 1) else { return Ok(None) };

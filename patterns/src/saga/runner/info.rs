@@ -13,11 +13,13 @@ use uuid::Uuid;
 use super::{
     commands::{Command, End, Seen, StepAddress},
     failed_attempts::FailedAttempts,
+    holds::Holds,
     reply_address::ReplyAddress,
     storage::{decode, encode, journal_name, run_journal_name},
 };
 use crate::{
     message::derived_id,
+    rpc::repeated_key,
     saga::{
         Action, Effect, Outcome, Progress, StepId,
         journal::{is_zero, present},
@@ -113,6 +115,8 @@ pub struct SagaInfo {
     /// By topic.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) seen_events: BTreeMap<Uuid, Seen>,
+    #[serde(default, skip_serializing_if = "Holds::is_empty")]
+    pub(super) holds: Holds,
     #[serde(skip)]
     is_unreadable: bool,
 }
@@ -168,15 +172,40 @@ impl SagaInfo {
         self.problem.clone().or_else(|| self.failing.as_ref().map(ToString::to_string))
     }
 
+    /// Whether an operator has [paused](super::SagaClient::pause) the saga. Its status is then `Stuck`.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.holds.paused_at.is_some()
+    }
+
+    /// Returns when the function will receive a failure that is [held](super::Sagas::hold_failures), if there is one.
+    #[must_use]
+    pub fn held_until(&self) -> Option<DateTime<Utc>> {
+        self.holds.all().map(|(_, hold)| hold.until).min()
+    }
+
     /// Describes the signals and other commands that the saga has not received yet, the oldest first.
     #[must_use]
     pub fn waiting_commands(&self) -> Vec<String> {
-        self.commands.iter().map(Command::describe).collect()
+        self.split_commands().0.iter().map(Command::describe).collect()
     }
 
     /// Returns the name and the value of each signal that the saga has not read, the oldest first. They remain after its end.
     pub fn unread_signals(&self) -> impl Iterator<Item = (&str, &Value)> {
-        self.commands.iter().filter_map(Command::as_signal)
+        self.split_commands().0.iter().filter_map(Command::as_signal)
+    }
+
+    /// Returns the commands that stay with this saga, and those whose signals its end passes on to the next one. These begin
+    /// with the first signal that may start a saga again.
+    pub(super) fn split_commands(&self) -> (&[Command], &[Command]) {
+        let first =
+            self.commands.iter().position(|it| self.status.is_final() && it.next_input().is_some());
+        self.commands.split_at(first.unwrap_or(self.commands.len()))
+    }
+
+    /// Adds a signal that has arrived after the end.
+    pub(super) fn keep_unread(&mut self, signal: Command) {
+        self.commands.insert(self.split_commands().0.len(), signal);
     }
 
     /// Describes the signals that the saga has not read, if it has ended with any.
@@ -228,8 +257,12 @@ impl SagaInfo {
         (self.input, self.has_run_journal) = (Some(input), true);
         self.earlier_runs += 1;
         self.refusals.clear();
+        self.holds.refusals.clear();
         self.commands.retain(|it| {
-            !matches!(it, Command::Skip(_) | Command::Answer(..) | Command::Ended(..))
+            !matches!(
+                it,
+                Command::Skip(_) | Command::Answer(..) | Command::Ended(..) | Command::Rerun(_)
+            )
         });
     }
 
@@ -267,6 +300,7 @@ impl SagaInfo {
             is_detached: false,
             open_receipts: BTreeMap::new(),
             seen_events: BTreeMap::new(),
+            holds: Holds::default(),
             is_unreadable: false,
         }
     }
@@ -346,6 +380,10 @@ impl SagaInfo {
             self.commands.iter().position(|it| matches!(it, Command::Ended(of, _) if *of == step));
         let (is_settled, command) = (end.is_settled, Command::Ended(step, Box::new(end)));
         match earlier {
+            // A redriven task has failed for another reason, which may be an answer.
+            Some(earlier) if fails_otherwise(&self.commands[earlier], &command) => {
+                drop(self.commands.remove(earlier));
+            }
             // The success of a child can arrive after the end of its recall.
             Some(earlier) if !is_settled || self.commands[earlier] == command => return false,
             Some(earlier) => drop(self.commands.remove(earlier)),
@@ -355,7 +393,7 @@ impl SagaInfo {
         earlier.is_some()
     }
 
-    fn remove_results(&mut self, of: impl Fn(StepId) -> bool) {
+    pub(super) fn remove_results(&mut self, of: impl Fn(StepId) -> bool) {
         self.commands.retain(
             |it| !matches!(it, Command::Answer(step, _) | Command::Ended(step, _) if of(*step)),
         );
@@ -417,10 +455,7 @@ impl SagaInfo {
 
     /// Returns the receipts of the signals that the saga has not read.
     pub(super) fn unread_receipts(&self) -> impl Iterator<Item = Uuid> {
-        self.commands.iter().filter_map(|command| match command {
-            Command::Request { receipt, .. } => Some(*receipt),
-            _ => None,
-        })
+        self.split_commands().0.iter().filter_map(Command::receipt)
     }
 
     pub(super) fn replies(&self) -> &[ReplyAddress] {
@@ -495,15 +530,20 @@ impl SagaInfo {
             self.result.clone_from(&progress.end);
             self.commands.retain(|command| command.as_signal().is_some());
             self.seen_events.clear();
+            self.holds = Holds::default();
         } else {
             (self.ended_at, self.result) = (None, None);
         }
     }
 
-    /// Ends the state of a stuck saga that continues.
+    /// Ends the state of a stuck saga that continues, unless it is held or paused.
     pub(super) fn set_progressing(&mut self, progress: &Progress) {
         self.status = SagaStatus::of(progress);
-        (self.problem, self.stuck_since) = (None, None);
+        (self.problem, self.stuck_since) =
+            self.holds.problem().filter(|_| !self.status.is_final()).unzip();
+        if self.problem.is_some() {
+            self.status = SagaStatus::Stuck;
+        }
     }
 
     /// Returns since when the saga is stuck.
@@ -514,8 +554,12 @@ impl SagaInfo {
     }
 
     /// Whether callers do not have to wait for the saga any longer.
-    pub(super) const fn has_outcome(&self) -> bool {
-        self.status.is_final() || matches!(self.status, SagaStatus::Stuck)
+    pub(super) fn has_outcome(&self) -> bool {
+        self.status.is_final() || self.needs_help()
+    }
+
+    pub(super) fn needs_help(&self) -> bool {
+        self.status == SagaStatus::Stuck && !self.holds.awaits_instance(self.problem.as_deref())
     }
 
     /// Gives the next request of an effect a new idempotency key, because the service would repeat its refusal.
@@ -526,6 +570,9 @@ impl SagaInfo {
     /// Returns the idempotency key of an effect. It is short enough for external systems.
     pub(super) fn idempotency_key(&self, effect: Effect) -> String {
         let (step, undo) = match effect {
+            Effect::Execute(step) if self.holds.refusals.contains_key(&step) => {
+                return self.last_call_key(step);
+            }
             Effect::Execute(step) => (step, ""),
             Effect::Undo(step) => (step, "/undo"),
         };
@@ -533,8 +580,21 @@ impl SagaInfo {
         format!("{}/{step}{undo}{refusals}", self.run_id)
     }
 
-    /// Returns the idempotency key of a call that may have to be undone. Only its undo can have been refused.
+    /// Returns the key with which a call before the pivot was last sent.
+    pub(super) fn last_call_key(&self, step: StepId) -> String {
+        repeated_key(self.call_key(step), self.holds.refusals.get(&step).copied().unwrap_or(0))
+    }
+
+    /// Returns the first idempotency key of a step that may have to be undone.
     pub(super) fn call_key(&self, step: StepId) -> String {
         format!("{}/{step}", self.run_id)
     }
+}
+
+fn fails_otherwise(earlier: &Command, later: &Command) -> bool {
+    let (Command::Ended(_, earlier), Command::Ended(_, later)) = (earlier, later) else {
+        return false;
+    };
+    let (Err(first), Err(second)) = (&earlier.outcome, &later.outcome) else { return false };
+    !earlier.is_settled && (first.code(), earlier.held_until) != (second.code(), later.held_until)
 }

@@ -72,7 +72,7 @@ impl Instance {
         let (name, was_stuck) = (info.name.clone(), info.status == SagaStatus::Stuck);
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
         let (mut saga, unknown_patch) =
-            ActiveSaga::resume(info, item.version, function, &journal, now);
+            ActiveSaga::resume(info, item.version, function, &journal, self.options.hold_time, now);
         // Otherwise its deadline would pass, as if the event had not been published.
         if function.is_some()
             && !saga.is_at_rest()

@@ -65,10 +65,16 @@ pub(super) struct SignalLetter {
     pub(super) function: Option<String>,
     /// The tenant and the input with which it starts an absent saga.
     pub(super) start: Option<(Tenant, Value)>,
+    /// Whether it also replaces a saga that has ended.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) starts_again: bool,
     pub(super) name: String,
     pub(super) value: Value,
     pub(super) sent_at: DateTime<Utc>,
     pub(super) key: Option<String>,
+    /// The receipt of a signal that an ended saga has passed on. It is stored already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) earlier_receipt: Option<Uuid>,
 }
 
 /// What a saga needs of its task.
@@ -76,7 +82,7 @@ pub(super) struct SignalLetter {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Watch {
     End,
-    /// After the pivot, a failure is followed by a redrive.
+    /// A redrive can follow a failure: after the pivot, or during a hold.
     Success,
     Cancellation,
 }

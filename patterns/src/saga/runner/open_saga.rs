@@ -59,7 +59,9 @@ impl SagaClient {
         let lane = self.store.lane(UNFINISHED, saga_id).await?;
         let (lane, info) =
             (self.own_lane("command", saga_id, lane).await?, SagaInfo::from_item(&item)?);
-        Ok(Some(OpenSaga { info, wakes_stuck: false, item, lane, has_new_lane: false }))
+        // The other steps of a held saga go on.
+        let wakes_stuck = info.holds.is_holding() && !info.is_paused();
+        Ok(Some(OpenSaga { info, wakes_stuck, item, lane, has_new_lane: false }))
     }
 
     /// Returns the lane of a saga after a takeover, unless it belongs to another tenant.

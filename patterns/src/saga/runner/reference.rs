@@ -44,6 +44,7 @@ pub struct SagaRef<I> {
     client: Result<SagaClient>,
     id: SagaId<I>,
     start: Option<Result<serde_json::Value>>,
+    starts_again: bool,
     key: Option<String>,
     handler: Option<Context>,
 }
@@ -59,7 +60,7 @@ impl<I: SagaInput> SagaRef<I> {
     /// For the crate `postrider`.
     #[doc(hidden)]
     pub const fn new(client: Result<SagaClient>, id: SagaId<I>, handler: Option<Context>) -> Self {
-        Self { client, id, start: None, key: None, handler }
+        Self { client, id, start: None, starts_again: false, key: None, handler }
     }
 
     /// The ID.
@@ -82,16 +83,7 @@ impl<I: SagaInput> SagaRef<I> {
         if let Some(instance) = self.instance() {
             return instance.start_once(&start, None).await.map_err(taken_id);
         }
-        loop {
-            let changes = client.prepare_pending(&start).await.map_err(taken_id)?;
-            if changes.is_empty() {
-                return Ok(false);
-            }
-            match client.store.commit(changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed.map(|()| true),
-            }
-        }
+        client.start_pending(&start).await.map_err(taken_id)
     }
 
     /// Returns changes that start the saga if they are committed. They are empty if it was started before. If it is started
@@ -156,6 +148,10 @@ impl<I: SagaInput> SagaRef<I> {
     }
 
     async fn info(&self) -> Result<SagaInfo> {
+        if self.starts_again {
+            // A committed signal may be about to replace the saga that has ended.
+            self.client()?.deliver_signals(self.id.as_str(), None).await?;
+        }
         let why = match self.client()?.status(self.id.as_str()).await? {
             Some(info) if info.name == I::NAME => return Ok(info),
             Some(info) => other_function(&info, I::NAME),
@@ -200,6 +196,18 @@ impl<I: SagaInput> SagaRef<I> {
     pub fn or_start(mut self, input: &I) -> Self {
         self.start = Some(Start::new(I::NAME, self.id.as_str(), input).map(|start| start.input));
         self
+    }
+
+    /// As [`or_start`](Self::or_start), but a signal also starts a new saga if the one with this ID has ended.
+    ///
+    /// The ended saga stays until its retention ends, under an ID that begins with `{id}/ended-`. The
+    /// [key](Self::with_key) of such a signal counts for both sagas, so a repeat starts nothing.
+    ///
+    /// If a saga ends without reading such a signal, the next saga gets it, and the signals that have followed it. Only the
+    /// signal that has started a saga stays [unread](SagaInfo::unread_signals) there.
+    pub fn or_start_again(mut self, input: &I) -> Self {
+        self.starts_again = true;
+        self.or_start(input)
     }
 
     /// Gives a signal a key. For 7 days, the saga ignores further signals with this type and key, and their senders receive
@@ -253,7 +261,7 @@ impl<I: SagaInput> SagaRef<I> {
         match client.find_with_lane(id).await? {
             Some((_, lane)) => {
                 client.own_lane("signal", id, lane).await.map_err(taken_id)?;
-                if self.info().await?.status.is_final() {
+                if !self.starts_again && self.info().await?.status.is_final() {
                     return Err(not_found(id, "the saga has ended"));
                 }
             }
@@ -267,7 +275,7 @@ impl<I: SagaInput> SagaRef<I> {
         }
         // It would block the later ones if it did not fit into an empty inbox.
         let mut empty = SagaInfo::new(id, I::NAME, client.env().new_id(), client.now());
-        empty.add_command(letter.command(&empty))?;
+        empty.add_command(letter.command(&empty, true))?;
         let (time, number) =
             (client.now().timestamp_micros(), client.prepared.fetch_add(1, Relaxed));
         let key = format!("{}{time:020}/{number:020}/{}", mail::signal_prefix(id), empty.run_id());
@@ -282,6 +290,7 @@ impl<I: SagaInput> SagaRef<I> {
         Ok(SignalLetter {
             function,
             start,
+            starts_again: self.starts_again,
             key,
             ..client.letter(self.id.as_str(), S::NAME, signal)?
         })

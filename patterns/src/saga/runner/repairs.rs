@@ -1,4 +1,4 @@
-//! The commands of operators and clients: cancel, retry, skip and answer.
+//! The commands of operators and clients: cancel, retry, rerun, skip and answer.
 
 use std::borrow::Cow;
 
@@ -9,17 +9,19 @@ use super::{
     client::{SagaClient, to_value},
     commands::Command,
     info::{SagaInfo, SagaStatus},
+    mail,
+    open_saga::OpenSaga,
     reply_address::ReplyAddress,
 };
 use crate::{
     error::{ErrorClass, HandlerError},
     saga::{Action, Progress, StepId, StepStatus},
     store::Changes,
-    work_queue::Tasks,
+    work_queue::{StoredStatus, Tasks, step_task},
 };
 
 impl SagaClient {
-    /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already.
+    /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already. It ends a pause.
     ///
     /// After `Ok`, the saga does not succeed, even if its last step was about to end. This needs no running instance.
     ///
@@ -35,13 +37,80 @@ impl SagaClient {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if the saga is not stuck. Otherwise see [`SagaClient`].
+    /// [`ErrorKind::Invalid`] if the saga is not stuck, is paused, or is held only for a failed task. Otherwise see [`SagaClient`].
     pub async fn retry(&self, saga_id: &str) -> Result<()> {
         let info = self.status(saga_id).await?;
-        if info.is_some_and(|info| info.status != SagaStatus::Stuck) {
+        if info.as_ref().is_some_and(|info| info.status != SagaStatus::Stuck) {
             return Err(refused(saga_id, "the saga is not stuck"));
         }
+        if info.is_some_and(|info| info.holds_only_tasks() && !info.is_paused()) {
+            return Err(refused(
+                saga_id,
+                "the saga waits for a failed task; redrive that, or rerun it",
+            ));
+        }
         self.command(saga_id, None).await
+    }
+
+    /// Submits the tasks again that a stuck saga waits for, and that have failed or are [lost](crate::codes::MESSAGE_LOST).
+    /// Prefer a redrive if the task has a dead letter, which otherwise stays.
+    ///
+    /// After a restore of the store, a lost task may have run. [Answer](Self::answer) its step then.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the saga waits for no such task, or if that has been redriven. Otherwise see [`SagaClient`].
+    pub async fn rerun(&self, saga_id: &str) -> Result<()> {
+        let info = self.status(saga_id).await?;
+        for (_, id, _) in info.iter().flat_map(SagaInfo::failed_tasks).collect::<Vec<_>>() {
+            let task = Tasks::new(&self.store).get(&id.into()).await?;
+            if task.is_some_and(|it| it.status != StoredStatus::Failed) {
+                return Err(refused(saga_id, "the task has been redriven"));
+            }
+        }
+        self.change(saga_id, |open, progress| {
+            let failed = open.info.failed_tasks().filter(|(step, ..)| progress.is_running(*step));
+            let (failed, mut changes) = (failed.collect::<Vec<_>>(), Changes::new());
+            if failed.is_empty() {
+                return Err(refused(saga_id, "the saga waits for no failed task"));
+            }
+            for (step, task, _) in failed {
+                open.info.remove_results(|of| of == step);
+                open.info.holds.steps.remove(&step);
+                open.info.add_command(Command::Rerun(step))?;
+                // It would bring the old failure again.
+                changes = changes.item(mail::deletion(step_task::watch_key(&task)));
+            }
+            open.set_progressing(progress);
+            Ok(changes)
+        })
+        .await
+    }
+
+    /// Changes the state of an unfinished saga, together with the changes that `change` returns.
+    pub(super) async fn change(
+        &self,
+        saga_id: &str,
+        change: impl Fn(&mut OpenSaga, &Progress) -> Result<Changes> + Sync,
+    ) -> Result<()> {
+        loop {
+            let mut open = self.open_or_start(saga_id).await?.ok_or_else(|| has_ended(saga_id))?;
+            let progress = self.progress_of(&open.info).await?;
+            let changes = change(&mut open, &progress)?;
+            match self.save(open, changes).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                saved => return saved,
+            }
+        }
+    }
+
+    async fn open_or_start(&self, saga_id: &str) -> Result<Option<OpenSaga>> {
+        if let Some(open) = self.open(saga_id).await? {
+            return Ok(Some(open));
+        }
+        // A committed signal may start the saga.
+        self.deliver_signals(saga_id, None).await?;
+        self.open(saga_id).await
     }
 
     /// Records that a step was undone by hand, so that the saga does not undo it.
@@ -97,13 +166,7 @@ impl SagaClient {
     }
 
     async fn try_command(&self, saga_id: &str, command: Option<&Command>) -> Result<()> {
-        let mut open = self.open(saga_id).await?;
-        if open.is_none() {
-            // A committed signal may start the saga.
-            self.deliver_signals(saga_id, None).await?;
-            open = self.open(saga_id).await?;
-        }
-        let Some(mut open) = open else {
+        let Some(mut open) = self.open_or_start(saga_id).await? else {
             check(saga_id, command, &self.progress(saga_id).await?)?;
             return Err(has_ended(saga_id));
         };
@@ -116,7 +179,17 @@ impl SagaClient {
             }
             _ => Changes::new(),
         };
+        match command {
+            None if open.info.is_paused() => {
+                return Err(refused(saga_id, "the saga is paused; resume it"));
+            }
+            Some(Command::Cancel(_)) => open.info.holds.paused_at = None,
+            _ => {}
+        }
         command.into_iter().try_for_each(|it| open.info.add_command(it.clone()))?;
+        if !matches!(command, Some(Command::Skip(_))) {
+            open.info.holds.retry();
+        }
         open.set_progressing(&progress);
         self.save(open, changes).await
     }
@@ -185,6 +258,11 @@ fn has_ended(saga_id: &str) -> Error {
     Error::new(ErrorKind::NotFound, "command", reason).with_context("saga", saga_id)
 }
 
-fn refused(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
+pub(super) fn missing(saga_id: &str) -> Error {
+    let reason = "no saga has this ID; it has not started, or was deleted";
+    Error::new(ErrorKind::NotFound, "command", reason).with_context("saga", saga_id)
+}
+
+pub(super) fn refused(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::Invalid, "command", reason).with_context("saga", saga_id)
 }

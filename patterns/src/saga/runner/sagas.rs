@@ -33,7 +33,8 @@ use crate::{
     pubsub::{self, Event, EventBus, Subscription},
     rpc::RpcClient,
     saga::{
-        Saga, SagaFunction, SagaInput, other_waits::Samples, payload::first_name, steps::StepSaga,
+        Saga, SagaFunction, SagaInput, other_waits::Samples, payload::first_name,
+        step::MAX_HOLD_TIME, steps::StepSaga,
     },
     store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
@@ -64,6 +65,7 @@ pub(super) struct Options {
     pub(super) lease: Duration,
     pub(super) max_active: usize,
     pub(super) retention: Duration,
+    pub(super) hold_time: Duration,
     pub(super) publishes_events: bool,
     pub(super) accepts_requests: bool,
 }
@@ -88,6 +90,7 @@ impl Sagas {
                 lease: Duration::from_secs(10),
                 max_active: 1_000,
                 retention: Duration::from_secs(30 * 24 * 60 * 60),
+                hold_time: Duration::ZERO,
                 publishes_events: true,
                 accepts_requests: false,
             },
@@ -160,6 +163,19 @@ impl Sagas {
     /// More than 1,000 years, such as `Duration::MAX`, mean "never".
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.options.retention = retention;
+        self
+    }
+
+    /// Sets how long a saga waits for a repair before a failure reaches its function, at most six days. Default: zero, so
+    /// that a bad deploy undoes the sagas that meet it.
+    ///
+    /// This applies to each error of a step except [`HandlerError::rejected`] and the error of a child, and to a panic of
+    /// the function. The saga is [stuck](super::SagaStatus::Stuck) meanwhile, but its sleeps, signals and other steps go on.
+    ///
+    /// Calls and local steps are repeated with growing delays of up to 10 minutes, and once more at the end. Their
+    /// [idempotency key](crate::Context::idempotency_key) stays the same. A failed task waits for its redrive.
+    pub const fn hold_failures(mut self, time: Duration) -> Self {
+        self.options.hold_time = time;
         self
     }
 
@@ -244,7 +260,7 @@ impl Sagas {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] if two functions have the same name, or if an option is zero
+    /// - [`ErrorKind::Invalid`] if two functions have the same name, or if an option is out of range
     /// - the errors of [`RpcClient::new`] and [`EventBus::new`], and of [`Transport::declare`] if requests are accepted
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
@@ -322,6 +338,9 @@ impl Sagas {
             format!("two saga functions have the name '{name}'")
         } else if lease.is_zero() || *max_active == 0 || retention.is_zero() {
             "the lease, the maximum number of sagas and the retention must not be zero".to_owned()
+        } else if self.options.hold_time > MAX_HOLD_TIME {
+            "failures can be held for at most six days, because services forget keys after seven"
+                .to_owned()
         } else {
             return Ok(());
         };

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, str::FromStr};
 
+use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Error, ErrorKind, Result};
 
@@ -26,7 +27,7 @@ const MAX_CANDIDATES: usize = 10;
 /// The number of sagas that are compared with their marks at the same time.
 const CONCURRENT_READS: usize = 8;
 
-/// Selects sagas by their state. As text, it is `unfinished`, `all`, `failing` or the name of a status.
+/// Selects sagas by their state. As text, it is `unfinished`, `all`, `failing`, `held`, `paused` or the name of a status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SagaFilter {
@@ -39,12 +40,41 @@ pub enum SagaFilter {
     Failing,
     /// Sagas with this status.
     Status(SagaStatus),
+    /// Stuck sagas with a [held](super::Sagas::hold_failures) failure that are not paused.
+    Held,
+    /// Stuck sagas that an operator has [paused](SagaClient::pause).
+    Paused,
 }
 
-const FILTERS: [(&str, SagaFilter); 8] = [
+impl SagaFilter {
+    /// Returns the filter that the store can apply.
+    const fn stored(self) -> Self {
+        match self {
+            Self::Held | Self::Paused => Self::Status(SagaStatus::Stuck),
+            other => other,
+        }
+    }
+
+    /// It cannot see whether a step is failing.
+    fn admits(self, info: &SagaInfo) -> bool {
+        match self {
+            Self::All => true,
+            Self::Unfinished | Self::Failing => !info.status.is_final(),
+            Self::Status(status) => info.status == status,
+            Self::Held => {
+                info.status == SagaStatus::Stuck && info.holds.is_holding() && !info.is_paused()
+            }
+            Self::Paused => info.is_paused(),
+        }
+    }
+}
+
+const FILTERS: [(&str, SagaFilter); 10] = [
     ("unfinished", SagaFilter::Unfinished),
     ("all", SagaFilter::All),
     ("failing", SagaFilter::Failing),
+    ("held", SagaFilter::Held),
+    ("paused", SagaFilter::Paused),
     ("running", SagaFilter::Status(SagaStatus::Running)),
     ("compensating", SagaFilter::Status(SagaStatus::Compensating)),
     ("stuck", SagaFilter::Status(SagaStatus::Stuck)),
@@ -79,6 +109,16 @@ pub struct SagaQuery {
     pub prefix: String,
     /// The name of the function. Default: any. Sagas of other functions are read too, so a rare one is slow to find.
     pub name: Option<String>,
+    /// A step at which the saga stands or has failed, or its undo: `service.method`, a method, or the name of a local step,
+    /// task, child, signal or event. Default: any. This reads the journal of each saga.
+    pub step: Option<String>,
+    /// The code of the error with which the saga is held, is stuck, keeps failing or has failed. With a
+    /// [`step`](Self::step), it must be the error of that one. Default: any. This reads the journal of each saga.
+    pub error_code: Option<String>,
+    /// The earliest time at which the saga has ended, or else has become stuck, or else has started. Default: any.
+    pub since: Option<DateTime<Utc>>,
+    /// That time must be before this one. Default: any.
+    pub before: Option<DateTime<Utc>>,
     /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
     pub after: String,
     /// Whether to begin with the sagas that have ended last, or started last if they are unfinished. Default: false.
@@ -99,6 +139,10 @@ impl SagaQuery {
             filter,
             prefix: String::new(),
             name: None,
+            step: None,
+            error_code: None,
+            since: None,
+            before: None,
             after: String::new(),
             newest_first: false,
             max,
@@ -116,6 +160,34 @@ impl SagaQuery {
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
+        self
+    }
+
+    /// Sets [`step`](Self::step).
+    #[must_use]
+    pub fn with_step(mut self, step: impl Into<String>) -> Self {
+        self.step = Some(step.into());
+        self
+    }
+
+    /// Sets [`error_code`](Self::error_code).
+    #[must_use]
+    pub fn with_error_code(mut self, code: impl Into<String>) -> Self {
+        self.error_code = Some(code.into());
+        self
+    }
+
+    /// Sets [`since`](Self::since).
+    #[must_use]
+    pub const fn with_since(mut self, time: DateTime<Utc>) -> Self {
+        self.since = Some(time);
+        self
+    }
+
+    /// Sets [`before`](Self::before).
+    #[must_use]
+    pub const fn with_before(mut self, time: DateTime<Utc>) -> Self {
+        self.before = Some(time);
         self
     }
 
@@ -164,6 +236,8 @@ pub struct SagaDetails {
     pub journal: Vec<JournalEntry>,
     /// The failed attempts in the order of their steps, also of steps that have succeeded since.
     pub attempts: Vec<FailedAttempts>,
+    /// The ID of its [restart](SagaClient::restart), if it has one.
+    pub restarted_as: Option<String>,
 }
 
 impl SagaClient {
@@ -191,11 +265,44 @@ impl SagaClient {
         Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
     }
 
+    /// Whether a saga meets the conditions that the store has not checked.
+    async fn selects(&self, query: &SagaQuery, info: &SagaInfo) -> Result<bool> {
+        let time = info.ended_at.or(info.stuck_since).unwrap_or(info.started_at);
+        let is_candidate = info.id.starts_with(&query.prefix)
+            && query.selects_name(&info.name)
+            && (query.filter == query.filter.stored() || query.filter.admits(info))
+            && query.since.is_none_or(|since| time >= since)
+            && query.before.is_none_or(|before| time < before);
+        match (query.step.as_deref(), query.error_code.as_deref()) {
+            (None, None) => Ok(is_candidate),
+            (step, code) => Ok(is_candidate && Box::pin(self.has_fault(info, step, code)).await?),
+        }
+    }
+
+    /// Returns a saga if a query still selects it.
+    pub(crate) async fn selected(
+        &self,
+        query: &SagaQuery,
+        saga_id: &str,
+    ) -> Result<Option<SagaInfo>> {
+        let Some(mut info) = self.status(saga_id).await? else { return Ok(None) };
+        if query.filter == SagaFilter::Failing {
+            info = self.with_failing(info).await?;
+            if info.failing.is_none() {
+                return Ok(None);
+            }
+        }
+        Ok((query.filter.admits(&info) && self.selects(query, &info).await?).then_some(info))
+    }
+
     async fn by_id(&self, query: &SagaQuery) -> Result<SagaPage> {
         let mut sagas = match query.filter {
             SagaFilter::Failing => self.find_failing(query).await?,
             SagaFilter::Status(status) if status.is_final() => self.scan(FINISHED, query).await?,
-            SagaFilter::Status(_) | SagaFilter::Unfinished => self.scan(UNFINISHED, query).await?,
+            SagaFilter::Status(_)
+            | SagaFilter::Unfinished
+            | SagaFilter::Held
+            | SagaFilter::Paused => self.scan(UNFINISHED, query).await?,
             SagaFilter::All => {
                 // In this order, a saga that ends between the queries is found. The stable sort keeps its last state.
                 let unfinished = self.scan(UNFINISHED, query).await?;
@@ -214,7 +321,7 @@ impl SagaClient {
 
     async fn newest(&self, query: &SagaQuery) -> Result<SagaPage> {
         let all = [SagaGroup::Forward, SagaGroup::Undone, SagaGroup::Stuck];
-        let (kinds, groups): (&[&'static str], _) = match query.filter {
+        let (kinds, groups): (&[&'static str], _) = match query.filter.stored() {
             SagaFilter::Status(status) if status.is_final() => (&[FINISHED], vec![status.group()]),
             SagaFilter::Status(status) => (&[UNFINISHED], vec![status.group()]),
             SagaFilter::All => (&[UNFINISHED, FINISHED], all.to_vec()),
@@ -236,10 +343,7 @@ impl SagaClient {
                 if info.is_unreadable() && self.store.item(UNFINISHED, &item.key).await?.is_none() {
                     info = SagaInfo::describe(&item, true);
                 }
-                if info.id.starts_with(&query.prefix)
-                    && query.selects_name(&info.name)
-                    && listed.insert(item.key)
-                {
+                if self.selects(query, &info).await? && listed.insert(item.key) {
                     if sagas.len() == query.max {
                         return Ok(SagaPage { sagas, next: Some(write_cursor(&[after])) });
                     }
@@ -254,7 +358,7 @@ impl SagaClient {
     /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.
     async fn scan(&self, kind: &str, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
         let mut items = query.items(kind);
-        if let SagaFilter::Status(status) = query.filter {
+        if let SagaFilter::Status(status) = query.filter.stored() {
             items.saga_group = Some(status.group());
         }
         let mut sagas = Vec::new();
@@ -263,8 +367,13 @@ impl SagaClient {
             let in_group = page.iter().filter(|item| {
                 items.saga_group.is_none_or(|group| group == SagaGroup::of(&item.data))
             });
-            let infos = in_group.map(|item| SagaInfo::describe(item, kind == FINISHED));
-            sagas.extend(infos.filter(|info| query.selects_name(&info.name)));
+            let infos: Vec<_> =
+                in_group.map(|item| SagaInfo::describe(item, kind == FINISHED)).collect();
+            for info in infos {
+                if sagas.len() <= query.max && self.selects(query, &info).await? {
+                    sagas.push(info);
+                }
+            }
             match page.last() {
                 Some(last) if page.len() == items.max && sagas.len() <= query.max => {
                     // The store may ignore the group.
@@ -282,7 +391,11 @@ impl SagaClient {
             let page = self.store.items(&marks).await?;
             let records: Vec<_> = page.iter().filter_map(Record::from_item).collect();
             for record in records.into_iter().filter(|record| query.selects_name(&record.name)) {
-                sagas.extend(record.failing_saga(&*self.store).await?);
+                if let Some(info) = record.failing_saga(&*self.store).await?
+                    && self.selects(query, &info).await?
+                {
+                    sagas.push(info);
+                }
                 if sagas.len() > query.max {
                     return Ok(sagas);
                 }
@@ -342,6 +455,12 @@ impl SagaClient {
         let Some(info) = self.status(saga_id).await? else { return Ok(None) };
         let (journal, attempts) =
             tokio::try_join!(self.history(saga_id), read_attempts(&*self.store, &info))?;
-        Ok(Some(SagaDetails { info: self.with_failing(info).await?, journal, attempts }))
+        let restarted_as = self.restarted_as(&info).await?;
+        Ok(Some(SagaDetails {
+            info: self.with_failing(info).await?,
+            journal,
+            attempts,
+            restarted_as,
+        }))
     }
 }

@@ -13,11 +13,12 @@ use super::{
     instance::Instance,
     mail::{self, Letter, Receipt, Wait, Watch},
     pending,
+    signals::passed_on,
 };
 use crate::{
     error::{HandlerError, codes},
     saga::{Action, Cause, StepId, StepProgress, StepStatus, payload::Route},
-    store::{Changes, ItemChange},
+    store::{Changes, Expected, ItemChange},
     work_queue::{WorkQueue, step_task},
 };
 
@@ -59,6 +60,7 @@ impl Instance {
                     .post(format!("recall/{}/{step}", info.run_id())),
             });
         }
+        changes = changes.and(self.held_tasks(saga, now)?);
         if saga.unstored_entries().is_empty() {
             return Ok(changes);
         }
@@ -75,6 +77,7 @@ impl Instance {
         }
         if info.status.is_final() {
             changes.items.extend(info.unread_receipts().map(|id| unread().put(id, now)));
+            changes.items.extend(passed_on(info, &self.lanes.tenant));
             if let (Some(parent), Some(outcome), false) =
                 (info.parent.clone(), info.result.clone(), info.is_detached)
             {
@@ -82,7 +85,7 @@ impl Instance {
                     info.status == SagaStatus::Compensated || saga.progress().pivot.is_some();
                 changes = changes.item(Letter::post_end(
                     *parent,
-                    End { outcome, at: now, is_settled, seen: None },
+                    End { at: now, is_settled, ..End::settled(outcome, now) },
                 ));
             }
         }
@@ -94,6 +97,36 @@ impl Instance {
                 .filter(is_waiting)
                 .filter_map(|(step, _)| wait_for(saga, step, now)),
         );
+        Ok(changes)
+    }
+
+    /// Returns the changes that submit failed tasks again, and that watch held ones for a redrive.
+    fn held_tasks(&self, saga: &ActiveSaga, now: DateTime<Utc>) -> Result<Changes> {
+        let (info, progress, mut changes) = (saga.info(), saga.progress(), Changes::new());
+        for (step, route) in saga.unstored_reruns() {
+            if let (Route::Task { submit, .. }, Action::Task(task)) =
+                (route, &saga.step(step).request.action)
+            {
+                let id = step_task::id(info.run_id(), step);
+                changes = changes.and(submit(
+                    self.work_queue.get().expect("it was prepared"),
+                    id,
+                    &task.data,
+                )?);
+            }
+        }
+        // The new record replaces that of the failed task.
+        changes.items.iter_mut().for_each(|it| it.expected = Expected::Any);
+        for step in saga.unstored_watches().filter(|step| !progress.is_recalled(*step)) {
+            let key = step_task::watch_key(&step_task::id(info.run_id(), step));
+            changes.items.extend(match progress.is_running(step) {
+                true if saga.is_held(step) => {
+                    Some(Letter::Watch(info.address(step), Watch::Success).post(key))
+                }
+                true => wait_for(saga, step, now),
+                false => Some(mail::deletion(key)),
+            });
+        }
         Ok(changes)
     }
 
@@ -125,11 +158,12 @@ impl Instance {
 
 /// Returns the queues of the tasks that the next commit submits.
 pub(super) fn task_queues(saga: &ActiveSaga) -> BTreeSet<&'static str> {
-    let queue_of = |(_, step): (_, &StepProgress)| match step.request.action.payload()?.route {
+    let queue_of = |route| match route {
         Route::Task { queue, .. } => Some(queue),
         _ => None,
     };
-    saga.unstored_steps().filter_map(queue_of).collect()
+    let new = saga.unstored_steps().filter_map(|(_, it)| Some(it.request.action.payload()?.route));
+    new.chain(saga.unstored_reruns().map(|(_, route)| route)).filter_map(queue_of).collect()
 }
 
 /// Returns the letter with which the postman finds the end of a task, or an event. A child sends its end itself.

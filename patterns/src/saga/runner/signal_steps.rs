@@ -20,6 +20,7 @@ impl SagaClient {
         Ok(SignalLetter {
             function: Some(to.function.clone()),
             start: start.transpose()?.map(|it| (self.tenant.clone(), it.input)),
+            starts_again: to.starts_again,
             key: Some(key.to_owned()),
             ..self.letter(&to.id, &call.method, &call.params)?
         })

@@ -56,9 +56,10 @@ impl Target {
 }
 
 impl SignalLetter {
-    /// The start time distinguishes sagas that have had the same ID.
+    /// The start time distinguishes sagas that have had the same ID, unless the signal is meant for any of them.
     pub(super) fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
-        let started = info.started_at.timestamp_millis().to_string();
+        let started = if self.starts_again { 0 } else { info.started_at.timestamp_millis() };
+        let started = started.to_string();
         Some(derived_id(
             [&self.saga, &started, &self.name, self.key.as_ref()?].map(String::as_bytes),
         ))
@@ -68,18 +69,44 @@ impl SignalLetter {
         self.function.as_ref().is_none_or(|name| *name == info.name)
     }
 
-    pub(super) fn command(&self, info: &SagaInfo) -> Command {
+    /// `may_move` is whether the end of the saga may pass the signal on.
+    pub(super) fn command(&self, info: &SagaInfo, may_move: bool) -> Command {
         // Another function must not take it for a signal of its own.
         let name = match self.function.as_ref().filter(|_| !self.is_for(info)) {
             Some(function) => format!("{} (for a saga '{function}')", self.name),
             None => self.name.clone(),
         };
         let (value, sent_at) = (self.value.clone(), self.sent_at);
-        match self.receipt(info) {
-            Some(receipt) => Command::Request { name, value, sent_at, receipt },
-            None => Command::Signal { name, value, sent_at: Some(sent_at) },
+        let moves = may_move && self.starts_again && self.is_for(info) && info.parent.is_none();
+        let next_input =
+            self.start.as_ref().filter(|_| moves).map(|(_, it)| Box::new((it.clone(),)));
+        match self.receipt(info).or(self.earlier_receipt) {
+            Some(receipt) => Command::Request { name, value, sent_at, receipt, next_input },
+            None => Command::Signal { name, value, sent_at: Some(sent_at), next_input },
         }
     }
+}
+
+/// Returns the letters that bring the unread signals of an ended saga to the next one, ahead of all others.
+pub(super) fn passed_on(info: &SagaInfo, tenant: &Tenant) -> Vec<ItemChange> {
+    let letter = |(index, command): (usize, &Command)| {
+        let ((name, value), input) = (command.as_signal()?, command.next_input());
+        let letter = SignalLetter {
+            saga: info.id.clone(),
+            function: Some(info.name.clone()),
+            start: input.map(|it| (tenant.clone(), it.clone())),
+            starts_again: input.is_some(),
+            name: name.to_owned(),
+            value: value.clone(),
+            sent_at: command.time().or(info.ended_at)?,
+            key: None,
+            earlier_receipt: command.receipt(),
+        };
+        let key =
+            format!("{}{:020}/{index:020}/{}", mail::signal_prefix(&info.id), 0, info.run_id());
+        Some(Letter::Signal(letter).post(key))
+    };
+    info.split_commands().1.iter().enumerate().filter_map(letter).collect()
 }
 
 impl SagaClient {
@@ -103,6 +130,13 @@ impl SagaClient {
         let letters = self.committed_signals(saga_id).await?;
         if letters.is_empty() && own.is_none() {
             return Ok(Delivered::default());
+        }
+        if let Some(Target::Finished(item, info)) = &target {
+            let all: Vec<_> = letters.iter().map(|(_, it)| it).chain(own).collect();
+            if self.starts_again(&all, info).await? {
+                Box::pin(self.set_aside(item, info)).await?;
+                target = None;
+            }
         }
         if target.is_none() {
             let mut all = letters.iter().map(|(_, it)| it).chain(own);
@@ -187,6 +221,16 @@ impl SagaClient {
         Ok(letters)
     }
 
+    /// Whether one of these signals replaces a saga that has ended.
+    async fn starts_again(&self, letters: &[&SignalLetter], ended: &SagaInfo) -> Result<bool> {
+        for letter in letters.iter().filter(|it| it.starts_again && it.is_for(ended)) {
+            if !self.is_repeat(letter.receipt(ended), &BTreeSet::new()).await? {
+                return Ok(!self.may_be_undone(ended).await?);
+            }
+        }
+        Ok(false)
+    }
+
     fn started_by(&self, letter: &SignalLetter) -> Option<(Tenant, SagaInfo)> {
         let ((tenant, input), name) = (letter.start.clone()?, letter.function.as_ref()?);
         Some((tenant, pending::of_client(&letter.saga, name, input, &self.env())))
@@ -219,19 +263,25 @@ impl SagaClient {
         receipts: &mut BTreeSet<Uuid>,
     ) -> Result<Changes> {
         let is_finished = matches!(target, Target::Finished(..));
+        // The first signal stays, or a saga that never reads it would start again for ever.
+        let is_first = matches!(target, Target::New(_, info) if info.commands().is_empty());
         let info = target.info();
-        let (receipt, command) = (letter.receipt(info), letter.command(info));
+        let (receipt, command) =
+            (letter.receipt(info), letter.command(info, !is_finished && !is_first));
         if self.is_repeat(receipt, receipts).await? {
             return Ok(Changes::new());
         }
         if is_finished {
             tracing::warn!(saga = %Escaped(&letter.saga), signal = %Escaped(&letter.name), "signal arrived after the end of its saga");
-            info.keep_command(command);
+            info.keep_unread(command);
         } else {
             info.add_command(command)?;
         }
         receipts.extend(receipt);
         let state = if is_finished { unread() } else { Receipt::Waiting };
+        if let Some(id) = letter.earlier_receipt {
+            return Ok(Changes::new().item(state.put(id, self.now())));
+        }
         Ok(receipt
             // A step may withdraw its signal at the same time.
             .map(|id| state.put(id, self.now()).expect(Expected::Absent))

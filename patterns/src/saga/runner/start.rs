@@ -96,7 +96,10 @@ impl Instance {
         if self.check_existing(start).await? {
             return Ok(Changes::new());
         }
-        let (mut saga, now) = (self.first_turn(start, None)?, self.env.timestamp());
+        let Some(mut saga) = self.first_turn(start, None)? else {
+            return self.client().prepare_pending(start).await;
+        };
+        let now = self.env.timestamp();
         if let Some(until) = saga.sleeps_until().filter(|_| !saga.is_at_rest()) {
             saga.release_waiting(until, now);
         }
@@ -116,7 +119,9 @@ impl Instance {
         start: &Start<'_>,
         reply: Option<&ReplyAddress>,
     ) -> Result<bool> {
-        let mut saga = self.first_turn(start, reply)?;
+        let Some(mut saga) = self.first_turn(start, reply)? else {
+            return Box::pin(self.client().start_pending(start)).await;
+        };
         let Some(mut slot) = self.slots.reserve(start.saga_id) else { return Ok(false) };
         let now = self.env.timestamp();
         if let Some(until) = saga.sleeps_until()
@@ -156,7 +161,12 @@ impl Instance {
         })
     }
 
-    fn first_turn(&self, start: &Start<'_>, reply: Option<&ReplyAddress>) -> Result<ActiveSaga> {
+    /// Returns `None` if the turn has failed, and must be held.
+    fn first_turn(
+        &self,
+        start: &Start<'_>,
+        reply: Option<&ReplyAddress>,
+    ) -> Result<Option<ActiveSaga>> {
         let function = self.function(start)?;
         // No release could correct a later step, because it is data.
         if start.name == StepSaga::NAME {
@@ -168,7 +178,7 @@ impl Instance {
         let mut info = SagaInfo::new(start.saga_id, start.name, self.env.new_id(), now);
         reply.into_iter().for_each(|reply| info.add_reply(reply.clone()));
         let check = |entry: &JournalEntry| self.steps.check_entry(entry);
-        ActiveSaga::start(info, function, start.input.clone(), now, check)
+        ActiveSaga::start(info, function, start.input.clone(), self.options.hold_time, now, check)
             .map_err(|reason| start.invalid(reason))
     }
 
@@ -189,6 +199,20 @@ impl SagaClient {
         storage::check(&changes)?;
         changes.check()?;
         Ok(changes)
+    }
+
+    /// Starts a saga without its function. Returns whether it is new.
+    pub(super) async fn start_pending(&self, start: &Start<'_>) -> Result<bool> {
+        loop {
+            let changes = self.prepare_pending(start).await?;
+            if changes.is_empty() {
+                return Ok(false);
+            }
+            match self.store.commit(changes).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed.map(|()| true),
+            }
+        }
     }
 
     async fn is_started(&self, start: &Start<'_>, function: Option<&SagaFunction>) -> Result<bool> {

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     active_saga::ActiveSaga,
     client::SagaClient,
+    holds::is_answer,
     info::{SagaInfo, SagaStatus},
     slots::within_step,
     storage::{LEVELS_IN_JOURNAL, storable},
@@ -82,6 +83,10 @@ pub(super) struct RetryState {
     pub(super) next: HashMap<Effect, DateTime<Utc>>,
     /// The effects that wait for the end of an outage. They hold up no stop.
     pub(super) in_outage: HashSet<Effect>,
+    /// The effects that wait for their next attempt, for any reason.
+    pub(super) between_attempts: HashSet<Effect>,
+    /// Set by the saga. No further attempt begins.
+    pub(super) is_paused: bool,
     /// Failed attempts that the saga has not received yet.
     pub(super) failures: Vec<(Effect, HandlerError)>,
 }
@@ -96,6 +101,8 @@ pub(super) struct Done {
     pub(super) was_sent: bool,
     /// Whether it has failed after a cancellation. It may become necessary again.
     pub(super) was_cancelled: bool,
+    /// That of a failed local step, which a hold needs again.
+    pub(super) closure: Option<StepClosure>,
 }
 
 impl StepRunner {
@@ -175,6 +182,7 @@ impl StepRunner {
             Effect::Undo(_) if saga.info().status == SagaStatus::Stuck => 0,
             Effect::Undo(_) => MAX_UNDO_RETRIES,
             Effect::Execute(_) if saga.is_after_pivot(step) => u32::MAX,
+            Effect::Execute(_) if saga.is_held(step) => 0,
             Effect::Execute(_) => request.retries.unwrap_or(MAX_RETRIES),
         };
         let is_endless = max_retries == u32::MAX;
@@ -186,7 +194,11 @@ impl StepRunner {
             key: saga.info().idempotency_key(effect),
             timeout: request.timeout.unwrap_or(TIMEOUT),
             max_retries,
-            waits_for_servers: !is_undo && !is_endless && request.retries.is_none(),
+            may_hold: !is_undo && saga.may_hold(step),
+            waits_for_servers: !is_undo
+                && !is_endless
+                && !saga.is_held(step)
+                && request.retries.is_none(),
             first_delay: age.unwrap_or_default().clamp(FIRST_DELAY, MAX_DELAY),
             retries,
             cancellation,
@@ -233,15 +245,18 @@ struct Withdrawn {
     call: Call,
     key: String,
     started_at: DateTime<Utc>,
+    /// Whether a handler has failed under an earlier key, and may have had an effect.
+    was_refused: bool,
 }
 
 impl Withdrawn {
     fn of(saga: &ActiveSaga, step: StepId) -> Option<Box<Self>> {
         let progress = saga.step(step);
         let Action::Call(call) = &progress.request.action else { return None };
-        let (key, started_at) = (saga.info().call_key(step), progress.started_at);
+        let (key, started_at) = (saga.info().last_call_key(step), progress.started_at);
+        let was_refused = saga.info().holds.refusals.contains_key(&step);
         let is_open = !progress.has_succeeded && !saga.is_unsent(step);
-        is_open.then(|| Box::new(Self { call: call.clone(), key, started_at }))
+        is_open.then(|| Box::new(Self { call: call.clone(), key, started_at, was_refused }))
     }
 }
 
@@ -290,6 +305,7 @@ struct Attempts {
     timeout: Duration,
     max_retries: u32,
     waits_for_servers: bool,
+    may_hold: bool,
     first_delay: Duration,
     retries: Retries,
     cancellation: CancellationToken,
@@ -310,7 +326,13 @@ impl Attempts {
             let failure = match self.attempt(&mut work).await {
                 Ok(value) => {
                     let outcome = Ok(value);
-                    return Done { effect, outcome, was_sent: true, was_cancelled: false };
+                    return Done {
+                        effect,
+                        outcome,
+                        was_sent: true,
+                        was_cancelled: false,
+                        closure: None,
+                    };
                 }
                 Err(failure) => failure,
             };
@@ -342,6 +364,7 @@ impl Attempts {
             let is_in_journal = is_last
                 && retries == 1
                 && !self.is_endless()
+                && (!self.may_hold || is_answer(&error))
                 && matches!(effect, Effect::Execute(_));
             if !is_in_journal && !self.cancellation.is_cancelled() {
                 self.retries.send_modify(|state| state.failures.push((effect, error.clone())));
@@ -354,7 +377,11 @@ impl Attempts {
             }
             if is_last || !self.wait(effect, delay).await {
                 let was_cancelled = self.cancellation.is_cancelled();
-                return Done { effect, outcome: Err(error), was_sent, was_cancelled };
+                let closure = match work {
+                    Work::Run(closure) => Some(closure),
+                    _ => None,
+                };
+                return Done { effect, outcome: Err(error), was_sent, was_cancelled, closure };
             }
         }
     }
@@ -369,7 +396,7 @@ impl Attempts {
             let time = self.runner.env.timestamp_after(delay);
             self.retries.send_modify(|state| _ = state.next.insert(effect, time));
         }
-        let has_waited = self.cancellation.run_until_cancelled(sleep(delay)).await.is_some();
+        let has_waited = self.rest(effect, delay).await;
         if self.is_endless() {
             self.retries.send_modify(|state| _ = state.next.remove(&effect));
         }
@@ -379,8 +406,20 @@ impl Attempts {
     /// Returns false after a cancellation. The saga stays in memory, because its store may be the one that has failed.
     async fn wait_for_outage(&self, effect: Effect, delay: Duration) -> bool {
         self.retries.send_modify(|state| _ = state.in_outage.insert(effect));
-        let has_waited = self.cancellation.run_until_cancelled(sleep(delay)).await.is_some();
+        let has_waited = self.rest(effect, delay).await;
         self.retries.send_modify(|state| _ = state.in_outage.remove(&effect));
+        has_waited
+    }
+
+    /// Also waits while the saga is paused. Returns false after a cancellation.
+    async fn rest(&self, effect: Effect, delay: Duration) -> bool {
+        self.retries.send_modify(|state| _ = state.between_attempts.insert(effect));
+        let resting = async {
+            sleep(delay).await;
+            let _open = self.retries.subscribe().wait_for(|state| !state.is_paused).await.is_ok();
+        };
+        let has_waited = Box::pin(self.cancellation.run_until_cancelled(resting)).await.is_some();
+        self.retries.send_modify(|state| _ = state.between_attempts.remove(&effect));
         has_waited
     }
 
@@ -460,7 +499,7 @@ impl Attempts {
     /// Returns whether the call may have been handled.
     async fn withdraw(
         &self,
-        Withdrawn { call, key, started_at }: &Withdrawn,
+        Withdrawn { call, key, started_at, was_refused }: &Withdrawn,
     ) -> Result<bool, Failure> {
         let age = (self.runner.env.timestamp() - *started_at).to_std().unwrap_or_default();
         let may_be_forgotten = age >= MIN_KEY_RETENTION;
@@ -480,7 +519,7 @@ impl Attempts {
         match withdrawn {
             // The servers have no common store.
             Err(error) if !error.class().is_retryable() => Ok(true),
-            Ok(was_handled) => Ok(was_handled || may_be_forgotten),
+            Ok(was_handled) => Ok(was_handled || *was_refused || may_be_forgotten),
             Err(error) => Err(error.into()),
         }
     }

@@ -114,20 +114,30 @@ impl Task<'_> {
     async fn advance(&mut self) -> Result<SagaStatus, Interruption> {
         loop {
             let now = self.instance.env.timestamp();
+            let is_paused = self.saga.info().is_paused();
+            self.effects.set_paused(is_paused);
             let has_failed = self.effects.report_failures(&mut self.saga, now);
             let is_waiting = self.saga.advance(now, |entry| self.instance.steps.check_entry(entry))
                 && self.saga.next_input().is_none();
             let (effects, undecided) = (self.saga.effects(), self.saga.undecided(now));
             let obstacles = self.saga.check_obstacles(now);
             let next_look = undecided.map(|_| self.next_look.max(now));
-            let alarm = next_look.into_iter().chain(obstacles.next_check).min();
-            let continues_at = self.effects.idle_until(&self.saga, &effects).filter(|_| is_waiting);
+            let alarm = next_look
+                .into_iter()
+                .chain(obstacles.next_check)
+                .chain(self.saga.next_held_attempt())
+                .min();
+            let continues_at =
+                self.effects.idle_until(&self.saga, &effects).filter(|_| is_waiting && !is_paused);
             let continues_at = continues_at.map(|time| alarm.map_or(time, |alarm| alarm.min(time)));
             if let Some(time) = continues_at
                 && !self.saga.is_at_rest()
                 && !self.instance.keeps(&self.saga, time, now)
             {
                 self.release_waiting(time, now).await;
+            }
+            if is_paused && !self.saga.is_at_rest() && !self.effects.has_attempts(&self.saga) {
+                self.saga.release(DateTime::<Utc>::MAX_UTC, now);
             }
             if self.saga.has_changes() {
                 if self.saga.is_at_rest() && self.saga.info().status == SagaStatus::Stuck {
@@ -141,7 +151,7 @@ impl Task<'_> {
                 continue;
             }
             if let Some(input) =
-                self.saga.next_input().filter(|_| !self.effects.has_running_closure())
+                self.saga.next_input().filter(|_| !is_paused && !self.effects.has_running_closure())
             {
                 return Err(Box::pin(begin_next_run(self.instance, self.saga.info(), input)).await);
             }
@@ -153,10 +163,10 @@ impl Task<'_> {
                 continue;
             }
             let is_stopping = self.instance.stop.is_cancelled();
-            if !is_stopping {
-                self.effects.update(&mut self.saga, &effects, &self.instance.steps);
-            } else if !self.effects.has_running_closure() {
+            if is_stopping && !self.effects.has_running_closure() {
                 return Err(Interruption::Released);
+            } else if !is_stopping && !is_paused {
+                self.effects.update(&mut self.saga, &effects, &self.instance.steps);
             }
             self.wait(continues_at, alarm, is_stopping).await?;
         }

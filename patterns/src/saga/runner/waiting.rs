@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{
     client::SagaClient,
-    info::{SagaInfo, SagaStatus},
+    info::SagaInfo,
     instance::Instance,
     mail::Receipt,
     outcomes::OutcomeReceiver,
@@ -123,8 +123,7 @@ impl SagaClient {
             }
             let delay = backoff.next_delay();
             if delay == MAX_REPLY_DELAY
-                && let Some(info) =
-                    self.status(saga_id).await?.filter(|it| it.status == SagaStatus::Stuck)
+                && let Some(info) = self.status(saga_id).await?.filter(SagaInfo::needs_help)
             {
                 return Err(SagaError::Stuck(info.problem.unwrap_or_default()));
             }

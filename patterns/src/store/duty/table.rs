@@ -39,7 +39,7 @@ const TABLE: &[(&str, Runner, End)] = &[
     (FAILING_SAGA, Duty("marks of failing sagas not deleted"), Expires),
     (IDEMPOTENCY_KEY, Duty("old idempotency keys not deleted"), Expires),
     (TASK, Duty("finished tasks not deleted"), Expires),
-    (TASK_DISPATCH, Duty("debounced or interrupted tasks not published"), Completed),
+    (TASK_DISPATCH, Duty("debounced, changed or interrupted tasks not published"), Completed),
     (TASK_MERGE, Duty("keys of committed tasks not checked"), Completed),
     (TASK_KEY, Duty("old keys of tasks not deleted"), Expires),
     (TASK_KEY_END, Duty("unused keys of tasks not deleted"), Expires),
@@ -71,6 +71,8 @@ const TABLE: &[(&str, Runner, End)] = &[
     (MEMBER, Nothing, With(MEMBER)),
     (SUCCESSOR, Nothing, Kept),
     (PROBE, Nothing, Kept),
+    (RESTORE, Nothing, Kept),
+    (CHANGE, Duty("old records of changes not deleted"), Expires),
 ];
 
 pub(super) fn failure(kind: &str) -> &'static str {

@@ -2,7 +2,7 @@
 //!
 //! The records are committed together with a copy of their messages. The submitter deletes the copy after the confirms.
 //! If it crashes before, the copy becomes due, and another process publishes the tasks that no worker has seen.
-//! A [debounced](super::debounce) task is such a copy from the start.
+//! A [debounced](super::debounce) task is such a copy from the start, and so is a [changed](super::edit) one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use postrider_core::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Tasks, record::Record, records::Records};
+use super::{Tasks, edit::copy_of, marks, record::Record, records::Records};
 use crate::{
     background::renewing,
     error::HandlerError,
@@ -29,7 +29,9 @@ use crate::{
     },
 };
 
-const LEASE: Duration = Duration::from_secs(30);
+pub(super) const LEASE: Duration = Duration::from_secs(30);
+/// Precedes the queue in the lane of changed tasks. A keeper of an earlier release would delete the copy of one that has started.
+const CHANGED: &str = "postrider.changed/";
 
 /// The copies that are published at the same time.
 const MAX_RESUMED: usize = 16;
@@ -62,11 +64,27 @@ impl Submission<'_> {
 
     /// Returns the change that creates the record.
     pub(in crate::work_queue) fn record(self, tenant: &Tenant) -> Result<ItemChange> {
+        let copy = if self.0.delay.is_zero() { None } else { copy_of(self.0) };
+        self.record_with(tenant, copy)
+    }
+
+    fn record_with(self, tenant: &Tenant, copy: Option<Bytes>) -> Result<ItemChange> {
         let Envelope { address, message, delay, .. } = self.0;
         let time = message.timestamp.unwrap_or_default();
-        let record = Record::queued(message, tenant, address.routing_key(), time);
+        let record =
+            Record { copy, ..Record::queued(message, tenant, address.routing_key(), time) };
         record.expected_after(*delay).put(self.id(), None)
     }
+}
+
+pub(super) fn changed_lane(tenant: &Tenant, queue: &str) -> Lane {
+    Lane::new(tenant.clone(), format!("{CHANGED}{queue}"))
+}
+
+/// Returns the queue of the items of the kind [`TASK_DISPATCH`] in a lane.
+#[must_use]
+pub fn queue_of_lane(lane: &Lane) -> &str {
+    lane.name.strip_prefix(CHANGED).unwrap_or(&lane.name)
 }
 
 /// Gives a submission the ID of the earlier task that stands for it.
@@ -95,18 +113,22 @@ impl<'a> Dispatch<'a> {
     pub(in crate::work_queue) const MAX_TASKS: usize = 200;
     pub(in crate::work_queue) const MAX_BYTES: usize = 4 * 1024 * 1024;
 
-    /// `key` is committed together with the records.
+    /// `key` is committed together with the records. With middleware, a [`CopyKeeper`](super::CopyKeeper) completes those.
     pub(in crate::work_queue) async fn begin(
         transport: &dyn Transport,
         tasks: &'a Tasks,
         lane: Lane,
         (envelopes, key): (&'a [Envelope], Option<Changes>),
+        has_middleware: bool,
     ) -> Result<Self> {
         let (Records { store, .. }, has_key) = (tasks.records(), key.is_some());
         let mut changes = key.unwrap_or_default();
         for envelope in envelopes {
             envelope.check("submit", transport.capabilities())?;
-            changes = changes.item(Submission(envelope).record(&lane.tenant)?);
+            changes = changes.item(match has_middleware {
+                true => Submission(envelope).record_with(&lane.tenant, None)?,
+                false => Submission(envelope).record(&lane.tenant)?,
+            });
         }
         let (owner, time) = (transport.env().new_id(), tasks.records().now());
         let dispatch =
@@ -169,6 +191,18 @@ impl<'a> Dispatch<'a> {
         Ok(self.copy(envelopes.into_iter())?.due_at(due))
     }
 
+    /// Whether a message is the current one of its task, and may never have reached a worker.
+    fn is_needed(&self, task: &Envelope, record: &Record) -> bool {
+        match marks::generation(&task.message) {
+            _ if record.is_outdated(&task.message) => false,
+            0 => record.is_untouched(),
+            _ => {
+                (record.is_waiting() || record.is_lost())
+                    && record.started_at.is_none_or(|it| it <= self.time)
+            }
+        }
+    }
+
     async fn resume(
         &self,
         publisher: &dyn Publisher,
@@ -180,7 +214,11 @@ impl<'a> Dispatch<'a> {
         let mut result = Ok(());
         while let Some(envelope) = envelopes.next() {
             let task = Submission(envelope);
-            if !records.read(task.id()).await?.is_some_and(|it| it.record.is_untouched()) {
+            if !records
+                .read(task.id())
+                .await?
+                .is_some_and(|it| self.is_needed(envelope, &it.record))
+            {
                 continue;
             }
             let waited = (records.now() - self.time).to_std().unwrap_or_default();
@@ -189,7 +227,10 @@ impl<'a> Dispatch<'a> {
                 Ok(()) => tracing::debug!(task = task.id(), "task published from the store"),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     let error = HandlerError::from(error);
-                    records.update(task.id(), |record, now| record.fail(&error, 0, now)).await?;
+                    let redrives = marks::redrives(&envelope.message);
+                    records
+                        .update(task.id(), |record, now| record.fail(&error, redrives, now))
+                        .await?;
                 }
                 Err(error) => {
                     rest.push(envelope);
@@ -218,7 +259,9 @@ pub(super) async fn resume(
     records: &Records,
     queue: &str,
 ) -> Result<Next> {
-    let (store, lanes) = (&*records.store, [Lane::new(Tenant::of(transport), queue)]);
+    let store = &*records.store;
+    let tenant = Tenant::of(transport);
+    let lanes = [changed_lane(&tenant, queue), Lane::new(tenant, queue)];
     let clock = &with_clock_of(&records.store, transport.env());
     // A new one, so that a copy which has failed is not renewed with the next ones.
     let owner = clock.new_id();

@@ -4,7 +4,10 @@ use bytes::Bytes;
 use postrider_core::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::{codec::search, message::header_text};
+use crate::{
+    codec::{Codec, search},
+    message::header_text,
+};
 
 /// Each change of the status writes them again.
 const MAX_BODY_BYTES: usize = 1_024;
@@ -29,6 +32,20 @@ impl Excerpt {
         let body = message.body.slice(..message.body.len().min(MAX_BODY_BYTES));
         let content_type = message.content_type.as_deref().map(str::to_owned);
         (!body.is_empty()).then(|| Box::new(Self { content_type, body, headers }))
+    }
+
+    pub(super) fn with_body(&self, content_type: &str, body: &Bytes) -> Box<Self> {
+        let body = body.slice(..body.len().min(MAX_BODY_BYTES));
+        Box::new(Self {
+            content_type: Some(content_type.to_owned()),
+            body,
+            headers: self.headers.clone(),
+        })
+    }
+
+    /// Whether the payload has an encoding of its own, which JSON cannot replace.
+    pub(super) fn is_opaque(&self) -> bool {
+        Codec::of(self.content_type.as_deref(), &self.body).is_err()
     }
 
     pub(super) fn body_text(&self) -> String {

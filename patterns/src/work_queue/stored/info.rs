@@ -4,13 +4,13 @@ use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
 
 use super::{
-    StoredStatus,
+    StoredStatus, TaskFailure,
     excerpt::Excerpt,
     record::{Output, Record},
 };
 use crate::{
     codec::{Codec, Limits, ReadableBody, search},
-    error::HandlerError,
+    error::{HandlerError, codes},
     message::MessageId,
     store::Tenant,
     work_queue::{TaskError, TaskProgress},
@@ -46,6 +46,13 @@ pub struct TaskInfo {
     pub updated_at: DateTime<Utc>,
     /// When the task has ended.
     pub finished_at: Option<DateTime<Utc>>,
+    /// When a queued or retrying task is due. A time in the past means that it waits for a worker or a limit. `None` also if a
+    /// worker without the store has delayed it.
+    pub next_run_at: Option<DateTime<Utc>>,
+    /// The first failed attempt and the latest nine, the oldest first. Workers without the store add only the last one.
+    pub failures: Vec<TaskFailure>,
+    /// Whether the store can publish its message again.
+    pub(crate) has_copy: bool,
     result: Option<Output>,
     excerpt: Option<Box<Excerpt>>,
 }
@@ -55,6 +62,9 @@ impl TaskInfo {
         let is_finished = record.status.is_finished();
         Self {
             id,
+            next_run_at: record.next_run_at(),
+            has_copy: record.copy.is_some(),
+            failures: record.failures,
             tenant: record.tenant,
             queue: record.queue,
             task_type: record.task_type,
@@ -76,6 +86,18 @@ impl TaskInfo {
     #[must_use]
     pub const fn state(&self) -> &'static str {
         if self.is_cancelling { "cancelling" } else { self.status.as_str() }
+    }
+
+    /// Returns the [`error`](Self::error) of the task, or else the latest of its [`failures`](Self::failures) unless it has ended.
+    #[must_use]
+    pub fn latest_error(&self) -> Option<&HandlerError> {
+        let failure = self.failures.last().filter(|_| !self.status.is_finished());
+        self.error.as_ref().or(failure.map(|it| &it.error))
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.status == StoredStatus::Failed
+            && self.error.iter().any(|it| it.code() == codes::MESSAGE_LOST)
     }
 
     /// Decodes the result. That of a handler without one is `()`.
@@ -112,7 +134,7 @@ impl TaskInfo {
         let has = |own: &str| search::find(own, text).is_some();
         has(self.id.as_str())
             || has(&self.task_type)
-            || self.error.iter().any(|error| has(&error.to_string()))
+            || self.latest_error().is_some_and(|error| has(&error.to_string()))
             || self.excerpt.iter().any(|it| has(&it.headers) || has(&it.body_text()))
     }
 
@@ -148,6 +170,14 @@ pub struct TaskQuery {
     /// A text in the ID, the type, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
     /// (as `name=value`), in any case. Default: any.
     pub text: Option<String>,
+    /// The [type](crate::Task::TYPE). Default: any.
+    pub task_type: Option<String>,
+    /// The code of the [latest error](TaskInfo::latest_error). Default: any.
+    pub error_code: Option<String>,
+    /// The earliest time of the [last change](TaskInfo::updated_at). Default: any.
+    pub since: Option<DateTime<Utc>>,
+    /// The last change must be before this time. Default: any.
+    pub before: Option<DateTime<Utc>>,
     /// The page begins after this ID, or after the [`next`](TaskPage::next) of a page. Default: at the first task.
     pub after: Option<MessageId>,
     /// Whether to begin with the tasks that have changed last, to the second. Default: false.
@@ -161,7 +191,18 @@ pub struct TaskQuery {
 
 impl Default for TaskQuery {
     fn default() -> Self {
-        Self { queue: None, status: None, text: None, after: None, newest_first: false, max: 100 }
+        Self {
+            queue: None,
+            status: None,
+            text: None,
+            task_type: None,
+            error_code: None,
+            since: None,
+            before: None,
+            after: None,
+            newest_first: false,
+            max: 100,
+        }
     }
 }
 
@@ -185,6 +226,47 @@ impl TaskQuery {
     pub fn with_text(mut self, text: impl Into<String>) -> Self {
         self.text = Some(text.into());
         self
+    }
+
+    /// Sets [`task_type`](Self::task_type).
+    #[must_use]
+    pub fn with_type(mut self, task_type: impl Into<String>) -> Self {
+        self.task_type = Some(task_type.into());
+        self
+    }
+
+    /// Sets [`error_code`](Self::error_code).
+    #[must_use]
+    pub fn with_error_code(mut self, code: impl Into<String>) -> Self {
+        self.error_code = Some(code.into());
+        self
+    }
+
+    /// Sets [`since`](Self::since).
+    #[must_use]
+    pub const fn with_since(mut self, time: DateTime<Utc>) -> Self {
+        self.since = Some(time);
+        self
+    }
+
+    /// Sets [`before`](Self::before).
+    #[must_use]
+    pub const fn with_before(mut self, time: DateTime<Utc>) -> Self {
+        self.before = Some(time);
+        self
+    }
+
+    pub(crate) fn selects(&self, task: &TaskInfo) -> bool {
+        self.queue.as_ref().is_none_or(|it| *it == task.queue)
+            && self.status.is_none_or(|it| it == task.status)
+            && self.task_type.as_ref().is_none_or(|it| *it == task.task_type)
+            && self
+                .error_code
+                .as_ref()
+                .is_none_or(|code| task.latest_error().is_some_and(|it| it.code() == code))
+            && self.since.is_none_or(|it| task.updated_at >= it)
+            && self.before.is_none_or(|it| task.updated_at < it)
+            && self.text.iter().all(|it| task.contains(it))
     }
 
     /// Sets [`after`](Self::after).

@@ -16,7 +16,8 @@ use crate::{
     store::{
         Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, StoreFeature, Tenant,
         kinds::{
-            TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_KEY_END, TASK_QUEUE, TASK_WORKER,
+            CHANGE, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_KEY_END, TASK_QUEUE,
+            TASK_WORKER,
         },
         with_clock_of,
     },
@@ -214,7 +215,7 @@ impl Work {
         tokio::join!(
             tasks.run(never, || tasks.sweep_with(CLEANUP_LEASE, unless_awaited)),
             key_ends.run(never, || key_end::sweep(&key_ends)),
-            join_all([TASK_KEY, TASK_WORKER, TASK_ANSWER].map(sweep)),
+            join_all([TASK_KEY, TASK_WORKER, TASK_ANSWER, CHANGE].map(sweep)),
         );
     }
 }

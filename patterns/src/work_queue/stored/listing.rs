@@ -181,8 +181,7 @@ impl Tasks {
             };
             if is_visible && query.queue.as_ref().is_none_or(|queue| *queue == record.queue) {
                 let task = self.describe(id.into(), record, &mut presences).await?;
-                let is_wanted = query.status.is_none_or(|it| it == task.status)
-                    && query.text.iter().all(|it| task.contains(it));
+                let is_wanted = query.selects(&task);
                 page.tasks.extend(is_wanted.then_some(task));
             }
         }

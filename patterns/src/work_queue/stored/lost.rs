@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::{
     StoredStatus,
     dispatch::Messages,
+    marks,
     record::queue_owner,
     records::{Records, Versioned},
     roll_call::{self, Answers},
@@ -22,8 +23,8 @@ use super::{
 use crate::{
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
-        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, MANY, Reporter, Tenant, encode,
-        is_ahead,
+        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, MANY, Reporter, Tenant,
+        decode_envelope, encode, encode_envelope, is_ahead,
         kinds::{PARKED_TASK, TASK, TASK_DISPATCH, TASK_SEARCH},
         needs_polling,
     },
@@ -285,6 +286,11 @@ impl Search<'_> {
         let (spare, used) = spare::take(self.records, id, &record).await?;
         let (fate, next, changes) = match spare {
             Some(spare) => {
+                let mut task = decode_envelope(&spare)?;
+                if record.generation > 0 {
+                    marks::set_generation(&mut task.message, record.generation);
+                }
+                let spare = encode_envelope(&task)?.into();
                 let copy = encode(&Messages { time: now, envelopes: vec![spare], latest: None })?;
                 let lane = Lane::new(record.tenant.clone(), self.queue);
                 let copy = ItemChange::put(TASK_DISPATCH, id, copy).due_at(now).in_lane(lane);

@@ -44,6 +44,14 @@ pub(super) fn redrives(message: &Message) -> u64 {
     number(message, headers::REDRIVES).unwrap_or(0)
 }
 
+pub(super) fn generation(message: &Message) -> u64 {
+    number(message, headers::GENERATION).unwrap_or(0)
+}
+
+pub(super) fn set_generation(message: &mut Message, generation: u64) {
+    message.headers.set(headers::GENERATION, generation.cast_signed());
+}
+
 fn number(message: &Message, header: &str) -> Option<u64> {
     message.headers.get(header).and_then(HeaderValue::as_int)?.try_into().ok()
 }

@@ -53,7 +53,7 @@ pub(in crate::work_queue) fn postpone(
 ) -> Result<Changes> {
     let mut record = match merge {
         Merge::Debounce { times, .. } => times.record(task, tenant)?,
-        _ => Submission(task).record(tenant)?,
+        _ => Submission(&from_outbox(task.clone(), clock)).record(tenant)?,
     };
     // Until it is merged, the search for lost tasks of an earlier release must not find it.
     record.owner = None;

@@ -2,10 +2,15 @@
 //!
 //! Each task has one [record](record::Record). All changes of it expect its version, so each race has one winner.
 
+mod changing;
+mod checkpoint;
+mod copy_keeper;
 mod debounce;
 mod direct;
 mod dispatch;
+mod edit;
 mod excerpt;
+mod failures;
 mod forms;
 mod info;
 mod keeper;
@@ -19,6 +24,7 @@ mod presence;
 mod record;
 mod recorder;
 mod records;
+mod republisher;
 mod roll_call;
 mod run;
 mod spare;
@@ -32,7 +38,17 @@ mod unique_key;
 mod waiters;
 mod waiting;
 
+pub use self::{
+    changing::ChangeOutcome,
+    dispatch::queue_of_lane,
+    failures::TaskFailure,
+    info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},
+    listing::TaskCount,
+    status::StoredStatus,
+    tasks::Tasks,
+};
 pub(super) use self::{
+    copy_keeper::CopyKeeper,
     debounce::Debounce,
     direct::Direct,
     dispatch::{Dispatch, Submission},
@@ -50,10 +66,4 @@ pub(crate) use self::{
     dispatch::dispatched_envelopes,
     forms::{Form, visit_waiting},
     merger::{Merger, oldest_unmerged, unmerged_envelope},
-};
-pub use self::{
-    info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},
-    listing::TaskCount,
-    status::StoredStatus,
-    tasks::Tasks,
 };

@@ -60,7 +60,14 @@ enum Notice {
 pub(super) async fn record(records: &Records, delivery: Delivery, limits: Limits) {
     if let Some((id, notice)) = Notice::read(&delivery, limits) {
         let mut backoff = BACKOFF;
-        while let Err(error) = records.update(id, |record, now| notice.apply(record, now)).await {
+        // These two have the headers of the task. A later message may have replaced theirs.
+        let is_about_message = matches!(notice, Notice::Dead { .. } | Notice::Redriven { .. });
+        let apply = |record: &Record, now| {
+            notice
+                .apply(record, now)
+                .filter(|_| !(is_about_message && record.is_outdated(delivery.message())))
+        };
+        while let Err(error) = records.update(id, apply).await {
             tracing::warn!(task = %Escaped(&id), error = %Escaped(&error), "status of a task not recorded");
             if class_of(&error) == ErrorClass::Invalid {
                 break;

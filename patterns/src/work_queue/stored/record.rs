@@ -8,7 +8,10 @@ use postrider_core::{Message, Result};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{StoredStatus, excerpt::Excerpt, marks, step_task, waiting};
+use super::{
+    StoredStatus, TaskFailure, checkpoint::Checkpoint, edit::Edit, excerpt::Excerpt, marks,
+    step_task, waiting,
+};
 use crate::{
     codec::Codec,
     error::{ErrorClass, HandlerError, codes, shorten},
@@ -60,6 +63,24 @@ pub(super) struct Record {
     pub(super) result: Option<Output>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) excerpt: Option<Box<Excerpt>>,
+    // Earlier releases drop the following fields when they write. The task then runs as its messages say, from its beginning.
+    /// That of the current message; see [`edit`](super::edit).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) generation: u64,
+    /// The envelope of the current message, while that is delayed or lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copy: Option<Bytes>,
+    /// A change that waits for the message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) edit: Option<Box<Edit>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) failures: Vec<TaskFailure>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checkpoint: Option<Box<Checkpoint>>,
+}
+
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// One delivery of a task to a worker.
@@ -129,6 +150,11 @@ impl Record {
             error: None,
             result: None,
             excerpt: Excerpt::of(message),
+            generation: marks::generation(message),
+            copy: None,
+            edit: None,
+            failures: Vec::new(),
+            checkpoint: None,
         }
     }
 
@@ -191,6 +217,9 @@ impl Record {
             spare: None,
             holder: None,
             error: None,
+            copy: None,
+            edit: None,
+            checkpoint: self.checkpoint.clone().filter(|_| !status.is_final()),
             ..self.clone()
         }
     }
@@ -207,7 +236,7 @@ impl Record {
     /// The [spare](Self::spare) message takes the place of the lost one.
     pub(super) fn renewed(&self, now: DateTime<Utc>) -> Self {
         let queued = self.with_status(StoredStatus::Queued, now).expected_after(Duration::ZERO);
-        Self { attempt: 0, redrives: 0, started_at: None, ..queued }
+        Self { attempt: 0, redrives: 0, started_at: None, copy: self.copy.clone(), ..queued }
     }
 
     pub(super) fn running(&self, attempt: u32, holder: Option<Holder>, now: DateTime<Utc>) -> Self {
@@ -317,7 +346,8 @@ impl Record {
             return (kept != *self).then_some(kept);
         }
         let error = error.abridged(|text| shorten(text).to_owned());
-        Some(Self { error: Some(error), redrives, ..self.with_status(StoredStatus::Failed, now) })
+        let failed = self.with_status(StoredStatus::Failed, now).with_failure(&error);
+        Some(Self { error: Some(error), redrives, ..failed })
     }
 
     /// The message is gone without a trace.
@@ -325,10 +355,12 @@ impl Record {
         if self.status.is_finished() || self.has_cancellation {
             return self.end(StoredStatus::Cancelled, now).filter(|_| !self.is_over());
         }
-        let why = "the message of the task is no longer in its queue; it was purged, deleted with the queue, or taken by \
-                   another program. Submit the task again";
+        let why = "the message of the task is no longer in its queue. It was purged, deleted with the queue or taken by \
+                   another program, or the store or the broker was restored. The task may have run: check its effects \
+                   before you submit it again";
         let error = HandlerError::new(ErrorClass::NotFound, why).with_code(codes::MESSAGE_LOST);
-        Some(Self { error: Some(error), ..self.with_status(StoredStatus::Failed, now) })
+        let copy = self.copy.clone();
+        Some(Self { error: Some(error), copy, ..self.with_status(StoredStatus::Failed, now) })
     }
 
     /// A dead letter of the task has returned to its queue, with this number of redrives.

@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Escaped, HeaderValue, Message, Result, Transport};
+use postrider_core::{DeliveryInfo, ErrorKind, Escaped, HeaderValue, Message, Result, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -14,6 +14,7 @@ use super::{
     presence::ActiveRuns,
     record::Record,
     records::{Records, Versioned},
+    republisher::{Republisher, republish},
     run::{Run, Shared, give_up, patiently},
     step_task,
     unique_key::{self, Verdict},
@@ -74,7 +75,13 @@ impl Recorder {
         let watching = Arc::clone(&runs).watch(records.clone(), Arc::clone(&cancelled));
         Ok(Self {
             attendee: Arc::new(Attendee::new(&records, worker, counters, capacity)),
-            shared: Arc::new(Shared { records, runs, cancelled, max_result_bytes }),
+            shared: Arc::new(Shared {
+                records,
+                runs,
+                cancelled,
+                max_result_bytes,
+                republisher: Republisher::new(transport),
+            }),
             tenant: Tenant::of(transport),
             status_queue: status_queue(queue),
             demand,
@@ -117,12 +124,13 @@ impl Recorder {
         let id = marks::stored_id(message).unwrap_or_default();
         let submitted = submitted.unwrap_or_else(|| self.shared.records.now());
         let fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
-        let is_first = !info.redelivered && info.attempt == 1 && fresh.redrives == 0;
+        let is_first =
+            !info.redelivered && info.attempt == 1 && fresh.redrives == 0 && fresh.generation == 0;
         let is_cancelled = self.shared.cancelled.contains(id);
         // The search for lost tasks changes the version of a parked one.
         let assumed = (is_first && !is_cancelled && received.stored.is_none())
             .then(|| Versioned { record: fresh.clone(), version: 1 });
-        let run = Run::new(&self.shared, id, codec, wait.clone(), assumed);
+        let run = Run::new(&self.shared, id, received, codec, wait.clone(), assumed);
         // The handler of an earlier delivery may still run, and a saga undoes its task as soon as that has ended. If the
         // worker has vanished, the saga ends the task.
         let is_stopping = |it: &Record| {
@@ -131,6 +139,8 @@ impl Recorder {
                 && it.holder.is_some()
                 && it.has_cancellation
         };
+        let is_replaced = |it: &Record| !it.status.is_final() && it.is_outdated(message);
+        let needs_successor = |it: &Record| failures_of_successor(it, received).is_some();
         let start = |record: Option<&Record>, now| {
             // The record of a failed task may have been deleted before its redrive. Any other delivery may be that of a
             // task that has ended.
@@ -138,7 +148,7 @@ impl Recorder {
                 return (fresh.redrives > 0 && !info.redelivered && !is_cancelled)
                     .then(|| fresh.running(info.attempt, Some(run.holder()), now));
             };
-            if is_stopping(record) {
+            if is_stopping(record) || is_replaced(record) {
                 return None;
             }
             if record.status.is_final() || record.has_cancellation || is_cancelled {
@@ -146,16 +156,28 @@ impl Recorder {
             }
             let is_dead =
                 record.status == StoredStatus::Failed && record.redrives == fresh.redrives;
-            if is_dead && info.redelivered && !record.is_lost() {
+            if (is_dead && info.redelivered && !record.is_lost()) || needs_successor(record) {
                 return None;
             }
             let running = record.running(info.attempt, Some(run.holder()), now);
-            let Record { tenant, queue, redrives, excerpt, .. } = fresh.clone();
-            Some(Record { tenant, queue, redrives, excerpt, ..running })
+            let Record { tenant, queue, redrives, excerpt, generation, .. } = fresh.clone();
+            let checkpoint = record.checkpoint_for(&received.envelope.message);
+            Some(Record { tenant, queue, redrives, excerpt, generation, checkpoint, ..running })
         };
         let mut has_to_wait = false;
+        let mut replacement = None;
         let started = async {
             let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };
+            if is_replaced(&record) {
+                replacement = Some(Disposition::Ack);
+                return Ok(None);
+            }
+            if needs_successor(&record) {
+                let replace = || self.replace_message(&run, id, received);
+                replacement = Some(Box::pin(patiently(&mut wait, replace)).await?);
+                return Ok(None);
+            }
+            run.continue_from(&record);
             if is_stopping(&record) && record.holder != Some(run.holder()) {
                 has_to_wait = true;
                 return Ok(Some(record));
@@ -176,6 +198,10 @@ impl Recorder {
             run.update(&mut wait, |record, now| record?.end(StoredStatus::Duplicate, now)).await
         };
         let started = started.await;
+        if let Some(disposition) = replacement {
+            run.set_settled();
+            return Begun::Settle(disposition);
+        }
         if has_to_wait {
             let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
             return Begun::Settle(run.settle(wait_for_twin(age)).await);
@@ -198,6 +224,40 @@ impl Recorder {
         begun
     }
 
+    /// Publishes the successor of a delivered message, and returns how to settle that.
+    async fn replace_message(
+        &self,
+        run: &Run,
+        id: &str,
+        received: &Received<'_>,
+    ) -> Result<Disposition> {
+        let Shared { records, republisher, .. } = &*self.shared;
+        while let Some(Versioned { record, version }) = records.read(id).await? {
+            if record.is_outdated(&received.envelope.message) {
+                return Ok(Disposition::Ack);
+            }
+            let Some(failures) = failures_of_successor(&record, received) else { break };
+            let mut edit = record.edit.clone().unwrap_or_default();
+            let now = records.now();
+            edit.run_at.get_or_insert(now);
+            let mut task = run.successor(failures);
+            task.message.ttl.take_if(|_| record.started_at.is_some());
+            let (next, task) = record.with_generation(task, &edit, now);
+            // The store may have been moved to this tenant.
+            let next = Record {
+                tenant: self.tenant.clone(),
+                queue: received.info.queue.to_string(),
+                ..next
+            };
+            match republish(records, Some(republisher), (&next, version), task).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                published => return published.map(|()| Disposition::Ack),
+            }
+        }
+        // The task has changed again, so its next delivery decides.
+        Ok(Disposition::Postpone(Duration::ZERO))
+    }
+
     /// Records that a task was dead-lettered, if it is stored.
     pub(in crate::work_queue) async fn fail(
         &self,
@@ -206,12 +266,28 @@ impl Recorder {
         wait: StoreWait,
     ) {
         let Some(id) = marks::stored_id(message) else { return };
-        let fail = |record: &Record, now| record.fail(error, marks::redrives(message), now);
+        let fail = |record: &Record, now| {
+            record
+                .fail(error, marks::redrives(message), now)
+                .filter(|_| !record.is_outdated(message))
+        };
         let update = || self.shared.records.update(id, fail);
         if let Err(error) = patiently(&mut wait.limited(), update).await {
             tracing::warn!(error = %Escaped(&error), "failure of a task left to its status queue");
         }
     }
+}
+
+/// Returns the failures of the message that must take the place of the delivered one, if any.
+///
+/// An edit may wait for it. Or a crash was counted although its attempt has moved the checkpoint, and only a new message has a
+/// new count.
+fn failures_of_successor(record: &Record, received: &Received<'_>) -> Option<u32> {
+    let failures = received.info.failures;
+    let is_suspect = received.stored.is_some_and(|it| it.is_suspect);
+    let forgiven = record.failures_before_progress().filter(|it| *it < failures || is_suspect);
+    let failures = forgiven.or(record.edit.as_ref().map(|_| failures));
+    failures.filter(|_| !record.has_cancellation)
 }
 
 /// Runs a keeper from the `demand` on. `role` is known if the status queue was declared at the start.

@@ -11,25 +11,31 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Escaped, Result};
+use postrider_core::{Envelope, Escaped, Headers, Result};
 use tokio::runtime::Handle;
 
 use super::{
     StoredStatus,
+    edit::copy_of,
     presence::ActiveRuns,
     record::{Holder, Outcome, Output, Record},
     records::{Records, Versioned},
+    republisher::Republisher,
 };
 use crate::{
     background::boxed,
     codec::{Body, Codec, CodecError, Limits},
     consumer::{
         CompleteKey, Context, Disposition, DurableKey, MAX_OUTAGE_DELAY, ProgressCallback,
-        StoreWait, TaskResult,
+        Received, StoreWait, StoredRun, TaskResult,
     },
     error::{ErrorClass, HandlerError, class_of, codes},
+    message::headers,
     work_queue::{cancellation::CancelledTasks, report},
 };
+
+/// How long a delivery waits after another one of its task has taken over.
+const SECOND_DELIVERY_DELAY: Duration = Duration::from_secs(60);
 
 /// What all runs of a worker share.
 #[derive(Debug)]
@@ -38,6 +44,7 @@ pub(super) struct Shared {
     pub(super) runs: Arc<ActiveRuns>,
     pub(super) cancelled: Arc<CancelledTasks>,
     pub(super) max_result_bytes: usize,
+    pub(super) republisher: Republisher,
 }
 
 /// If it is dropped before it is settled, the task is recorded as queued.
@@ -53,6 +60,13 @@ struct Inner {
     wait: StoreWait,
     /// The record as this run has last seen it, which saves a read.
     known: Mutex<Option<Versioned>>,
+    envelope: Arc<Envelope>,
+    queue: Arc<str>,
+    /// Those before this attempt.
+    failures: u32,
+    checkpoint: Mutex<Option<Bytes>>,
+    /// That of this attempt.
+    error: Mutex<Option<HandlerError>>,
     is_settled: AtomicBool,
     is_withdrawn: AtomicBool,
     is_duplicate: Arc<AtomicBool>,
@@ -98,6 +112,7 @@ impl Run {
     pub(super) fn new(
         shared: &Arc<Shared>,
         id: &str,
+        received: &Received<'_>,
         codec: Codec,
         wait: StoreWait,
         assumed: Option<Versioned>,
@@ -109,6 +124,11 @@ impl Run {
             codec,
             wait,
             known: Mutex::new(assumed),
+            envelope: Arc::clone(received.envelope),
+            queue: Arc::clone(&received.info.queue),
+            failures: received.info.failures,
+            checkpoint: Mutex::default(),
+            error: Mutex::default(),
             is_settled: AtomicBool::new(false),
             is_withdrawn: AtomicBool::new(false),
             is_duplicate: Arc::default(),
@@ -125,14 +145,31 @@ impl Run {
         wait: &mut StoreWait,
         change: impl Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync,
     ) -> Result<Option<Record>, HandlerError> {
-        let Inner { shared, id, .. } = &*self.0;
-        let update = || {
-            let known = self.0.known().take();
-            shared.records.update_from(id, known, &change)
-        };
-        let current = patiently(wait, update).await?;
-        self.0.known().clone_from(&current);
-        Ok(current.map(|current| current.record))
+        self.0.update(wait, change).await
+    }
+
+    /// Gives the handler the checkpoint of a record.
+    pub(super) fn continue_from(&self, record: &Record) {
+        *lock(&self.0.checkpoint) = record.checkpoint.as_ref().map(|it| it.data.clone());
+    }
+
+    /// Returns a message that can take the place of the delivered one, with this number of failures.
+    pub(super) fn successor(&self, failures: u32) -> Envelope {
+        let Inner { envelope, queue, shared, .. } = &*self.0;
+        let headers = Headers::from_iter((failures > 0).then_some((headers::RETRIES, failures)));
+        let broker = shared.republisher.transport.capabilities();
+        envelope.message.republished_to_queue(queue, &envelope.address, headers, broker)
+    }
+
+    /// Adds the copy with which the delay can be changed.
+    fn delayed(&self, record: Record, delay: Duration, failures: u32) -> Record {
+        let copy = (!delay.is_zero()).then(|| {
+            let mut task = self.successor(failures);
+            // The task has started in time.
+            task.message.ttl = None;
+            copy_of(&task)
+        });
+        Record { copy: copy.flatten(), ..record.expected_after(delay) }
     }
 
     pub(super) fn set_settled(&self) {
@@ -157,7 +194,7 @@ impl Run {
         });
         let result = TaskResult {
             codec: self.0.codec,
-            key: Arc::clone(&self.0) as _,
+            run: Arc::clone(&self.0) as _,
             is_duplicate: Arc::clone(&self.0.is_duplicate),
         };
         context.with_progress(Some(progress)).with_task_result(result)
@@ -211,11 +248,15 @@ impl Run {
                 Disposition::DeadLetter(_) => None,
                 _ if record.holder != Some(*holder) => None,
                 Disposition::Retry(delay) => {
-                    Some(record.waiting(StoredStatus::Retrying, now).expected_after(delay))
+                    let retrying = record.waiting(StoredStatus::Retrying, now).without_progress();
+                    let retrying = lock(&self.0.error).iter().fold(retrying, Record::with_failure);
+                    Some(self.delayed(retrying, delay, self.0.failures.saturating_add(1)))
                 }
-                Disposition::Postpone(delay) => {
-                    Some(record.waiting(StoredStatus::Queued, now).expected_after(delay))
-                }
+                Disposition::Postpone(delay) => Some(self.delayed(
+                    record.waiting(StoredStatus::Queued, now),
+                    delay,
+                    self.0.failures,
+                )),
                 Disposition::Outage(_) => {
                     Some(record.waiting(StoredStatus::Queued, now).expected_after(MAX_OUTAGE_DELAY))
                 }
@@ -275,8 +316,27 @@ impl Run {
 
 impl Inner {
     fn known(&self) -> MutexGuard<'_, Option<Versioned>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
+
+    async fn update(
+        &self,
+        wait: &mut StoreWait,
+        change: impl Fn(Option<&Record>, DateTime<Utc>) -> Option<Record> + Sync,
+    ) -> Result<Option<Record>, HandlerError> {
+        let Self { shared, id, .. } = self;
+        let update = || {
+            let known = self.known().take();
+            shared.records.update_from(id, known, &change)
+        };
+        let current = patiently(wait, update).await?;
+        self.known().clone_from(&current);
+        Ok(current.map(|current| current.record))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Run {
@@ -317,5 +377,39 @@ impl DurableKey for Inner {
             let done = record.done(&Ok(reply.map(within).transpose()?), shared.records.now());
             Ok(Some(done.changes(&id, Some(version))?))
         })))
+    }
+}
+
+#[async_trait]
+impl StoredRun for Inner {
+    fn checkpoint(&self) -> Option<Bytes> {
+        lock(&self.checkpoint).clone()
+    }
+
+    async fn save_checkpoint(&self, data: Bytes) -> Result<(), HandlerError> {
+        let is_own = |record: &Record| record.holder == Some(self.holder);
+        let save = |record: Option<&Record>, _| {
+            record.filter(|it| is_own(it) && !it.status.is_finished())?.with_checkpoint(
+                &data,
+                &self.envelope.message,
+                self.failures,
+            )
+        };
+        let record = self.update(&mut self.wait.clone(), save).await?;
+        let Some(record) = record.filter(|it| !it.status.is_final() && !it.has_cancellation) else {
+            return Err(HandlerError::new(
+                ErrorClass::Cancelled,
+                "the task was cancelled, or has been completed already",
+            ));
+        };
+        if !is_own(&record) {
+            return Err(HandlerError::postpone(SECOND_DELIVERY_DELAY));
+        }
+        *lock(&self.checkpoint) = Some(data);
+        if self.wait.is_stopping() { Err(HandlerError::postpone(Duration::ZERO)) } else { Ok(()) }
+    }
+
+    fn note_failure(&self, error: &HandlerError) {
+        *lock(&self.error) = Some(error.clone());
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn id(run: Uuid, step: usize) -> String {
     format!("{PREFIX}{}.{step}", run.simple())
 }
 
-pub(super) fn is_step(id: &str) -> bool {
+pub(crate) fn is_step(id: &str) -> bool {
     id.starts_with(PREFIX) && id.len() < 100
 }
 

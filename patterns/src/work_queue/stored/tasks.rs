@@ -21,6 +21,7 @@ use super::{
     presence::Presence,
     record::Record,
     records::{Records, Versioned},
+    republisher::Republisher,
     waiters::{Seen, Waiters},
 };
 use crate::{
@@ -44,7 +45,7 @@ const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The clock of the store may be a little behind its last reading.
 const ALARM_MARGIN: Duration = Duration::from_millis(20);
 
-/// Reads, awaits and cancels [stored](crate::SubmitOptions::stored) tasks by their IDs, in any process. Clones share
+/// Reads, awaits, changes and cancels [stored](crate::SubmitOptions::stored) tasks by their IDs, in any process. Clones share
 /// their background work.
 ///
 /// # Example: await a result in another process
@@ -92,6 +93,7 @@ struct Broker {
     tenant: Tenant,
     /// By the name of the task queue.
     keepers: Mutex<BTreeMap<String, Keeper>>,
+    republisher: Republisher,
     /// The declarations of status queues, by the name of the task queue.
     declarations: Declarations,
     /// The task queues whose status queue is being declared in the background.
@@ -124,8 +126,14 @@ impl Tasks {
         self.records = Records::new(&self.records.store, transport.env());
         self.tenant = Some(tenant.clone());
         let (keepers, declarations, declaring) = Default::default();
-        self.broker =
-            Some(Arc::new(Broker { transport, tenant, keepers, declarations, declaring }));
+        self.broker = Some(Arc::new(Broker {
+            republisher: Republisher::new(&transport),
+            transport,
+            tenant,
+            keepers,
+            declarations,
+            declaring,
+        }));
         self
     }
 
@@ -133,6 +141,13 @@ impl Tasks {
     #[must_use]
     pub fn of_tenant(mut self, tenant: Tenant) -> Self {
         self.tenant = Some(tenant);
+        self
+    }
+
+    /// Shows the tasks of all tenants again, also with a [transport](Self::on).
+    #[must_use]
+    pub fn of_all_tenants(mut self) -> Self {
+        self.tenant = None;
         self
     }
 
@@ -237,6 +252,14 @@ impl Tasks {
         Ok(is_unfinished)
     }
 
+    pub(super) fn republisher(&self) -> Option<&Republisher> {
+        Some(&self.broker.as_ref()?.republisher)
+    }
+
+    pub(crate) const fn store(&self) -> &Arc<dyn Store> {
+        &self.records.store
+    }
+
     pub(super) const fn records(&self) -> &Records {
         &self.records
     }
@@ -253,6 +276,7 @@ impl Tasks {
             return Ok(Changes::new());
         };
         let ended = record.end(StoredStatus::Cancelled, self.records.now());
+        let ended = ended.filter(|_| !record.is_outdated(message));
         ended.map_or(Ok(Changes::new()), |record| record.changes(id, Some(version)))
     }
 
@@ -395,7 +419,7 @@ impl Tasks {
     }
 }
 
-fn not_found(operation: &'static str, id: &MessageId) -> Error {
+pub(super) fn not_found(operation: &'static str, id: &MessageId) -> Error {
     let why = "no task with this ID is stored; it was not submitted as stored, or its retention has ended";
     Error::new(ErrorKind::NotFound, operation, why).with_context("task", Escaped(id).to_string())
 }

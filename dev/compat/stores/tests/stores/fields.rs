@@ -118,7 +118,12 @@ async fn every_released_field_of_the_sqlite_broker_is_still_written() {
 
 /// Only a saga that uses a feature which the last release lacks may store these paths, so that the release leaves it alone.
 /// See `sagas`.
-const REFUSED_ON_PURPOSE: &[&str] = &["journal.steps.undo.saga"];
+const REFUSED_ON_PURPOSE: &[&str] = &[
+    "journal.steps.undo.saga",
+    "saga.holds",
+    "saga.commands.rerun",
+    "saga.commands.ended.held_until",
+];
 
 /// Finds a new field or variant even if no test stores it, and shows that the fixtures contain all released ones.
 #[tokio::test]

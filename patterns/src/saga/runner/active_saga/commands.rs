@@ -30,19 +30,28 @@ impl ActiveSaga {
             return false;
         }
         let Some(commands) = info.commands_since(stored).map(<[_]>::to_vec) else { return false };
-        let has_commands = !commands.is_empty();
+        let is_pausing = info.is_paused() && !stored.is_paused();
+        let has_orders = self.info.holds.follow(&stored.holds, &info.holds);
+        let has_commands = !commands.is_empty() || has_orders;
+        if is_pausing && self.entries.iter().any(|it| it.end.is_some()) {
+            return false;
+        }
         if (has_commands && self.is_blocked()) || commands.iter().any(|it| self.is_overtaken(it)) {
             return false;
         }
         if version - stored_version > has_commands.into() {
             // Another instance may have claimed the saga for a while, and sent its steps.
             self.unsent.clear();
+            self.holding.unsent.clear();
             self.first_own_step = self.execution.progress().steps.len();
         }
         self.info.update_replies(&info);
         self.stored = Some((info, version));
         if has_commands {
             self.released_until = None;
+        }
+        if has_orders {
+            self.info.set_progressing(self.execution.progress());
         }
         for command in commands {
             self.receive(command, now);
@@ -87,14 +96,11 @@ impl ActiveSaga {
                 }
                 return self.info.keep_command(command);
             }
-            Command::Answer(step, result) if is_running(step) => {
-                self.execution.reply(*step, Ok(result.clone()));
+            Command::Answer(step, _) | Command::Ended(step, _) if is_running(step) => {
+                self.offer(&command, now);
                 return self.info.keep_command(command);
             }
-            Command::Ended(step, end) if is_running(step) => {
-                self.execution.reply_at(*step, end.outcome.clone(), end.at);
-                return self.info.keep_command(command);
-            }
+            Command::Rerun(step) => return self.rerun(*step),
             Command::Ended(_, end) if end.seen.is_some() => {
                 self.info.keep_command(command);
                 return self.pass_on_events();

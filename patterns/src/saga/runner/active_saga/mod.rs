@@ -1,4 +1,5 @@
 mod commands;
+mod holding;
 mod linked;
 mod obstacles;
 mod races;
@@ -6,14 +7,16 @@ mod storing;
 
 use std::{collections::HashSet, time::Duration};
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result};
 use serde_json::Value;
 use uuid::Uuid;
 
+use self::holding::Holding;
 pub(super) use self::races::CaughtUp;
 use super::{
     failures::{Failures, is_indispensable},
+    holds::next_attempt,
     info::{SagaInfo, SagaStatus},
     mail::Receipt,
     steps::Done,
@@ -22,14 +25,10 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         Action, Cause, Effect, Execution, JournalEntry, Progress, SagaFunction, StepId,
-        StepProgress, StuckReason, other_waits::OtherWait,
+        StepProgress, StuckReason, other_waits::OtherWait, state::State,
     },
     store::{Changes, Lane},
 };
-
-/// The delay until a stuck saga is tried again, perhaps by a new release. It grows with the time since when it is stuck.
-const MIN_STUCK_DELAY: TimeDelta = TimeDelta::seconds(5);
-const MAX_STUCK_DELAY: TimeDelta = TimeDelta::minutes(10);
 
 /// The maximum number of turns in one commit.
 const MAX_UNSTORED_ENTRIES: usize = 190;
@@ -72,6 +71,7 @@ pub(super) struct ActiveSaga {
     receipts: Vec<(Uuid, Receipt)>,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
+    holding: Holding,
 }
 
 /// Times and the owner for [`ActiveSaga::changes`].
@@ -87,21 +87,27 @@ pub(super) struct Terms {
 
 impl ActiveSaga {
     /// Creates a saga, and runs its first turn. `check` refuses an entry. The error is the reason not to start.
+    ///
+    /// Returns `None` if that turn must be held. The saga then starts without it.
     pub(super) fn start(
         info: SagaInfo,
         function: &SagaFunction,
         input: Value,
+        hold_time: Duration,
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
-    ) -> Result<Self, String> {
+    ) -> Result<Option<Self>, String> {
         let execution = Execution::new(function, &info.id, input);
-        let mut saga = Self::new(info, None, execution);
-        saga.turn(now, check).map_err(|reason| reason.to_string())?;
+        let mut saga = Self::new(info, None, execution, hold_time);
+        match saga.turn(now, check) {
+            Err(StuckReason::Held { .. }) => return Ok(None),
+            turned => turned.map_err(|reason| reason.to_string())?,
+        };
         match &saga.info.result {
             Some(Err(error)) if saga.execution.has_invalid_input() => {
                 Err(error.message().to_owned())
             }
-            _ => Ok(saga),
+            _ => Ok(Some(saga)),
         }
     }
 
@@ -112,6 +118,7 @@ impl ActiveSaga {
         version: u64,
         function: Option<&SagaFunction>,
         journal: &[JournalEntry],
+        hold_time: Duration,
         now: DateTime<Utc>,
     ) -> (Self, Option<String>) {
         let (id, input) = (&stored.id, stored.input.clone().filter(|_| journal.is_empty()));
@@ -125,16 +132,18 @@ impl ActiveSaga {
                 Err(reason) => (Execution::for_undos(function, id, journal), Some(Some(reason))),
             },
         };
-        let mut saga = Self::new(stored.clone(), Some((stored.clone(), version)), execution);
+        let mut saga =
+            Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
         saga.stored_entries = journal.len() as u64;
         saga.first_own_step = saga.execution.progress().steps.len();
         saga.resumed_after = journal.last().map(|entry| entry.at);
         let progress = saga.execution.progress();
-        saga.may_have_failures =
-            progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        saga.may_have_failures = stored.holds.is_holding()
+            || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
         // An earlier release may have ignored the recall of an unsettled step, so that is sent again.
         saga.recalled =
             progress.recalls().into_iter().filter(|it| !progress.is_unsettled(*it)).collect();
+        saga.unsent.extend(stored.holds.steps.iter().filter(|it| it.1.is_unsent).map(|it| *it.0));
         for command in saga.info.take_commands() {
             saga.receive(command, now);
         }
@@ -171,7 +180,12 @@ impl ActiveSaga {
         }
     }
 
-    fn new(info: SagaInfo, stored: Option<(SagaInfo, u64)>, execution: Execution) -> Self {
+    fn new(
+        info: SagaInfo,
+        stored: Option<(SagaInfo, u64)>,
+        execution: Execution,
+        hold_time: Duration,
+    ) -> Self {
         Self {
             info,
             stored,
@@ -192,6 +206,7 @@ impl ActiveSaga {
             recalled: HashSet::new(),
             receipts: Vec::new(),
             watched_at: None,
+            holding: Holding::new(hold_time),
         }
     }
 
@@ -218,7 +233,11 @@ impl ActiveSaga {
 
     /// The work that must be in progress, in order.
     pub(super) fn effects(&self) -> Vec<Effect> {
-        self.execution.progress().effects()
+        let mut effects = self.execution.progress().effects();
+        if self.info.has_commands() || self.info.holds.is_holding() {
+            effects.retain(|effect| !self.is_resting(*effect));
+        }
+        effects
     }
 
     /// Whether this instance no longer has to execute the saga.
@@ -237,7 +256,14 @@ impl ActiveSaga {
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> bool {
-        if self.info.has_commands() || self.has_open_inputs() {
+        if self.info.is_paused() || self.is_at_rest() {
+            return true;
+        }
+        let has_holds = self.info.holds.is_holding();
+        if has_holds {
+            self.attempt_held_steps(now);
+        }
+        if has_holds || self.info.has_commands() || self.has_open_inputs() {
             self.end_sleeps(self.effects(), |deadline| deadline <= now);
             self.info.forget_old_topics(now);
         }
@@ -281,7 +307,8 @@ impl ActiveSaga {
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> Result<bool, StuckReason> {
-        let check = |entry: &mut JournalEntry, progress: &Progress| {
+        let check = |entry: &mut JournalEntry, progress: &Progress, state: &State| {
+            self.holding.check(entry, progress, state, &self.info)?;
             linked::mark_if_unsettled(entry, progress, &self.info);
             check(entry)
         };
@@ -320,6 +347,7 @@ impl ActiveSaga {
             self.pass_on_events();
         }
         self.info.input = None;
+        self.end_holds();
         self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);
         self.entries.push(entry);
@@ -332,9 +360,20 @@ impl ActiveSaga {
     pub(super) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
         match (done.effect, done.outcome) {
             (Effect::Execute(step), outcome) => {
-                if !done.was_sent && step >= self.first_own_step {
+                let is_first_sending = match self.is_held(step) {
+                    true => self.holding.unsent.remove(&step),
+                    false => step >= self.first_own_step,
+                };
+                if !done.was_sent && is_first_sending {
                     self.unsent.insert(step);
                 }
+                if let Err(error) = &outcome
+                    && !done.was_cancelled
+                    && self.hold_attempt(step, error, now)
+                {
+                    return self.execution.state().return_closure(step, done.closure);
+                }
+                self.remember(step, &outcome, now);
                 if self.deadline(Effect::Execute(step)).is_none() && self.has_open_inputs() {
                     self.execution.reply_at(step, outcome, now);
                 } else {
@@ -393,6 +432,9 @@ impl ActiveSaga {
 
     pub(super) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
         let refused = match reason {
+            StuckReason::Held { step, until, error } => {
+                return self.hold_turn(*step, error, *until, now);
+            }
             StuckReason::UndoFailed { step, error, .. } if is_refusal(error) => Some(*step),
             StuckReason::FailedAfterPivot { step: Some(step), error } => {
                 let is_call = matches!(self.step(*step).request.action, Action::Call(_));
@@ -413,8 +455,7 @@ impl ActiveSaga {
 
     fn set_stuck(&mut self, problem: String, now: DateTime<Utc>) {
         let since = self.info.set_stuck(problem, now);
-        let delay = (now - since).clamp(MIN_STUCK_DELAY, MAX_STUCK_DELAY);
-        self.released_until = Some(now + delay);
+        self.released_until = Some(next_attempt(since, now));
     }
 
     /// Lets any instance claim the saga at a time or after a command.

@@ -2,10 +2,10 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use super::{ActiveSaga, MAX_STUCK_DELAY};
+use super::ActiveSaga;
 use crate::saga::{
     Effect,
-    runner::{commands::Command, failed_attempts::FailedAttempts, mail::Receipt},
+    runner::{commands::Command, failed_attempts::FailedAttempts, holds, mail::Receipt},
 };
 
 /// A handler that has not ended this long after its cancellation ignores that. A dead worker is noticed earlier.
@@ -38,7 +38,7 @@ impl ActiveSaga {
         }
         if let Some(signal) = self.report_undecodable_signals(now) {
             // By then, a new release may be able to decode it.
-            next_check = next_check.or(Some(now + MAX_STUCK_DELAY));
+            next_check = next_check.or(Some(now + holds::MAX_DELAY));
             found = found.or(Some(signal));
         }
         Obstacles { are_new: self.failures.set_obstacle(found), next_check }

@@ -7,7 +7,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 use super::ActiveSaga;
 use crate::saga::{
-    Action, Cause, JournalEntry,
+    Action, Cause, JournalEntry, StepId,
     runner::{commands::Command, mail, postman::Awaited},
 };
 
@@ -26,8 +26,11 @@ impl ActiveSaga {
     /// Whether a step waits for something that reaches the saga through the store.
     pub(super) fn has_open_inputs(&self) -> bool {
         let progress = self.progress();
-        let has_result =
-            |it: &&Command| matches!(it, Command::Ended(step, _) if progress.is_running(*step));
+        // A redrive can still replace the failure of a held task.
+        let is_decided = |step: StepId| {
+            progress.is_running(step) && self.step(step).request.is_awaited() && !self.is_held(step)
+        };
+        let has_result = |it: &&Command| matches!(it, Command::Ended(step, _) if is_decided(*step));
         progress.end.is_none()
             && (self.execution.state().waits_for_signal()
                 || progress.awaited().len()
@@ -36,7 +39,7 @@ impl ActiveSaga {
 
     /// Returns the time up to which the saga must catch up before its next turn.
     pub(in crate::saga::runner) fn undecided(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        if !self.has_open_inputs() {
+        if self.info.is_paused() || !self.has_open_inputs() {
             return None;
         }
         let deadlines = self.effects().into_iter().filter_map(|it| self.deadline(it));

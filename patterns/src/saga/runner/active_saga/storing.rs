@@ -43,6 +43,7 @@ impl ActiveSaga {
     pub(super) fn discard_entries(&mut self) {
         self.entries.clear();
         self.receipts.clear();
+        self.holding.clear_changes();
         self.recalled = self.progress().recalls().into_iter().collect();
     }
 
@@ -50,6 +51,7 @@ impl ActiveSaga {
         !self.entries.is_empty()
             || self.is_item_changed()
             || !self.receipts.is_empty()
+            || self.holding.has_changes()
             || self.new_recalls().next().is_some()
     }
 
@@ -107,6 +109,7 @@ impl ActiveSaga {
         }
         self.recalled = self.progress().recalls().into_iter().collect();
         self.receipts.clear();
+        self.holding.clear_changes();
         self.stored_entries += self.entries.len() as u64;
         self.entries.clear();
         self.failures.set_stored(self.info.status, self.execution.progress());

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use postrider_core::{ErrorKind, Result};
 
 use super::{Arrival, Postman};
@@ -16,7 +17,7 @@ use crate::{
             storage::{LEVELS_IN_STATE, storable},
         },
     },
-    store::{Changes, Item, kinds::SAGA_MAIL},
+    store::{Changes, Item, Restore, kinds::SAGA_MAIL},
     work_queue::{StoredStatus, TaskError, TaskInfo, step_task},
 };
 
@@ -62,7 +63,11 @@ impl Postman {
                 ))
             }
         };
-        let end = end.map(|end| End { is_settled: !may_be_redriven, ..end });
+        let held_until = match &task {
+            Some(task) if task.is_lost() => self.hold_after_restore(task).await?,
+            _ => None,
+        };
+        let end = end.map(|end| End { is_settled: !may_be_redriven, held_until, ..end });
         let awaits_redrive = watch == Watch::Success
             && may_be_redriven
             && self.client.open(&to.saga).await?.is_some_and(|it| it.info.run_id() == to.run_id);
@@ -77,6 +82,11 @@ impl Postman {
             None => self.again(item, Some(now + TASK_INTERVAL)).await?,
         }
         Ok(arrival.into_iter().collect())
+    }
+
+    async fn hold_after_restore(&self, task: &TaskInfo) -> Result<Option<DateTime<Utc>>> {
+        let restore = Restore::latest(&*self.client.store).await?;
+        Ok(restore.filter(|it| task.submitted_at <= it.declared_at).map(|it| it.holds_until()))
     }
 
     async fn withdraw(&self, id: &str) -> Result<()> {

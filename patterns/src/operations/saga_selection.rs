@@ -1,0 +1,185 @@
+//! Repairs the sagas that a query selects.
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Error, ErrorKind, Result};
+use serde_json::Value;
+
+use super::selection::{self, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step};
+use crate::{
+    error::ErrorClass,
+    saga::{Effect, Progress, SagaClient, SagaInfo, SagaQuery, StepId, StepStatus},
+};
+
+/// What to do with each saga of a [`SagaSelection`].
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum SagaRepair {
+    /// [`SagaClient::retry`]
+    Retry,
+    /// [`SagaClient::rerun`]
+    Rerun,
+    /// [`SagaClient::answer`] with this result, for the running step that the query [names](SagaQuery::step).
+    Answer(Value),
+    /// [`SagaClient::skip`], for the undo in progress. The query must [name](SagaQuery::step) it.
+    Skip,
+    /// [`SagaClient::cancel`], with this reason.
+    Cancel(String),
+    /// [`SagaClient::pause`]
+    Pause,
+    /// [`SagaClient::resume`]
+    Resume,
+    /// [`SagaClient::restart`]. It skips sagas that were cancelled or rejected, unless the query names their
+    /// [code](SagaQuery::error_code).
+    Restart,
+    /// [`SagaClient::delete`]
+    Delete,
+}
+
+/// The sagas that a query has selected at one time. [`SagaClient::select`] returns it.
+#[derive(Debug, Clone)]
+pub struct SagaSelection {
+    client: SagaClient,
+    query: SagaQuery,
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Clone)]
+struct Member {
+    id: String,
+    /// An ID can be used again.
+    started_at: DateTime<Utc>,
+    is_awaited_child: bool,
+}
+
+impl SagaClient {
+    /// Counts the sagas of all pages of a query, so that they can be [repaired](SagaSelection::repair). Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] for more than a million sagas. Otherwise see [`SagaClient`].
+    pub async fn select(&self, query: &SagaQuery) -> Result<SagaSelection> {
+        // In the order of IDs, a saga that changes meanwhile is not found twice.
+        let mut query = SagaQuery { newest_first: false, max: PAGE, ..query.clone() };
+        let mut members = Vec::new();
+        loop {
+            let page = self.page(&query).await?;
+            members.extend(page.sagas.into_iter().map(|it| Member {
+                is_awaited_child: it.awaiting_parent().is_some(),
+                started_at: it.started_at,
+                id: it.id,
+            }));
+            selection::check_size(members.len())?;
+            let Some(next) = page.next else {
+                return Ok(SagaSelection { client: self.clone(), query, members });
+            };
+            query.after = next;
+        }
+    }
+}
+
+impl SagaSelection {
+    /// The IDs of the sagas, in order.
+    pub fn ids(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.members.iter().map(|it| it.id.as_str())
+    }
+
+    /// Leaves out the children that a parent has awaited. Only a restart of that parent runs them again.
+    #[must_use]
+    pub fn without_children(mut self) -> Self {
+        self.members.retain(|it| !it.is_awaited_child);
+        self
+    }
+
+    /// Keeps only the first `count` sagas.
+    #[must_use]
+    pub fn first(mut self, count: usize) -> Self {
+        self.members.truncate(count);
+        self
+    }
+
+    /// Repairs each saga that the query still selects. Sagas that have joined it since are not changed.
+    ///
+    /// Not cancellation safe. To end it early, use [`RepairOptions::stop`].
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the rate is 0, or if the repair needs a step and the query names none. An error of the store is
+    /// in the report.
+    pub async fn repair(
+        &self,
+        repair: &SagaRepair,
+        options: &RepairOptions,
+    ) -> Result<RepairReport> {
+        if matches!(repair, SagaRepair::Answer(_) | SagaRepair::Skip) && self.query.step.is_none() {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "repair",
+                "to answer or skip a step, select the sagas by its name",
+            ));
+        }
+        let ids: Vec<_> = self.ids().collect();
+        selection::apply(self.client.store(), &ids, options, |index| self.repair_one(index, repair))
+            .await
+    }
+
+    async fn repair_one(&self, index: usize, repair: &SagaRepair) -> Result<Step> {
+        let (client, Member { id, started_at, .. }) = (&self.client, &self.members[index]);
+        let found = client.selected(&self.query, id).await?;
+        let Some(info) = found.filter(|it| it.started_at == *started_at) else {
+            return Ok(Step::Skipped(NO_LONGER_SELECTED.to_owned()));
+        };
+        match repair {
+            SagaRepair::Retry => client.retry(id).await?,
+            SagaRepair::Rerun => client.rerun(id).await?,
+            SagaRepair::Answer(result) => {
+                client.answer(id, self.named_step(id, false).await?, result).await?;
+            }
+            SagaRepair::Skip => client.skip(id, self.named_step(id, true).await?).await?,
+            SagaRepair::Cancel(reason) => client.cancel(id, reason).await?,
+            SagaRepair::Pause => client.pause(id).await?,
+            SagaRepair::Resume => client.resume(id).await?,
+            SagaRepair::Restart => return self.restart(&info).await,
+            SagaRepair::Delete => client.delete(id).await?,
+        }
+        Ok(Step::Done("stored".to_owned()))
+    }
+
+    async fn restart(&self, info: &SagaInfo) -> Result<Step> {
+        if let Some(Err(error)) = &info.result
+            && matches!(error.class(), ErrorClass::Cancelled | ErrorClass::Rejected)
+            && self.query.error_code.as_deref() != Some(error.code())
+        {
+            let code = error.code();
+            return Ok(Step::Skipped(format!(
+                "it was cancelled or rejected; to restart it anyway, select the code {code}"
+            )));
+        }
+        if self.client.restarted_as(info).await?.is_some() {
+            return Ok(Step::Skipped("it has been restarted already".to_owned()));
+        }
+        Ok(Step::Done(format!("restarted as {}", self.client.restart(&info.id).await?)))
+    }
+
+    async fn named_step(&self, saga_id: &str, is_undo: bool) -> Result<StepId> {
+        let progress: Progress = self.client.history(saga_id).await?.iter().collect();
+        let (effects, name) = (progress.effects(), self.query.step.as_deref().unwrap_or_default());
+        let is_meant = |step: &StepId| match is_undo {
+            true => {
+                effects.contains(&Effect::Undo(*step))
+                    && progress.has_name(Effect::Undo(*step), name)
+            }
+            false => {
+                progress.steps[*step].status == StepStatus::Running
+                    && progress.has_name(Effect::Execute(*step), name)
+            }
+        };
+        match (0..progress.steps.len()).filter(is_meant).collect::<Vec<_>>()[..] {
+            [step] => Ok(step),
+            _ => Err(Error::new(
+                ErrorKind::Invalid,
+                "repair",
+                "it has no such step in progress, or several",
+            )),
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The methods that give a waiting task another time or payload.
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Delay, Error, ErrorKind, MAX_DELAY, Result};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::{
+    StoredStatus, Tasks,
+    edit::{Decision, Edit, MAX_PAYLOAD_BYTES, NewPayload},
+    record::Record,
+    records::Versioned,
+    republisher::republish,
+    tasks::not_found,
+};
+use crate::{
+    codec::{Codec, Limits},
+    consumer::Defaults,
+    message::MessageId,
+    version::Versions,
+    work_queue::{DEFAULT_PRIORITY, Task, wire},
+};
+
+/// What a change of a waiting task has achieved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "it may have been too late"]
+pub enum ChangeOutcome {
+    /// No worker with the store starts the task as it was before.
+    Changed,
+    /// The task is due already, and nothing was changed. It waits for a worker or a limit, unless its message is lost.
+    AlreadyDue,
+    /// The task has this status, and nothing was changed.
+    TooLate(StoredStatus),
+}
+
+impl Tasks {
+    /// Ends the delay of a task, or its wait for a retry. Otherwise like [`reschedule`](Self::reschedule).
+    ///
+    /// # Errors
+    ///
+    /// As [`reschedule`](Self::reschedule).
+    pub async fn run_now(&self, id: &MessageId) -> Result<ChangeOutcome> {
+        self.reschedule(id, self.records().now()).await
+    }
+
+    /// Sets when a queued or retrying task runs, by the clock of the store. It keeps its failures, and its time to live
+    /// begins then. A task that was [lost](crate::codes::MESSAGE_LOST) during a delay is published again.
+    ///
+    /// Without a [transport](Self::on), a worker or submitter of the queue publishes the change within 15 seconds. Workers
+    /// without the store ignore changes, and can run the task once for each. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::NotFound`] if the task is not stored or its retention has ended
+    /// - [`ErrorKind::Invalid`] if the time is more than 366 days ahead
+    /// - [`ErrorKind::Unsupported`] for a debounced task that has not started, and for an earlier time if the body exceeds
+    ///   256 KiB or an earlier release has delayed the task
+    /// - the errors of the store
+    pub async fn reschedule(&self, id: &MessageId, time: DateTime<Utc>) -> Result<ChangeOutcome> {
+        let now = self.records().now();
+        if time > now + MAX_DELAY {
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                "change",
+                "the time is more than 366 days ahead",
+            ));
+        }
+        let broker = self.republisher().map(|it| it.transport.capabilities());
+        if time > now && broker.is_some_and(|it| it.delayed_publish == Delay::None) {
+            let why = "this broker cannot delay messages (capability `delayed_publish`)";
+            return Err(Error::new(ErrorKind::Unsupported, "change", why));
+        }
+        self.change(id, |_| Ok(Edit { run_at: Some(time), payload: None })).await
+    }
+
+    /// Replaces the payload of a queued or retrying task, with at most 256 KiB. The task keeps its ID, time, headers and
+    /// failures, and loses its checkpoint. Publisher middleware does not run again. Otherwise like
+    /// [`reschedule`](Self::reschedule).
+    ///
+    /// # Errors
+    ///
+    /// As [`reschedule`](Self::reschedule), and [`ErrorKind::Invalid`] if the payload cannot be encoded, is too large, or is of
+    /// another type.
+    pub async fn replace<T: Task>(&self, id: &MessageId, task: &T) -> Result<ChangeOutcome> {
+        let codec = self.republisher().map_or(Codec::Json, |it| Defaults::of(&it.transport).codec);
+        self.change(id, |record| {
+            if !Versions::<T>::of_task().names().any(|name| name == record.task_type) {
+                let why =
+                    format!("the task has the type '{}', not '{}'", record.task_type, T::TYPE);
+                return Err(Error::new(ErrorKind::Invalid, "change", why));
+            }
+            replacement(record, codec, task, Some(T::PARAMS_VERSION))
+        })
+        .await
+    }
+
+    /// As [`replace`](Self::replace), for a program without the type. The task keeps its version.
+    ///
+    /// # Errors
+    ///
+    /// As [`replace`](Self::replace), and [`ErrorKind::Unsupported`] if the task has [its own encoding](crate::codec::Encoding).
+    pub async fn replace_json(&self, id: &MessageId, payload: &Value) -> Result<ChangeOutcome> {
+        self.change(id, |record| {
+            if record.excerpt.as_ref().is_some_and(|it| it.is_opaque()) {
+                let why = "the task has its own encoding, so its handler would not read JSON";
+                return Err(Error::new(ErrorKind::Unsupported, "change", why));
+            }
+            replacement(record, Codec::Json, payload, None)
+        })
+        .await
+    }
+
+    /// Publishes a delayed task again, for the same time.
+    pub(crate) async fn republish(&self, id: &MessageId) -> Result<ChangeOutcome> {
+        self.change(id, |_| Ok(Edit::default())).await
+    }
+
+    async fn change(
+        &self,
+        id: &MessageId,
+        edit: impl Fn(&Record) -> Result<Edit> + Sync,
+    ) -> Result<ChangeOutcome> {
+        // It also records the dead letters that no process has seen yet.
+        self.get(id).await?.ok_or_else(|| not_found("change", id))?;
+        loop {
+            match self.try_change(id, &edit).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                changed => return changed.map_err(|it| it.with_context("task", id.as_str())),
+            }
+        }
+    }
+
+    async fn try_change(
+        &self,
+        id: &MessageId,
+        edit: &(dyn Fn(&Record) -> Result<Edit> + Sync),
+    ) -> Result<ChangeOutcome> {
+        let records = self.records();
+        let found = records.read(id.as_str()).await?;
+        let Versioned { record, version } = found.ok_or_else(|| not_found("change", id))?;
+        match record.edited(&edit(&record)?, records.now())? {
+            Decision::Unchanged(outcome) => return Ok(outcome),
+            Decision::Changed(changed) => match *changed {
+                (next, Some(task)) => {
+                    republish(records, self.republisher(), (&next, version), task).await?;
+                }
+                (next, None) => {
+                    records.store.commit(next.changes(id.as_str(), Some(version))?).await?;
+                }
+            },
+        }
+        Ok(ChangeOutcome::Changed)
+    }
+}
+
+fn replacement(
+    record: &Record,
+    codec: Codec,
+    params: &impl Serialize,
+    version: Option<u32>,
+) -> Result<Edit> {
+    let limits = Limits::default().with_max_body_bytes(MAX_PAYLOAD_BYTES);
+    let body = wire::encode(
+        codec,
+        limits,
+        &record.task_type,
+        params,
+        record.submitted_at,
+        DEFAULT_PRIORITY,
+    );
+    let body = body.map_err(|error| {
+        Error::new(ErrorKind::Invalid, "change", format!("cannot encode the payload: {error}"))
+    })?;
+    let payload = NewPayload { content_type: body.content_type.into(), body: body.bytes, version };
+    Ok(Edit { run_at: None, payload: Some(payload) })
+}
