@@ -14,13 +14,14 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Create, observe and repair services that use Postrider
 #[derive(Parser)]
 #[command(version)]
+#[cfg_attr(feature = "operate", command(mut_subcommands = operate::with_recording))]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -38,10 +39,12 @@ enum Command {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let output = match Arguments::parse().command {
+    let matches = Arguments::command().get_matches();
+    let output = match Arguments::from_arg_matches(&matches).unwrap_or_else(|it| it.exit()).command
+    {
         Command::New(arguments) => new::run(&arguments),
         #[cfg(feature = "operate")]
-        Command::Operate(command) => command.run().await,
+        Command::Operate(command) => operate::run_recorded(command, &matches).await,
     };
     let Err(error) = output.and_then(|text| print(&text)) else { return ExitCode::SUCCESS };
     #[cfg(feature = "operate")]

@@ -42,6 +42,10 @@ pub(crate) struct StoreOption {
 }
 
 impl StoreOption {
+    pub(crate) const fn of(url: String) -> Self {
+        Self { store: Some(url) }
+    }
+
     /// Opens a store that has its tables. Only [`migrate`](Self::migrate) may change them, because
     /// operators do not expect that of other commands.
     pub(crate) async fn open(self) -> Result<Arc<dyn Store>> {

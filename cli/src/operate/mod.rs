@@ -4,7 +4,9 @@ mod abbreviations;
 mod admin;
 mod asyncapi;
 mod backlog;
+mod bulk;
 mod call;
+mod changes;
 mod completions;
 mod connection;
 mod console;
@@ -19,8 +21,11 @@ mod parked;
 mod pause;
 mod projections;
 mod publish;
+mod purge;
 mod queue_kind;
+mod recording;
 mod relocate;
+mod restore;
 mod retire;
 mod running;
 mod sagas;
@@ -36,8 +41,12 @@ mod topology;
 mod unhandled;
 
 use clap::Subcommand;
+use postrider::operations::ChangeRecord;
 
-pub(crate) use self::connection::UsageError;
+pub(crate) use self::{
+    connection::UsageError,
+    recording::{run_recorded, with_recording},
+};
 use crate::Result;
 
 #[derive(Subcommand)]
@@ -56,11 +65,11 @@ pub(crate) enum Command {
     Forget(forget::Arguments),
     /// Serve a web console that shows problems, and repairs them
     Console(console::Arguments),
-    /// List sagas, and help those that are stuck
+    /// List sagas; repair, pause, restart or delete them
     Sagas(sagas::Arguments),
     /// List schedules with their next and last run; set, run, pause or remove one
     Schedules(schedules::Arguments),
-    /// List stored tasks; show, await or cancel one
+    /// List stored tasks; await, change or cancel them
     Tasks(tasks::Arguments),
     /// List the tasks that wait for a limit, or drop them
     Parked(parked::Arguments),
@@ -68,10 +77,16 @@ pub(crate) enum Command {
     Unhandled(unhandled::Arguments),
     /// List dead letters, redrive or discard them
     DeadLetters(dead_letters::Arguments),
+    /// Delete the waiting messages of a queue
+    Purge(purge::Arguments),
     /// List projections with their lag, skip a failing event, or rebuild one
     Projections(projections::Arguments),
     /// List the messages of the outbox, publish or discard those that could not be published
     Messages(messages::Arguments),
+    /// List who has changed what
+    Changes(changes::Arguments),
+    /// Declare that the store or the broker was restored; list and repair where they disagree
+    Restore(restore::Arguments),
     /// Call a method of a service, or send it a command or a query
     Call(call::Arguments),
     /// Publish an event
@@ -96,7 +111,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    pub(crate) async fn run(self) -> Result<String> {
+    /// `record` describes the command, if it changes something.
+    async fn run(self, record: Option<&ChangeRecord>) -> Result<String> {
         match self {
             Self::Status(arguments) => status::run(arguments).await,
             Self::Running(arguments) => running::run(arguments).await,
@@ -105,14 +121,17 @@ impl Command {
             Self::Resume(arguments) => pause::run(arguments, false).await,
             Self::Forget(arguments) => forget::run(arguments).await,
             Self::Console(arguments) => console::run(arguments).await,
-            Self::Sagas(arguments) => sagas::run(arguments).await,
+            Self::Sagas(arguments) => sagas::run(arguments, record).await,
             Self::Schedules(arguments) => schedules::run(arguments).await,
-            Self::Tasks(arguments) => tasks::run(arguments).await,
+            Self::Tasks(arguments) => tasks::run(arguments, record).await,
             Self::Parked(arguments) => parked::run(arguments).await,
             Self::Unhandled(arguments) => unhandled::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,
+            Self::Purge(arguments) => purge::run(arguments).await,
+            Self::Changes(arguments) => changes::run(arguments).await,
+            Self::Restore(arguments) => restore::run(arguments).await,
             Self::Call(arguments) => call::run(arguments).await,
             Self::Publish(arguments) => publish::run(arguments).await,
             Self::Submit(arguments) => submit::run(arguments).await,

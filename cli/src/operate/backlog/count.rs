@@ -8,6 +8,7 @@ use postrider::{
     operations::{Fleet, Overview},
     service::{ProblemKind, Severity},
     store::{self, Lane, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH, Tenant},
+    work_queue::queue_of_lane,
 };
 use serde::Serialize;
 use tokio::{sync::OnceCell, time::timeout};
@@ -61,7 +62,7 @@ impl Counter<'_> {
                 return Err(format!("there is no queue '{name}'; {advice}").into());
             };
             let waiting = info.ready + Unhandled::of(self.transport, name).count().await?;
-            let unpublished = unpublished.iter().filter(|it| it.lane.name == *name);
+            let unpublished = unpublished.iter().filter(|it| queue_of_lane(&it.lane) == name);
             let parked =
                 self.sum(&parked, name).await? + unpublished.map(|it| it.count).sum::<u64>();
             let parked = parked.min(self.max_parked.unwrap_or(u64::MAX));

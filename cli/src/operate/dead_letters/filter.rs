@@ -1,6 +1,8 @@
 use clap::{Args, builder::NonEmptyStringValueParser};
 use postrider::dead_letters::DeadLetterFilter;
 
+use crate::operate::bulk::{Time, parse_past};
+
 #[derive(Args)]
 pub(super) struct Filter {
     /// Only those with this error code, such as UNDECODABLE
@@ -18,6 +20,12 @@ pub(super) struct Filter {
     /// Only those with this text in an ID, a header or the body, in any case
     #[arg(long, value_name = "TEXT", allow_negative_numbers = true, value_parser = NonEmptyStringValueParser::new())]
     pub(super) containing: Option<String>,
+    /// Only those that have failed since this time, or within an age such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
+    since: Option<Time>,
+    /// Only those that have failed before this time, or are older than an age such as 30d
+    #[arg(long, value_name = "TIME", value_parser = parse_past)]
+    before: Option<Time>,
 }
 
 impl Filter {
@@ -31,6 +39,8 @@ impl Filter {
             });
         }
         filter = self.containing.into_iter().fold(filter, DeadLetterFilter::containing);
+        filter = self.since.into_iter().fold(filter, DeadLetterFilter::since);
+        filter = self.before.into_iter().fold(filter, DeadLetterFilter::before);
         match self.group {
             Some(group) => filter.matching(move |dead| dead.cause().id() == group),
             None => filter,

@@ -1,18 +1,23 @@
+mod conditions;
+mod repairs;
+
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use postrider::{
-    CancelOutcome, StoredStatus, TaskInfo, Tasks,
+    TaskInfo, Tasks,
     codec::ReadableBody,
     message::MessageId,
-    operations::{explain, shell_word},
+    operations::{ChangeRecord, shell_word},
     work_queue::TaskQuery,
 };
 use serde::{Serialize, de::IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use self::{conditions::Conditions, repairs::Repair};
 use super::{
+    changes,
     connection::StoreOption,
     output::{self, printable, short, table},
     tenants::TenantOption,
@@ -55,24 +60,14 @@ enum Command {
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         timeout: Option<u64>,
     },
-    /// Cancel a task. Fails if it has ended otherwise
-    Cancel {
-        /// ID of the task
-        id: String,
-    },
+    #[command(flatten)]
+    Repair(Repair),
 }
 
 #[derive(Args)]
 struct Filter {
-    /// queued, running, retrying, done, failed, cancelled or duplicate
-    #[arg(long, value_parser = parse_status)]
-    status: Option<StoredStatus>,
-    /// Name of the queue, with its prefix
-    #[arg(long)]
-    queue: Option<String>,
-    /// Only those with this text in their ID, error, headers or the first KiB of their body
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    containing: Option<String>,
+    #[command(flatten)]
+    conditions: Conditions,
     /// List only tasks after this ID
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     after: Option<String>,
@@ -84,18 +79,28 @@ struct Filter {
     max: u32,
 }
 
-fn parse_status(text: &str) -> std::result::Result<StoredStatus, String> {
-    text.parse().map_err(|error| explain(&error))
-}
-
-pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
-    let tasks = Tasks::new(&store.open().await?);
+pub(crate) async fn run(
+    Arguments { store, tenant, json, command }: Arguments,
+    record: Option<&ChangeRecord>,
+) -> Result<String> {
+    if let Command::Repair(repair) = &command {
+        repair.check()?;
+    }
+    let store = store.open().await?;
+    let tasks = Tasks::new(&store);
     let tasks = tenant.get().into_iter().fold(tasks, Tasks::of_tenant);
     match command {
         Command::List(filter) => list(&tasks, filter, json).await,
         Command::Status { id } => {
             let task = find(&tasks, id).await?;
-            if json { output::json(&Detailed::of(&task)) } else { Ok(status(&task)) }
+            let changes = changes::of(&store, "tasks", task.id.as_str(), task.submitted_at).await?;
+            let mut detailed = Detailed::of(&task);
+            detailed.fields["changes"] = changes::to_json(&changes);
+            match json {
+                true => output::json(&detailed),
+                false if changes.is_empty() => Ok(status(&task)),
+                false => Ok(format!("{}\n{}", status(&task), changes::to_table(&changes))),
+            }
         }
         Command::Result { id, wait, timeout: seconds } => {
             let mut task = find(&tasks, id).await?;
@@ -108,20 +113,7 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
             }
             result(&task, wait)
         }
-        Command::Cancel { id } => {
-            let id = find(&tasks, id).await?.id;
-            let done = match tasks.cancel(&id).await? {
-                CancelOutcome::TooLate(status) => {
-                    return Err(format!("too late: the task has ended as {status}").into());
-                }
-                CancelOutcome::Requested => "the handler is asked to stop; it may still finish\n",
-                _ => "cancelled\n",
-            };
-            if json {
-                return output::json(&Detailed::of(&find(&tasks, id.to_string()).await?));
-            }
-            Ok(done.to_owned())
-        }
+        Command::Repair(repair) => repair.run(tasks, tenant.get(), json, record).await,
     }
 }
 
@@ -145,10 +137,11 @@ async fn find(tasks: &Tasks, id: String) -> Result<TaskInfo> {
 }
 
 async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
-    let Filter { status, queue, containing, after, newest_first, max } = filter;
-    let (mut query, mut found) = (TaskQuery::default().with_max(max as usize), Vec::new());
-    (query.status, query.queue, query.after) = (status, queue, after.map(MessageId::from));
-    query.text.clone_from(&containing);
+    let Filter { conditions, after, newest_first, max } = filter;
+    let mut query = conditions.query().with_max(max as usize);
+    let mut found = Vec::new();
+    let containing = query.text.clone();
+    query.after = after.map(MessageId::from);
     query.newest_first = newest_first;
     // A page ends early when the store has searched many tasks.
     loop {
@@ -163,7 +156,7 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
         return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
     }
     let row = |task: &TaskInfo| {
-        let error = task.error.as_ref().map(ToString::to_string).unwrap_or_default();
+        let error = task.latest_error().map(ToString::to_string).unwrap_or_default();
         [
             task.id.to_string(),
             task.queue.clone(),
@@ -193,11 +186,19 @@ fn status(task: &TaskInfo) -> String {
         ("progress", progress.map(|it| format!("{:.0} % {}", it.fraction * 100.0, it.message))),
         ("submitted", Some(format!("{} UTC", task.submitted_at.format(TIME)))),
         ("started", task.started_at.map(|at| format!("{} UTC", at.format(TIME)))),
+        ("next run", task.next_run_at.map(|at| format!("{} UTC", at.format(TIME)))),
         ("finished", task.finished_at.map(|at| format!("{} UTC", at.format(TIME)))),
         ("error", task.error.as_ref().map(ToString::to_string)),
     ];
     let rows = facts.into_iter().filter_map(|(name, value)| Some([name.to_owned(), value?]));
-    table(["task", &task.id.to_string()], rows)
+    let mut text = table(["task", &task.id.to_string()], rows);
+    if !task.failures.is_empty() {
+        let rows = task.failures.iter().map(|it| {
+            [it.attempt.to_string(), it.at.format(TIME).to_string(), it.error.to_string()]
+        });
+        text += &format!("\n{}", table(["ATTEMPT", "FAILED (UTC)", "ERROR"], rows));
+    }
+    text
 }
 
 fn result(task: &TaskInfo, has_waited: bool) -> Result<String> {
@@ -244,5 +245,7 @@ fn to_json(task: &TaskInfo) -> Value {
         "started_at": task.started_at,
         "updated_at": task.updated_at,
         "finished_at": task.finished_at,
+        "next_run_at": task.next_run_at,
+        "failures": task.failures,
     })
 }

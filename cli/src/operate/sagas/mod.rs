@@ -1,9 +1,12 @@
+mod conditions;
+mod repairs;
+
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind, HandlerError,
-    operations::{explain, shell_word},
+    operations::ChangeRecord,
     saga::{
         Action, Cause, FailedAttempts, Outcome, Progress, SagaClient, SagaDetails, SagaFilter,
         SagaInfo, SagaQuery, SagaStatus, StepId,
@@ -11,15 +14,16 @@ use postrider::{
 };
 use serde_json::{Value, json};
 
+use self::{conditions::Conditions, repairs::Repair};
 use super::{
-    abbreviations::{AbbreviationOption, suggest},
+    abbreviations::AbbreviationOption,
+    changes,
     connection::StoreOption,
     output::{self, name, printable, short, table},
 };
 use crate::Result;
 
 const TIME: &str = "%Y-%m-%d %H:%M:%S";
-const MAX_SUGGESTIONS: usize = 10;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -43,46 +47,8 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Continue a stuck saga, after the cause of its problem was removed
-    Retry {
-        /// Whole ID of the saga
-        saga: String,
-    },
-    /// Record that a step was undone by hand
-    Skip {
-        /// Whole ID of the saga
-        saga: String,
-        /// Number of the step
-        step: StepId,
-    },
-    /// Supply the result of a step
-    Answer {
-        /// Whole ID of the saga
-        saga: String,
-        /// Number of the step
-        step: StepId,
-        /// Result as JSON, such as 7, null or '"text"'
-        #[arg(value_parser = parse_json, allow_negative_numbers = true)]
-        result: Value,
-    },
-    /// Send a signal, which is kept until the saga asks for it
-    Signal {
-        /// Whole ID of the saga
-        saga: String,
-        /// Name of the signal
-        name: String,
-        /// Value as JSON, such as true or '"text"'
-        #[arg(value_name = "JSON", default_value = "null", value_parser = parse_json, allow_negative_numbers = true)]
-        value: Value,
-    },
-    /// Undo a saga
-    Cancel {
-        /// Whole ID of the saga
-        saga: String,
-        /// Reason, which becomes the error of the saga
-        #[arg(long, default_value = "cancelled by an operator")]
-        reason: String,
-    },
+    #[command(flatten)]
+    Repair(Repair),
     /// Print a saga as a file for `postrider_testkit::saga::replay`
     Export {
         /// ID of the saga, or a unique beginning of it
@@ -92,15 +58,8 @@ enum Command {
 
 #[derive(Args)]
 struct Filter {
-    /// running, compensating, stuck, completed, compensated, failing, unfinished or all
-    #[arg(long)]
-    status: Option<SagaFilter>,
-    /// List only sagas whose ID begins with this text, also finished ones
-    #[arg(long, value_name = "PREFIX")]
-    id: Option<String>,
-    /// Name of the saga function
-    #[arg(long)]
-    name: Option<String>,
+    #[command(flatten)]
+    conditions: Conditions,
     /// List only sagas after this ID
     #[arg(long, value_name = "SAGA", default_value = "", allow_hyphen_values = true)]
     after: String,
@@ -115,57 +74,34 @@ struct Filter {
     json: bool,
 }
 
-/// Otherwise, clap would accept any text as a JSON string.
-fn parse_json(text: &str) -> std::result::Result<Value, String> {
-    let advise = |error| format!("{error}. The result must be JSON, for example '\"DHL-77\"'");
-    serde_json::from_str(text).map_err(advise)
-}
-
-pub(crate) async fn run(Arguments { store, ids, command }: Arguments) -> Result<String> {
-    let sagas = SagaClient::new(&store.open().await?);
-    let prefix = match command {
-        Command::List(filter) => return list(&sagas, filter).await,
-        Command::Show { saga, json } => return show(&find(&sagas, &saga).await?, json),
-        Command::Export { saga } => return export(&find(&sagas, &saga).await?),
-        Command::Retry { ref saga }
-        | Command::Skip { ref saga, .. }
-        | Command::Answer { ref saga, .. }
-        | Command::Signal { ref saga, .. }
-        | Command::Cancel { ref saga, .. } => saga,
-    };
-    let saga = match ids.abbreviated {
-        true => resolve(&sagas, prefix).await?,
-        false => check_whole_id(&sagas, prefix).await.map(|()| prefix.clone())?,
-    };
-    let result = match &command {
-        Command::Skip { step, .. } => sagas.skip(&saga, *step).await,
-        Command::Answer { step, result, .. } => sagas.answer(&saga, *step, result).await,
-        Command::Signal { name, value, .. } => sagas.signal(&saga, name, value).await,
-        Command::Cancel { reason, .. } => sagas.cancel(&saga, reason).await,
-        _ => sagas.retry(&saga).await,
-    };
-    match result {
-        Ok(()) => {
-            let resolved =
-                if saga == *prefix { String::new() } else { format!(" {}", printable(&saga)) };
-            Ok(format!("stored; a running instance of the service continues the saga{resolved}\n"))
+pub(crate) async fn run(
+    Arguments { store, ids, command }: Arguments,
+    record: Option<&ChangeRecord>,
+) -> Result<String> {
+    if let Command::Repair(repair) = &command {
+        repair.check()?;
+    }
+    let store = store.open().await?;
+    let sagas = SagaClient::new(&store);
+    match command {
+        Command::List(filter) => list(&sagas, filter).await,
+        Command::Show { saga, json } => {
+            let details = find(&sagas, &saga).await?;
+            show(
+                &details,
+                &changes::of(&store, "sagas", &details.info.id, details.info.started_at).await?,
+                json,
+            )
         }
-        Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {
-            let end_of_options = if saga.starts_with('-') { "-- " } else { "" };
-            let show = format!("postrider sagas show {end_of_options}{}", shell_word(&saga));
-            Err(format!("{}. See its steps with `{show}`", explain(&error)).into())
-        }
-        Err(error) => Err(error.into()),
+        Command::Export { saga } => export(&find(&sagas, &saga).await?),
+        Command::Repair(repair) => repair.run(&sagas, ids, record).await,
     }
 }
 
 async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
-    let Filter { status, id, name: function, after, newest_first, max, json } = filter;
-    let status =
-        status.unwrap_or(if id.is_some() { SagaFilter::All } else { SagaFilter::Unfinished });
-    let mut query =
-        SagaQuery::new(status, max).with_prefix(id.unwrap_or_default()).with_after(after);
-    query.name = function;
+    let Filter { conditions, after, newest_first, max, json } = filter;
+    let usual = if conditions.id.is_some() { SagaFilter::All } else { SagaFilter::Unfinished };
+    let mut query = conditions.query(usual, max).with_after(after);
     query.newest_first = newest_first;
     let page = sagas.page(&query).await?;
     if json {
@@ -181,27 +117,12 @@ async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
     if let Some(next) = page.next {
         text += &format!("For more, add: --after '{}'\n", printable(&next).replace('\'', r"'\''"));
     }
-    if status == SagaFilter::Status(SagaStatus::Stuck)
+    if query.filter == SagaFilter::Status(SagaStatus::Stuck)
         && !sagas.page(&SagaQuery::new(SagaFilter::Failing, 1)).await?.sagas.is_empty()
     {
         text += "Other sagas have a step that keeps failing; see --status failing\n";
     }
     Ok(text)
-}
-
-/// Fails unless a saga has exactly this ID.
-async fn check_whole_id(sagas: &SagaClient, id: &str) -> Result<()> {
-    let query = SagaQuery::new(SagaFilter::All, MAX_SUGGESTIONS).with_prefix(id);
-    let found = sagas.page(&query).await?.sagas;
-    // An ID sorts before longer ones that begin with it.
-    match found.first() {
-        Some(first) if first.id == id => Ok(()),
-        Some(_) if !id.is_empty() => {
-            let advice = suggest(found.iter().map(|info| &info.id));
-            Err(format!("there is no saga '{id}'; {advice}").into())
-        }
-        _ => Err(unknown(id).into()),
-    }
 }
 
 fn unknown(id: &str) -> String {
@@ -227,7 +148,11 @@ async fn find(sagas: &SagaClient, prefix: &str) -> Result<SagaDetails> {
     Ok(details.ok_or("the saga was just deleted")?)
 }
 
-fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -> Result<String> {
+fn show(
+    SagaDetails { info, journal, attempts, restarted_as, .. }: &SagaDetails,
+    changes: &[ChangeRecord],
+    json: bool,
+) -> Result<String> {
     let attempts_of = |id: StepId| attempts.iter().filter(move |attempts| attempts.step == id);
     let outcomes: BTreeMap<StepId, &Outcome> = journal
         .iter()
@@ -254,6 +179,8 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
         let mut saga = to_json(info);
         saga["waiting_commands"] = info.waiting_commands().into();
         saga["steps"] = steps.collect();
+        saga["restarted_as"] = restarted_as.clone().into();
+        saga["changes"] = changes::to_json(changes);
         return output::json(&saga);
     }
     let mut facts = vec![
@@ -262,6 +189,8 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
         ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
     ];
     facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
+    facts.extend(info.restart_of().map(|id| ["restart of".to_owned(), id.to_owned()]));
+    facts.extend(restarted_as.clone().map(|id| ["restarted as".to_owned(), id]));
     facts.extend(info.parent_id().map(|id| ["parent".to_owned(), id.to_owned()]));
     facts.extend(
         (info.earlier_runs > 0).then(|| ["earlier runs".to_owned(), info.earlier_runs.to_string()]),
@@ -304,6 +233,9 @@ fn show(SagaDetails { info, journal, attempts, .. }: &SagaDetails, json: bool) -
         text +=
             &format!("\n{}", table(["STEP", "FAILED ATTEMPTS", "LAST (UTC)", "ERROR"], failures));
     }
+    if !changes.is_empty() {
+        text += &format!("\n{}", changes::to_table(changes));
+    }
     Ok(text)
 }
 
@@ -320,6 +252,9 @@ fn to_json(info: &SagaInfo) -> Value {
         "started_at": info.started_at,
         "ended_at": info.ended_at,
         "stuck_since": info.stuck_since,
+        "held_until": info.held_until(),
+        "is_paused": info.is_paused(),
+        "restart_of": info.restart_of(),
         "problem": info.trouble(),
         "failing": info.failing.as_ref().map(attempts_json),
         "result": result,

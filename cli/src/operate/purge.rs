@@ -1,0 +1,45 @@
+//! The command `purge`.
+
+use std::time::Duration;
+
+use clap::Args;
+use postrider::Transport;
+
+use super::{bulk::confirm, connection::BrokerOption};
+use crate::Result;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    broker: BrokerOption,
+    /// Name of the queue, as `postrider status` shows it
+    queue: String,
+    /// Do not ask after counting the messages
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) async fn run(Arguments { broker, queue, yes }: Arguments) -> Result<String> {
+    let transport = broker.connect().await?;
+    let purged = purge(&*transport, &queue, yes).await;
+    let _late = transport.close(CLOSE_TIMEOUT).await;
+    purged
+}
+
+async fn purge(transport: &dyn Transport, queue: &str, is_confirmed: bool) -> Result<String> {
+    let missing = || format!("there is no queue '{queue}'; see `postrider status`");
+    let waiting = transport.queue_info(queue).await?.ok_or_else(missing)?.ready;
+    // No broker deletes only some of the messages.
+    let question = format!(
+        "purge: {waiting} messages wait in '{queue}'. They are deleted for good, with any that arrive first"
+    );
+    confirm(is_confirmed, &question)?;
+    let deleted = transport.purge(queue).await?;
+    let info = transport.queue_info(queue).await.ok().flatten();
+    let delayed = info.and_then(|it| it.delayed).map_or("Any".to_owned(), |it| it.to_string());
+    Ok(format!(
+        "{deleted} deleted. {delayed} delayed messages stay, and so do parked ones and those that consumers hold\n"
+    ))
+}

@@ -1,0 +1,239 @@
+//! The commands that change one saga, or a selection.
+
+use clap::{Args, Subcommand};
+use postrider::{
+    ErrorKind,
+    operations::{ChangeRecord, SagaRepair, explain, shell_word},
+    saga::{SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
+};
+use serde_json::Value;
+
+use super::{conditions::Conditions, resolve, unknown};
+use crate::{
+    Result,
+    operate::{
+        UsageError,
+        abbreviations::{AbbreviationOption, suggest},
+        bulk::Bulk,
+        output::printable,
+    },
+};
+
+const MAX_SUGGESTIONS: usize = 10;
+
+#[derive(Subcommand)]
+pub(super) enum Repair {
+    /// Continue stuck sagas, after the cause of their problem was removed
+    Retry(Target),
+    /// Submit the failed or lost tasks of stuck sagas again. Lost ones may have run
+    Rerun(Target),
+    /// Record that a step was undone by hand. A selection needs --step
+    Skip {
+        #[command(flatten)]
+        target: Target,
+        /// Number of the step
+        #[arg(value_name = "STEP")]
+        number: Option<StepId>,
+    },
+    /// Supply the result of a step. A selection needs --step and --result
+    Answer {
+        #[command(flatten)]
+        target: Target,
+        /// Number of the step
+        #[arg(value_name = "STEP")]
+        number: Option<StepId>,
+        /// Result as JSON, such as 7, null or '"text"'
+        #[arg(value_name = "RESULT", value_parser = parse_json, allow_negative_numbers = true)]
+        result: Option<Value>,
+        /// The result for each saga of a selection
+        #[arg(long = "result", value_name = "JSON", value_parser = parse_json, allow_negative_numbers = true, conflicts_with = "saga")]
+        common_result: Option<Value>,
+    },
+    /// Send a signal, which is kept until the saga asks for it
+    Signal {
+        /// Whole ID of the saga
+        saga: String,
+        /// Name of the signal
+        name: String,
+        /// Value as JSON, such as true or '"text"'
+        #[arg(value_name = "JSON", default_value = "null", value_parser = parse_json, allow_negative_numbers = true)]
+        value: Value,
+    },
+    /// Undo sagas. The reason becomes their error
+    Cancel(Target),
+    /// Let sagas begin no further step, until they are resumed
+    Pause(Target),
+    /// Continue paused sagas
+    Resume(Target),
+    /// Start the input of undone sagas again, under new IDs
+    Restart(Target),
+    /// Delete finished sagas, so that their IDs can run again
+    Delete(Target),
+}
+
+#[derive(Args)]
+pub(super) struct Target {
+    /// Whole ID of the saga
+    saga: Option<String>,
+    #[command(flatten)]
+    conditions: Conditions,
+    #[command(flatten)]
+    bulk: Bulk,
+}
+
+/// Otherwise, clap would accept any text as a JSON string.
+fn parse_json(text: &str) -> std::result::Result<Value, String> {
+    let advise = |error| format!("{error}. The result must be JSON, for example '\"DHL-77\"'");
+    serde_json::from_str(text).map_err(advise)
+}
+
+impl Repair {
+    /// Fails for the wrong arguments that clap cannot detect.
+    pub(super) fn check(&self) -> Result<()> {
+        let (target, is_complete) = match self {
+            Self::Signal { .. } => return Ok(()),
+            Self::Skip { target, number } => (target, target.saga.is_none() || number.is_some()),
+            Self::Answer { target, result, common_result, .. } => {
+                (target, result.is_some() || common_result.is_some())
+            }
+            Self::Retry(it)
+            | Self::Rerun(it)
+            | Self::Cancel(it)
+            | Self::Pause(it)
+            | Self::Resume(it)
+            | Self::Restart(it)
+            | Self::Delete(it) => (it, true),
+        };
+        target.bulk.check(target.saga.is_some(), !target.conditions.is_empty())?;
+        if is_complete {
+            Ok(())
+        } else {
+            Err(UsageError("the step or the result is missing; see --help").into())
+        }
+    }
+
+    pub(super) async fn run(
+        self,
+        sagas: &SagaClient,
+        ids: AbbreviationOption,
+        record: Option<&ChangeRecord>,
+    ) -> Result<String> {
+        let (stuck, unfinished) = (SagaFilter::Status(SagaStatus::Stuck), SagaFilter::Unfinished);
+        let mut step = 0;
+        let (target, verb, usual, repair) = match self {
+            Self::Signal { saga, name, value } => {
+                let signal = async |id: &str| sagas.signal(id, &name, &value).await.map(|()| None);
+                return change_one(sagas, &saga, ids, signal).await;
+            }
+            Self::Retry(target) => (target, "retry", stuck, SagaRepair::Retry),
+            Self::Rerun(target) => (target, "rerun the failed tasks", stuck, SagaRepair::Rerun),
+            Self::Skip { target, number } => {
+                step = number.unwrap_or_default();
+                (target, "skip the undo", unfinished, SagaRepair::Skip)
+            }
+            Self::Answer { target, number, result, common_result } => {
+                step = number.unwrap_or_default();
+                (
+                    target,
+                    "answer",
+                    unfinished,
+                    SagaRepair::Answer(result.or(common_result).unwrap_or_default()),
+                )
+            }
+            Self::Cancel(target) => {
+                let reason =
+                    record.and_then(|it| it.why.as_deref()).unwrap_or("cancelled by an operator");
+                (target, "cancel and undo", unfinished, SagaRepair::Cancel(reason.to_owned()))
+            }
+            Self::Pause(target) => (target, "pause", unfinished, SagaRepair::Pause),
+            Self::Resume(target) => (target, "resume", SagaFilter::Paused, SagaRepair::Resume),
+            Self::Restart(target) => (
+                target,
+                "restart",
+                SagaFilter::Status(SagaStatus::Compensated),
+                SagaRepair::Restart,
+            ),
+            Self::Delete(target) => {
+                (target, "delete for good", SagaFilter::All, SagaRepair::Delete)
+            }
+        };
+        let Target { saga, conditions, bulk } = target;
+        if let Some(saga) = saga {
+            return change_one(sagas, &saga, ids, async |id| apply(sagas, id, step, &repair).await)
+                .await;
+        }
+        let all = sagas.select(&conditions.query(usual, 1)).await?;
+        let selection = if repair == SagaRepair::Restart { all.without_children() } else { all }
+            .first(bulk.max());
+        bulk.run(verb, selection.ids().collect(), record, async |it| {
+            selection.repair(&repair, it).await
+        })
+        .await
+    }
+}
+
+/// Returns the output, unless an instance has to act.
+async fn apply(
+    sagas: &SagaClient,
+    id: &str,
+    step: StepId,
+    repair: &SagaRepair,
+) -> postrider::Result<Option<String>> {
+    match repair {
+        SagaRepair::Rerun => sagas.rerun(id).await?,
+        SagaRepair::Answer(result) => sagas.answer(id, step, result).await?,
+        SagaRepair::Skip => sagas.skip(id, step).await?,
+        SagaRepair::Cancel(reason) => sagas.cancel(id, reason).await?,
+        SagaRepair::Resume => sagas.resume(id).await?,
+        SagaRepair::Pause => return sagas.pause(id).await.map(|()| Some(format!("paused {id}"))),
+        SagaRepair::Restart => {
+            return Ok(Some(format!("restarted as {}", sagas.restart(id).await?)));
+        }
+        SagaRepair::Delete => {
+            return sagas.delete(id).await.map(|()| Some(format!("deleted {id}")));
+        }
+        _ => sagas.retry(id).await?,
+    }
+    Ok(None)
+}
+
+async fn change_one(
+    sagas: &SagaClient,
+    prefix: &str,
+    ids: AbbreviationOption,
+    change: impl AsyncFnOnce(&str) -> postrider::Result<Option<String>>,
+) -> Result<String> {
+    let saga = match ids.abbreviated {
+        true => resolve(sagas, prefix).await?,
+        false => check_whole_id(sagas, prefix).await.map(|()| prefix.to_owned())?,
+    };
+    match change(&saga).await {
+        Ok(Some(text)) => Ok(printable(&text) + "\n"),
+        Ok(None) => {
+            let resolved =
+                if saga == prefix { String::new() } else { format!(" {}", printable(&saga)) };
+            Ok(format!("stored; a running instance of the service continues the saga{resolved}\n"))
+        }
+        Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {
+            let end_of_options = if saga.starts_with('-') { "-- " } else { "" };
+            let show = format!("postrider sagas show {end_of_options}{}", shell_word(&saga));
+            Err(format!("{}. See its steps with `{show}`", explain(&error)).into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fails unless a saga has exactly this ID.
+async fn check_whole_id(sagas: &SagaClient, id: &str) -> Result<()> {
+    let query = SagaQuery::new(SagaFilter::All, MAX_SUGGESTIONS).with_prefix(id);
+    let found = sagas.page(&query).await?.sagas;
+    // An ID sorts before longer ones that begin with it.
+    match found.first() {
+        Some(first) if first.id == id => Ok(()),
+        Some(_) if !id.is_empty() => {
+            let advice = suggest(found.iter().map(|info| &info.id));
+            Err(format!("there is no saga '{id}'; {advice}").into())
+        }
+        _ => Err(unknown(id).into()),
+    }
+}
