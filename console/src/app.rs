@@ -16,6 +16,7 @@ use crate::{
     audit::AuditLog,
     backend::{Backend, Missing, Source},
     page::Failure,
+    selections::Selections,
     survey::{Survey, Surveys},
 };
 
@@ -33,6 +34,7 @@ struct Shared {
     env: Env,
     access: Access,
     audit: AuditLog,
+    selections: Selections,
     changes: TaskTracker,
     stop: CancellationToken,
 }
@@ -53,6 +55,7 @@ impl App {
             surveys: Arc::default(),
             access,
             audit: AuditLog::default(),
+            selections: Selections::default(),
             changes: TaskTracker::new(),
             stop,
         }));
@@ -110,6 +113,10 @@ impl App {
 
     pub(crate) fn audit(&self) -> &AuditLog {
         &self.0.audit
+    }
+
+    pub(crate) fn selections(&self) -> &Selections {
+        &self.0.selections
     }
 
     /// Returns a token that is also cancelled when the console stops.

@@ -3,12 +3,18 @@
 use std::{
     collections::VecDeque,
     sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
-use chrono::{DateTime, Utc};
 use postrider_core::Escaped;
+use postrider_patterns::operations::{ChangeLog, ChangeRecord};
+use tokio::time::timeout;
+
+use crate::{app::App, page::Failure};
 
 pub(crate) const MAX_ENTRIES: usize = 200;
+/// A store that is down must not hold up a change of the broker.
+const STORE_TIME: Duration = Duration::from_secs(1);
 
 /// Where a request comes from.
 #[derive(Debug, Clone)]
@@ -20,46 +26,69 @@ pub(crate) struct Client {
     pub(crate) user: Option<String>,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct Entry {
-    pub(crate) id: u64,
-    pub(crate) at: DateTime<Utc>,
-    pub(crate) client: Client,
-    /// The path and the query, which name the change and its subject.
-    pub(crate) request: String,
-    pub(crate) succeeded: bool,
-    pub(crate) outcome: String,
+impl Client {
+    pub(crate) fn describe(&self) -> String {
+        let Self { address, forwarded_for, user } = self;
+        let origin = forwarded_for
+            .as_ref()
+            .map_or_else(|| address.clone(), |it| format!("{it} via {address}"));
+        format!("{} ({origin})", user.as_deref().unwrap_or("console"))
+    }
 }
 
-/// Writes changes to `tracing`, and keeps the latest ones.
+/// Keeps the latest changes, also if there is no store or that is down.
 #[derive(Default)]
-pub(crate) struct AuditLog(Mutex<VecDeque<Entry>>);
+pub(crate) struct AuditLog(Mutex<VecDeque<ChangeRecord>>);
 
 impl AuditLog {
-    pub(crate) fn record(&self, entry: Entry) {
-        let (Client { address: client, forwarded_for, user }, request) =
-            (&entry.client, Escaped(&entry.request));
-        let outcome = Escaped(&entry.outcome);
-        if entry.succeeded {
-            tracing::info!(%client, forwarded_for, user, %request, %outcome, "change made");
-        } else {
-            tracing::warn!(%client, forwarded_for, user, %request, %outcome, "change failed");
-        }
-        let mut entries = self.lock();
-        entries.push_front(entry);
-        entries.truncate(MAX_ENTRIES);
-    }
-
     /// Returns the latest first.
-    pub(crate) fn entries(&self) -> Vec<Entry> {
+    pub(crate) fn entries(&self) -> Vec<ChangeRecord> {
         self.lock().iter().cloned().collect()
     }
 
-    pub(crate) fn outcome(&self, id: u64) -> Option<String> {
-        self.lock().iter().find(|entry| entry.id == id).map(|entry| entry.outcome.clone())
+    pub(crate) fn outcome(&self, id: &str) -> Option<String> {
+        let found = self.lock().iter().find(|it| it.id.to_string() == id)?.outcome.clone();
+        found.map(|(Ok(text) | Err(text))| text)
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<ChangeRecord>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Writes a change to the store, if there is one.
+pub(crate) async fn store(app: &App, record: &ChangeRecord) {
+    let storing = async { Ok(ChangeLog::new(&app.store()?).record(record).await?) };
+    let silent = |_| Err(Failure::unavailable("the store does not answer"));
+    if let Err(failure) = timeout(STORE_TIME, storing).await.unwrap_or_else(silent)
+        && !failure.is_unconfigured()
+    {
+        tracing::warn!(error = %Escaped(&failure), "change not recorded in the store");
+    }
+}
+
+/// Logs, keeps and stores a change that has ended.
+pub(crate) async fn finish(
+    app: &App,
+    client: &Client,
+    mut record: ChangeRecord,
+    outcome: Result<String, String>,
+) {
+    let Client { address: client, forwarded_for, user } = client;
+    let request = Escaped(&record.what);
+    match &outcome {
+        Ok(text) => {
+            tracing::info!(%client, forwarded_for, user, %request, outcome = %Escaped(text), "change made");
+        }
+        Err(text) => {
+            tracing::warn!(%client, forwarded_for, user, %request, outcome = %Escaped(text), "change failed");
+        }
+    }
+    record.outcome = Some(outcome);
+    {
+        let mut entries = app.audit().lock();
+        entries.push_front(record.clone());
+        entries.truncate(MAX_ENTRIES);
+    }
+    store(app, &record).await;
 }

@@ -9,6 +9,7 @@ use axum::{
     http::request::Parts,
     response::{IntoResponse, Response},
 };
+use postrider_patterns::operations::ChangeRecord;
 
 use crate::page::{Failure, Page};
 
@@ -21,6 +22,7 @@ pub(crate) struct Change {
     pub(crate) back: String,
     /// The page that shows how far the change is. The browser goes there if it takes long.
     pub(crate) progress: Arc<OnceLock<String>>,
+    pub(crate) record: ChangeRecord,
 }
 
 #[derive(Template)]
@@ -36,6 +38,22 @@ impl Change {
     /// Returns the values of a field of the form.
     pub(crate) fn fields<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.fields.iter().filter(move |(it, _)| it == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the number in a field of the form, unless that is empty.
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u32>, Failure> {
+        let Some(text) = self.fields(name).map(str::trim).find(|it| !it.is_empty()) else {
+            return Ok(None);
+        };
+        let number = text.parse().ok().filter(|number| *number > 0);
+        number.map(Some).ok_or_else(|| {
+            Failure::invalid(format!("The field '{name}' needs a whole number from 1."))
+        })
+    }
+
+    /// Returns the first value of a field, or an empty text.
+    pub(crate) fn field<'a>(&'a self, name: &'a str) -> &'a str {
+        self.fields(name).next().unwrap_or_default()
     }
 
     /// Fails with a page that asks the question, unless the request comes from that page.

@@ -21,13 +21,14 @@ use axum::{
 use futures_util::FutureExt;
 use percent_encoding::percent_decode_str;
 use postrider_core::Escaped;
+use postrider_patterns::operations::ChangeRecord;
 use tokio::time::timeout;
 
 use crate::{
     access::{Rights, header},
     app::App,
     assets,
-    audit::{Client, Entry},
+    audit::{self, Client},
     blocking::on_blocking_pool,
     change::{Change, Done},
     format::{link, short},
@@ -49,6 +50,8 @@ const MAX_FORM_BYTES: usize = 49 << 20;
 const MAX_SIGN_IN_BYTES: usize = 16 << 10;
 const MAX_LOGGED_CHARS: usize = 1_000;
 
+/// The parameters that name what a request changes.
+const SUBJECTS: [&str; 4] = ["id", "queue", "name", "service"];
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -185,7 +188,7 @@ async fn admit(
     if rights == Rights::Nothing {
         return Err(needs_token(""));
     }
-    visit.done = value(&query, "done").and_then(|id| app.audit().outcome(id.parse().ok()?));
+    visit.done = value(&query, "done").and_then(|id| app.audit().outcome(id));
     timeout(READ_TIMEOUT, run(request, next)).await.unwrap_or_else(|_| {
         let seconds = READ_TIMEOUT.as_secs();
         Err(Failure::unavailable(format!(
@@ -228,37 +231,38 @@ async fn change(
         (visit.back, visit.is_confirmed) = (local(origin), true);
     }
     let (back, progress) = (visit.back.clone(), Arc::new(OnceLock::new()));
+    let record = describe(app, &client, &action, &fields);
+    let is_confirmed = value(&fields, "confirmed") == Some("yes");
     parts.extensions.insert(Change {
-        action: action.clone(),
+        action,
         fields: fields.into(),
         back,
         progress: Arc::clone(&progress),
+        record: record.clone(),
     });
     let request = Request::from_parts(parts, form.into());
-
-    let (log, id, at) = (app.clone(), app.env().random(), app.now());
-    let record = move |succeeded, outcome: &str| {
-        let request = short(&percent_decode_str(&action).decode_utf8_lossy(), MAX_LOGGED_CHARS);
-        let outcome = short(outcome, MAX_LOGGED_CHARS);
-        log.audit().record(Entry { id, at, client, request, succeeded, outcome });
-    };
     let own = app.clone();
     let mut task = app.spawn_change(async move {
-        let reply = run(request, next).await;
-        match &reply {
-            Ok(Reply::Other(response)) => {
-                if let Some(Done { message, next }) = response.extensions().get() {
-                    record(true, message);
-                    let next = link(next, &[("done", &id.to_string())]);
-                    return Ok(Reply::Other(redirect(&own, &next)));
-                }
-                record(true, response.status().as_str());
-            }
-            Ok(Reply::Page(page)) => record(true, &page.title),
-            // A question has changed nothing.
-            Err(failure) if failure.status.is_success() => {}
-            Err(failure) => record(false, &failure.text),
+        // It may take long, and a kill must leave a trace. Any other request may only lead to a question.
+        if is_confirmed {
+            audit::store(&own, &record).await;
         }
+        let mut reply = run(request, next).await;
+        let outcome = match &mut reply {
+            Ok(Reply::Other(response)) => Ok(match response.extensions_mut().remove() {
+                Some(Done { message, next }) => {
+                    *response = redirect(&own, &link(&next, &[("done", &record.id.to_string())]));
+                    message
+                }
+                None => response.status().as_str().to_owned(),
+            }),
+            Ok(Reply::Page(page)) => Ok(page.title.clone()),
+            // A question has changed nothing.
+            Err(failure) if failure.status.is_success() => return reply,
+            Err(failure) => Err(failure.text.clone()),
+        };
+        let shorten = |text: String| short(&text, MAX_LOGGED_CHARS);
+        audit::finish(&own, &client, record, outcome.map(shorten).map_err(shorten)).await;
         reply
     });
     if let Ok(reply) = timeout(PROGRESS_WAIT, &mut task).await {
@@ -274,6 +278,19 @@ async fn change(
             Err(Failure::new(StatusCode::ACCEPTED, "Still running", text))
         }
     }
+}
+
+fn describe(app: &App, client: &Client, action: &str, fields: &[(String, String)]) -> ChangeRecord {
+    let request = short(&percent_decode_str(action).decode_utf8_lossy(), MAX_LOGGED_CHARS);
+    let mut record = ChangeRecord::new(app.env(), client.describe(), request);
+    record.at = app.store().map_or(record.at, |it| it.timestamp());
+    record.why = value(fields, "reason").filter(|it| !it.trim().is_empty()).map(str::to_owned);
+    let (path, query) = action.split_once('?').unwrap_or((action, ""));
+    // The query of a selection has conditions, and no IDs.
+    let is_subject = |name: &str| SUBJECTS.contains(&name) && !path.ends_with("/repair");
+    record.subjects =
+        pairs(query).into_iter().filter(|it| is_subject(&it.0)).map(|it| it.1).collect();
+    record
 }
 
 async fn run(request: Request, next: Next) -> Result<Reply, Failure> {

@@ -44,6 +44,7 @@ mod location;
 mod operator;
 mod page;
 mod pages;
+mod selections;
 mod survey;
 
 pub use console::{Console, RunningConsole};

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use postrider_core::Result;
 use postrider_patterns::{
     Store,
     codec::ReadableBody,
-    operations::explain,
+    operations::{ChangeLog, ChangeRecord, explain, past_time},
     store::{MANY, has_indexes, is_cursor},
 };
 use tokio::time::timeout;
 
-use crate::{format, page::Failure};
+use crate::{app::App, format, page::Failure};
 
 /// The number of rows of a page.
 pub(super) const ROWS: usize = 50;
@@ -31,6 +32,26 @@ pub(super) async fn read<T>(reading: impl Future<Output = Result<T>>) -> Result<
     Err(Failure::unavailable(format!(
         "The store is unavailable: {cause}. Check that the database is running and has free disk space."
     )))
+}
+
+/// Returns the changes of a saga or a task since its start, the newest first.
+pub(super) async fn changes_of(
+    app: &App,
+    group: &str,
+    id: &str,
+    since: DateTime<Utc>,
+) -> Result<Vec<ChangeRecord>, Failure> {
+    read(ChangeLog::new(&app.store()?).of_work(group, id, since, ROWS)).await
+}
+
+/// Returns a field of a search, unless it is empty.
+pub(super) fn given(field: &str) -> Option<String> {
+    Some(field.trim().to_owned()).filter(|it| !it.is_empty())
+}
+
+/// Reads a time or an age, unless the field is empty.
+pub(super) fn past(app: &App, field: &str) -> Result<Option<DateTime<Utc>>, Failure> {
+    Ok(given(field).map(|it| past_time(&it, app.now())).transpose()?)
 }
 
 /// Returns the beginning of a body, as JSON if possible.

@@ -8,5 +8,6 @@ mod mounted;
 mod overview;
 mod proxies;
 mod released_routes;
+mod repairs;
 mod stored;
 mod support;

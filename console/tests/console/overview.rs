@@ -113,7 +113,7 @@ async fn pauses_after_a_confirmation_and_resumes() {
     site.wait_for("/services?name=mail", "1 acked").await;
     let changes = site.get("/changes").await;
     changes.assert_has("done Resumed");
-    changes.assert_has("/services/pause?service=mail&part=worker send_email 127.0.0.1");
+    changes.assert_has("/services/pause?service=mail&part=worker send_email console (127.0.0.1)");
 }
 
 #[tokio::test]

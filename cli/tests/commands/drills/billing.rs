@@ -14,11 +14,13 @@ use std::{
 use futures_util::future::try_join_all;
 use postrider::{
     Aggregate, Changes, Context, Event, HandlerError, Projection, Recorded, Repository, RpcServer,
-    Saga, Sagas, Service, Store, Task, Transport, WorkQueue, Worker,
+    Running, Saga, Sagas, Service, Store, StoredStatus, SubmitOptions, Task, Tasks, Transport,
+    WorkQueue, Worker,
     core::Env,
     saga::{SagaStatus, SagasHandle},
     service::RunningService,
     with_state,
+    work_queue::TaskQuery,
 };
 use postrider_testkit::{nats::Server, proxy::FaultProxy, rabbitmq::Management};
 use serde::{Deserialize, Serialize};
@@ -44,6 +46,13 @@ struct Invoice {
 
 impl Task for Invoice {
     const TYPE: &'static str = "invoice";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Remind(u64);
+
+impl Task for Remind {
+    const TYPE: &'static str = "remind";
 }
 
 #[derive(Serialize, Deserialize)]
@@ -78,6 +87,16 @@ async fn send_invoice(state: Arc<State>, invoice: Invoice, _: Context) -> Result
     let cents = u64::try_from(invoice.cents).map_err(negative)?;
     state.mail_is_down.subscribe().wait_for(|is_down| !is_down).await?;
     state.invoiced_cents.fetch_add(cents, Relaxed);
+    Ok(())
+}
+
+/// Counts as an invoice of one cent.
+async fn remind(state: Arc<State>, _: Remind, _: Context) -> Result<(), HandlerError> {
+    if *state.mail_is_down.borrow() {
+        let error = HandlerError::transient("no mail server").with_code("SMTP_DOWN");
+        return Err(error.with_retry_after(Duration::from_secs(3_600)));
+    }
+    state.invoiced_cents.fetch_add(1, Relaxed);
     Ok(())
 }
 
@@ -210,6 +229,25 @@ impl Billing {
     pub(crate) async fn cause_backlog(&self) {
         self.state.mail_is_down.send_replace(true);
         self.submit(BACKLOG, 1).await;
+    }
+
+    /// Leaves stored tasks that wait an hour for their retry, and a delayed one. Returns their worker.
+    pub(crate) async fn cause_retries(&self, tasks: u64) -> Running {
+        self.state.mail_is_down.send_replace(true);
+        let worker = Worker::new("remind").store(&self.store).on(with_state(&self.state, remind));
+        let worker = worker.start(&self.transport).await.unwrap();
+        let queue = WorkQueue::builder(&self.transport).store(&self.store).connect().await.unwrap();
+        let submit = async |number, delay| {
+            let options = SubmitOptions::default().stored().with_delay(Duration::from_secs(delay));
+            queue.submit_with(&Remind(number), options).await
+        };
+        try_join_all((0..tasks).map(|it| submit(it, 0)).chain([submit(tasks, 3_600)]))
+            .await
+            .unwrap();
+        let (client, query) =
+            (Tasks::new(&self.store), TaskQuery::default().with_status(StoredStatus::Retrying));
+        until(async || equal(client.select(&query).await.unwrap().ids().len() as u64, tasks)).await;
+        worker
     }
 
     pub(crate) fn repair_mail(&self) {

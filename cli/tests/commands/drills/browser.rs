@@ -136,6 +136,11 @@ impl Browser {
         self.act("//textarea", &[("clear", json!({})), ("value", json!({ "text": text }))]).await;
     }
 
+    pub(crate) async fn fill(&self, field: &str, text: &str) {
+        let actions = [("clear", json!({})), ("value", json!({ "text": text }))];
+        self.act(&format!("//main//input[@name = '{field}']"), &actions).await;
+    }
+
     pub(crate) async fn shows(&self, texts: &[&str]) -> String {
         until(async || with_all(self.text(), texts)).await
     }

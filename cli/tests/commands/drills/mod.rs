@@ -1,4 +1,4 @@
-//! Five incidents of a service on RabbitMQ and PostgreSQL. Each is found and repaired from the command line, and in Chromium.
+//! Incidents of a service on RabbitMQ and PostgreSQL, which are found and repaired from the command line, and in Chromium.
 //! Those of the command line also run with PostgreSQL alone.
 //!
 //! With `POSTRIDER_DRILL_SECONDS`, an incident and its end must each be visible within that time, which needs an idle machine.

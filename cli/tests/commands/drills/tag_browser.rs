@@ -1,5 +1,9 @@
 //! The drills in the console, behind nginx. It is open before each incident begins.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use crate::drills::{
     billing::{BACKLOG, Billing, Broker, SAGA},
     browser::{Browser, READ_TOKEN},
@@ -57,6 +61,31 @@ async fn poison_task() {
     browser.click("Redrive with this body").await;
     browser.confirm().await;
     billing.has_invoiced(250).await;
+    end(billing, browser).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs servers"]
+async fn retrying_tasks() {
+    let (billing, browser) = start().await;
+    let worker = billing.cause_retries(500).await;
+    billing.repair_mail();
+    browser.click_at("//nav//a[contains(., 'Tasks')]").await;
+    browser.click("SMTP_DOWN").await;
+    browser.fill("rate", "50").await;
+    browser.click("Count and confirm").await;
+    browser.shows(&["500 tasks?", "At most 50 a second"]).await;
+    browser.fill("reason", "the mail server is back").await;
+    let confirmed_at = Instant::now();
+    browser.confirm().await;
+    billing.has_invoiced(500).await;
+    assert!(confirmed_at.elapsed() >= Duration::from_millis(499 * 20));
+    browser.shows(&["500 changed", "code=SMTP_DOWN", "Reason: the mail server is back"]).await;
+    browser.follow_link_from_a_chat("tasks?status=done").await;
+    browser.click_at("//td//a[contains(@href, '/tasks/show')]").await;
+    browser.shows(&["no mail server", "Reason: the mail server is back"]).await;
+    worker.stop(Duration::from_secs(10)).await;
+    assert_eq!(billing.invoiced_cents(), 500);
     end(billing, browser).await;
 }
 

@@ -14,7 +14,7 @@ use postrider_patterns::{
 
 use super::{
     reader::{Reader, Readers, Selection},
-    target::{Target, number},
+    target::Target,
 };
 use crate::{
     app::App,
@@ -48,7 +48,7 @@ pub(super) async fn redrive(
 ) -> Result<Done, Failure> {
     let reader = readers.of(&app, &target.queue, &target.text)?;
     let (selection, mut options) = (target.select(&reader, &change)?, RedriveOptions::default());
-    options.per_second = number(&change, "rate")?;
+    options.per_second = change.number("rate")?;
     if let Some(max) = options
         .per_second
         .map(|rate| u64::from(rate) * MAX_REDRIVE_SECONDS)

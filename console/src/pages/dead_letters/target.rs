@@ -27,17 +27,6 @@ pub(super) struct Target {
     shown: Option<usize>,
 }
 
-/// Returns the number in a field of the form, unless that is empty.
-pub(super) fn number(change: &Change, name: &str) -> Result<Option<u32>, Failure> {
-    let Some(text) = change.fields(name).map(str::trim).find(|it| !it.is_empty()) else {
-        return Ok(None);
-    };
-    let number = text.parse().ok().filter(|number| *number > 0);
-    number
-        .map(Some)
-        .ok_or_else(|| Failure::invalid(format!("The field '{name}' needs a whole number from 1.")))
-}
-
 impl Target {
     pub(super) fn select(
         &self,
@@ -49,7 +38,7 @@ impl Target {
             return chosen(reader, letters.map(str::parse).collect::<Result<_, _>>()?)
                 .map(Arc::new);
         }
-        let first = number(change, "first")?.map(|count| count as usize);
+        let first = change.number("first")?.map(|count| count as usize);
         let max = first.into_iter().chain(self.shown).min().unwrap_or(usize::MAX);
         // A confirmation must not extend to the dead letters of a later search.
         let is_confirmed = change.fields("confirmed").next().is_some();

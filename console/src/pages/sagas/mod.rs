@@ -19,7 +19,7 @@ use postrider_patterns::saga::{
 use serde::Deserialize;
 
 use self::timeline::{Entry, Repair};
-use super::stored::{ROWS, is_newest_first, read, up_to_many};
+use super::stored::{ROWS, changes_of, given, is_newest_first, past, read, up_to_many};
 use crate::{
     app::App,
     format::{link, without_arguments},
@@ -44,6 +44,10 @@ fn saga_link(path: &str, id: &str) -> String {
 fn badge(info: &SagaInfo) -> (String, &'static str) {
     let tone = match info.status {
         _ if info.failing.is_some() => return (SagaFilter::Failing.to_string(), "warn"),
+        _ if info.is_paused() => return (SagaFilter::Paused.to_string(), "warn"),
+        SagaStatus::Stuck if info.held_until().is_some() => {
+            return (SagaFilter::Held.to_string(), "bad");
+        }
         SagaStatus::Stuck => "bad",
         SagaStatus::Completed => "ok",
         SagaStatus::Compensated => "none",
@@ -67,7 +71,49 @@ fn problem(info: &SagaInfo) -> String {
 struct Search {
     status: String,
     id: String,
+    name: String,
+    step: String,
+    code: String,
+    since: String,
+    before: String,
     after: String,
+}
+
+impl Search {
+    fn link_to(&self, path: &str, status: &str, after: &str) -> String {
+        let Self { id, name, step, code, since, before, .. } = self;
+        link(
+            path,
+            &[
+                ("status", status),
+                ("id", id),
+                ("name", name),
+                ("step", step),
+                ("code", code),
+                ("since", since),
+                ("before", before),
+                ("after", after),
+            ],
+        )
+    }
+
+    fn has_conditions(&self) -> bool {
+        [&self.name, &self.step, &self.code, &self.since, &self.before]
+            .iter()
+            .any(|it| !it.is_empty())
+    }
+
+    fn query(&self, app: &App) -> Result<SagaQuery, Failure> {
+        let filter = if self.status.is_empty() { SagaFilter::All } else { self.status.parse()? };
+        let mut query =
+            SagaQuery::new(filter, ROWS).with_prefix(&*self.id).with_after(&*self.after);
+        query.name = given(&self.name);
+        query.step = given(&self.step);
+        query.error_code = given(&self.code);
+        query.since = past(app, &self.since)?;
+        query.before = past(app, &self.before)?;
+        Ok(query)
+    }
 }
 
 #[derive(Template)]
@@ -93,17 +139,14 @@ struct Tab {
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
     let client = SagaClient::new(&store);
-    let filter = if search.status.is_empty() { SagaFilter::All } else { search.status.parse()? };
-    let mut query =
-        SagaQuery::new(filter, ROWS).with_prefix(&*search.id).with_after(&*search.after);
+    let mut query = search.query(&app)?;
+    let filter = query.filter;
     query.newest_first = search.id.is_empty()
         && filter != SagaFilter::Failing
         && is_newest_first(&*store, &search.after).await?;
     let (counts, page) =
         read(async { tokio::try_join!(client.counts_up_to_many(), client.page(&query)) }).await?;
-    let to = |status: &str, after: &str| {
-        link("/sagas", &[("status", status), ("id", &search.id), ("after", after)])
-    };
+    let to = |status: &str, after: &str| search.link_to("/sagas", status, after);
     let tab = |label, tab: SagaFilter, count, alarm| Tab {
         label,
         count: up_to_many(count),
@@ -152,6 +195,7 @@ struct Show {
     /// The number of entries before the shown ones.
     hidden: u64,
     can_cancel: bool,
+    restarted_as: Option<String>,
     /// The name of a signal for which the saga waits, or empty.
     awaited: String,
     now: DateTime<Utc>,
@@ -160,10 +204,14 @@ struct Show {
 async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<Page, Failure> {
     let client = SagaClient::new(&app.store()?);
     let details = read(async { client.details(&client.resolve(&saga.id).await?).await }).await?;
-    let SagaDetails { info, journal, attempts, .. } =
+    let SagaDetails { info, journal, attempts, restarted_as, .. } =
         details.ok_or_else(|| Failure::not_found("The saga was just deleted."))?;
     let progress: Progress = journal.iter().collect();
     let mut entries = timeline::entries(&info, &journal, &progress, &attempts);
+    timeline::add_changes(
+        &mut entries,
+        changes_of(&app, "sagas", &info.id, info.started_at).await?,
+    );
     let (total, mut index) = (entries.len(), 0);
     entries.retain(|entry| {
         index += 1;
@@ -177,6 +225,7 @@ async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<P
         hidden: (total - entries.len()) as u64,
         entries,
         can_cancel: progress.pivot.is_none() && progress.end.is_none(),
+        restarted_as,
         awaited: awaited.unwrap_or_default(),
         now: app.now(),
         info,

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use postrider_patterns::saga::{
-    Action, Call, Cause, Effect, FailedAttempts, JournalEntry, Outcome, Progress, SagaInfo,
-    SagaStatus, StepId, StepStatus,
+use postrider_patterns::{
+    operations::ChangeRecord,
+    saga::{
+        Action, Call, Cause, Effect, FailedAttempts, JournalEntry, Outcome, Progress, SagaInfo,
+        SagaStatus, StepId, StepStatus,
+    },
 };
 use serde_json::Value;
 
@@ -130,11 +133,29 @@ pub(super) fn entries(
     entries
 }
 
+/// Inserts the changes of operators by their times.
+pub(super) fn add_changes(entries: &mut Vec<Entry>, changes: Vec<ChangeRecord>) {
+    for change in changes.into_iter().rev() {
+        let position = entries.iter().position(|it| it.at.is_none_or(|at| at > change.at));
+        let mut values = vec![("by", change.who)];
+        values.extend(change.why.map(|why| ("reason", why)));
+        let entry = Entry {
+            key: format!("change-{}", change.id),
+            label: "Operator".to_owned(),
+            values,
+            error: change.outcome.and_then(Result::err),
+            ..Entry::new(change.what, "none", change.at)
+        };
+        entries.insert(position.unwrap_or(entries.len()), entry);
+    }
+}
+
 impl Saga<'_> {
     fn step(&self, id: StepId, at: DateTime<Utc>) -> Entry {
         let (step, reply) = (&self.progress.steps[id], self.replies.get(&id));
         let attempts = self.attempts(id, false);
         let is_work = matches!(step.request.action, Action::Call(_) | Action::Run(_));
+        let is_task = matches!(step.request.action, Action::Task(_));
         let is_running = step.status == StepStatus::Running;
         let (badge, tone) = match reply {
             Some((_, Ok(_))) => ("done", "ok"),
@@ -149,7 +170,8 @@ impl Saga<'_> {
             badge,
             took: reply.and_then(|(end, _)| (*end - at).to_std().ok()).map(format::duration),
             attempts,
-            repair: (is_running && is_work).then(|| Repair::Answer(self.link("/sagas/answer", id))),
+            repair: (is_running && (is_work || (is_task && self.info.status == SagaStatus::Stuck)))
+                .then(|| Repair::Answer(self.link("/sagas/answer", id))),
             ..Entry::new("", tone, at)
         };
         let entry = match &step.request.action {

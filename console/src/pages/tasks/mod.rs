@@ -1,25 +1,25 @@
 //! Stored tasks by status and queue, and the page of one task.
 
+mod repairs;
+
 use std::time::Duration;
 
 use askama::Template;
 use axum::{
     Router,
     extract::{Query, State},
-    http::StatusCode,
-    routing::{get, post},
+    routing::get,
 };
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
-    CancelOutcome, StoredStatus, TaskInfo, Tasks, message::MessageId, store::MANY,
+    StoredStatus, TaskInfo, Tasks, message::MessageId, operations::ChangeRecord, store::MANY,
     work_queue::TaskQuery,
 };
 use serde::Deserialize;
 
-use super::stored::{MAX_BODY_CHARS, ROWS, is_newest_first, read};
+use super::stored::{MAX_BODY_CHARS, ROWS, changes_of, given, is_newest_first, past, read};
 use crate::{
     app::App,
-    change::{Change, Done},
     format::{count, link, short},
     page::{Failure, Page},
 };
@@ -32,7 +32,7 @@ pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/tasks", get(list))
         .route("/tasks/show", get(show))
-        .route("/tasks/cancel", post(cancel))
+        .merge(repairs::routes())
 }
 
 fn task_link(path: &str, task: &TaskInfo) -> String {
@@ -57,7 +57,11 @@ fn badge(task: &TaskInfo) -> (&'static str, &'static str) {
 }
 
 fn error(task: &TaskInfo) -> String {
-    task.error.as_ref().map(ToString::to_string).unwrap_or_default()
+    task.latest_error().map(ToString::to_string).unwrap_or_default()
+}
+
+const fn is_waiting(task: &TaskInfo) -> bool {
+    matches!(task.status, StoredStatus::Queued | StoredStatus::Retrying)
 }
 
 #[derive(Default, Deserialize)]
@@ -66,19 +70,52 @@ struct Search {
     status: String,
     queue: String,
     text: String,
+    #[serde(rename = "type")]
+    task_type: String,
+    code: String,
+    since: String,
+    before: String,
     after: String,
 }
 
 impl Search {
     fn link(&self, status: &str, after: &str) -> String {
+        self.link_to("/tasks", status, after)
+    }
+
+    fn link_to(&self, path: &str, status: &str, after: &str) -> String {
+        let Self { queue, text, task_type, code, since, before, .. } = self;
         link(
-            "/tasks",
-            &[("status", status), ("queue", &self.queue), ("text", &self.text), ("after", after)],
+            path,
+            &[
+                ("status", status),
+                ("queue", queue),
+                ("text", text),
+                ("type", task_type),
+                ("code", code),
+                ("since", since),
+                ("before", before),
+                ("after", after),
+            ],
         )
     }
 
-    fn query(&self) -> Result<TaskQuery, Failure> {
+    /// Returns the list of the tasks that have the status and the error code of this one.
+    fn link_to_code(&self, task: &TaskInfo) -> String {
+        let code = task.latest_error().map_or("", |it| it.code());
+        link("/tasks", &[("status", task.status.as_str()), ("queue", &self.queue), ("code", code)])
+    }
+
+    fn can_repair(&self) -> bool {
+        ["", "queued", "retrying", "running"].contains(&&*self.status)
+    }
+
+    fn query(&self, app: &App) -> Result<TaskQuery, Failure> {
         let mut query = TaskQuery::default().with_max(ROWS);
+        query.task_type = given(&self.task_type);
+        query.error_code = given(&self.code);
+        query.since = past(app, &self.since)?;
+        query.before = past(app, &self.before)?;
         if !self.status.is_empty() {
             query = query.with_status(self.status.parse()?);
         }
@@ -163,7 +200,7 @@ struct List {
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
-    let (tasks, mut query) = (Tasks::new(&store), search.query()?);
+    let (tasks, mut query) = (Tasks::new(&store), search.query(&app)?);
     query.newest_first = is_newest_first(&*store, &search.after).await?;
     let page = read(tasks.list(&query)).await?;
     // The list is useful without the counts.
@@ -195,6 +232,7 @@ struct Show {
     task: TaskInfo,
     result: Option<String>,
     is_result_cut: bool,
+    changes: Vec<ChangeRecord>,
     now: DateTime<Utc>,
 }
 
@@ -210,6 +248,7 @@ async fn show(
     })?;
     let result = task.readable_result();
     let show = Show {
+        changes: changes_of(&app, "tasks", id.as_str(), task.submitted_at).await?,
         is_result_cut: result.iter().any(|it| it.as_str().chars().count() > MAX_BODY_CHARS),
         result: result.map(|it| short(it.as_str(), MAX_BODY_CHARS)),
         task,
@@ -217,24 +256,4 @@ async fn show(
     };
     // Also after its end, because a failed task continues when it is redriven.
     Ok(Page::new(format!("Task {id}"), &show)?.live())
-}
-
-async fn cancel(
-    State(app): State<App>,
-    change: Change,
-    Query(Selection { id }): Query<Selection>,
-) -> Result<Done, Failure> {
-    let consequence = "A waiting task does not run. A running handler is asked to stop, and what it has done remains.";
-    change.confirm(format!("Cancel task {id}?"), consequence, "Cancel task")?;
-    let message = match Tasks::new(&app.store()?).cancel(&MessageId::from(id.clone())).await? {
-        CancelOutcome::TooLate(status) => {
-            let text = format!("Task {id} has ended as {status}.");
-            return Err(Failure::new(StatusCode::CONFLICT, "Too late", text));
-        }
-        CancelOutcome::Requested => {
-            format!("Asked the handler of task {id} to stop. It may still finish.")
-        }
-        _ => format!("Cancelled task {id}."),
-    };
-    Ok(Done::new(message, link("/tasks/show", &[("id", &id)])))
 }

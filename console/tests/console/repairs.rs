@@ -1,0 +1,104 @@
+//! Repairs of waiting tasks, of sagas and of selections, with their records.
+
+use std::sync::Arc;
+
+use postrider::{Store, prelude::*, store::InMemoryStore};
+use postrider_console::Console;
+use serde::{Deserialize, Serialize};
+
+use crate::support::{Site, transport};
+
+#[derive(Serialize, Deserialize, Task)]
+#[task("echo", output = String, stored)]
+struct Echo(String);
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("nap")]
+struct Nap;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+async fn start() -> (Postrider, Site) {
+    let (store, transport): (Arc<dyn Store>, _) = (Arc::new(InMemoryStore::default()), transport());
+    let site = Site::start(Console::new().store(&store).transport(&transport)).await;
+    (Postrider::new(&transport).with_store(&store), site)
+}
+
+async fn delay(post: &Postrider, id: &str) -> TaskId<Echo> {
+    let options = SubmitOptions::default().with_id(id).with_delay(HOUR);
+    post.submit_with(&Echo(id.to_owned()), options).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_confirmation_changes_only_what_it_has_counted_and_only_once() {
+    let (post, site) = start().await;
+    let (counted, path) = (delay(&post, "a").await, "/tasks/repair?status=queued");
+    let question = site.post(path, &[("repair", "cancel")]).await;
+    question.assert_has("1 task?");
+    let selection = question
+        .body
+        .split("name=\"selection\" value=\"")
+        .nth(1)
+        .unwrap()
+        .split('"')
+        .next()
+        .unwrap();
+    let later = delay(&post, "b").await;
+
+    let fields = [("repair", "cancel"), ("selection", selection), ("reason", "<i>spam")];
+    site.confirm(path, &fields).await.assert_has("1 changed");
+    assert_eq!(post.status(&counted).await.unwrap().status, StoredStatus::Cancelled);
+    assert_eq!(site.confirm(path, &fields).await.status, 409);
+    assert_eq!(post.status(&later).await.unwrap().status, StoredStatus::Queued);
+
+    let other = Site::start(Console::new().store(post.store().unwrap())).await;
+    for path in ["/changes", "/tasks/show?id=a"] {
+        let page = other.get(path).await;
+        assert!(
+            page.text().contains("Reason: <i>spam") && !page.body.contains("<i>"),
+            "{}",
+            page.body
+        );
+    }
+}
+
+#[tokio::test]
+async fn changes_a_waiting_task() {
+    let (post, site) = start().await;
+    let id = delay(&post, "a").await;
+    assert_eq!(site.post("/tasks/reschedule?id=a", &[("at", "soon")]).await.status, 400);
+    site.post("/tasks/reschedule?id=a", &[("at", "3h")]).await;
+    let info = post.status(&id).await.unwrap();
+    assert!(info.next_run_at > Some(info.submitted_at + 2 * HOUR), "{info:?}");
+    site.confirm("/tasks/replace?id=a", &[("payload", "\"new\"")]).await;
+    site.post("/tasks/run-now?id=a", &[]).await;
+
+    let _service = post
+        .service("shop")
+        .task(async |Echo(text): Echo| Ok::<_, HandlerError>(text))
+        .start()
+        .await
+        .unwrap();
+    assert_eq!(post.result(&id).await.unwrap(), "new");
+    assert_eq!(site.post("/tasks/run-now?id=a", &[]).await.status, 409);
+}
+
+#[tokio::test]
+async fn pauses_restarts_and_deletes_a_saga() {
+    let (post, site) = start().await;
+    let nap = async |saga: Saga, _: Nap| {
+        saga.sleep(HOUR).await;
+        Ok::<_, HandlerError>(())
+    };
+    let _service = post.service("shop").saga_fn(nap).start().await.unwrap();
+    post.saga("a").start(&Nap).await.unwrap();
+    site.post("/sagas/pause?id=a", &[]).await.assert_has("paused by an operator");
+    site.post("/sagas/resume?id=a", &[]).await;
+    assert!(!post.saga::<Nap>("a").status().await.unwrap().is_paused());
+    site.confirm("/sagas/cancel?id=a", &[]).await;
+    site.wait_for("/sagas/show?id=a", "Restart").await.assert_has("/sagas/pause");
+
+    site.confirm("/sagas/restart?id=a", &[]).await.assert_has("a/restart-");
+    site.confirm("/sagas/delete?id=a", &[]).await;
+    assert!(post.saga_client().unwrap().status("a").await.unwrap().is_none());
+}
