@@ -10,6 +10,7 @@ mod messages;
 mod outcomes;
 mod plan;
 mod promises;
+mod repairs;
 mod reports;
 mod sagas;
 mod scenario;

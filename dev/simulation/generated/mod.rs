@@ -60,6 +60,7 @@ pub(crate) async fn run(
         join_all(cases.iter().map(|case| Box::pin(clients::drive(world, case, post, remote)))),
         join_all(cases.iter().map(|case| operator.answer_as_planned(case))),
         Box::pin(operator.redrive_as_planned()),
+        Box::pin(operator.pause_as_planned()),
     );
     world.wait_until(world.plan.last_downtime_ends()).await;
     Box::pin(operator.repair_all()).await;
@@ -67,9 +68,15 @@ pub(crate) async fn run(
     report_leftovers(world, post).await;
 
     let started_at = world.started_at;
-    let broken =
-        Judge { ledger: &world.ledger(), outcomes: &outcomes, faults: &faults, started_at }
-            .broken();
+    let holds_results = world.plan.deploy_at.is_some() && !world.plan.hold_time.is_zero();
+    let broken = Judge {
+        ledger: &world.ledger(),
+        outcomes: &outcomes,
+        faults: &faults,
+        started_at,
+        holds_results,
+    }
+    .broken();
     if let Some((promise, why)) = broken.first() {
         panic!("the promise '{promise}' is broken: {why}\nall: {broken:#?}\n{:?}", world.plan);
     }

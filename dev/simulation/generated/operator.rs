@@ -95,6 +95,15 @@ impl Operator<'_> {
         }
     }
 
+    pub(super) async fn pause_as_planned(&self) {
+        let Some((case, times)) = &self.world.plan.pause else { return };
+        let id = &self.world.plan.cases[*case].id;
+        self.world.wait_until(times.start).await;
+        let _ended = self.sagas().pause(id).await;
+        self.world.wait_until(times.end).await;
+        let _cancelled = self.sagas().resume(id).await;
+    }
+
     pub(super) async fn redrive_as_planned(&self) {
         let Some(time) = self.world.plan.redrive_at else { return };
         self.world.wait_until(time).await;

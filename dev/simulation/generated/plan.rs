@@ -1,6 +1,6 @@
 //! All that a seed chooses: the programs, their inputs, the downtimes, and what an operator does.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use postrider::core::Env;
 
@@ -38,6 +38,10 @@ pub(crate) struct Plan {
     /// When the operator repairs all handlers, and redrives all dead letters.
     pub(super) redrive_at: Option<Duration>,
     pub(crate) instances: usize,
+    /// How long failures are held.
+    pub(super) hold_time: Duration,
+    /// The position of a case, and when the operator pauses and resumes its saga.
+    pub(super) pause: Option<(usize, Range<Duration>)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +98,11 @@ impl Plan {
             prefers_answers: dice.one_in(3),
             redrive_at: dice.one_in(3).then(|| dice.time() * 2),
             instances: 1 + dice.below(2) as usize,
+            hold_time: Duration::from_secs(dice.pick(&[0, 0, 8, 30])),
+            pause: dice.one_in(2).then(|| {
+                let start = dice.time() / 2;
+                (dice.below(sagas as u64) as usize, start..start + dice.time())
+            }),
             downtimes,
         }
     }

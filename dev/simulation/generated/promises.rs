@@ -42,6 +42,8 @@ pub(super) struct Judge<'a> {
     pub(super) outcomes: &'a BTreeMap<String, SagaInfo>,
     pub(super) faults: &'a Faults,
     pub(super) started_at: Time,
+    /// Whether results may be held, because they cannot be decoded. Their steps then go on.
+    pub(super) holds_results: bool,
 }
 
 impl Judge<'_> {
@@ -171,7 +173,9 @@ impl Judge<'_> {
                 });
                 Some(next?.1.sent)
             }
-            Runner::Awaited(key) if self.ledger.answers.contains_key(key) => None,
+            Runner::Awaited(key) if self.holds_results || self.ledger.answers.contains_key(key) => {
+                None
+            }
             Runner::Awaited(key) => self.ledger.ends.get(key).copied(),
         }
     }

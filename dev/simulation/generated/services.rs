@@ -55,6 +55,7 @@ pub(crate) fn service(
     builder
         .saga_event::<Lasting>(4 * LONG_DOWNTIME)
         .sagas(|it| plan.retention.into_iter().fold(it, postrider::Sagas::retention))
+        .sagas(|it| it.hold_failures(plan.hold_time))
 }
 
 /// Runs an instance except in its downtimes, until `stop`. Each start has a new client, with a guard that is dropped at its end.
