@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use postrider::core::Env;
 
 use crate::drills::{
     billing::{BACKLOG, Billing, Broker, SAGA},
@@ -76,10 +76,10 @@ async fn retrying_tasks() {
     browser.click("Count and confirm").await;
     browser.shows(&["500 tasks?", "At most 50 a second"]).await;
     browser.fill("reason", "the mail server is back").await;
-    let confirmed_at = Instant::now();
+    let confirmed_at = Env::system().now();
     browser.confirm().await;
     billing.has_invoiced(500).await;
-    assert!(confirmed_at.elapsed() >= Duration::from_millis(499 * 20));
+    assert!(Env::system().now() - confirmed_at >= Duration::from_millis(499 * 20));
     browser.shows(&["500 changed", "code=SMTP_DOWN", "Reason: the mail server is back"]).await;
     browser.follow_link_from_a_chat("tasks?status=done").await;
     browser.click_at("//td//a[contains(@href, '/tasks/show')]").await;
