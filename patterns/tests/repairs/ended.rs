@@ -60,6 +60,9 @@ async fn deleting_frees_the_id_but_spares_what_is_still_needed() {
     let child = world.client.page(&children).await.unwrap().sagas.remove(0).id;
     world.client.saga::<Cart>(&*child).signal(&CheckOut(1)).await.unwrap();
     world.reaches(&child, Completed).await;
+    let all = world.client.select(&SagaQuery::new(SagaFilter::All, 1)).await.unwrap();
+    assert_eq!(all.ids().len(), 2);
+    assert_eq!(all.without_children().ids().collect::<Vec<_>>(), ["a"]);
     for id in ["a", &child] {
         assert_eq!(world.client.delete(id).await.unwrap_err().kind(), ErrorKind::Invalid);
     }
