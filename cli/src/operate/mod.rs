@@ -83,7 +83,7 @@ pub(crate) enum Command {
     Projections(projections::Arguments),
     /// List the messages of the outbox, publish or discard those that could not be published
     Messages(messages::Arguments),
-    /// List who has changed what
+    /// List the recorded changes, with their operators and reasons
     Changes(changes::Arguments),
     /// Declare that the store or the broker was restored; list and repair where they disagree
     Restore(restore::Arguments),

@@ -133,7 +133,7 @@ pub(super) struct State {
     pub(super) has_invalid_input: bool,
     /// Whether the error of the function is its own decision, and no panic.
     pub(super) has_returned_error: bool,
-    /// That of the step whose result the function has last received.
+    /// The hold time of the step that has caused the current turn, if that step sets one.
     pub(super) hold_time_of_cause: Option<Duration>,
     pub(super) is_replay: bool,
     pub(super) earlier_runs: u64,

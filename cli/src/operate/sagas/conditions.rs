@@ -10,7 +10,7 @@ pub(super) struct Conditions {
     /// running, compensating, stuck, held, paused, failing, unfinished, completed, compensated or all
     #[arg(long)]
     status: Option<SagaFilter>,
-    /// Only sagas whose ID begins with this text. A list then also has finished ones
+    /// Only sagas with this ID prefix. `list` then includes finished sagas
     #[arg(long, value_name = "PREFIX")]
     pub(super) id: Option<String>,
     /// Name of the saga function
@@ -22,7 +22,7 @@ pub(super) struct Conditions {
     /// Only sagas with this error code, such as UNDECODABLE
     #[arg(long, alias = "error")]
     code: Option<String>,
-    /// Only sagas that have ended, or else become stuck, or else started since this time, or within an age such as 2h
+    /// Only sagas since this time or age, such as 2h. A finished saga counts from its end, a stuck one from its problem, and any other from its start
     #[arg(long, value_name = "TIME", value_parser = parse_past)]
     since: Option<Time>,
     /// As --since, but before this time

@@ -195,8 +195,8 @@ impl SagaInfo {
         self.split_commands().0.iter().filter_map(Command::as_signal)
     }
 
-    /// Returns the commands that stay with this saga, and those whose signals its end passes on to the next one. These begin
-    /// with the first signal that may start a saga again.
+    /// Splits the commands into those that stay, and those that a finished saga passes on to the next saga with its ID.
+    /// The second part begins with the first signal of `or_start_again`.
     pub(super) fn split_commands(&self) -> (&[Command], &[Command]) {
         let first =
             self.commands.iter().position(|it| self.status.is_final() && it.next_input().is_some());

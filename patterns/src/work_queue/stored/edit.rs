@@ -21,7 +21,7 @@ use crate::{
 /// As for a result. Lists read whole records.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 256 * 1024;
 
-/// What is `None` stays as it is.
+/// A change of a task. A field that is `None` changes nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Edit {
     pub(super) run_at: Option<DateTime<Utc>>,
