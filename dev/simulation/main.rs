@@ -4,6 +4,7 @@ mod advice;
 mod backlog;
 mod coverage;
 mod duties;
+mod family;
 mod generated;
 mod history;
 mod messages;

@@ -6,6 +6,7 @@ use postrider_patterns::{
     saga::{Action, Cause, JournalEntry},
     store::ItemChange,
 };
+use serde::Deserialize;
 
 /// An entry of a journal.
 pub(super) struct Turn<'a> {
@@ -17,17 +18,14 @@ pub(super) struct Turn<'a> {
 
 impl<'a> Turn<'a> {
     pub(super) fn all_in(changes: &'a Changes) -> impl Iterator<Item = Self> {
-        let state = changes
-            .items
-            .iter()
-            .find(|it| matches!(&*it.kind, "saga" | "finished_saga") && it.data.is_some());
         let first = changes.appends.first().map(|it| &it.journal);
-        // The later journals of a commit are those of children.
-        let own = changes.appends.iter().filter(move |it| Some(&it.journal) == first);
-        own.filter_map(move |it| {
+        // A parent can continue in the commit of its child. The journals that begin after the first are those of new children.
+        let own =
+            changes.appends.iter().filter(move |it| Some(&it.journal) == first || it.number > 1);
+        own.filter_map(|it| {
             Some(Self {
                 journal: &it.journal,
-                state,
+                state: changes.items.iter().find(|item| is_state(item, &it.journal)),
                 entry: serde_json::from_slice(&it.data).ok()?,
             })
         })
@@ -92,5 +90,20 @@ impl<'a> Turn<'a> {
                 .map(|end| if end.is_ok() { "returns" } else { "fails" }.to_owned()),
         );
         Escaped(&parts.join(", ")).to_string()
+    }
+}
+
+/// Whether a change stores the state of the saga that has this journal.
+fn is_state(item: &ItemChange, journal: &str) -> bool {
+    #[derive(Deserialize)]
+    struct State {
+        run_id: String,
+    }
+
+    let is_saga = matches!(&*item.kind, "saga" | "finished_saga");
+    let Some(data) = item.data.as_ref().filter(|_| is_saga) else { return false };
+    match journal.strip_prefix("saga/") {
+        Some(id) => item.key == id,
+        None => serde_json::from_slice(data).is_ok_and(|it: State| journal.ends_with(&it.run_id)),
     }
 }

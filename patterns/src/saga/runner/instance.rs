@@ -19,6 +19,7 @@ use uuid::Uuid;
 use super::{
     active_saga::{ActiveSaga, Terms},
     events,
+    family::Family,
     info::SagaInfo,
     intake::Intake,
     lanes::{Lanes, function_lane},
@@ -26,7 +27,7 @@ use super::{
     sagas::Options,
     slots::{Slot, Slots},
     steps::StepRunner,
-    storage::{PAGE, UNFINISHED, commit, journal_name, read_journal},
+    storage::{PAGE, UNFINISHED, journal_name, read_journal},
     task,
     trace::Trace,
     verify::log_warning,
@@ -38,13 +39,13 @@ use crate::{
     saga::{JournalEntry, SagaFunction, StepId, other_waits::Samples, patches, steps::Report},
     store::{
         Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Next,
-        Reporter, Store, kinds::SAGA_MAIL,
+        Reporter, Store,
     },
     work_queue::WorkQueue,
 };
 
 /// How often an instance with active sagas looks for changes by other processes.
-const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 const MAX_CLAIMS: usize = 100;
 
@@ -84,7 +85,8 @@ pub(super) struct Instance {
     pub(super) intake: Intake,
     /// The warnings that were logged, with the names of their functions.
     pub(super) warnings: Mutex<BTreeSet<(String, String)>>,
-    /// Notified when a saga of this instance has committed a single child. Several are shared with other instances.
+    /// Notified when a saga of this instance has committed a single child without claiming it. Several are shared with other
+    /// instances.
     pub(super) has_child: Notify,
     /// Notified when a saga of this instance has committed a letter.
     pub(super) has_mail: Notify,
@@ -100,12 +102,12 @@ pub(super) struct Instance {
 
 impl Instance {
     /// Executes a saga that belongs to this instance. Without `saga`, loads it first.
-    pub(super) fn spawn(self: &Arc<Self>, mut slot: Slot, saga: Option<ActiveSaga>) {
+    pub(super) fn spawn(self: &Arc<Self>, mut slot: Slot, saga: Option<(ActiveSaga, Family)>) {
         if self.abort.is_cancelled() {
             return;
         }
         slot.activate(usize::MAX);
-        let trace = saga.as_ref().and_then(|saga| Trace::current(saga.info()));
+        let trace = saga.as_ref().and_then(|(saga, _)| Trace::current(saga.info()));
         let task = task::run(Arc::clone(self), slot, saga, trace);
         let (abort, counters) = (self.abort.clone(), Arc::clone(&self.counters));
         counters.add(Count::Received);
@@ -156,7 +158,11 @@ impl Instance {
     }
 
     /// Stores the changes of a saga, and the events about its status.
-    pub(super) async fn commit(&self, saga: &mut ActiveSaga) -> Result<()> {
+    pub(super) async fn commit(
+        self: &Arc<Self>,
+        saga: &mut ActiveSaga,
+        family: &mut Family,
+    ) -> Result<()> {
         let statuses: Vec<_> = saga.new_statuses().collect();
         let taken = self.prepare(saga).await?;
         let mut changes = self.changes(saga, &taken)?;
@@ -168,19 +174,7 @@ impl Instance {
                     to.send(&self.env, report.clone(), changes).for_tenant(&self.lanes.tenant);
             }
         }
-        let now = self.env.timestamp();
-        let [children, letters] = [UNFINISHED, SAGA_MAIL].map(|kind| {
-            let others =
-                changes.items.iter().filter(|it| it.kind == kind && it.key != saga.info().id);
-            others.filter(|it| it.due.is_some_and(|due| due <= now)).count()
-        });
-        commit(&*self.store, changes).await?;
-        if children == 1 {
-            self.has_child.notify_one();
-        }
-        if letters > 0 {
-            self.has_mail.notify_one();
-        }
+        self.commit_in_family(saga, family, changes).await?;
         self.learn_patches(&saga.info().name, saga.unstored_entries());
         self.warn_of_repeats(saga);
         saga.set_stored();

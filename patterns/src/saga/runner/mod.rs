@@ -15,6 +15,7 @@ mod event_waits;
 mod events;
 mod failed_attempts;
 mod failures;
+mod family;
 mod faults;
 mod holds;
 mod info;

@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{
     active_saga::ActiveSaga,
     client::{SagaClient, to_value},
+    family::Family,
     info::SagaInfo,
     instance::Instance,
     pending,
@@ -136,11 +137,13 @@ impl Instance {
             // The next instance that has room continues it.
             saga.release(now, now);
         }
-        let stored = self.commit(&mut saga).await;
+        let mut family = Family::default();
+        let stored = self.commit(&mut saga, &mut family).await;
         if stored.is_ok() && !saga.is_at_rest() {
-            self.spawn(slot, Some(saga));
+            self.spawn(slot, Some((saga, family)));
         } else {
             self.free(slot);
+            self.await_child(saga, family);
         }
         drop(starting);
         match stored {

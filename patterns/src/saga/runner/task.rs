@@ -13,6 +13,7 @@ use tracing::Instrument;
 use super::{
     active_saga::{ActiveSaga, CaughtUp},
     effects::Effects,
+    family::Family,
     info::{SagaInfo, SagaStatus},
     instance::Instance,
     intake::TakenIn,
@@ -48,21 +49,25 @@ enum Interruption {
 pub(super) async fn run(
     instance: Arc<Instance>,
     mut slot: Slot,
-    mut saga: Option<ActiveSaga>,
+    saga: Option<(ActiveSaga, Family)>,
     mut trace: Option<Trace>,
 ) {
+    let (mut saga, family) = saga.unzip();
+    let mut family = family.unwrap_or_default();
     loop {
         let loaded = match saga.take() {
             Some(saga) => Some(saga),
             None => instance.load(&slot.saga_id).await,
         };
+        let mut released = None;
         if let Some(saga) = loaded {
             let effects = Effects::default();
             let span = trace::span(&*instance.store, saga.info(), trace.take()).await;
-            let task = Task {
+            let mut task = Task {
                 instance: &instance,
                 slot: &mut slot,
                 saga,
+                family: &mut family,
                 effects,
                 sample: None,
                 next_look: DateTime::UNIX_EPOCH,
@@ -70,11 +75,15 @@ pub(super) async fn run(
             match task.run().instrument(span).await {
                 Err(Interruption::Changed) => continue,
                 Ok(status) if status.is_final() => return,
-                Ok(_) | Err(Interruption::Released) => {}
+                Ok(_) => released = Some(task.saga),
+                Err(Interruption::Released) => {}
             }
         }
-        let Some(claimed_again) = slot.free(instance.owner) else { return };
-        slot = claimed_again;
+        match (slot.free(instance.owner), released) {
+            (Some(claimed_again), _) => slot = claimed_again,
+            (None, Some(saga)) => return instance.await_child(saga, family),
+            (None, None) => return,
+        }
     }
 }
 
@@ -94,6 +103,7 @@ struct Task<'a> {
     instance: &'a Arc<Instance>,
     slot: &'a mut Slot,
     saga: ActiveSaga,
+    family: &'a mut Family,
     effects: Effects,
     sample: Option<SemaphorePermit<'a>>,
     /// The earliest time for the next attempt to catch up.
@@ -102,8 +112,11 @@ struct Task<'a> {
 
 impl Task<'_> {
     /// Returns the status in which the saga is at rest.
-    async fn run(mut self) -> Result<SagaStatus, Interruption> {
+    async fn run(&mut self) -> Result<SagaStatus, Interruption> {
         let ended = self.advance().await;
+        if ended.is_err() {
+            self.family.leave_child();
+        }
         if matches!(ended, Err(Interruption::Changed)) {
             // The saga is loaded again, and may then undo their steps at once.
             Box::pin(self.effects.end_closures()).await;
@@ -201,6 +214,9 @@ impl Task<'_> {
                     self.saga.finish(done, now);
                 }
             }
+            last = self.family.end_of_child() => {
+                self.family.carry(last, &mut self.saga, env.timestamp());
+            }
             () = woken => {}
             () = backoff => {}
             () = async { sleep(alarm.and_then(|it| (it - now).to_std().ok()).unwrap_or_default()).await }, if alarm.is_some() => {}
@@ -295,7 +311,8 @@ impl Task<'_> {
 
     /// Tries once, because steps must not wait for a report about them. The next commit includes what is missing.
     async fn store_failures(&mut self) {
-        let stored = timeout(MAX_REPORT_TIME, self.instance.commit(&mut self.saga)).await;
+        let stored =
+            timeout(MAX_REPORT_TIME, self.instance.commit(&mut self.saga, self.family)).await;
         if !matches!(stored, Ok(Ok(()))) {
             tracing::debug!(saga = self.slot.saga_id, "failed attempts not stored yet");
         }
@@ -304,7 +321,13 @@ impl Task<'_> {
     async fn commit(&mut self) -> Result<(), Interruption> {
         let mut backoff = RETRIES;
         while self.saga.has_changes() {
-            let Err(mut error) = self.instance.commit(&mut self.saga).await else { return Ok(()) };
+            let is_carrying = self.family.is_carrying();
+            let Err(mut error) = self.instance.commit(&mut self.saga, self.family).await else {
+                return Ok(());
+            };
+            if is_carrying {
+                return Err(Interruption::Changed);
+            }
             if class_of(&error) == ErrorClass::Invalid {
                 self.saga.reject_changes(&error, self.instance.env.timestamp());
             }

@@ -1,8 +1,8 @@
-//! Decides the undo after the end of a child or a task, and passes on an event after its wait has ended.
+//! Takes the end of a child or a task, decides its undo, and passes on an event after its wait has ended.
 
 use std::collections::BTreeSet;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 
 use super::ActiveSaga;
 use crate::{
@@ -11,11 +11,14 @@ use crate::{
         Action, Cause, JournalEntry, Progress, StepId,
         patches::UNSETTLED,
         runner::{
-            commands::{Command, End},
-            info::SagaInfo,
+            commands::{Command, End, StepAddress},
+            info::{SagaInfo, SagaStatus},
         },
     },
 };
+
+/// Longer than the commit of a turn takes, with the queues that it declares first.
+const DEADLINE_MARGIN: TimeDelta = TimeDelta::seconds(5);
 
 /// Marks a new entry if the saga must recall its task or child before it can count the step as undone.
 pub(super) fn mark_if_unsettled(entry: &mut JournalEntry, progress: &Progress, info: &SagaInfo) {
@@ -39,6 +42,31 @@ pub(super) fn mark_if_unsettled(entry: &mut JournalEntry, progress: &Progress, i
 }
 
 impl ActiveSaga {
+    /// Takes the end of a child before that is stored, and continues the saga if it was released. The next commit fails if anyone
+    /// has changed the saga since the last one.
+    ///
+    /// Returns false unless the saga only waits, because other work would have to be repeated after such a failure. Also returns
+    /// false if a signal or a deadline may compete with the end. The order of the letters in the store decides that race.
+    pub(in crate::saga::runner) fn take_end(
+        &mut self,
+        to: &StepAddress,
+        end: End,
+        now: DateTime<Utc>,
+    ) -> bool {
+        let waits = self.info.status == SagaStatus::Running
+            && !self.info.is_paused()
+            && self.sleeps_until().is_some_and(|deadline| deadline > now + DEADLINE_MARGIN)
+            && !self.execution.state().waits_for_signal()
+            && *to == self.info.address(to.step)
+            && self.progress().is_running(to.step)
+            && self.info.result_of(to.step).is_none();
+        if waits {
+            (self.released_until, self.must_own) = (None, true);
+            self.receive(Command::Ended(to.step, Box::new(end)), now);
+        }
+        waits
+    }
+
     /// Returns the step, if a new entry has received the error of a child. That child has undone its own steps.
     pub(super) fn failed_child(&self, entry: &JournalEntry) -> Option<StepId> {
         let Cause::Replied(step, Err(_)) = entry.cause else { return None };
