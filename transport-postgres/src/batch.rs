@@ -1,5 +1,7 @@
 //! The statement that publishes a batch, and its verdicts.
 
+use std::sync::LazyLock;
+
 use postrider_core::{Envelope, Verdict, recording::NewItem};
 use postrider_postgres::{Failure, Value};
 use tokio::time::Instant;
@@ -8,9 +10,13 @@ use tokio_postgres::Row;
 use crate::{
     format,
     session::{Lane, Session},
+    single,
 };
 
 const SEND: &str = "select * from postrider_broker.send($1, $2, $3, $4, $5, $6, $7, $8, $9)";
+
+static SEND_SINGLE: LazyLock<String> =
+    LazyLock::new(|| format!("{} select * from sent", single::SEND));
 
 /// A message that its publisher has encoded.
 #[derive(Debug)]
@@ -31,6 +37,15 @@ impl Prepared {
             envelope,
             record,
         }
+    }
+
+    /// Whether [`single::SEND`] can publish it.
+    fn is_ordinary(&self) -> bool {
+        let Envelope { address, message, delay, .. } = &self.envelope;
+        address.exchange_name().is_empty()
+            && format::delay_millis(*delay) == 0
+            && message.ttl.is_none()
+            && message.durable
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -82,8 +97,10 @@ async fn execute(
         &column(batch, |it| &it.envelope.message.body[..]),
         &(has_records || batch.iter().any(|it| it.envelope.message.durable)),
     ];
+    let is_single = matches!(batch, [one] if one.is_ordinary()) && single::is_worthwhile(session);
     if !has_records {
-        return session.query_until(deadline, Lane::Publishing, SEND, &messages).await;
+        let sql = if is_single { SEND_SINGLE.as_str() } else { SEND };
+        return session.query_until(deadline, Lane::Publishing, sql, &messages).await;
     }
     let records: [&dyn Value; 4] = [
         &column(batch, |it| Some(it.record.as_ref()?.kind.as_str())),
@@ -91,18 +108,30 @@ async fn execute(
         &column(batch, |it| Some(&it.record.as_ref()?.data[..])),
         &column(batch, |it| it.record.as_ref()?.owner),
     ];
-    // `is true` makes the list a hash table instead of a join.
-    let sql = format!(
-        "with sent as ({SEND}), recorded as (
-            insert into {}.items (kind, key, version, data, owner)
-            select kind, key, 1, data, owner from (
-                select unnest($10), unnest($11), unnest($12), unnest($13), generate_subscripts($10, 1)
-            ) list (kind, key, data, owner, n)
-            where kind is not null and (n in (select unnest(positions) from sent where outcome = 'stored')) is true
+    let items =
+        format!("{}.items (kind, key, version, data, owner)", session.schema.store_identifier());
+    let sql = if is_single {
+        format!(
+            "{}, recorded as (
+                insert into {items}
+                select $10[1], $11[1], 1, $12[1], $13[1] from sent where outcome = 'stored' and positions <> '{{}}'
+            )
+            select * from sent",
+            single::SEND
         )
-        select * from sent",
-        session.schema.store_identifier()
-    );
+    } else {
+        // `is true` makes the list a hash table instead of a join.
+        format!(
+            "with sent as ({SEND}), recorded as (
+                insert into {items}
+                select kind, key, 1, data, owner from (
+                    select unnest($10), unnest($11), unnest($12), unnest($13), generate_subscripts($10, 1)
+                ) list (kind, key, data, owner, n)
+                where kind is not null and (n in (select unnest(positions) from sent where outcome = 'stored')) is true
+            )
+            select * from sent"
+        )
+    };
     session.attempt_with_store(Lane::Publishing, &sql, &[&messages[..], &records].concat()).await
 }
 

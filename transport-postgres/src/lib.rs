@@ -42,6 +42,7 @@ mod record;
 mod recovery;
 mod session;
 mod signals;
+mod single;
 mod subscription;
 mod supervisor;
 mod topology;

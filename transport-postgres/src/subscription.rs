@@ -26,6 +26,7 @@ use crate::{
     lock::lock,
     session::{Lane, Session, explain},
     signals::Signal,
+    single,
 };
 
 /// How long the acknowledgements of fast handlers are gathered. Each exchange has a fixed cost on the server.
@@ -417,8 +418,18 @@ impl Subscription {
             &shares,
             &has_returned,
         ];
-        let sql =
-            "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+        // During a long transaction, each look at the queue is slow.
+        let is_single = request.acknowledged.is_empty()
+            && returned.is_empty()
+            && request.wanted > 0
+            && single::is_worthwhile(&self.session)
+            && !self.session.is_hindered.load(Ordering::Relaxed);
+        let sql = match is_single {
+            true => single::TAKE,
+            false => {
+                "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
+            }
+        };
         self.session.attempt(Lane::Consuming, sql, &values).await
     }
 

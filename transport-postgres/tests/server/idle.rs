@@ -69,7 +69,7 @@ async fn a_message_wakes_one_of_eight_consumers() {
     let own =
         "pg_stat_activity where datname = current_database() and application_name = 'postrider'";
     database.wait_for_count(own, 0).await;
-    // One call claims and one acknowledges. Each consumer also makes one at its start and its end.
+    // At most one call claims, and one acknowledges. Each consumer also makes one at its start and its end.
     let calls = "pg_stat_user_functions, generate_series(1, calls) where funcname = 'take'";
     let calls = database.count(calls).await as usize;
     assert!((1..4 * MESSAGES).contains(&calls), "{calls} calls");
