@@ -20,6 +20,10 @@ const POSTRIDER: &str = "Postrider";
 const LIBRARY: &str = "async-nats";
 const QUEUE: &str = "bench";
 
+/// The library with the guarantees of Postrider. The other rivals do less, so only this one sets a target.
+const TWIN: &str = "twin";
+const TARGET: f64 = 0.95;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Workload {
     /// First, because it reads the peak memory of the process.
@@ -54,14 +58,16 @@ async fn main() -> Result<(), String> {
     {
         match workload {
             Workload::Backlog => backlog(&url, 10 * args.messages).await,
-            Workload::Tasks => compare(&args, &url, workload, &["RustStream", "apalis"], 1.0).await,
-            _ => compare(&args, &url, workload, &[LIBRARY], 0.9).await,
+            Workload::Tasks => {
+                compare(&args, &url, workload, &[TWIN, "RustStream", "apalis"]).await
+            }
+            _ => compare(&args, &url, workload, &[LIBRARY]).await,
         }
     }
     Ok(())
 }
 
-async fn compare(args: &Args, url: &str, workload: Workload, rivals: &[&'static str], target: f64) {
+async fn compare(args: &Args, url: &str, workload: Workload, rivals: &[&'static str]) {
     let (title, count) = (format!("{workload:?}").to_lowercase(), args.messages);
     let clients = [&[POSTRIDER][..], if args.rivals.is_some() { rivals } else { &[] }].concat();
     let mut comparison =
@@ -90,10 +96,7 @@ async fn compare(args: &Args, url: &str, workload: Workload, rivals: &[&'static 
             comparison.record(index, vec![count as f64 / seconds]);
         }
     }
-    println!(
-        "{}",
-        comparison.with_targets(rivals.iter().map(|it| Target::at_least(it, RATE, target)))
-    );
+    println!("{}", comparison.with_targets([Target::at_least(TWIN, RATE, TARGET)]));
 }
 
 async fn connect(url: &str) -> Arc<dyn Transport> {

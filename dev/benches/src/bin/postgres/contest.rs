@@ -12,14 +12,16 @@ use tokio::process::Command;
 use crate::load::Load;
 
 const POSTRIDER: &str = "postrider";
-const RIVALS: [&str; 3] = ["pgmq", "graphile_worker", "apalis"];
-const QUEUES: [&str; 4] = [POSTRIDER, RIVALS[0], RIVALS[1], RIVALS[2]];
+
+/// The twin is pgmq with the guarantees of Postrider.
+const TWIN: &str = "twin";
+const RIVALS: [&str; 4] = [TWIN, "pgmq", "graphile_worker", "apalis"];
 
 /// How many tasks a worker of a rival claims at once.
 const BATCHES: [u16; 3] = [100, 1_000, 5_000];
 
-/// Postrider's least speed, relative to each rival.
-const TARGETS: [f64; 3] = [0.9, 2.0, 2.0];
+/// Postrider's least speed, relative to a rival.
+const TARGETS: [(&str, f64); 3] = [(TWIN, 0.95), ("graphile_worker", 2.0), ("apalis", 2.0)];
 
 pub(crate) async fn run(rivals: &Path, count: u64, rounds: u32) -> Result {
     let own_speed = async || {
@@ -49,9 +51,10 @@ pub(crate) async fn run(rivals: &Path, count: u64, rounds: u32) -> Result {
     let title = format!(
         "{count} tasks; Postrider with default options, the others in batches of {batches:?}"
     );
-    let targets = [0, 1, 2].map(|it| Target::at_least(RIVALS[it], "per second", TARGETS[it]));
+    let targets = TARGETS.map(|(rival, ratio)| Target::at_least(rival, "per second", ratio));
+    let queues = [POSTRIDER].into_iter().chain(RIVALS);
     let mut comparison =
-        Comparison::new(title, vec![Metric::new("per second", 0)], QUEUES).with_targets(targets);
+        Comparison::new(title, vec![Metric::new("per second", 0)], queues).with_targets(targets);
     for _ in 0..rounds {
         comparison.record(0, vec![own_speed().await?]);
         for (index, (queue, batch)) in RIVALS.into_iter().zip(batches).enumerate() {

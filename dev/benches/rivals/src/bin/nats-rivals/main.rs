@@ -2,6 +2,8 @@
 //!
 //! All clients use a work-queue stream on files, as Postrider does, and acknowledge each message.
 
+mod twin;
+
 use std::{
     collections::VecDeque,
     env,
@@ -22,7 +24,7 @@ use tokio::sync::Notify;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: nats-rivals {publish|consume|RustStream|apalis} URL COUNT";
+const USAGE: &str = "usage: nats-rivals {publish|consume|twin|RustStream|apalis} URL COUNT";
 
 const BODY: [u8; 256] = [b'x'; 256];
 const WINDOW: usize = 1_000;
@@ -70,6 +72,7 @@ async fn main() -> Result {
         match &*workload {
             "publish" => publish(&own, count).await,
             "consume" => consume(&own, count).await,
+            "twin" => twin::tasks(&url, count).await,
             "RustStream" => on_ruststream::tasks(&url, count).await,
             "apalis" => on_apalis::tasks(&url, count).await,
             _ => Err(USAGE.into()),
@@ -153,6 +156,7 @@ mod on_ruststream {
 mod on_apalis {
     use apalis::prelude::*;
     use apalis_nats::{Config, NatsJetStream};
+    use async_nats_of_apalis::connect;
 
     use super::{DONE, Duration, Instant, Job, NAME, Result, WINDOW};
 
@@ -161,8 +165,7 @@ mod on_apalis {
             NatsJetStream::<Job, _>::new(client)
                 .with_config(Config::new(&NAME).with_pull_consumer().durable())
         };
-        let (mut queue, working) =
-            (backend(async_nats::connect(url).await?), backend(async_nats::connect(url).await?));
+        let (mut queue, working) = (backend(connect(url).await?), backend(connect(url).await?));
         tokio::spawn(
             WorkerBuilder::new("worker")
                 .backend(working)

@@ -7,6 +7,7 @@ mod on_apalis;
 mod on_graphile;
 mod on_pgmq;
 mod race;
+mod twin;
 
 use std::{env, error::Error};
 
@@ -14,7 +15,7 @@ use crate::race::Race;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const USAGE: &str = "usage: postgres-rivals {pgmq|graphile_worker|apalis}:BATCH URL COUNT";
+const USAGE: &str = "usage: postgres-rivals {twin|pgmq|graphile_worker|apalis}:BATCH URL COUNT";
 
 #[tokio::main]
 async fn main() -> Result {
@@ -23,6 +24,7 @@ async fn main() -> Result {
     let (queue, batch) = setup.split_once(':').ok_or(USAGE)?;
     let (race, batch) = (Race::new(url, count.parse()?).await?, batch.parse()?);
     let elapsed = match queue {
+        "twin" => twin::run(&race, batch).await?,
         "pgmq" => on_pgmq::run(&race, batch).await?,
         "graphile_worker" => on_graphile::run(&race, batch).await?,
         "apalis" => on_apalis::run(&race, batch).await?,

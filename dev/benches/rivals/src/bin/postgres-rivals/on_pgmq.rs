@@ -10,23 +10,29 @@ use crate::{
     race::{Job, POLL, Race},
 };
 
-const QUEUE: &str = "jobs";
+pub const QUEUE: &str = "jobs";
+pub const UNFINISHED: &str = "select from pgmq.q_jobs limit 1";
 
 /// One loop waits for the server while the other handles its tasks.
-const LOOPS: usize = 2;
+pub const LOOPS: usize = 2;
 const INVISIBLE_SECONDS: i32 = 600;
 
-pub async fn run(race: &Race, batch: u16) -> Result<Duration> {
+pub async fn create(race: &Race) -> Result<PGMQueueExt> {
     let queue = PGMQueueExt::new_with_pool(race.submitting.clone()).await;
     queue.install_sql_from_embedded().await?;
     queue.create(QUEUE).await?;
+    Ok(queue)
+}
+
+pub async fn run(race: &Race, batch: u16) -> Result<Duration> {
+    let queue = create(race).await?;
     let mut workers = JoinSet::new();
     for _ in 0..LOOPS {
         workers.spawn(work(PGMQueueExt::new_with_pool(race.working.clone()).await, batch));
     }
     let submit = async |jobs: Vec<Job>| Ok(queue.send_batch(QUEUE, &jobs).await.map(drop)?);
     tokio::select! {
-        elapsed = race.time(submit, "select from pgmq.q_jobs limit 1") => elapsed,
+        elapsed = race.time(submit, UNFINISHED) => elapsed,
         Some(ended) = workers.join_next() => ended?,
     }
 }
