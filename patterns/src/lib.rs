@@ -1,6 +1,8 @@
 //! The messaging patterns of Postrider, over any [`Transport`](postrider_core::Transport).
 //!
-//! Applications usually depend on the crate `postrider`, which re-exports these patterns and connects to a broker.
+//! Applications usually depend on the crate `postrider`, which re-exports these patterns and connects to a broker. The
+//! examples in the modules import from it, and begin with its client `Postrider`. The example below needs only this crate,
+//! `postrider-core` and a transport.
 //!
 //! | module | contents |
 //! |---|---|

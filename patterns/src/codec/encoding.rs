@@ -17,7 +17,7 @@ pub type EncodingError = Box<dyn Error + Send + Sync>;
 /// # Example: a task that is a line of text
 ///
 /// ```
-/// use postrider_patterns::{Codec, Task, codec::{Encoding, EncodingError}, encoded};
+/// use postrider::{Codec, Task, codec::{Encoding, EncodingError}, encoded};
 ///
 /// struct Print(String);
 /// impl Task for Print { const TYPE: &'static str = "print"; }

@@ -9,7 +9,7 @@
 //! # Example
 //!
 //! ```
-//! use postrider_patterns::{Codec, CodecError};
+//! use postrider::{Codec, codec::CodecError};
 //!
 //! # fn main() -> Result<(), CodecError> {
 //! let body = Codec::MessagePack.encode(&("CD", 3))?;

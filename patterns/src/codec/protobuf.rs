@@ -14,7 +14,7 @@ const MAX_SHOWN_DEPTH: usize = 16;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Task, codec::Protobuf, encoded};
+/// use postrider::{Task, codec::Protobuf, encoded};
 ///
 /// #[derive(prost::Message)]
 /// struct Resize {

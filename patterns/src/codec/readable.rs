@@ -34,7 +34,7 @@ type Print = fn(&JsonText<'_>) -> serde_json::Result<String>;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Codec, codec::ReadableBody};
+/// use postrider::{Codec, codec::ReadableBody};
 ///
 /// let body = Codec::MessagePack.encode_json(r#"{"sku": "cd-1"}"#)?;
 /// let readable = ReadableBody::new(Some("application/msgpack"), &body);

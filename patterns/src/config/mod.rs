@@ -1,6 +1,7 @@
 //! Configuration over the broker: typed values that running services apply without a restart.
 //!
-//! A [`ConfigPublisher`] publishes a setting of a service, and each instance reads it through a [`Config`].
+//! A [`ConfigPublisher`] publishes a setting of a service, and each instance reads it through a [`Config`]. Create both on
+//! `Postrider::transport`.
 //!
 //! - The broker retains the last value for instances that start later, also while a node of its cluster is down.
 //! - Each published value increases the version by one, and readers ignore older versions.
@@ -16,10 +17,7 @@
 //! # Example: a valid and an invalid value
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_core::Transport;
-//! use postrider_patterns::config::{Config, ConfigPublisher};
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{Postrider, config::{Config, ConfigPublisher}};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -29,8 +27,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-//! let publisher = ConfigPublisher::new(&transport, "orders", "pricing").await?;
+//! let post = Postrider::connect("memory://").await?;
+//! let publisher = ConfigPublisher::new(post.transport(), "orders", "pricing").await?;
 //! publisher.publish(&Pricing { discount_percent: 10 }).await?;
 //!
 //! // An instance that starts later.
@@ -40,7 +38,7 @@
 //!         percent => Err(format!("{percent} percent is too much")),
 //!     })
 //!     .instance("orders-1")
-//!     .start(&transport)
+//!     .start(post.transport())
 //!     .await?;
 //! let current = || pricing.current().map(|it| (it.version, it.value.discount_percent));
 //! assert_eq!(current(), Some((1, 10)));

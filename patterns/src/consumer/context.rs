@@ -60,7 +60,7 @@ impl Context {
     /// # Example
     ///
     /// ```
-    /// use postrider_patterns::{Context, HandlerError};
+    /// use postrider::{Context, HandlerError};
     ///
     /// async fn greet(name: String, context: Context) -> Result<String, HandlerError> {
     ///     Ok(format!("Hello {name}, attempt {}", context.attempt()))

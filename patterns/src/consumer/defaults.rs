@@ -21,14 +21,12 @@ use crate::{
 /// # Example: options of a program, and another codec for one bus
 ///
 /// ```
-/// use std::{sync::Arc, time::Duration};
-/// use postrider_core::Transport;
-/// use postrider_patterns::{Codec, Defaults, EventBus, Naming, WorkQueue};
-/// use postrider_transport_inmemory::InMemory;
+/// use std::time::Duration;
+/// use postrider::{Codec, Defaults, EventBus, Naming, WorkQueue};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let transport = postrider::connect("memory://").await?;
 /// let transport = Defaults::new()
 ///     .naming(Naming::default().prefixed("staging."))
 ///     .publish_timeout(Duration::from_secs(5))

@@ -42,10 +42,8 @@
 //! # Example: start and stop a worker
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{Task, Worker};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{Task, Worker};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -54,7 +52,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let running = Worker::new("send_email")
 //!     .on(|_task: SendEmail, _context| async { Ok(()) })
 //!     .concurrency(8)

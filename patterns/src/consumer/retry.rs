@@ -17,7 +17,7 @@ use crate::{
 ///
 /// ```
 /// use std::time::Duration;
-/// use postrider_patterns::RetryPolicy;
+/// use postrider::RetryPolicy;
 ///
 /// let policy = RetryPolicy::default()
 ///     .with_immediate(0)
@@ -29,7 +29,7 @@ use crate::{
 /// # Example: retries for each error class, from a configuration file
 ///
 /// ```
-/// use postrider_patterns::{ErrorClass, Retries, RetryPolicy};
+/// use postrider::{ErrorClass, RetryPolicy, consumer::Retries};
 ///
 /// let policy: RetryPolicy = serde_json::from_str(
 ///     r#"{"classes": {

@@ -7,7 +7,7 @@
 ///
 /// ```
 /// use std::sync::{Arc, atomic::{AtomicU64, Ordering}};
-/// use postrider_patterns::{Context, HandlerError, RpcServer, Task, Worker, with_state};
+/// use postrider::{Context, HandlerError, RpcServer, Task, Worker, with_state};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Default)]

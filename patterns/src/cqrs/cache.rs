@@ -30,7 +30,7 @@ const MAX_ANSWERS: u64 = 10_000;
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_patterns::{QueryCache, Request, Store, store::InMemoryStore};
+/// use postrider::{QueryCache, Request, Store, store::InMemoryStore};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

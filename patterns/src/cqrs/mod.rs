@@ -1,5 +1,43 @@
 //! Commands and queries: requests that an exchange routes by their types, so that callers need no name of a service.
 //!
+//! Send them with `Postrider::send` and `Postrider::ask`, and add their handlers to a service with `command` and `query`:
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Command)]
+//! #[command("create_user")]
+//! struct CreateUser(String);
+//!
+//! #[derive(Serialize, Deserialize, Query)]
+//! #[query("count_users", reply = u64)]
+//! struct CountUsers;
+//!
+//! async fn create_user(user: CreateUser, context: Context) -> Result<(), HandlerError> {
+//!     println!("{} is {}", context.command()?.aggregate_id, user.0);
+//!     Ok(())
+//! }
+//!
+//! async fn count_users(_: CountUsers) -> anyhow::Result<u64> {
+//!     Ok(1)
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::connect("memory://").await?;
+//! let _service = post.service("users").command(create_user).query(count_users).start().await?;
+//! post.send("user-7", &CreateUser("Ann".into())).await?;
+//! assert_eq!(post.ask(&CountUsers).await?, 1);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Further options
+//!
+//! `Postrider::command_bus` and `Postrider::query_bus` return the client's buses. `ServiceBuilder::command_server` and
+//! `ServiceBuilder::query_server` change the servers.
+//!
 //! - A **command** changes one aggregate, for example a user. [`RpcServer::commands`](crate::RpcServer::commands)
 //!   creates a server for commands, and a [`CommandBus`] sends them. A repeated command has no second effect.
 //! - A **query** changes nothing. [`RpcServer::queries`](crate::RpcServer::queries) creates a server for queries, and a
@@ -8,13 +46,10 @@
 //! Commands and queries are [`Request`](crate::Request)s. Their servers have all options of an
 //! [`RpcServer`](crate::RpcServer), but each of them has its own queue and JSON format.
 //!
-//! # Example
+//! # Example: a command without the client
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_core::Transport;
-//! use postrider_patterns::{CommandBus, Context, Request, RpcServer};
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{CommandBus, Context, Request, RpcServer};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -27,7 +62,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let _server = RpcServer::commands("users")
 //!     .method(|user: CreateUser, context: Context| async move {
 //!         Ok(format!("{} is {}", context.command()?.aggregate_id, user.name))

@@ -19,7 +19,7 @@ use crate::{deprecated::dead_letters::current_code, error::ErrorClass};
 ///
 /// ```
 /// use chrono::{DateTime, Utc};
-/// use postrider_patterns::{DeadLetterFilter, ErrorClass};
+/// use postrider::{ErrorClass, dead_letters::DeadLetterFilter};
 ///
 /// let noon: DateTime<Utc> = "2026-01-01T12:00:00Z".parse()?;
 /// let filter = DeadLetterFilter::all()

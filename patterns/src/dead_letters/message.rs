@@ -58,7 +58,7 @@ const POSTRIDER_HEADERS: [&str; 19] = [
 /// # Example: a dead letter in a test
 ///
 /// ```
-/// use postrider_patterns::{DeadMessage, ErrorClass};
+/// use postrider::{ErrorClass, dead_letters::DeadMessage};
 ///
 /// // A file written with `serde_json::to_string_pretty(&dead)`.
 /// let file = r#"{

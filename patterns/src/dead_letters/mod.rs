@@ -1,15 +1,31 @@
 //! Inspects, redrives and discards dead letters.
 //!
-//! # Example: redrive messages after a bug was fixed
+//! A message becomes a dead letter when its last attempt has failed. Open the [`DeadLetters`] of a queue on
+//! `Postrider::transport`:
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{
-//!     DeadLetterFilter, DeadLetters, ErrorClass, HandlerError, RedriveOptions, Task, WorkQueue,
-//!     Worker,
+//! use postrider::{dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions}, prelude::*};
+//!
+//! async fn after_the_fix(post: &Postrider) -> anyhow::Result<()> {
+//!     let letters = DeadLetters::of(post.transport(), "billing.events");
+//!     for dead in letters.peek(10).await? {
+//!         println!("{dead}");
+//!     }
+//!     let filter = DeadLetterFilter::all().message_type("order.created");
+//!     let report = letters.redrive(&filter, RedriveOptions::default()).await?;
+//!     println!("moved {}, failed {}", report.done, report.failed);
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # Example: from a failure to its redrive, without the client
+//!
+//! ```
+//! use std::time::Duration;
+//! use postrider::{
+//!     DeadLetters, ErrorClass, HandlerError, Task, WorkQueue, Worker,
+//!     dead_letters::{DeadLetterFilter, RedriveOptions},
 //! };
-//! use postrider_transport_inmemory::InMemory;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -18,7 +34,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let tasks = WorkQueue::new(&transport).await?;
 //! let worker = Worker::new("convert")
 //!     .on(|task: Convert, _| async move {

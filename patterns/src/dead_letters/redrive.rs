@@ -23,8 +23,7 @@ const MAX_UNCONFIRMED: usize = 64;
 /// # Example: ten messages a second, to another queue
 ///
 /// ```
-/// use postrider_core::Address;
-/// use postrider_patterns::RedriveOptions;
+/// use postrider::{core::Address, dead_letters::RedriveOptions};
 ///
 /// let options =
 ///     RedriveOptions::default().with_rate(10).with_address(Address::queue("orders.repaired"));

@@ -14,7 +14,7 @@ use crate::codec::Codec;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Worker, decoder::Celery};
+/// use postrider::{Worker, decoder::Celery};
 ///
 /// // In Python: def resize(path, width)
 /// let celery = Celery::new().parameters("photos.resize", ["path", "width"]);

@@ -27,7 +27,7 @@ const PREFIXES: [&str; 4] = ["cloudEvents_", "cloudEvents:", "ce-", "ce_"];
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Subscription, decoder::CloudEvents};
+/// use postrider::{Subscription, decoder::CloudEvents};
 ///
 /// let subscription = Subscription::durable("billing", "orders").decoder(CloudEvents::new());
 /// # drop(subscription);

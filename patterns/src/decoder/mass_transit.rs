@@ -19,7 +19,7 @@ const URN_PREFIX: &str = "urn:message:";
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Subscription, decoder::MassTransit};
+/// use postrider::{Subscription, decoder::MassTransit};
 ///
 /// let decoder = MassTransit::new().map_type("Shop.Contracts:OrderPlaced", "order.placed");
 /// let subscription = Subscription::durable("billing", "orders").decoder(decoder);

@@ -8,7 +8,7 @@
 //! # Example: lines of text
 //!
 //! ```
-//! use postrider_patterns::{Worker, decoder::{DecodeError, Decoded, Received}};
+//! use postrider::{Worker, decoder::{DecodeError, Decoded, Received}};
 //!
 //! /// Reads `resize 7 photo.png`.
 //! fn line(received: &Received<'_>) -> Result<Option<Decoded>, DecodeError> {

@@ -17,7 +17,7 @@ use crate::codec::Codec;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Subscription, decoder::NestJs};
+/// use postrider::{Subscription, decoder::NestJs};
 ///
 /// let nest = NestJs::new().id_field("eventId").key_field("orderId");
 /// let subscription = Subscription::durable("billing", "orders").decoder(nest).ordered_by_key(1);

@@ -9,17 +9,35 @@
 //!   reconnect, it renews all leases.
 //! - Announcements are not authenticated: any client that may publish to the exchange can announce instances.
 //!
-//! # Example: two instances, one of them picked
+//! # Example: announce a service
+//!
+//! Add the announcement to a service with `configure`, and create the registry on `Postrider::transport`:
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_core::Transport;
-//! use postrider_patterns::discovery::{Announcement, Pick, Registry, Version, VersionReq};
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{discovery::{Announcement, Registry, Version}, prelude::*};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let post = Postrider::connect("memory://").await?;
+//! let announcement = Announcement::new("inventory", Version::new(1, 4, 0));
+//! let inventory = post.service("inventory").configure(|service| service.announce(announcement));
+//! let _inventory = inventory.start().await?;
+//!
+//! let registry = Registry::new(post.transport()).await?;
+//! registry.current().await?;
+//! assert_eq!(registry.instances("inventory").len(), 1);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Example: pick one of two instances, without a service
+//!
+//! ```
+//! use postrider::discovery::{Announcement, Pick, Registry, Version, VersionReq};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let transport = postrider::connect("memory://").await?;
 //! let old = Announcement::new("inventory", Version::new(1, 4, 0)).start(&transport).await?;
 //! let new = Announcement::new("inventory", Version::new(2, 0, 0))
 //!     .methods(["reserve"])

@@ -15,9 +15,7 @@ const LIMITS: Limits = Limits { max_body_bytes: 16 * 1024 };
 ///
 /// ```
 /// use std::{borrow::Cow, sync::Arc};
-/// use postrider_core::Transport;
-/// use postrider_patterns::{CallOptions, DomainError, HandlerError, RpcClient, RpcServer};
-/// use postrider_transport_inmemory::InMemory;
+/// use postrider::{CallOptions, HandlerError, RpcClient, RpcServer, error::DomainError};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -30,7 +28,7 @@ const LIMITS: Limits = Limits { max_body_bytes: 16 * 1024 };
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let transport = postrider::connect("memory://").await?;
 /// let _server = RpcServer::new("inventory")
 ///     .method_named("reserve", |wanted: u32, _context| async move {
 ///         if wanted > 20 {

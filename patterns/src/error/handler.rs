@@ -93,7 +93,7 @@ impl HandlerError {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use postrider_patterns::HandlerError;
+    /// use postrider::HandlerError;
     ///
     /// fn collect(is_ready: bool) -> Result<(), HandlerError> {
     ///     if !is_ready {
@@ -291,7 +291,7 @@ impl HandlerError {
     ///
     /// ```
     /// use anyhow::Context;
-    /// use postrider_patterns::HandlerError;
+    /// use postrider::HandlerError;
     ///
     /// fn reserve() -> Result<(), HandlerError> {
     ///     Err(HandlerError::rejected("OUT_OF_STOCK", "none left"))

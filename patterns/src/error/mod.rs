@@ -21,7 +21,7 @@
 //! # Example
 //!
 //! ```
-//! use postrider_patterns::{ErrorClass, HandlerError};
+//! use postrider::{ErrorClass, HandlerError};
 //!
 //! fn parse(text: &str) -> Result<u32, HandlerError> {
 //!     if text.is_empty() {

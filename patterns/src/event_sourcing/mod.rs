@@ -5,20 +5,18 @@
 //! - A [`View`] has rows for queries.
 //! - A [`Projection`] follows the events of all entities, for example to keep a view.
 //!
+//! Create repositories, views and projections on `Postrider::store`. To run a projection in a service, pass it to
+//! [`Service::projection`](crate::Service::projection) in `ServiceBuilder::configure`.
+//!
 //! # Example
 //!
 //! ```
-//! use std::sync::Arc;
-//!
-//! use postrider_patterns::{Event, HandlerError, Store};
-//! use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
-//! use postrider_patterns::store::InMemoryStore;
+//! use postrider::{Aggregate, Entity, Repository, prelude::*};
 //! use serde::{Deserialize, Serialize};
 //!
-//! #[derive(Serialize, Deserialize)]
+//! #[derive(Serialize, Deserialize, Event)]
+//! #[event("account.changed")]
 //! enum AccountEvent { Deposited { cents: u64 }, Withdrawn { cents: u64 } }
-//!
-//! impl Event for AccountEvent { const TYPE: &'static str = "account"; }
 //!
 //! #[derive(Default)]
 //! struct Account { balance: u64 }
@@ -45,8 +43,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), HandlerError> {
-//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
-//! let accounts = Repository::<Account>::new(&store);
+//! let post = Postrider::open("memory:").await?;
+//! let accounts = Repository::<Account>::new(post.store()?).strict_versions(true);
 //!
 //! let mut account = Entity::<Account>::new("7");
 //! account.record(AccountEvent::Deposited { cents: 500 });

@@ -28,7 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_patterns::{Changes, Store, View, store::InMemoryStore};
+/// use postrider::{Changes, Store, View, store::InMemoryStore};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

@@ -39,9 +39,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_patterns::{
-///     Store, Worker, idempotency::DurableIdempotencyStore, store::InMemoryStore,
-/// };
+/// use postrider::{Store, Worker, idempotency::DurableIdempotencyStore, store::InMemoryStore};
 ///
 /// let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
 /// let keys = DurableIdempotencyStore::new(&store);

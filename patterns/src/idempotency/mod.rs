@@ -14,7 +14,7 @@
 //!
 //! ```
 //! use std::{sync::Arc, time::Duration};
-//! use postrider_patterns::{Context, InMemoryIdempotencyStore, RpcServer};
+//! use postrider::{Context, RpcServer, idempotency::InMemoryIdempotencyStore};
 //!
 //! let store = InMemoryIdempotencyStore::default()
 //!     .with_max_reply_bytes(1 << 30)

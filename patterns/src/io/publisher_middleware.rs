@@ -11,8 +11,11 @@ use postrider_core::{Env, Publisher};
 /// ```
 /// use std::sync::Arc;
 /// use async_trait::async_trait;
-/// use postrider_core::{Address, Confirm, Env, Envelope, Publisher, Result};
-/// use postrider_patterns::PublisherMiddleware;
+/// use postrider::{
+///     Result,
+///     core::{Address, Confirm, Env, Envelope, Publisher},
+///     middleware::PublisherMiddleware,
+/// };
 ///
 /// #[derive(Debug)]
 /// struct Tenant(&'static str);

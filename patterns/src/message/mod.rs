@@ -3,8 +3,7 @@
 //! # Example: read a header of a message
 //!
 //! ```
-//! use postrider_core::{HeaderValue, Message};
-//! use postrider_patterns::headers;
+//! use postrider::{core::{HeaderValue, Message}, message::headers};
 //!
 //! let message = Message::new("{}").with_header(headers::ERROR_CODE, "OUT_OF_STOCK");
 //! let code = message.headers.get(headers::ERROR_CODE).and_then(HeaderValue::as_text);

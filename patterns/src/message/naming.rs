@@ -106,7 +106,7 @@ impl NameTemplate {
 /// # Example: two systems on one broker
 ///
 /// ```
-/// use postrider_patterns::{Naming, message::NameTemplate};
+/// use postrider::{Naming, message::NameTemplate};
 ///
 /// assert_eq!(Naming::default().rpc_queue("inventory"), "rpc_inventory");
 ///

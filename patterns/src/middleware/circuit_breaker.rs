@@ -43,7 +43,7 @@ type Counts = Arc<dyn Fn(&HandlerError) -> bool + Send + Sync>;
 ///
 /// ```
 /// use std::time::Duration;
-/// use postrider_patterns::{CircuitBreaker, CircuitState, Worker};
+/// use postrider::{Worker, middleware::{CircuitBreaker, CircuitState}};
 ///
 /// let database = CircuitBreaker::after_failures(5).open_for(Duration::from_secs(20));
 /// let reports = Worker::new("reports").with(database.clone());

@@ -16,7 +16,7 @@ use crate::{consumer::Context, error::HandlerError};
 /// # Example: two workers that share a database
 ///
 /// ```
-/// use postrider_patterns::{ConcurrencyLimit, Worker};
+/// use postrider::{Worker, middleware::ConcurrencyLimit};
 ///
 /// let database = ConcurrencyLimit::new(4);
 /// let reports = Worker::new("reports").with(database.clone());

@@ -42,7 +42,7 @@ type KeyFunction = Arc<dyn Fn(&Context) -> Option<String> + Send + Sync>;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Deduplicate, Worker};
+/// use postrider::{Worker, middleware::Deduplicate};
 ///
 /// let deduplicate = Deduplicate::by_message_id();
 /// let worker = Worker::new("send_email").with(deduplicate.clone());
@@ -117,8 +117,10 @@ impl Deduplicate {
     ///
     /// ```
     /// use std::sync::Arc;
-    /// use postrider_patterns::{Context, Deduplicate, HandlerError, Store, Worker};
-    /// use postrider_patterns::store::{InMemoryStore, ItemChange};
+    /// use postrider::{
+    ///     Context, HandlerError, Store, Worker, middleware::Deduplicate,
+    ///     store::{InMemoryStore, ItemChange},
+    /// };
     ///
     /// async fn pay(store: Arc<dyn Store>, order: u64, context: Context) -> Result<(), HandlerError> {
     ///     let paid = ItemChange::put("payment", order.to_string(), "paid");

@@ -12,7 +12,7 @@
 //!
 //! ```
 //! use async_trait::async_trait;
-//! use postrider_patterns::{Context, HandlerError, Middleware, Next, Worker};
+//! use postrider::{Context, HandlerError, Middleware, Next, Worker};
 //!
 //! #[derive(Debug)]
 //! struct LogFailures;

@@ -30,7 +30,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 ///
 /// ```
 /// use std::time::Duration;
-/// use postrider_patterns::{RateLimit, Worker};
+/// use postrider::{Worker, middleware::RateLimit};
 ///
 /// let limit = RateLimit::new(300, Duration::from_secs(60)).burst(10);
 /// let worker = Worker::new("send_email").with(limit);

@@ -10,10 +10,8 @@
 //! # Example: pause a worker
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{Service, Task, Worker, operations::Fleet};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{Service, Task, Worker, operations::Fleet};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -22,7 +20,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let emails = Worker::new("send_email").on(|_task: SendEmail, _context| async { Ok(()) });
 //! let _running = Service::new("mail", &transport).worker(emails).start().await?;
 //!

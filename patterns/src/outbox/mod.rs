@@ -1,18 +1,45 @@
 //! Transactional outbox: messages that are published if, and only if, a transaction succeeds.
 //!
+//! `Postrider::publish_on_commit` and `Postrider::submit_on_commit` return [`Changes`](crate::Changes), to commit together with
+//! your own. A running service with the same store sends the messages after the commit:
+//!
+//! ```
+//! use postrider::{prelude::*, store::ItemChange};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Event)]
+//! #[event("order.created")]
+//! struct OrderCreated { order: u64 }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::open("memory:").await?;
+//! let _shop = post.service("shop").start().await?;
+//!
+//! let created = post.publish_on_commit(&OrderCreated { order: 7 }).await?;
+//! post.commit(created.item(ItemChange::put("order", "7", "2 books"))).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! To write your own tables in the same transaction, pass a transaction of sqlx to `Postrider::in_transaction`. That needs the
+//! feature `sqlx09-postgres` or `sqlx09-sqlite`. Without sqlx, use `SqliteStore::grouped_transaction`, or the SQL function
+//! `postrider.commit` in PostgreSQL.
+//!
+//! # Further options
+//!
+//! `ServiceBuilder::outbox` changes the [`OutboxRelay`] of a service.
+//!
 //! [`EventBus::outbox`](crate::EventBus::outbox), [`WorkQueue::outbox`](crate::WorkQueue::outbox) and
 //! [`Changes::publish`](crate::Changes::publish) add messages to a transaction. An [`OutboxRelay`] publishes them after
 //! the commit, even if the process crashes or the broker is unavailable at first. A message that is published again has
 //! the same ID, so that the middleware [`Deduplicate`](crate::Deduplicate) skips it.
 //!
-//! # Example: store an order and publish its event
+//! # Example: a relay without the client
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{Event, EventBus, OutboxRelay, Store, Subscription};
-//! use postrider_patterns::store::{InMemoryStore, ItemChange};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{Event, EventBus, OutboxRelay, Subscription, store::ItemChange};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -24,8 +51,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+//! let transport = postrider::connect("memory://").await?;
+//! let store = postrider::store("memory:").await?;
 //! let bus = EventBus::new(&transport).await?;
 //! # let (seen, mut orders) = tokio::sync::mpsc::channel(8);
 //! # let billing = Subscription::durable("billing", "orders").on(move |event: OrderCreated, _| {
@@ -42,9 +69,6 @@
 //! # Ok(())
 //! # }
 //! ```
-//!
-//! To write your own tables in the same transaction, use `SqliteStore::grouped_transaction`, or the SQL function
-//! `postrider.commit` in PostgreSQL.
 
 mod batch;
 mod buffer;

@@ -39,16 +39,18 @@ const REST_AFTER: Duration = Duration::from_millis(400);
 /// # Example
 ///
 /// ```
-/// use std::{sync::Arc, time::Duration};
-/// use postrider_core::{Address, ConsumerOptions, Envelope, Message, Queue, Topology, Transport};
-/// use postrider_patterns::{OutboxRelay, store::{Changes, InMemoryStore, Store}};
-/// use postrider_transport_inmemory::InMemory;
+/// use std::time::Duration;
+/// use postrider::{
+///     OutboxRelay,
+///     core::{Address, ConsumerOptions, Envelope, Message, Queue, Topology},
+///     store::Changes,
+/// };
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let transport = postrider::connect("memory://").await?;
 /// transport.declare(&Topology::new().queue(Queue::durable("invoices"))).await?;
-/// let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+/// let store = postrider::store("memory:").await?;
 /// let relay = OutboxRelay::new(&store).start(&transport).await?;
 ///
 /// let invoice = Envelope::new(Address::queue("invoices"), Message::new("7"));

@@ -16,8 +16,7 @@ const PAGE: usize = 100;
 /// # Example: publish all messages again
 ///
 /// ```
-/// use postrider_core::Result;
-/// use postrider_patterns::{outbox::UnpublishedMessage, store::{InMemoryStore, Store}};
+/// use postrider::{Result, outbox::UnpublishedMessage, store::{InMemoryStore, Store}};
 ///
 /// async fn publish_again(store: &dyn Store) -> Result<()> {
 ///     for message in UnpublishedMessage::list(store, 0, 1_000).await? {

@@ -25,7 +25,7 @@ use crate::{
 ///
 /// ```
 /// use std::borrow::Cow;
-/// use postrider_patterns::Event;
+/// use postrider::Event;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

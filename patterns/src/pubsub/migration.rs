@@ -55,8 +55,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_core::{Result, Transport};
-/// use postrider_patterns::pubsub::Migration;
+/// use postrider::{Result, Transport, pubsub::Migration};
 ///
 /// async fn order(transport: &Arc<dyn Transport>) -> Result<u64> {
 ///     Migration::new("ledger.accounts", ["account.#"]).ordered_by_key(4).run(transport).await

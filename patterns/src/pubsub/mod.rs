@@ -1,5 +1,34 @@
 //! Publish/subscribe: every subscription receives its own copy of each event.
 //!
+//! Publish an event with `Postrider::publish`, and add its handler to a service with `event`:
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Event)]
+//! #[event("order.created")]
+//! struct OrderCreated { order: u64 }
+//!
+//! async fn invoice(event: OrderCreated) -> anyhow::Result<()> {
+//!     println!("invoicing {}", event.order);
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::connect("memory://").await?;
+//! let _billing = post.service("billing").event(invoice).start().await?;
+//! post.publish(&OrderCreated { order: 7 }).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Further options
+//!
+//! `Postrider::event_bus` returns the client's [`EventBus`], and `ServiceBuilder::subscription` changes a [`Subscription`].
+//! The handlers of `event` share the durable subscription `events`.
+//!
 //! An [`EventBus`] publishes typed events to a topic exchange, with the event type as routing key. A
 //! [`Subscription`] selects event types and handles them at least once. Failed events are retried and then
 //! dead-lettered.
@@ -9,13 +38,11 @@
 //! - An ephemeral subscription belongs to one instance and receives events only while it is connected. A [`Gap`]
 //!   reports when it may have missed events.
 //!
-//! # Example: an event and its subscriber
+//! # Example: a subscription without the client
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{Event, EventBus, Subscription};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{Event, EventBus, Subscription};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -27,7 +54,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let bus = EventBus::new(&transport).await?;
 //! let (seen, mut orders) = tokio::sync::mpsc::channel(8);
 //! let running = bus

@@ -26,12 +26,11 @@ use crate::{
 /// # Example: events of an order
 ///
 /// ```
-/// use std::{sync::Arc, time::Duration};
-/// use postrider_core::Transport;
-/// use postrider_patterns::{
-///     CodecError, Event, EventBus, EventSet, EventVariant, RawEvent, Subscription,
+/// use std::time::Duration;
+/// use postrider::{
+///     Event, EventBus, Subscription, codec::CodecError,
+///     pubsub::{EventSet, EventVariant, RawEvent},
 /// };
-/// use postrider_transport_inmemory::InMemory;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]
@@ -65,7 +64,7 @@ use crate::{
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let transport = postrider::connect("memory://").await?;
 /// let bus = EventBus::new(&transport).await?;
 /// let (sender, mut entries) = tokio::sync::mpsc::channel(8);
 /// let ledger = Subscription::durable("ledger", "orders").on_any(move |event, _context| {

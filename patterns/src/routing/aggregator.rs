@@ -110,7 +110,7 @@ pub enum Incomplete {
 /// # Example: combine the lines of an order
 ///
 /// ```
-/// use postrider_patterns::routing::{Aggregator, Completion, Route};
+/// use postrider::routing::{Aggregator, Completion, Route};
 ///
 /// let _aggregator = Aggregator::new("picked_lines", Completion::Parts, Route::queue("picked_orders"));
 /// ```

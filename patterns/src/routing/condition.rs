@@ -18,7 +18,7 @@ const MAX_DEPTH: usize = 32;
 /// # Example: a condition as data
 ///
 /// ```
-/// use postrider_patterns::routing::{Condition, Field};
+/// use postrider::routing::{Condition, Field};
 ///
 /// let large = Condition::equals(Field::Type, "order.placed")
 ///     .and(Condition::at_least(Field::body("order.total"), 100));

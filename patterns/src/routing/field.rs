@@ -19,7 +19,7 @@ use crate::error::HandlerError;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::routing::Field;
+/// use postrider::routing::Field;
 ///
 /// let field: Field = "body.order.total".parse()?;
 /// assert_eq!(field, Field::body("order.total"));

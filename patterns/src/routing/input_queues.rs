@@ -30,7 +30,7 @@ pub(super) type StartSignal = future::Shared<BoxFuture<'static, bool>>;
 ///
 /// ```
 /// use std::time::Duration;
-/// use postrider_patterns::{RetryPolicy, routing::InputQueues};
+/// use postrider::{RetryPolicy, routing::InputQueues};
 ///
 /// let minute = Duration::from_secs(60);
 /// let retry = RetryPolicy::default().with_delayed(1).with_delay(minute, 1.0, minute);

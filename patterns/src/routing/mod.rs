@@ -15,18 +15,35 @@
 //!
 //! # Example: route large orders to a queue of their own
 //!
+//! Add a router, a splitter or an aggregator to a service with `configure`:
+//!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::{
-//!     Address, ConsumerOptions, Envelope, Message, PublisherExt, PublisherOptions, Queue, Topology,
-//!     Transport,
+//! use postrider::{prelude::*, routing::{Condition, Field, Otherwise, Route, Router, Rule}};
+//!
+//! fn orders(post: &Postrider) -> ServiceBuilder {
+//!     let large = Condition::at_least(Field::body("order.total"), 100);
+//!     let router = Router::new("orders")
+//!         .rule(Rule::new("large", large, [Route::queue("large")]))
+//!         .otherwise(Otherwise::Send(vec![Route::queue("small")]));
+//!     post.service("orders").configure(|service| service.router(router))
+//! }
+//! ```
+//!
+//! # Example: the same router without a service
+//!
+//! ```
+//! use std::time::Duration;
+//! use postrider::{
+//!     core::{
+//!         Address, ConsumerOptions, Envelope, Message, PublisherExt, PublisherOptions, Queue,
+//!         Topology,
+//!     },
+//!     routing::{Condition, Field, Otherwise, Route, Router, Rule},
 //! };
-//! use postrider_patterns::routing::{Condition, Field, Otherwise, Route, Router, Rule};
-//! use postrider_transport_inmemory::InMemory;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let queues = Topology::new().queue(Queue::durable("large")).queue(Queue::durable("small"));
 //! transport.declare(&queues).await?;
 //!

@@ -17,7 +17,7 @@ const MAX_PARTITIONS: u32 = 1_024;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Naming, routing::Partitioner};
+/// use postrider::{Naming, routing::Partitioner};
 ///
 /// let partitioner = Partitioner::new("orders", 4)?;
 /// assert_eq!(partitioner.partition("customer-4"), partitioner.partition("customer-4"));

@@ -50,7 +50,7 @@ type Split = Arc<dyn Fn(&Inbound) -> Result<Vec<Message>, HandlerError> + Send +
 /// # Example: the lines of an order
 ///
 /// ```
-/// use postrider_patterns::routing::{Field, Route, Splitter};
+/// use postrider::routing::{Field, Route, Splitter};
 ///
 /// let _splitter = Splitter::list("orders", Field::body("lines"), Route::queue("order_lines"));
 /// ```

@@ -27,7 +27,7 @@ pub(super) const MAX_TABLE_BYTES: usize = 1024 * 1024;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::routing::{Condition, Field, Route, Rule};
+/// use postrider::routing::{Condition, Field, Route, Rule};
 ///
 /// let rule = Rule::new("large", Condition::at_least(Field::body("total"), 100), [
 ///     Route::queue("large_orders"),

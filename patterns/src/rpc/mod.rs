@@ -1,5 +1,34 @@
 //! Request and reply: calls to the methods of a service.
 //!
+//! Call a service with `Postrider::call`, and add the handler to that service with `method`:
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Request)]
+//! #[request("greet", service = "greeter", reply = String)]
+//! struct Greet { name: String }
+//!
+//! async fn greet(request: Greet) -> Result<String, HandlerError> {
+//!     Ok(format!("Hello, {}!", request.name))
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::connect("memory://").await?;
+//! let _greeter = post.service("greeter").method(greet).start().await?;
+//! assert_eq!(post.call(&Greet { name: "Ada".into() }).await?, "Hello, Ada!");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `Postrider::call_with` takes [`CallOptions`], such as a timeout or an idempotency key.
+//!
+//! # Further options
+//!
+//! `Postrider::rpc_client` returns the client's [`RpcClient`], and `ServiceBuilder::server` changes an [`RpcServer`].
+//!
 //! An [`RpcServer`] handles the requests of a service. An [`RpcClient`] sends requests and receives
 //! the replies to all of its calls through one queue. A call returns the reply, the error of the
 //! service, [`RpcError::Unavailable`] if no server is running, or [`RpcError::TimedOut`].
@@ -17,13 +46,11 @@
 //! | receive a reply of many items | [`RpcClient::call_stream`] |
 //! | prevent a call from being handled after its timeout | [`RpcClient::withdraw`] |
 //!
-//! # Example
+//! # Example: a server without the client
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{HandlerError, Request, RpcClient, RpcServer};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{HandlerError, Request, RpcClient, RpcServer};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -36,7 +63,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let server = RpcServer::new("inventory")
 //!     .method(|request: Reserve, _context| async move {
 //!         if request.quantity > 20 {

@@ -7,7 +7,7 @@ use crate::version::{Earlier, Versions};
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::Request;
+/// use postrider::Request;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use super::handle::Saga;
 ///
 /// ```
 /// use std::time::Duration;
-/// use postrider_patterns::{HandlerError, saga::Saga};
+/// use postrider::{HandlerError, saga::Saga};
 ///
 /// async fn book(saga: Saga, trip: u64) -> Result<&'static str, HandlerError> {
 ///     let flight_and_hotel = async {

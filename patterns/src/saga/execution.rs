@@ -41,10 +41,7 @@ const MAX_POLLS: usize = 100_000;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{
-///     HandlerError,
-///     saga::{Effect, Execution, Saga, SagaFunction},
-/// };
+/// use postrider::{HandlerError, saga::{Effect, Execution, Saga, SagaFunction}};
 /// use serde_json::json;
 ///
 /// async fn order(saga: Saga, order: u64) -> Result<((), ()), HandlerError> {

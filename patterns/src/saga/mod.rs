@@ -3,17 +3,64 @@
 //! Each step of a saga carries the request that undoes it. If the saga fails, its finished steps are undone, the latest
 //! first. After a crash, another instance continues the saga.
 //!
-//! # Example
+//! Add the function to a service with `saga_fn`, and start the saga through `Postrider::saga`. Both need a store.
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_core::Transport;
-//! use postrider_patterns::{
-//!     Context, HandlerError, RpcServer, SagaError, Store,
-//!     saga::{Saga, Sagas},
-//!     store::InMemoryStore,
-//! };
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Request)]
+//! #[request("charge", service = "payments")]
+//! struct Charge(u64);
+//!
+//! #[derive(Serialize, Deserialize, Request)]
+//! #[request("refund", service = "payments")]
+//! struct Refund(u64);
+//!
+//! #[derive(Serialize, Deserialize, Request)]
+//! #[request("ship", service = "shipping", reply = String)]
+//! struct Ship(u64);
+//!
+//! #[derive(Serialize, Deserialize, Saga)]
+//! #[saga("take_order", output = String)]
+//! struct TakeOrder(u64);
+//!
+//! async fn take_order(saga: Saga, TakeOrder(order): TakeOrder) -> Result<String, HandlerError> {
+//!     saga.request(&Charge(order)).undo(&Refund(order)).await?;
+//!     saga.request(&Ship(order)).await // If this fails, the charge is refunded.
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::open("memory:").await?;
+//! let _shop = post
+//!     .service("shop")
+//!     .saga_fn(take_order)
+//!     // These usually run in other programs.
+//!     .method(async |_: Charge| anyhow::Ok(()))
+//!     .method(async |_: Refund| anyhow::Ok(()))
+//!     .method(async |_: Ship| anyhow::Ok("DHL-77".to_owned()))
+//!     .start()
+//!     .await?;
+//!
+//! let tracking = post.saga("order-7").run(&TakeOrder(7)).await?;
+//! assert_eq!(tracking, "DHL-77");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Saga`] has the steps that a function can take. `Postrider::saga` returns a [`SagaRef`], which also signals, awaits and
+//! cancels the saga.
+//!
+//! # Further options
+//!
+//! `ServiceBuilder::sagas` changes the options of [`Sagas`], which runs the functions. `Postrider::saga_client` returns a
+//! [`SagaClient`], to search and repair sagas of all types.
+//!
+//! # Example: names in place of types, without the client
+//!
+//! ```
+//! use postrider::{Context, HandlerError, RpcServer, error::SagaError, saga::{Saga, Sagas}};
 //!
 //! async fn take_order(saga: Saga, order: u64) -> Result<String, HandlerError> {
 //!     saga.call_named::<()>("shop", "reserve", &order).undo_named("release", &order).await?;
@@ -24,8 +71,8 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+//! let transport = postrider::connect("memory://").await?;
+//! let store = postrider::store("memory:").await?;
 //! let _shop = RpcServer::new("shop")
 //!     .method_named("reserve", |_order: u64, _: Context| async { Ok(()) })
 //!     .method_named("release", |_order: u64, _: Context| async { Ok(()) })

@@ -17,7 +17,7 @@ use crate::error::ErrorClass;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::saga::{Effect, JournalEntry, Progress};
+/// use postrider::saga::{Effect, JournalEntry, Progress};
 ///
 /// let entry = r#"{"at": 0, "cause": {"started": null}, "steps": [{"action": {"run": "print"}}]}"#;
 /// let mut progress = Progress::default();

@@ -76,7 +76,7 @@ impl Schedule {
     /// # Example
     ///
     /// ```
-    /// use postrider_patterns::Schedule;
+    /// use postrider::Schedule;
     ///
     /// let nightly = Schedule::cron("report", "0 2 * * mon-fri").time_zone("Europe/Berlin");
     /// let saturday = "2026-01-03T12:00:00Z".parse()?;

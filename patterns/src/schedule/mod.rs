@@ -1,16 +1,47 @@
 //! Schedules: tasks, events and sagas at the times of a cron expression or an interval.
 //!
+//! Add a [`Schedule`] to a service with `schedule`. The client needs a store.
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Task)]
+//! #[task("cleanup")]
+//! struct Cleanup { before: i64 }
+//!
+//! async fn cleanup(task: Cleanup) -> anyhow::Result<()> {
+//!     println!("deleting uploads before {}", task.before);
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::open("memory:").await?;
+//! let hourly = Schedule::every("cleanup", Duration::from_secs(3_600))
+//!     .submit(|tick| Cleanup { before: tick.time.timestamp() });
+//! let _service = post.service("uploads").task(cleanup).schedule(hourly).start().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Further options
+//!
+//! `Postrider::set_schedule` creates a schedule at run time, and `Postrider::schedules` returns the client's [`Schedules`].
+//!
 //! Each instance of a program runs a [`Scheduler`] with the same [schedules](Schedule). A [`Tick`] is committed to the
 //! store together with its task, event or saga, so exactly one instance succeeds. [`Schedules`] lists, pauses and runs
-//! them from any process, and [sets](Schedules::set) further ones at run time. Cron expressions need the feature `cron`. The guide is `docs/schedules.md`.
+//! them from any process, and [sets](Schedules::set) further ones at run time. Cron expressions need the feature `cron`.
+//! The guide is `docs/schedules.md`.
 //!
-//! # Example
+//! # Example: a scheduler on a simulated clock, without the client
 //!
 //! ```
 //! use std::{sync::Arc, time::Duration};
-//! use postrider_core::{Env, Transport};
-//! use postrider_patterns::{Schedule, Scheduler, Store, Task, store::InMemoryStore};
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{
+//!     Schedule, Scheduler, Store, Task, Transport, core::Env, inmemory::InMemory,
+//!     store::InMemoryStore,
+//! };
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]

@@ -12,12 +12,10 @@
 //! # Example
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_patterns::{Store, sealed::{Keyring, Keys}, store::InMemoryStore};
-//!
+//! # use postrider_patterns::sealed::{Keyring, Keys};
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+//! let store = postrider::store("memory:").await?;
 //! let keyring = Keyring::new(&Keys::from_text(&Keys::new_line()?)?, &store);
 //!
 //! let email = keyring.subject("customer/7").seal(&"ann@example.org".to_owned()).await?;

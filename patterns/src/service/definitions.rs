@@ -18,8 +18,7 @@ const UNREACHABLE_LIMIT: u32 = i32::MAX.unsigned_abs();
 /// # Example
 ///
 /// ```
-/// use postrider_core::{Queue, Topology};
-/// use postrider_patterns::service::definitions;
+/// use postrider::{core::{Queue, Topology}, service::definitions};
 ///
 /// let json = definitions(&Topology::new().queue(Queue::durable("invoices")), "shop");
 /// assert!(json.contains(r#""x-queue-type": "quorum""#));

@@ -1,5 +1,36 @@
 //! Runs several servers, subscriptions and workers in one process.
 //!
+//! `Postrider::service` builds a [`Service`] from handlers. Its method `configure` reaches the options and the other parts:
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Task)]
+//! #[task("send_email")]
+//! struct SendEmail { to: String }
+//!
+//! async fn send_email(email: SendEmail) -> anyhow::Result<()> {
+//!     println!("to {}", email.to);
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::connect("memory://").await?;
+//! let mail = post
+//!     .service("mail")
+//!     .task(send_email)
+//!     .configure(|service| service.stop_deadline(Duration::from_secs(5)));
+//! // A real program calls `mail.run_until_signal()` in place of these two lines.
+//! let running = mail.start().await?;
+//! running.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # What a service does
+//!
 //! - [`Service::plan`] shows what will be declared. Unsafe configurations are rejected before anything is declared.
 //! - Either all parts start, or none.
 //! - [`ServiceMonitor`] reports the health of each part, and detects stalled parts, which receive nothing although
@@ -7,13 +38,11 @@
 //! - On shutdown, no new task or event starts. The parts finish their messages within one deadline, and the broker confirms that.
 //! - With the feature `admin` it serves `/health`, `/ready`, `/snapshot`, `/metrics`, `/plan` and `/asyncapi` over HTTP.
 //!
-//! # Example: plan, start and stop a service
+//! # Example: plan, start and stop a service, without the client
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{RpcServer, Service, Task, Worker};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{RpcServer, Service, Task, Worker};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -22,7 +51,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let emails = Worker::new("send_email").on(|_task: SendEmail, _context| async { Ok(()) });
 //! let calls = RpcServer::new("mail")
 //!     .method_named("ping", |(): (), _context| async { Ok("pong") });

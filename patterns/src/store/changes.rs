@@ -14,7 +14,7 @@ pub const MAX_KEY_BYTES: usize = 1_024;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::store::{Changes, Expected, ItemChange};
+/// use postrider::store::{Changes, Expected, ItemChange};
 ///
 /// let changes = Changes::new()
 ///     .append("orders/7", 1, "created")

@@ -13,8 +13,11 @@
 //! # Example
 //!
 //! ```
-//! use postrider_core::{Address, Envelope, ErrorKind, Message, Result};
-//! use postrider_patterns::store::{Changes, Expected, InMemoryStore, ItemChange, Store};
+//! use postrider::{
+//!     ErrorKind, Result,
+//!     core::{Address, Envelope, Message},
+//!     store::{Changes, Expected, InMemoryStore, ItemChange, Store},
+//! };
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<()> {

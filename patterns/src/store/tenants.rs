@@ -31,8 +31,11 @@ const MOVED_AT_ONCE: usize = 100;
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_core::{Address, Envelope, Message, Result};
-/// use postrider_patterns::store::{Changes, InMemoryStore, Store, Tenant, Tenants};
+/// use postrider::{
+///     Result,
+///     core::{Address, Envelope, Message},
+///     store::{Changes, InMemoryStore, Store, Tenant, Tenants},
+/// };
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<()> {

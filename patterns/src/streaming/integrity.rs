@@ -15,7 +15,7 @@ impl ContentHash {
     /// # Example
     ///
     /// ```
-    /// use postrider_patterns::ContentHash;
+    /// use postrider::streaming::ContentHash;
     ///
     /// let hash = ContentHash::of(b"");
     /// let expected = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";

@@ -10,18 +10,42 @@
 //! - Resuming: the same payload under the same ID, saved to the same file, continues where it stopped.
 //! - A transfer ends with a receipt after the handler has finished, or with a [`StreamError`] on both sides.
 //!
-//! # Example: send a payload
+//! # Example: send a file to a service
+//!
+//! Add the receiver to a service with `configure`, and create the sender on `Postrider::transport`:
 //!
 //! ```
-//! use std::{io::Cursor, sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{Incoming, Outgoing, StreamReceiver, StreamSender};
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{Incoming, Outgoing, StreamReceiver, StreamSender, prelude::*};
+//!
+//! async fn save(incoming: Incoming, _: Context) -> Result<(), HandlerError> {
+//!     // `file_name` is `None` for names that lead to another directory.
+//!     let path = format!("/srv/archive/{}", incoming.file_name().unwrap_or("unnamed"));
+//!     incoming.save_to(path).await?;
+//!     Ok(())
+//! }
+//!
+//! fn archive(post: &Postrider) -> ServiceBuilder {
+//!     let receiver = StreamReceiver::new("archive").on(save);
+//!     post.service("archive").configure(|service| service.receiver(receiver))
+//! }
+//!
+//! async fn upload(post: &Postrider) -> anyhow::Result<()> {
+//!     let sender = StreamSender::new(post.transport()).await?;
+//!     sender.send("archive", Outgoing::file("film.mp4").await?).await?;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # Example: read a payload, without a service
+//!
+//! ```
+//! use std::{io::Cursor, time::Duration};
+//! use postrider::{Incoming, Outgoing, StreamReceiver, StreamSender};
 //! use tokio::io::AsyncReadExt;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let receiver = StreamReceiver::new("archive")
 //!     .on(|mut incoming: Incoming, _context| async move {
 //!         let mut text = String::new();

@@ -12,7 +12,7 @@
 //! # Example: euros become cents
 //!
 //! ```
-//! use postrider_patterns::{Earlier, Event, EventSet, RawEvent};
+//! use postrider::{Earlier, Event, pubsub::{EventSet, RawEvent}};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]

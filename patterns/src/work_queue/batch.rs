@@ -29,7 +29,7 @@ impl Worker {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use postrider_patterns::{Batch, BatchLimits, Task, Worker};
+    /// use postrider::{Batch, BatchLimits, Task, Worker};
     /// use serde::{Deserialize, Serialize};
     ///
     /// #[derive(Serialize, Deserialize)]

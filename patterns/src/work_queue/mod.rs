@@ -1,5 +1,36 @@
 //! Work queues: each task is handled by one of several workers.
 //!
+//! Submit a task with `Postrider::submit`, and add its handler to a service with `task`:
+//!
+//! ```
+//! use postrider::prelude::*;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Serialize, Deserialize, Task)]
+//! #[task("resize")]
+//! struct Resize { photo: u64 }
+//!
+//! async fn resize(task: Resize) -> anyhow::Result<()> {
+//!     println!("resizing {}", task.photo);
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let post = Postrider::connect("memory://").await?;
+//! let _service = post.service("photos").task(resize).start().await?;
+//! post.submit(&Resize { photo: 7 }).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `Postrider::submit_with` takes [`SubmitOptions`], such as a delay or a priority. For a [stored](SubmitOptions::stored) task,
+//! the client also has `status`, `result` and `cancel`.
+//!
+//! # Further options
+//!
+//! `Postrider::work_queue` returns the client's [`WorkQueue`], and `ServiceBuilder::worker` changes the [`Worker`] of a queue.
+//!
 //! A [`WorkQueue`] submits typed tasks to durable queues, and [`Worker`]s handle them at least once. Tasks wait even if
 //! no worker exists yet. Failed tasks are retried and then dead-lettered, expired ones and those without a handler at
 //! once.
@@ -7,13 +38,11 @@
 //! A [`TaskHandle`] reports the status, progress and result of a task, and can cancel it. [`Tasks`] does so in any
 //! process, for tasks that are [stored](SubmitOptions::stored).
 //!
-//! # Example: a task and its worker
+//! # Example: priorities, without the client
 //!
 //! ```
-//! use std::{sync::Arc, time::Duration};
-//! use postrider_core::Transport;
-//! use postrider_patterns::{SubmitOptions, Task, WorkQueue, Worker};
-//! use postrider_transport_inmemory::InMemory;
+//! use std::time::Duration;
+//! use postrider::{SubmitOptions, Task, WorkQueue, Worker};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -25,7 +54,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+//! let transport = postrider::connect("memory://").await?;
 //! let tasks = WorkQueue::new(&transport).await?;
 //! tasks.submit(&SendEmail { to: "ann@example.org".into() }).await?;
 //! let urgent = SubmitOptions::default().with_priority(9);

@@ -8,7 +8,7 @@ use crate::version::{Earlier, Versions};
 /// # Example: two task types in one queue
 ///
 /// ```
-/// use postrider_patterns::Task;
+/// use postrider::Task;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl<T: TaskWithResult> Earlier<T> {
 /// # Example: a task with a result
 ///
 /// ```
-/// use postrider_patterns::{Task, TaskWithResult, Worker};
+/// use postrider::{Task, TaskWithResult, Worker};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

@@ -23,8 +23,7 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_core::{Result, Transport};
-/// use postrider_patterns::consumer::Unhandled;
+/// use postrider::{Result, Transport, consumer::Unhandled};
 ///
 /// async fn give_up(transport: &Arc<dyn Transport>) -> Result<u64> {
 ///     Unhandled::of(transport, "resize").remove_all().await

@@ -55,7 +55,7 @@ type Handler = Arc<
 ///
 /// ```
 /// use std::sync::Arc;
-/// use postrider_patterns::{Projection, Recorded, Store, View, store::InMemoryStore};
+/// use postrider::{Projection, Recorded, Store, View, store::InMemoryStore};
 /// # use postrider_patterns::{Aggregate, Entity, Event, Repository};
 /// # #[derive(serde::Serialize, serde::Deserialize)]
 /// # struct Paid { cents: u64 }

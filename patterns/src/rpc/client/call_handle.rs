@@ -19,14 +19,11 @@ use crate::{
 /// # Example
 ///
 /// ```
-/// use std::sync::Arc;
-/// use postrider_core::Transport;
-/// use postrider_patterns::{CallOptions, RpcClient, RpcServer};
-/// use postrider_transport_inmemory::InMemory;
+/// use postrider::{CallOptions, RpcClient, RpcServer};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
+/// let transport = postrider::connect("memory://").await?;
 /// let _server = RpcServer::new("math")
 ///     .method_named("double", |number: u32, _context| async move { Ok(number * 2) })
 ///     .start(&transport)

@@ -135,7 +135,7 @@ impl RpcClient {
     /// # Example
     ///
     /// ```
-    /// use postrider_patterns::{CallOptions, RpcClient, RpcError};
+    /// use postrider::{CallOptions, RpcClient, RpcError};
     ///
     /// /// Reserves an item, or makes sure that it is not reserved.
     /// async fn reserve(client: &RpcClient, order: &str, sku: &str) -> Result<(), RpcError> {

@@ -88,8 +88,11 @@ impl Context {
     ///
     /// ```
     /// use std::sync::Arc;
-    /// use postrider_patterns::{Context, HandlerError, RpcServer, Store, with_state};
-    /// use postrider_patterns::store::{Expected, InMemoryStore, ItemChange};
+    /// use postrider::{
+    ///     Context, HandlerError, RpcServer, Store,
+    ///     store::{Expected, InMemoryStore, ItemChange},
+    ///     with_state,
+    /// };
     ///
     /// /// Takes an item from the stock, and returns how many are left.
     /// async fn take(store: Arc<dyn Store>, sku: String, context: Context) -> Result<u8, HandlerError> {

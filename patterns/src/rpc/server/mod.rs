@@ -210,7 +210,7 @@ impl RpcServer {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use postrider_patterns::{ConcurrencyLimit, Context, RateLimit, RpcServer};
+    /// use postrider::{Context, RpcServer, middleware::{ConcurrencyLimit, RateLimit}};
     ///
     /// let server = RpcServer::new("search")
     ///     .method_named("find", |text: String, _: Context| async move { Ok(text) })

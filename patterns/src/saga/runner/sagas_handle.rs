@@ -8,11 +8,7 @@ use crate::background::spawn_boxed;
 /// # Example
 ///
 /// ```
-/// use std::sync::Arc;
-/// use postrider_core::Transport;
-/// use postrider_patterns::{HandlerError, RpcServer, Saga, Sagas, Service, Store, with_state};
-/// use postrider_patterns::{saga::SagasHandle, store::InMemoryStore};
-/// use postrider_transport_inmemory::InMemory;
+/// use postrider::{HandlerError, RpcServer, Saga, Sagas, Service, saga::SagasHandle, with_state};
 ///
 /// async fn double(_saga: Saga, number: u32) -> Result<u32, HandlerError> {
 ///     Ok(2 * number)
@@ -20,8 +16,8 @@ use crate::background::spawn_boxed;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-/// let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+/// let transport = postrider::connect("memory://").await?;
+/// let store = postrider::store("memory:").await?;
 /// let sagas = Sagas::new(&transport, &store).on("double", double);
 /// let handle = sagas.handle();
 /// let start = with_state(&handle, async |sagas: SagasHandle, number: u32, _| {

@@ -6,20 +6,13 @@
 //! # Example
 //!
 //! ```
-//! use std::sync::Arc;
-//! use postrider_core::Transport;
-//! use postrider_patterns::{
-//!     Context, RpcServer, Sagas, Store,
-//!     saga::steps::{SagaStep, Status, StepSaga},
-//!     store::InMemoryStore,
-//! };
-//! use postrider_transport_inmemory::InMemory;
+//! use postrider::{Context, RpcServer, Sagas, saga::steps::{SagaStep, Status, StepSaga}};
 //! use serde_json::json;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-//! let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+//! let transport = postrider::connect("memory://").await?;
+//! let store = postrider::store("memory:").await?;
 //! let _inventory = RpcServer::new("inventory")
 //!     .method_named("reserve", |_order: u64, _: Context| async { Ok(()) })
 //!     .method_named("release", |_order: u64, _: Context| async { Ok(()) })

@@ -17,7 +17,7 @@ use crate::{
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{Event, service::Contract};
+/// use postrider::{Event, service::Contract};
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// struct Paid { order: u64 }

@@ -11,7 +11,7 @@ use crate::streaming::StreamError;
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::Outgoing;
+/// use postrider::Outgoing;
 ///
 /// let report = Outgoing::seekable(std::io::Cursor::new("sku,count\ncd-1,17\n"))
 ///     .with_name("stock.csv")

@@ -25,7 +25,7 @@ type NumberOf = Arc<dyn Fn(&str) -> Option<u32> + Send + Sync>;
 /// # Example: five invoices a second and two at once, for each customer
 ///
 /// ```
-/// use postrider_patterns::{Limit, Task, Worker};
+/// use postrider::{Limit, Task, Worker};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]

@@ -51,11 +51,7 @@ const ALARM_MARGIN: Duration = Duration::from_millis(20);
 /// # Example: await a result in another process
 ///
 /// ```
-/// use std::sync::Arc;
-/// use postrider_core::Transport;
-/// use postrider_patterns::{Store, SubmitOptions, Task, TaskWithResult, Tasks, WorkQueue, Worker};
-/// use postrider_patterns::store::InMemoryStore;
-/// use postrider_transport_inmemory::InMemory;
+/// use postrider::{SubmitOptions, Task, TaskWithResult, Tasks, WorkQueue, Worker};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Serialize, Deserialize)]
@@ -65,8 +61,8 @@ const ALARM_MARGIN: Duration = Duration::from_millis(20);
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://")?);
-/// let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+/// let transport = postrider::connect("memory://").await?;
+/// let store = postrider::store("memory:").await?;
 /// let _worker = Worker::new("square")
 ///     .store(&store)
 ///     .on_result(|Square(number), _| async move { Ok(number * number) })
