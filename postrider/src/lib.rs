@@ -191,7 +191,7 @@
 //!
 //! | URL | broker | store | choose it for |
 //! |---|---|---|---|
-//! | `memory://` | yes | `memory:` | tests |
+//! | `memory://` for a broker, `memory:` for a store or both | yes | yes | tests |
 //! | `sqlite:shop.db` | yes | yes | the processes of one machine, without a server |
 //! | `postgres://user:password@host/database` | yes | yes | several machines, with one server for messages and data |
 //! | `amqp://user:password@host/vhost`, or `amqp10://…` | yes | no | many messages or calls, on RabbitMQ |

@@ -45,6 +45,8 @@ impl CommandBus {
     ///
     /// If the future is dropped, the command may still be handled.
     ///
+    /// Prefer `Postrider::send`.
+    ///
     /// # Errors
     ///
     /// [`RpcError`], with [`RpcError::Unavailable`] at once if no service handles commands of this type.
@@ -60,6 +62,8 @@ impl CommandBus {
     ///
     /// [`CallOptions::idempotency_key`] is the ID of the command. A command with the same ID is handled once, and later
     /// ones receive the recorded result. Default: a new ID.
+    ///
+    /// Prefer `Postrider::send_with` unless the command has metadata.
     ///
     /// # Errors
     ///
@@ -77,6 +81,8 @@ impl CommandBus {
     }
 
     /// As [`send_with`](Self::send_with), but takes the type of the command at run time.
+    ///
+    /// Prefer `Postrider::send` if the command has a Rust type.
     ///
     /// # Errors
     ///

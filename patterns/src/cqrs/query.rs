@@ -36,6 +36,8 @@ impl QueryBus {
 
     /// Sends a query and waits for the answer. Cancellation safe.
     ///
+    /// Prefer `Postrider::ask`.
+    ///
     /// # Errors
     ///
     /// [`RpcError`], with [`RpcError::Unavailable`] at once if no service answers queries of this type.
@@ -44,6 +46,8 @@ impl QueryBus {
     }
 
     /// As [`ask`](Self::ask), with options. [`CallOptions::idempotency_key`] is the ID of the query.
+    ///
+    /// Prefer `Postrider::ask_with`.
     ///
     /// # Errors
     ///
@@ -57,6 +61,8 @@ impl QueryBus {
     }
 
     /// As [`ask_with`](Self::ask_with), but takes the type of the query at run time.
+    ///
+    /// Prefer `Postrider::ask` if the query has a Rust type.
     ///
     /// # Errors
     ///

@@ -14,7 +14,7 @@ const LIMITS: Limits = Limits { max_body_bytes: 16 * 1024 };
 /// # Example
 ///
 /// ```
-/// use std::{borrow::Cow, sync::Arc};
+/// use std::borrow::Cow;
 /// use postrider::{CallOptions, HandlerError, RpcClient, RpcServer, error::DomainError};
 /// use serde::{Deserialize, Serialize};
 ///

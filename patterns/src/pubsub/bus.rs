@@ -40,6 +40,8 @@ use crate::{
 };
 
 /// Publishes events and starts subscriptions. Clones share one publisher.
+///
+/// Prefer the client `Postrider`. Its method `event_bus` returns this type, for example to publish many events at once.
 #[derive(Debug, Clone)]
 pub struct EventBus {
     inner: Arc<Inner>,
@@ -101,6 +103,8 @@ impl EventBus {
     ///
     /// Not cancellation safe: if the future is dropped, the event may have been published.
     ///
+    /// Prefer `Postrider::publish`.
+    ///
     /// # Errors
     ///
     /// [`PublishError`]. After [`ErrorKind::Unknown`](postrider_core::ErrorKind::Unknown) the event may have been
@@ -111,6 +115,8 @@ impl EventBus {
 
     /// Publishes an event as the consequence of the message of `context`, from which it takes the causation ID and
     /// the correlation ID. Otherwise like [`publish`](Self::publish).
+    ///
+    /// Prefer `Postrider::publish` on the client that the handler takes as an argument.
     ///
     /// # Errors
     ///
@@ -125,6 +131,8 @@ impl EventBus {
 
     /// Publishes the event inside an [`EventSet`]. Otherwise like [`publish`](Self::publish).
     ///
+    /// Prefer `Postrider::publish`, which also takes a set.
+    ///
     /// # Errors
     ///
     /// As [`publish`](Self::publish).
@@ -134,6 +142,8 @@ impl EventBus {
 
     /// Publishes the event inside an [`EventSet`] as the consequence of the message of `context`. Otherwise like
     /// [`publish_from`](Self::publish_from).
+    ///
+    /// Prefer `Postrider::publish` on the client that the handler takes as an argument.
     ///
     /// # Errors
     ///
@@ -149,6 +159,8 @@ impl EventBus {
     /// Returns changes that publish an event after their commit, through the [outbox](crate::outbox) of a store. Events
     /// with the same [aggregate ID](Event::aggregate_id) are published in order. The publisher's middleware does not run.
     ///
+    /// Prefer `Postrider::publish_on_commit`.
+    ///
     /// # Errors
     ///
     /// [`PublishError::Codec`] if the event cannot be encoded or is too large, and [`PublishError::Transport`] if the broker
@@ -158,6 +170,8 @@ impl EventBus {
     }
 
     /// As [`outbox`](Self::outbox), for the consequence of a message: see [`publish_from`](Self::publish_from).
+    ///
+    /// Prefer `Postrider::publish_on_commit` on the client that the handler takes as an argument.
     ///
     /// # Errors
     ///
@@ -204,6 +218,8 @@ impl EventBus {
 
     /// As [`publish`](Self::publish), but takes the type of the event at run time. `version` and `aggregate_id` are
     /// those of [`Event`].
+    ///
+    /// Prefer `Postrider::publish` if the event has a Rust type.
     ///
     /// # Errors
     ///
@@ -320,6 +336,8 @@ impl EventBus {
     /// Declares the queue of a subscription and starts to handle its events.
     ///
     /// Not cancellation safe: if the future is dropped, the queue may have been declared and store events.
+    ///
+    /// Prefer `ServiceBuilder::event`, which starts and stops the subscription with its service.
     ///
     /// # Errors
     ///

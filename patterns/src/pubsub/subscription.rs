@@ -21,6 +21,9 @@ use crate::{
 /// [ordered by key](Subscription::ordered_by_key). If several handlers match an event, they run in the order in
 /// which they were added. If one fails, all run again on the next attempt. Of handlers for several
 /// [versions](crate::version) of a type, only those of one version run.
+///
+/// Prefer `ServiceBuilder::event`, which creates the subscription. `ServiceBuilder::subscription` sets the options of this
+/// type.
 #[must_use = "pass it to EventBus::subscribe"]
 pub struct Subscription {
     pub(super) kind: Kind,

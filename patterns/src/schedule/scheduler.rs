@@ -32,6 +32,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Start it in every instance of a program. None of them is a leader: all try to commit a tick, and one succeeds. If instances
 /// define a schedule differently, the stored definition stays in force until the last instance that has it stops.
+///
+/// Prefer `ServiceBuilder::schedule`, which creates the scheduler.
 #[derive(Debug, Clone)]
 #[must_use = "call start"]
 pub struct Scheduler {

@@ -29,6 +29,8 @@ use crate::{
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Servers, subscriptions and workers that run in one process. A service that only publishes has no parts.
+///
+/// Prefer `Postrider::service` to build one. `ServiceBuilder::configure` sets the options of this type.
 #[must_use = "call start"]
 pub struct Service {
     pub(super) name: String,

@@ -22,6 +22,8 @@ use crate::{
 const MAX_HANDLES: usize = 10_000;
 
 /// Submits tasks. Clones share one publisher.
+///
+/// Prefer the client `Postrider`. Its method `work_queue` returns this type, for example to submit many tasks at once.
 #[derive(Debug, Clone)]
 pub struct WorkQueue {
     pub(super) inner: Arc<Inner>,
@@ -76,6 +78,8 @@ impl WorkQueue {
     ///
     /// Not cancellation safe: if the future is dropped, the task may have been submitted.
     ///
+    /// Prefer `Postrider::submit`.
+    ///
     /// # Errors
     ///
     /// [`PublishError`]. After [`ErrorKind::Unknown`] the task may have been submitted.
@@ -84,6 +88,8 @@ impl WorkQueue {
     }
 
     /// Submits a task with options. Otherwise like [`submit`](Self::submit).
+    ///
+    /// Prefer `Postrider::submit_with`.
     ///
     /// # Errors
     ///
@@ -112,6 +118,8 @@ impl WorkQueue {
     /// As [`submit_with`](Self::submit_with), but takes the [queue](Task::QUEUE) and [type](Task::TYPE) of the task
     /// at run time. The header [`VERSION`](headers::VERSION) sets its version.
     ///
+    /// Prefer `Postrider::submit_with` if the task has a Rust type.
+    ///
     /// # Errors
     ///
     /// As [`submit_with`](Self::submit_with).
@@ -131,6 +139,8 @@ impl WorkQueue {
     /// task waits for its queue for 10 minutes. A delay counts from this call, so the time in the outbox is a part of it.
     /// The publisher's middleware does not run.
     ///
+    /// Prefer `Postrider::submit_on_commit`.
+    ///
     /// # Errors
     ///
     /// As [`submit_with`](Self::submit_with), except the responses of the broker.
@@ -144,6 +154,8 @@ impl WorkQueue {
 
     /// As [`outbox`](Self::outbox), and also returns the ID of the task. A [stored](SubmitOptions::stored) task is
     /// recorded by the same commit.
+    ///
+    /// Prefer `Postrider::submit_on_commit`.
     ///
     /// # Errors
     ///

@@ -50,6 +50,8 @@ impl WorkQueue {
     /// or [`unique`](SubmitOptions::unique()). With the last, the task is a duplicate until the first one that this method has
     /// submitted has ended. The task is [stored](SubmitOptions::stored) in any case.
     ///
+    /// Prefer `Postrider::submit_unique`.
+    ///
     /// # Errors
     ///
     /// As [`submit_with`](Self::submit_with), and [`ErrorKind::Invalid`] without a key.

@@ -23,6 +23,8 @@ impl WorkQueue {
     /// [unique key](SubmitOptions::unique()). The status is then [`Duplicate`](super::TaskStatus::Duplicate). A task that has
     /// expired, or whose handle has cancelled it, does not count. A purge ends no handle, so drop those of purged tasks.
     ///
+    /// With a store, prefer a stored task and `Postrider::status`, which works in any process.
+    ///
     /// # Errors
     ///
     /// As [`submit_with`](Self::submit_with), [`ErrorKind::Rejected`] at the
@@ -37,6 +39,8 @@ impl WorkQueue {
     }
 
     /// Returns a handle that also receives the result. Otherwise like [`submit_tracked`](Self::submit_tracked).
+    ///
+    /// With a store, prefer a stored task and `Postrider::result`, which works in any process.
     ///
     /// # Errors
     ///

@@ -42,6 +42,8 @@ use crate::{
 };
 
 /// Handles tasks. Each goes to one of the workers of its queue.
+///
+/// Prefer `ServiceBuilder::task`, which creates the worker. `ServiceBuilder::worker` sets the options of this type.
 #[must_use = "call start"]
 pub struct Worker {
     queue: String,

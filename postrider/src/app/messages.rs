@@ -164,6 +164,8 @@ impl Postrider {
 
     /// Starts a saga, unless one with this ID was started before. If the future is dropped, it may have been started.
     ///
+    /// Prefer [`saga`](Self::saga) with [`SagaRef::start`](crate::saga::SagaRef::start), whose input the compiler checks.
+    ///
     /// # Errors
     ///
     /// As [`sagas`](Self::sagas) and [`RunningSagas::start_saga`](crate::saga::RunningSagas::start_saga).
@@ -173,6 +175,8 @@ impl Postrider {
     }
 
     /// Returns changes that start a saga if they are [committed](Self::commit). Cancellation safe.
+    ///
+    /// Prefer [`saga`](Self::saga) with [`SagaRef::start_on_commit`](crate::saga::SagaRef::start_on_commit).
     ///
     /// # Errors
     ///
@@ -187,6 +191,8 @@ impl Postrider {
     }
 
     /// [Starts](Self::start_saga) a saga, and waits for its result. It continues if the future is dropped.
+    ///
+    /// Prefer [`saga`](Self::saga) with [`SagaRef::run`](crate::saga::SagaRef::run), whose types the compiler checks.
     ///
     /// # Errors
     ///

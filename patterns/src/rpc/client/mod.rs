@@ -37,6 +37,8 @@ use super::{Request, RpcError, wire, withdraw::Withdraw};
 ///
 /// If the connection or the last server of a service is lost, calls that were sent fail, or are retried if they are
 /// idempotent. The client continues when the transport has reconnected.
+///
+/// Prefer the client `Postrider`. Its method `rpc_client` returns this type, for example to stream a reply.
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     inner: Arc<Inner>,
@@ -79,6 +81,8 @@ impl RpcClient {
     /// Dropping the future cancels the call: a waiting request is not handled, and a running
     /// handler is notified by [`Context::cancellation`](crate::Context::cancellation).
     ///
+    /// Prefer `Postrider::call` if the type of the request names its service.
+    ///
     /// # Errors
     ///
     /// [`RpcError`], which also shows whether the request may have been handled.
@@ -87,6 +91,8 @@ impl RpcClient {
     }
 
     /// Calls a method with options, as [`call`](Self::call).
+    ///
+    /// Prefer `Postrider::call_with` if the type of the request names its service.
     ///
     /// # Errors
     ///
@@ -101,6 +107,8 @@ impl RpcClient {
     }
 
     /// Calls a method by name, as [`call`](Self::call). The header [`VERSION`](crate::headers::VERSION) sets its version.
+    ///
+    /// Prefer `Postrider::call` if the request has a Rust type.
     ///
     /// # Errors
     ///

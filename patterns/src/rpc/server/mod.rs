@@ -61,6 +61,8 @@ pub(crate) const MAX_WAITING: u64 = 10_000;
 ///
 /// Cancelled and expired requests are not handled. A running handler is notified by
 /// [`Context::cancellation`], and not aborted.
+///
+/// Prefer `ServiceBuilder::method`, which creates the server. `ServiceBuilder::server` sets the options of this type.
 #[must_use = "call start"]
 pub struct RpcServer {
     service: String,

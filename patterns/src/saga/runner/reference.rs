@@ -52,6 +52,8 @@ pub struct SagaRef<I> {
 
 impl SagaClient {
     /// Returns the typed client of the saga with this ID, which need not exist yet.
+    ///
+    /// Prefer `Postrider::saga`.
     pub fn saga<I: SagaInput>(&self, id: impl Into<SagaId<I>>) -> SagaRef<I> {
         SagaRef::new(Ok(self.clone()), id.into(), None)
     }

@@ -91,6 +91,8 @@ impl RunningSagas {
     ///
     /// Cancellation safe: the saga continues if the future is dropped.
     ///
+    /// Prefer `Postrider::saga` with [`SagaRef::run`](crate::saga::SagaRef::run), whose types the compiler checks.
+    ///
     /// # Errors
     ///
     /// - [`SagaError::Failed`] if the saga has failed and its steps were undone
@@ -112,6 +114,8 @@ impl RunningSagas {
     /// Starts a saga. When it returns, the saga is stored. Does nothing if the saga was started before.
     ///
     /// Cancellation safe: the saga may have been started if the future is dropped.
+    ///
+    /// Prefer `Postrider::saga` with [`SagaRef::start`](crate::saga::SagaRef::start), whose input the compiler checks.
     ///
     /// # Errors
     ///
@@ -139,6 +143,8 @@ impl RunningSagas {
     ///
     /// The function runs until its first steps, which are not sent. Its time and its first sleeps count from now.
     /// Cancellation safe.
+    ///
+    /// Prefer `Postrider::saga` with [`SagaRef::start_on_commit`](crate::saga::SagaRef::start_on_commit).
     ///
     /// # Errors
     ///

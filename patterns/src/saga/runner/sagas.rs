@@ -44,6 +44,8 @@ use crate::{
 /// Several instances of a program can use the same store. Each saga runs in one of them. If it crashes, another one
 /// continues the saga when the [lease](Self::lease) has expired. An instance claims only the sagas of its [`Tenant`] whose
 /// functions it has, so other programs can use the store too.
+///
+/// Prefer `ServiceBuilder::saga_fn` to add a function. `ServiceBuilder::sagas` sets the options of this type.
 #[must_use = "call start"]
 pub struct Sagas {
     transport: Arc<dyn Transport>,
@@ -98,6 +100,8 @@ impl Sagas {
     }
 
     /// Adds a saga function. Its name is stored with each saga, so keep it while there are unfinished ones.
+    ///
+    /// Prefer `ServiceBuilder::saga_fn`, with an input that derives `Saga`.
     pub fn on<I, T, F, Fut>(mut self, name: impl Into<String>, function: F) -> Self
     where
         I: DeserializeOwned + Send + 'static,
@@ -113,6 +117,8 @@ impl Sagas {
     }
 
     /// Adds the function of a typed saga, under the name of its input.
+    ///
+    /// Prefer `ServiceBuilder::saga_fn`, whose functions can also take the state and the client.
     pub fn function<I, F, Fut>(self, function: F) -> Self
     where
         I: SagaInput,

@@ -3,6 +3,8 @@
 //! The steps run one after the other. If one fails, the finished ones are compensated, the latest first. [`Sagas`]
 //! contains the function for them, with the name [`StepSaga::NAME`].
 //!
+//! For a saga that is defined in Rust, prefer a [function](crate::saga) and `ServiceBuilder::saga_fn`.
+//!
 //! # Example
 //!
 //! ```

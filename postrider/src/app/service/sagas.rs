@@ -39,6 +39,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
 
     /// As [`saga_fn`](Self::saga_fn), for an input of any type. The name is stored with each saga, so keep it while there are
     /// unfinished ones.
+    ///
+    /// Prefer [`saga_fn`](Self::saga_fn), with which the compiler checks the input and the result of each start.
     pub fn saga<H, P: 'static>(self, name: &str, function: H) -> Self
     where
         H: Handler<P, Future: Send>,
