@@ -2,6 +2,9 @@
 //!
 //! The broker starts its timer when the task arrives. A worker sees from the clock of the submitter that the task is late,
 //! but a wrong clock has the same effect. The publisher therefore measures its wait, and shortens the time to live.
+//!
+//! A stalled connection can also make a task start too late. So the publisher checks the connection if it has sent no task with
+//! a time to live in the last second. The check costs one round trip. Only the worker can detect a stall after that check.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -3,6 +3,10 @@
 //! The broker delivers a task only within that time, but does not say how much of it is left. The clock of the submitter
 //! says so, but may be wrong. It therefore counts only where the broker does not contradict it, or where the task has also
 //! been on its way for longer than earlier ones of its publisher.
+//!
+//! If a delivered task seems to have expired a second or more ago, the submitter's clock must be wrong. The worker then counts the
+//! time to live from the delivery. If the task took longer to arrive than earlier ones of its publisher, the worker subtracts the
+//! difference. Without an earlier task to compare with, the worker runs the late task.
 
 use std::{
     collections::BTreeMap,

@@ -15,7 +15,7 @@ mod tests {
 
     #[test]
     fn code_and_documentation_name_the_same_differences() {
-        let documentation = include_str!("../../../docs/differences.md");
+        let documentation = include_str!("README.md");
         let documented: BTreeSet<_> = documentation
             .lines()
             .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
