@@ -14,6 +14,7 @@ use postrider_core::{
     Capabilities, Env, Envelope, Error, ErrorKind, EventSender, Result, TransportEvent,
     connection::{History, MissingResources},
     flush::Unconfirmed,
+    sync::WeakList,
 };
 use tokio::{
     sync::{Notify, broadcast, watch},
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Connection, ConnectionStatus, Connector, ConsumerState, Options, Subscription, closed,
     delay::queues::DelayQueues, is_about_limit, lent_link::LentLinks, lock, protocol::Call,
-    record::TopologyRecord, weak_list::WeakList,
+    record::TopologyRecord,
 };
 
 /// The minimum time for sending acknowledgements while closing.

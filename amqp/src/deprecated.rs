@@ -6,9 +6,9 @@
 
 use std::{any::Any, fmt, panic::RefUnwindSafe, sync::Arc, time::Duration};
 
-use postrider_core::{Queue, Result, Topology};
+use postrider_core::{Queue, Result, Topology, sync::WeakList};
 
-use crate::{Options, TopologyRecord, Version, record, url, weak_list::WeakList};
+use crate::{Options, TopologyRecord, Version, record, url};
 
 /// The `Profile` of the AMQP 1.0 transport, which depends on this crate.
 pub trait AnyProfile: Any + fmt::Debug + Send + Sync + RefUnwindSafe {}

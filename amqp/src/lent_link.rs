@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::PublisherOptions;
+use postrider_core::{PublisherOptions, sync::WeakList};
 use tokio::time::sleep;
 
-use crate::{Connection, PublisherLink, lock, weak_list::WeakList};
+use crate::{Connection, PublisherLink, lock};
 
 const IDLE_TIME: Duration = Duration::from_secs(5);
 

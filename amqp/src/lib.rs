@@ -65,7 +65,6 @@ mod unacked;
 mod url;
 mod version;
 mod wait;
-mod weak_list;
 mod writer;
 
 pub use arguments::{Argument, difference, exchange_arguments, queue_arguments};

@@ -64,6 +64,8 @@ mod replies;
 mod republish;
 mod revocation;
 mod setting;
+#[doc(hidden)]
+pub mod sync;
 mod topology;
 mod transport;
 #[doc(hidden)]

@@ -22,9 +22,7 @@ mod turns;
 mod url;
 mod version;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-use postrider_core::Env;
+use postrider_core::{Env, sync::lock};
 
 pub use self::{
     error::{explain, is_disk_full, is_gone},
@@ -44,8 +42,4 @@ const SECOND: i64 = 1_000_000;
 /// Returns the microseconds since 1970. Unlike an instant, processes can compare them.
 fn now() -> i64 {
     Env::system().timestamp().timestamp_micros()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,9 @@
 use std::{
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, sync::lock};
 use postrider_sqlite::{Handle, explain};
 use rusqlite::Connection;
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -58,8 +58,4 @@ pub(crate) fn failed(operation: &'static str) -> Error {
         operation,
         "a thread of the store panicked, or the runtime stops",
     )
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -41,7 +41,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use postrider_core::sync::lock;
 
 pub mod behaviour;
 mod context;
@@ -110,9 +110,4 @@ pub mod reexports {
     pub use serde_json;
     #[cfg(feature = "sqlx09-sqlite")]
     pub use sqlx;
-}
-
-/// Locks a mutex, also after a panic in another test.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,7 @@ use std::{
 
 use postrider_core::{
     Env, Envelope, QueueKind, Settlement, TransportEvent, Verdict, clamp_setting,
-    deaths::DeathHistory, watch,
+    deaths::DeathHistory, sync::WeakList, watch,
 };
 
 use crate::{
@@ -23,7 +23,6 @@ use crate::{
     registry::Registry,
     strictness::Strictness,
     timer::Timer,
-    weak_list::WeakList,
 };
 
 /// In bytes.

@@ -10,6 +10,7 @@ use std::{
 use postrider_core::{
     Capabilities, ConnectionState, ConsumerHealth, ConsumerOptions, Delay, Env, Error, ErrorKind,
     Escaped, EventSender, Health, ReplyMode, Result, TransportEvent, flush::Unconfirmed,
+    sync::WeakList,
 };
 use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::timeout};
 
@@ -19,7 +20,6 @@ use crate::{
     phase::{AtomicPhase, ConnectionPhase},
     record::TopologyRecord,
     strictness::Strictness,
-    weak_list::WeakList,
 };
 
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);

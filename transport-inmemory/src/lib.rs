@@ -63,7 +63,6 @@ mod timer;
 mod topology;
 mod transport;
 mod url;
-mod weak_list;
 
 pub use broker::Broker;
 pub use strictness::Strictness;

@@ -13,7 +13,7 @@ use async_nats::Subject;
 use chrono::{DateTime, Utc};
 use postrider_core::{
     ConsumerHealth, Error, EventSender, Result, Settlement, SettlementSink, TransportEvent,
-    window::MAX_WAIT,
+    sync::lock, window::MAX_WAIT,
 };
 use tokio::{
     sync::{
@@ -23,7 +23,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{link::Loss, lock::lock, wire::Parcel};
+use crate::{link::Loss, wire::Parcel};
 
 #[derive(Debug)]
 pub(crate) enum Command {

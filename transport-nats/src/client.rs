@@ -13,6 +13,7 @@ use postrider_core::{
     ConnectionState, Error, ErrorKind, Health, Result, Target, Topology,
     connection::{History, MissingResources},
     flush::Unconfirmed,
+    sync::lock,
 };
 use tokio::{
     sync::watch,
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     buffer::{Buffer, flush},
-    lock::lock,
     options::Options,
     reports::Reports,
     session::Session,

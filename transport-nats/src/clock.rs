@@ -3,10 +3,8 @@
 use std::{collections::HashMap, sync::Mutex, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::Env;
+use postrider_core::{Env, sync::lock};
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 /// How long a server counts after its last answer.
 const MAX_AGE: Duration = Duration::from_secs(60);

@@ -5,13 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{Escaped, Result};
+use postrider_core::{Escaped, Result, sync::lock};
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    link::{Link, Socket, Speed, unavailable},
-    lock::lock,
-};
+use crate::link::{Link, Socket, Speed, unavailable};
 
 const TICK: Duration = Duration::from_millis(200);
 

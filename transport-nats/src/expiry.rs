@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use postrider_core::{Address, Result};
+use postrider_core::{Address, Result, sync::lock};
 use serde_json::json;
 
 use crate::{
     dead_letter::{self, Reason},
     link::count,
-    lock::lock,
     reports::RETRY_PAUSE,
     router::time_to_live,
     session::Session,

@@ -7,13 +7,12 @@ use std::{sync::Arc, time::Duration};
 
 use async_nats::ServerAddr;
 use bytes::Bytes;
-use postrider_core::Result;
+use postrider_core::{Result, sync::lock};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     client::Client,
     link::{Answer, Link, Notice, Socket, unavailable},
-    lock::lock,
     names::LEASES,
     session::Session,
 };

@@ -6,14 +6,13 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::Result;
+use postrider_core::{Result, sync::lock};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::{
     lease::MARGIN,
     link::{count, unavailable},
-    lock::lock,
     revival::{ELECTION, restore_replicas},
     session::Session,
     streams::{

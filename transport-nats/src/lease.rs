@@ -9,12 +9,11 @@ use std::{collections::HashMap, sync::Mutex, time::Duration};
 
 use async_nats::{HeaderMap, RequestErrorKind, Subject};
 use bytes::Bytes;
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, Result, sync::lock};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     link::{Link, Stored, unavailable},
-    lock::lock,
     streams::LEASES,
 };
 

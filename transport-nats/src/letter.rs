@@ -1,9 +1,9 @@
 use std::{sync::Mutex, time::Duration};
 
-use postrider_core::{Confirm, ConfirmSender, Verdict, flush::Unconfirmed};
+use postrider_core::{Confirm, ConfirmSender, Verdict, flush::Unconfirmed, sync::lock};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
-use crate::{lock::lock, wire::Parcel};
+use crate::wire::Parcel;
 
 /// A message to publish. Its verdict is set when the last of its copies drops it.
 #[derive(Debug)]

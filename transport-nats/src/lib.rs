@@ -39,7 +39,6 @@ mod inspection;
 mod lease;
 mod letter;
 mod link;
-mod lock;
 mod names;
 mod options;
 mod outbox;

@@ -14,7 +14,7 @@ use async_nats::{Message, Subject};
 use bytes::BytesMut;
 use chrono::{DateTime, Utc};
 use futures_util::StreamExt;
-use postrider_core::{Overflow, Result, Verdict};
+use postrider_core::{Overflow, Result, Verdict, sync::lock};
 use tokio::{
     sync::Notify,
     task::yield_now,
@@ -24,7 +24,6 @@ use tokio::{
 use crate::{
     letter::Letter,
     link::{Answer, Inbox, Link, code, with_advice},
-    lock::lock,
     names::{last_numbers, short_hash},
     streams::{self, DELAYED},
     view::KnownQueue,

@@ -39,7 +39,7 @@ impl Record {
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct QueueRecord {
-    /// A queue that is created again has another one.
+    /// A queue that is created again gets a new ID.
     pub(crate) id: String,
     pub(crate) arguments: Arguments,
     pub(crate) sources: Vec<Source>,

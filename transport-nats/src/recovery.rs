@@ -4,7 +4,9 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use postrider_core::{Escaped, MissingResource, Queue, Result, Target, Topology, TransportEvent};
+use postrider_core::{
+    Escaped, MissingResource, Queue, Result, Target, Topology, TransportEvent, sync::lock,
+};
 use tokio::time::timeout;
 
 use crate::{
@@ -12,7 +14,6 @@ use crate::{
     client::{Client, LostQueue, VANISHED_TIME},
     lease::{MARGIN, ping_subject},
     link::Notice,
-    lock::lock,
     removal::clear_owner,
     session::Session,
     streams::{ACK_WAIT, DELAYED, EXCHANGE},

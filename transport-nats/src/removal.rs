@@ -1,14 +1,13 @@
 //! Deletes queues, exchanges and bindings, and what an ended connection has left.
 
 use futures_util::future::try_join_all;
-use postrider_core::{Error, ErrorKind, Result, Target, Topology};
+use postrider_core::{Error, ErrorKind, Result, Target, Topology, sync::lock};
 use serde_json::{Value, json};
 
 use crate::{
     catalog::Key,
     lease::Standing,
     link::code,
-    lock::lock,
     record::{QueueRecord, Record, Source},
     session::{Session, deleted},
     streams::{self, CLIENTS, DELAYED},

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
-use postrider_core::{Env, Escaped, EventSender};
+use postrider_core::{Env, Escaped, EventSender, sync::lock};
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 /// The pause before work that has met an obstacle is tried again.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(5);

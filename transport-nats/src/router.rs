@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Queue, Verdict};
+use postrider_core::{Queue, Verdict, sync::lock};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},
@@ -24,7 +24,6 @@ use crate::{
     catalog::Catalog,
     letter::Letter,
     link::Link,
-    lock::lock,
     names::is_inbox,
     outbox::{Destination, Outbox},
     slots::{self, slot_of},

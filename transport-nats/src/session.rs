@@ -9,7 +9,7 @@ use std::{
 
 use async_nats::Subject;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use postrider_core::{Confirm, Error, ErrorKind, Result};
+use postrider_core::{Confirm, Error, ErrorKind, Result, sync::lock};
 use tokio::{
     runtime::Handle,
     sync::mpsc::UnboundedSender,
@@ -23,7 +23,6 @@ use crate::{
     lease::Lease,
     letter::Letter,
     link::{Link, REQUEST_TIMEOUT},
-    lock::lock,
     reports::Reports,
     router::Router,
     streams::{self, DELAYED, EXCHANGE, Outlet, SHARED, VOLATILE},

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use postrider_core::{
     Error, ErrorKind, Escaped, Result, TransportEvent,
     connection::{Pacing, is_refusal, jittered},
+    sync::lock,
 };
 use tokio::{
     runtime::Builder,
@@ -22,7 +23,6 @@ use crate::{
     client::{Client, Status},
     handover,
     link::{Link, NO_QUORUM, REQUEST_TIMEOUT, is_about_limit, unavailable},
-    lock::lock,
     options::Options,
     recovery::{inherit, remember, restore, succeed},
     removal::clear_owner,

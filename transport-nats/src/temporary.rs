@@ -8,7 +8,7 @@ use std::{
 
 use async_nats::Message;
 use futures_util::StreamExt;
-use postrider_core::{Address, Overflow, Queue, QueueInfo, Settlement};
+use postrider_core::{Address, Overflow, Queue, QueueInfo, Settlement, sync::lock};
 use tokio::{
     sync::mpsc::{UnboundedReceiver, UnboundedSender},
     time::{Instant, sleep_until},
@@ -19,7 +19,6 @@ use crate::{
     buffer::{Buffer, Command, Item},
     dead_letter::{self, Reason},
     link::{Inbox, Link},
-    lock::lock,
     reports::Reports,
     router::{Router, time_to_live},
     wire::Parcel,

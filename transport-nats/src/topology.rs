@@ -8,7 +8,7 @@ use std::{
 
 use postrider_core::{
     Action, Binding, Difference, Entity, Error, ErrorKind, Exchange, Plan, Queue, QueueKind,
-    Result, Step, Target, Topology,
+    Result, Step, Target, Topology, sync::lock,
 };
 use tokio::{sync::mpsc::unbounded_channel, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -17,7 +17,6 @@ use crate::{
     export::Export,
     import::Import,
     link::{REQUEST_TIMEOUT, unavailable},
-    lock::lock,
     record::{Arguments, ExchangeRecord, QueueRecord, Record, Source},
     removal::{delete_queue, target_key},
     session::Session,

@@ -13,6 +13,7 @@ use postrider_core::{
     Capabilities, ConnectionState, Error, ErrorKind, EventSender, Health, Result, TransportEvent,
     connection::{History, MissingResources},
     flush::Unconfirmed,
+    sync::lock,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -22,7 +23,6 @@ use tokio::{
 use crate::{
     consumer::Consumer,
     holdings::End,
-    lock::lock,
     options::Options,
     outbox::Outbox,
     record::Record,

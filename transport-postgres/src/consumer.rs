@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, StreamExt, stream};
-use postrider_core::{ConsumerHealth, ConsumerOptions, Delivery, Error, Result};
+use postrider_core::{ConsumerHealth, ConsumerOptions, Delivery, Error, Result, sync::lock};
 use tokio::{sync::Notify, task::coop};
 
-use crate::{lock::lock, subscription::Subscription};
+use crate::subscription::Subscription;
 
 #[derive(Debug)]
 enum Phase {

@@ -32,7 +32,6 @@ mod copies;
 mod definition;
 mod format;
 mod holdings;
-mod lock;
 mod migrations;
 mod obstruction;
 mod options;

@@ -5,12 +5,10 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use postrider_core::{Env, Escaped};
+use postrider_core::{Env, Escaped, sync::lock};
 use postrider_postgres::Failure;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
-
-use crate::lock::lock;
 
 /// Of one attempt.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);

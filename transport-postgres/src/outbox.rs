@@ -8,7 +8,7 @@ use std::{
 };
 
 use postrider_core::{
-    Confirm, ConfirmSender, Envelope, Verdict, flush::Unconfirmed, recording::NewItem,
+    Confirm, ConfirmSender, Envelope, Verdict, flush::Unconfirmed, recording::NewItem, sync::lock,
 };
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, watch},
@@ -18,7 +18,6 @@ use tokio::{
 
 use crate::{
     batch::{self, Prepared},
-    lock::lock,
     session::Session,
 };
 

@@ -2,12 +2,11 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use postrider_core::{Binding, Entity, ErrorKind, MissingResource, Topology};
+use postrider_core::{Binding, Entity, ErrorKind, MissingResource, Topology, sync::lock};
 use tokio::time::sleep;
 
 use crate::{
     client::Client,
-    lock::lock,
     session::{Lane, Session},
     subscription::Subscription,
     topology,

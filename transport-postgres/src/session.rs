@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::{try_join_all, try_join3};
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result, sync::lock};
 use postrider_postgres::{Connection, Failure, Hosts, Schema, Value, lockers};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::{Row, error::SqlState};
@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     copies::{self, Scope},
     format::millis,
-    lock::lock,
     migrations::{self, LEAN_MIGRATION},
     obstruction::{LOCK_TIMEOUT, Obstruction, Turn, Turns, is_locked_out},
     options::Options,

@@ -9,9 +9,8 @@ use std::{
     },
 };
 
+use postrider_core::sync::lock;
 use tokio::sync::Notify;
-
-use crate::lock::lock;
 
 /// The news for one subscription.
 #[derive(Debug, Default)]

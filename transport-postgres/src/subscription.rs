@@ -8,7 +8,7 @@ use std::{
 
 use postrider_core::{
     ConsumerOptions, Delivery, Escaped, EventSender, Result, Revocation, Settlement,
-    SettlementSink, TransportEvent, window::Window,
+    SettlementSink, TransportEvent, sync::lock, window::Window,
 };
 use postrider_postgres::{Failure, Value};
 use tokio::{
@@ -23,7 +23,6 @@ use crate::{
     claimed::{self, Claimed},
     format,
     holdings::{End, Holdings, MAX_BATCH, Request},
-    lock::lock,
     session::{Lane, Session, explain},
     signals::Signal,
     single,

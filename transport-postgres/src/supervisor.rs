@@ -5,6 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use postrider_core::{
     Error, ErrorKind, Escaped, TransportEvent,
     connection::{Pacing, jittered},
+    sync::lock,
 };
 use postrider_postgres::Hosts;
 use tokio::time::{sleep, timeout};
@@ -12,7 +13,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     client::{Client, Link, Status},
-    lock::lock,
     outbox::Outbox,
     recovery,
     session::{Lane, Session},

@@ -8,6 +8,7 @@ use postrider_core::{
     check_name,
     connection::wait_for_broker,
     recording::{DatabaseId, Recording},
+    sync::lock,
 };
 use postrider_postgres::{Hosts, Url};
 use tokio::time::timeout;
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 use crate::{
     client::Client,
     consumer::{Consumer, Reader},
-    lock::lock,
     migrations::{FILLED, TABLES},
     options::Options,
     publisher::PostgresPublisher,

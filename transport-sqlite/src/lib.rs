@@ -39,10 +39,6 @@ pub mod snapshot;
 mod subscription;
 mod transport;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use postrider_core::sync::lock;
 
 pub use self::{migrations::MIGRATIONS, options::Options, transport::Sqlite};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

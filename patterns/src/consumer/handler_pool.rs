@@ -4,9 +4,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
+use postrider_core::sync::lock;
 use tokio::{sync::Notify, task::JoinSet};
 
 use crate::background::boxed;
@@ -30,10 +31,6 @@ struct State<J> {
     /// The tasks that were woken or spawned, and have yet to look for a job.
     called: usize,
     is_finishing: bool,
-}
-
-fn lock<J>(state: &Mutex<State<J>>) -> MutexGuard<'_, State<J>> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<J: Job> HandlerPool<J> {

@@ -9,6 +9,9 @@ use crate::background::turn::allow_effect;
 /// The maximum size of a key, of a kind, and of the name of a journal. An index row of PostgreSQL has at most 2,704 bytes.
 pub const MAX_KEY_BYTES: usize = 1_024;
 
+/// The number of items that background work changes in one commit. With more, PostgreSQL takes a slower path.
+pub(crate) const BATCH: usize = 200;
+
 /// Changes that a [`Store`](super::Store) commits together, in the order of the fields.
 ///
 /// # Example

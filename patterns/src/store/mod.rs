@@ -89,21 +89,8 @@ pub use self::search::{Position, Selection};
 // For the claims of the SQLite store.
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
-pub use self::{
-    changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
-    envelope::encode_envelope,
-    event::{EventQuery, EventRecord, StoredEvent, check_stream},
-    in_memory::InMemoryStore,
-    item::{Item, ItemQuery},
-    message::{OutboxMessage, OutboxQuery, QueuedMessage},
-    outlook::{Outlook, OutlookQuery},
-    restore::{Restore, Restored},
-    saga_group::SagaGroup,
-    search::ItemSearch,
-    tenant::{Backlog, Lane, Tenant},
-    tenants::{TenantInfo, Tenants},
-};
 pub(crate) use self::{
+    changes::BATCH,
     clock::{is_ahead, with_clock_of},
     duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
     envelope::{decode, decode_envelope, encode},
@@ -117,6 +104,20 @@ pub(crate) use self::{
     tally::{Counting, sagas_up_to_many},
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
     unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
+};
+pub use self::{
+    changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
+    envelope::encode_envelope,
+    event::{EventQuery, EventRecord, StoredEvent, check_stream},
+    in_memory::InMemoryStore,
+    item::{Item, ItemQuery},
+    message::{OutboxMessage, OutboxQuery, QueuedMessage},
+    outlook::{Outlook, OutlookQuery},
+    restore::{Restore, Restored},
+    saga_group::SagaGroup,
+    search::ItemSearch,
+    tenant::{Backlog, Lane, Tenant},
+    tenants::{TenantInfo, Tenants},
 };
 #[doc(hidden)]
 pub use crate::background::stalls::mark_call;

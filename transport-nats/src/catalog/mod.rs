@@ -16,7 +16,7 @@ use std::{
 
 use async_nats::{HeaderMap, Message};
 use futures_util::{StreamExt, future::try_join_all};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, sync::lock};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -27,7 +27,6 @@ use self::unstored::{FIRST_RANK, Unstored};
 use crate::{
     lease,
     link::{Inbox, Link, REQUEST_TIMEOUT, Stored, count, unavailable},
-    lock::lock,
     names::token,
     record::{QueueRecord, Record},
     streams::{self, CLIENTS, StreamInfo, TOPOLOGY},

@@ -8,14 +8,13 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
-use postrider_core::{ErrorKind, Exchange, Result};
+use postrider_core::{ErrorKind, Exchange, Result, sync::lock};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{Catalog, FOUND_SILENT, Key, parse};
 use crate::{
     link::{Link, unavailable},
-    lock::lock,
     names::{CLIENTS, TOPOLOGY, short_hash},
     record::{ExchangeRecord, Record},
 };

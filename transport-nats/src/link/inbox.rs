@@ -13,11 +13,10 @@ use std::{
 
 use async_nats::{Message, Subscriber};
 use futures_util::{FutureExt, Stream, StreamExt};
-use postrider_core::Result;
+use postrider_core::{Result, sync::lock};
 use tokio::task::unconstrained;
 
 use super::socket::{Socket, at_once};
-use crate::lock::lock;
 
 #[derive(Debug)]
 pub(crate) struct Inbox(pub(super) Arc<Mutex<State>>);

@@ -1,9 +1,8 @@
 use std::sync::{Mutex, OnceLock};
 
+use postrider_core::sync::lock;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::lock::lock;
 
 /// The causes of a loss after which the next session inherits the deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

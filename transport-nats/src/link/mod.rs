@@ -16,7 +16,7 @@ use std::{
 
 use async_nats::{HeaderMap, Message, RequestErrorKind, ServerAddr, Subject};
 use bytes::Bytes;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result, sync::lock};
 use tokio::{
     sync::broadcast,
     time::{Instant, sleep},
@@ -30,7 +30,7 @@ pub(crate) use self::{
     requests::Stored,
     socket::{Socket, is_about_limit},
 };
-use crate::{clock::Clock, lock::lock, names::Names, url::Url};
+use crate::{clock::Clock, names::Names, url::Url};
 
 /// Longer than two elections of a leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

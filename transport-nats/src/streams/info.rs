@@ -26,7 +26,7 @@ impl StreamInfo {
         self.0["config"]["metadata"][name].as_str().unwrap_or_default()
     }
 
-    /// A stream that is created again has another one.
+    /// A stream that is created again gets a new ID.
     pub(crate) fn id(&self) -> &str {
         self.0["id"].as_str().unwrap_or_else(|| self.metadata("postrider.id"))
     }

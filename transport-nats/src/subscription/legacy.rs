@@ -9,14 +9,13 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
-use postrider_core::{Result, Settlement};
+use postrider_core::{Result, Settlement, sync::lock};
 use serde_json::{Value, json};
 
 use super::{Source, acks::Acked, held::Held, prepare, settling::nak, task::Subscription};
 use crate::{
     buffer::{Buffer, Command, Feed},
     link::{Link, count},
-    lock::lock,
     session::{Legacy, Session},
     streams::{ACK_WAIT, Outlet},
 };

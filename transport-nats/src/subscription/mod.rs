@@ -19,7 +19,7 @@ use std::sync::Arc;
 use async_nats::HeaderMap;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Address, Queue, Result};
+use postrider_core::{Address, Queue, Result, sync::lock};
 use tokio::sync::mpsc::unbounded_channel;
 
 pub(crate) use self::{admission::MIN_TTL, held::stored_id, pulls::EXPIRES as PULL_TIME};
@@ -28,7 +28,6 @@ use crate::{
     buffer::{Buffer, Feed},
     calls,
     import::Import,
-    lock::lock,
     names::token,
     record::{ConsumerRecord, Record},
     session::{Session, no_queue},

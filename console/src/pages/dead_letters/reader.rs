@@ -2,13 +2,13 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
 use askama::Template;
 use chrono::{DateTime, Utc};
-use postrider_core::ErrorKind;
+use postrider_core::{ErrorKind, sync::lock};
 use postrider_patterns::{
     DeadLetters,
     dead_letters::{Coverage, Fingerprint},
@@ -84,10 +84,6 @@ struct Reading<'a> {
     queue: &'a str,
     progress: (u64, u64),
     redrive: Option<Arc<Redrive>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the queue whose dead letters `name` has, or else `name`.

@@ -2,10 +2,10 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
-use postrider_core::Message;
+use postrider_core::{Message, sync::lock};
 use tokio::sync::Notify;
 
 use crate::dead_letters::listed_keys;
@@ -21,10 +21,6 @@ pub(super) struct DrainRequests {
     /// The latest drains whose list of keys has arrived.
     listed: Mutex<VecDeque<String>>,
     finished: Notify,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Withdraws its request when it is dropped.

@@ -22,13 +22,10 @@ use crate::{
         record::Record,
     },
     store::{
-        Changes, Duty, Item, ItemQuery, Lane, MANY, Next, Reporter, Tenant, Tenants, is_ahead,
-        kinds::RUN_TIME_SCHEDULE, needs_polling,
+        BATCH, Changes, Duty, Item, ItemQuery, Lane, MANY, Next, Reporter, Tenant, Tenants,
+        is_ahead, kinds::RUN_TIME_SCHEDULE, needs_polling,
     },
 };
-
-/// With more items, PostgreSQL takes a slower path.
-const BATCH: usize = 200;
 
 /// Between two pages of a search for the effects of a clock that was probably right.
 const SLOW_PAUSE: Duration = Duration::from_secs(15);

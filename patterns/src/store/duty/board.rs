@@ -5,11 +5,11 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 
-use postrider_core::{Env, Escaped};
+use postrider_core::{Env, Escaped, sync::lock};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::report::Reports;
@@ -32,10 +32,6 @@ struct Poll {
     queries: BTreeMap<String, (OutlookQuery, Option<Outlook>)>,
     valid_until: Option<Instant>,
     failed_at: Option<Instant>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Board {

@@ -5,10 +5,7 @@ use std::time::Duration;
 use postrider_core::Result;
 
 use super::{Duty, Next};
-use crate::store::{Changes, Expected, Item, ItemChange};
-
-/// With more items, PostgreSQL takes a slower path.
-const BATCH: usize = 200;
+use crate::store::{BATCH, Changes, Expected, Item, ItemChange};
 
 impl Duty<'_> {
     /// One round that deletes due items.

@@ -22,7 +22,7 @@ use crate::{
     error::HandlerError,
     io::{TtlPublisher, protect_delay},
     store::{
-        Changes, Duty, Expected, Item, ItemChange, Lane, Next, Store, Tenant, decode,
+        BATCH, Changes, Duty, Expected, Item, ItemChange, Lane, Next, Store, Tenant, decode,
         decode_envelope, encode, encode_envelope,
         kinds::{TASK, TASK_DISPATCH},
         needs_polling, with_clock_of,
@@ -109,8 +109,7 @@ pub(in crate::work_queue) struct Dispatch<'a> {
 }
 
 impl<'a> Dispatch<'a> {
-    /// With more items, PostgreSQL takes a slower path.
-    pub(in crate::work_queue) const MAX_TASKS: usize = 200;
+    pub(in crate::work_queue) const MAX_TASKS: usize = BATCH;
     pub(in crate::work_queue) const MAX_BYTES: usize = 4 * 1024 * 1024;
 
     /// `key` is committed together with the records. With middleware, a [`CopyKeeper`](super::CopyKeeper) completes those.

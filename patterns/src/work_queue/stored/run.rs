@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Envelope, Escaped, Headers, Result};
+use postrider_core::{Envelope, Escaped, Headers, Result, sync::lock};
 use tokio::runtime::Handle;
 
 use super::{
@@ -333,10 +333,6 @@ impl Inner {
         self.known().clone_from(&current);
         Ok(current.map(|current| current.record))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Run {

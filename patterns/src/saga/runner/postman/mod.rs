@@ -28,12 +28,12 @@ use super::{
 };
 use crate::{
     saga::Outcome,
-    store::{Changes, Duty, Expected, Item, ItemChange, ItemQuery, Next, kinds::SAGA_MAIL},
+    store::{BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Next, kinds::SAGA_MAIL},
     work_queue::{Tasks, step_task},
 };
 
-/// With more items in a commit, PostgreSQL takes a slower path.
-const ROUND: usize = 190;
+/// A commit also has the state of the saga, and its receipts.
+const ROUND: usize = BATCH - 10;
 const CONCURRENCY: usize = 32;
 
 /// For the signals behind one that finds no room. They follow as soon as that has moved.

@@ -1,9 +1,15 @@
-//! A list that does not keep its values alive.
+//! Locks and lists that the crates of Postrider share. This is not a stable API.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+/// Locks a mutex even if it is poisoned. Its data must stay valid after a panic.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A list of weak references, in insertion order.
 #[derive(Debug)]
-pub(crate) struct WeakList<T>(Mutex<Vec<Weak<T>>>);
+pub struct WeakList<T>(Mutex<Vec<Weak<T>>>);
 
 impl<T> Default for WeakList<T> {
     fn default() -> Self {
@@ -13,19 +19,22 @@ impl<T> Default for WeakList<T> {
 
 impl<T> WeakList<T> {
     fn items(&self) -> MutexGuard<'_, Vec<Weak<T>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
-    pub(crate) fn add(&self, value: &Arc<T>) {
+    /// Appends a value, without keeping it alive.
+    pub fn add(&self, value: &Arc<T>) {
         let mut items = self.items();
-        // Removes dropped values only when the list would grow, so that adding stays cheap.
+        // Dropped values are removed only when the list must grow, so that adding is cheap.
         if items.len() == items.capacity() {
-            items.retain(|known| known.strong_count() > 0);
+            items.retain(|item| item.strong_count() > 0);
         }
         items.push(Arc::downgrade(value));
     }
 
-    pub(crate) fn alive(&self) -> Vec<Arc<T>> {
+    /// Returns the values that have not been dropped.
+    #[must_use]
+    pub fn alive(&self) -> Vec<Arc<T>> {
         self.items().iter().filter_map(Weak::upgrade).collect()
     }
 }
