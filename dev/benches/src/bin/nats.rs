@@ -59,7 +59,7 @@ async fn main() -> Result<(), String> {
         match workload {
             Workload::Backlog => backlog(&url, 10 * args.messages).await,
             Workload::Tasks => {
-                compare(&args, &url, workload, &[TWIN, "RustStream", "apalis"]).await
+                compare(&args, &url, workload, &[TWIN, "RustStream", "apalis"]).await;
             }
             _ => compare(&args, &url, workload, &[LIBRARY]).await,
         }
