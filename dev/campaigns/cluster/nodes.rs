@@ -6,7 +6,7 @@ use postrider::core::Env;
 use serde_json::json;
 use tokio::{process::Command, task::spawn_blocking};
 
-/// The settings that docs/rabbitmq_cluster.md recommends.
+/// The settings that `docs/rabbitmq_cluster.md` recommends.
 pub(crate) const HEARTBEAT_SECONDS: u64 = 3;
 pub(crate) const DISCONNECTED_TIMEOUT_SECONDS: u64 = 8;
 
