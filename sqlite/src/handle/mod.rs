@@ -5,7 +5,7 @@ mod tests;
 
 use std::{fs, ops::Deref, path::Path, sync::Arc, thread, time::Duration};
 
-use postrider_core::{Escaped, Result};
+use postrider_core::{Env, Escaped, Result};
 use rusqlite::{Connection, config::DbConfig};
 
 use crate::{
@@ -245,7 +245,8 @@ impl Drop for Turn {
     fn drop(&mut self) {
         if let Some(began) = self.began {
             let [account] = self.file.notes.read(Note::NextTurn);
-            let account = turns::after_transaction(account, began, now());
+            let account =
+                turns::after_transaction(account, began, now(), Env::system().random_unit());
             self.file.notes.write(Note::NextTurn, [account]);
         }
         if let Some(locks) = lock(&self.file.locks).as_mut() {
