@@ -22,6 +22,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) use self::{backoff::Backoff, conflicts::Conflicts};
 
+/// A search can read all that waits. The pause after it is at least this multiple of its time, to leave room for other work.
+pub(crate) const SEARCH_PAUSE_FACTOR: u32 = 10;
+
+/// The same for a count of the backlog, which is only reported.
+pub(crate) const COUNT_PAUSE_FACTOR: u32 = 100;
+
 /// Erases the type of a task. For each type that is spawned, the compiler generates about 150 functions of Tokio.
 pub(crate) fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
     Box::pin(task)

@@ -14,7 +14,7 @@ use super::{
     buffer::{Batch, Buffer, KeyRead},
 };
 use crate::{
-    background::Backoff,
+    background::{Backoff, SEARCH_PAUSE_FACTOR},
     consumer::{Count, Counters},
     store::{Changes, OutboxQuery, QueuedMessage, Reporter, Store, Tenant, kinds::OUTBOX},
 };
@@ -26,9 +26,6 @@ const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The time from a notification to the next rescan, also if the store needs no polling. Reassigned messages have old IDs.
 const MAX_RESCAN_DELAY: Duration = Duration::from_secs(5);
-
-/// The pause after a rescan or a fruitless scan, relative to the time that it took.
-const RESCAN_PAUSE_FACTOR: u32 = 10;
 
 /// The pause after a scan that has found a few messages, relative to its time, and at most. Without it, each message of a
 /// steady flow would cost a read and two commits, which delay those of its sender.
@@ -230,7 +227,7 @@ impl<'a> Session<'a> {
                 self.next_scan = (!is_full && !page.is_empty()).then(|| now + pause);
                 if page.is_empty() && !query.except_keys.is_empty() {
                     // The store has passed the whole backlog of the excluded keys, and will do so at each poll.
-                    self.next_poll = self.next_poll.max(now + (now - start) * RESCAN_PAUSE_FACTOR);
+                    self.next_poll = self.next_poll.max(now + (now - start) * SEARCH_PAUSE_FACTOR);
                 }
                 self.buffer.add(page, now)
             }
@@ -239,7 +236,7 @@ impl<'a> Session<'a> {
                 *after = (is_full && last_id < self.last_id).then_some(last_id);
                 *took += now - start;
                 if after.is_none() {
-                    *not_before = now + mem::take(took) * RESCAN_PAUSE_FACTOR;
+                    *not_before = now + mem::take(took) * SEARCH_PAUSE_FACTOR;
                 }
                 page.retain(|queued| queued.message.id <= self.last_id);
                 self.buffer.add(page, now)

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::room::{VISITS, WaitingRoom};
 use crate::{
-    background::{Backoff, Failures, boxed},
+    background::{Backoff, Failures, SEARCH_PAUSE_FACTOR, boxed},
     consumer::{Inlet, Obstacle, Settings},
     message::headers,
 };
@@ -27,9 +27,6 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// An instance keeps taking turns for this time after it has last handled a message.
 const TURNS_TIME: Duration = Duration::from_secs(10 * 60);
-
-/// After a turn without a message for this instance, it pauses for this multiple of that turn.
-const PAUSE_FACTOR: u32 = 10;
 
 const SCOUT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(30));
 
@@ -145,7 +142,8 @@ impl Keeper {
             if ready > 0 && (wants_turn || (last_handled.is_some() && now >= next_turn)) {
                 self.take_turn(ready).await?;
                 needs_other = room.state().last_handled.is_none_or(|at| at < now);
-                next_turn = self.now() + (self.now() - now) * PAUSE_FACTOR * needs_other.into();
+                next_turn =
+                    self.now() + (self.now() - now) * SEARCH_PAUSE_FACTOR * needs_other.into();
             }
             if let Some(stuck) =
                 stuck.filter(|_| needs_other && (consumers == 0 || is_handler_wait_set))

@@ -17,14 +17,15 @@ use super::{
     slots::Count,
     storage::{FINISHED, PAGE, UNFINISHED},
 };
-use crate::store::{
-    Backlog, Board, Counting, Item, ItemQuery, Lane, MANY, SagaGroup, Store, StoreFeature,
-    kinds::{FAILING_SAGA, SAGA_MAIL},
-    sagas_up_to_many,
+use crate::{
+    background::COUNT_PAUSE_FACTOR,
+    store::{
+        Backlog, Board, Counting, Item, ItemQuery, Lane, MANY, SagaGroup, Store, StoreFeature,
+        kinds::{FAILING_SAGA, SAGA_MAIL},
+        sagas_up_to_many,
+    },
 };
 
-/// The pause between two counts of the backlog, relative to the time that one takes.
-const COUNT_PAUSE_FACTOR: u32 = 100;
 const MAX_COUNT_PAUSE: Duration = Duration::from_secs(30);
 const LARGE_COUNT_PAUSE: Duration = Duration::from_secs(10);
 

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::{Reading, Sample, Sampler, earlier_handlers::EarlierHandlers};
 use crate::{
-    background::Backoff,
+    background::{Backoff, SEARCH_PAUSE_FACTOR},
     consumer::{Defaults, Gauge},
     schedule::visit_schedules,
     service::{
@@ -22,9 +22,6 @@ use crate::{
 
 /// Instances of the previous release still write during a deploy. Later, there is rarely anything new.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(15 * 60));
-
-/// A search can read all that waits, so the pause is at least this multiple of its time.
-const PAUSE_FACTOR: u32 = 10;
 
 /// Unless a repair is awaited, the pause is at least this for each schedule and task, so many cost no more than few.
 const PAUSE_PER_ITEM: Duration = Duration::from_secs(1);
@@ -83,7 +80,7 @@ impl Sampler {
                     // A repair should show soon.
                     backoff = BACKOFF;
                 }
-                let mut pause = backoff.next_delay().max(start.elapsed() * PAUSE_FACTOR);
+                let mut pause = backoff.next_delay().max(start.elapsed() * SEARCH_PAUSE_FACTOR);
                 if let Ok(problems) = found {
                     has_problems = !problems.is_empty();
                     if problems.iter().all(|it| it.severity == Severity::Notice) {

@@ -27,7 +27,7 @@ pub(super) use self::{
     work::{Progress, ProjectionWork, Work},
 };
 use super::snapshot::Problem;
-use crate::consumer::brief;
+use crate::{background::COUNT_PAUSE_FACTOR, consumer::brief};
 
 /// The pause between two readings. With it, each problem shows within 15 seconds.
 const INTERVAL: Duration = Duration::from_secs(4);
@@ -37,11 +37,10 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Counting takes time in proportion to the work that waits. Above this number, the pauses grow with that time.
 const MANY: u64 = 10_000;
-const PAUSE_FACTOR: u32 = 100;
 
 /// Returns the pause after a reading that has counted this much work. It stays short enough to show problems in time.
 fn pause(usual: Duration, counted: u64, took: Duration) -> Duration {
-    if counted < MANY { usual } else { (took * PAUSE_FACTOR).clamp(usual, usual * 5 / 2) }
+    if counted < MANY { usual } else { (took * COUNT_PAUSE_FACTOR).clamp(usual, usual * 5 / 2) }
 }
 
 /// What a loop has last found.

@@ -45,21 +45,22 @@ impl Sampler {
                 part: relay.as_ref().map(|(part, _)| part.clone()),
                 ..Problem::new(severity, ProblemKind::Outbox, message)
             };
-            let unreadable = |error| problem(Severity::Degraded, format!("the outbox cannot be read: {error}"));
+            let unreadable =
+                |error| problem(Severity::Degraded, format!("the outbox cannot be read: {error}"));
             let (mut oldest, mut has_messages) = (None::<(u64, Instant)>, false);
             loop {
                 let start = env.now();
                 let Some(status) = read(status(&board, &tenant), &output, &unreadable).await else {
                     // No relay could work meanwhile.
-                                        (oldest, has_messages) = (None, false);
-
+                    (oldest, has_messages) = (None, false);
                     sleep(INTERVAL).await;
                     continue;
                 };
                 let OutboxStatus { waiting, unpublished, .. } = status;
                 let (now, time, had_messages) = (env.now(), env.timestamp(), has_messages);
                 has_messages = waiting > 0;
-                let first_seen = |id| oldest.filter(|(earlier, _)| *earlier == id).unwrap_or((id, now));
+                let first_seen =
+                    |id| oldest.filter(|(earlier, _)| *earlier == id).unwrap_or((id, now));
                 oldest = status.oldest_id.map(first_seen);
                 let standstill = oldest.map_or(Duration::ZERO, |(_, since)| now - since);
                 // A message that an operator has returned to the outbox is old, but has not waited.
@@ -68,15 +69,21 @@ impl Sampler {
                 let stays = (standstill >= MAX_STANDSTILL || age > MAX_AGE).then(|| {
                     let messages = counted(waiting, "message waits", "messages wait");
                     let cause = cause(&status, relay.as_ref().map(|(_, gauge)| gauge), time);
-                    let message = format!("{messages} in the outbox, the oldest for {} seconds{cause}", age.as_secs());
+                    let message = format!(
+                        "{messages} in the outbox, the oldest for {} seconds{cause}",
+                        age.as_secs()
+                    );
                     problem(Severity::Degraded, message)
                 });
                 let set_aside = (unpublished > 0).then(|| {
                     let messages = counted(unpublished, "message", "messages");
-                    let message = format!("{messages} of the outbox could not be published; see `postrider messages list`");
+                    let advice = "see `postrider messages list`";
+                    let message =
+                        format!("{messages} of the outbox could not be published; {advice}");
                     problem(Severity::Notice, message)
                 });
-                let outbox = OutboxSnapshot { waiting, oldest_age_seconds: age.as_secs(), unpublished };
+                let outbox =
+                    OutboxSnapshot { waiting, oldest_age_seconds: age.as_secs(), unpublished };
                 output.send_replace(Reading::new(outbox, stays.into_iter().chain(set_aside)));
                 sleep(pause(INTERVAL, waiting + unpublished, now - start)).await;
             }
