@@ -102,7 +102,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "A step of a saga of {{ $labels.service }} keeps failing"
+          summary: "A step of a saga of {{ $labels.service }} keeps failing or needs help"
           description: "`postrider status` shows the saga and the error."
 
       - alert: PostriderWorkWaits

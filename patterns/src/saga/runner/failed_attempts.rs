@@ -38,7 +38,7 @@ pub struct FailedAttempts {
     is_slow: bool,
     /// Whether the step waits, and the error says why.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_wait: bool,
+    pub(crate) is_wait: bool,
 }
 
 impl FailedAttempts {

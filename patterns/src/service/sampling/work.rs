@@ -148,7 +148,11 @@ async fn follow_sagas(part: &str, sagas: &SagaWatch, env: &Env, output: &Output<
 }
 
 fn describe_saga(saga: &SagaInfo) -> String {
-    let state = if saga.status == SagaStatus::Stuck { "is stuck" } else { "keeps failing" };
+    let state = match &saga.failing {
+        _ if saga.status == SagaStatus::Stuck => "is stuck",
+        Some(step) if step.is_wait => "needs help",
+        _ => "keeps failing",
+    };
     let cause = brief(saga.trouble().unwrap_or_default());
     format!("saga '{}' ({}) {state}: {cause}", saga.id, saga.name)
 }
