@@ -37,7 +37,7 @@ use tokio::{
 
 use self::{
     own_server::{OwnServer, url_of},
-    points::CRASHES,
+    points::crashes_without_the_relay,
     processes::{Campaign, Remaining, keep_running, run_child},
     program::Program,
     services::{Service, inventory::MAX_CDS_PER_ORDER, messages::Order, payment::MAX_PRICE},
@@ -55,8 +55,8 @@ const MAX_RUNNING: usize = 150;
 /// Longer than the leases of crashed processes.
 const MAX_WAIT: Duration = Duration::from_secs(120);
 
-/// The additional time until all crashes have happened.
-const MAX_TIME: Duration = Duration::from_secs(10 * 60);
+/// The additional time until all crashes have happened. Below the limit of nextest, so that a failure names the missing ones.
+const MAX_TIME: Duration = Duration::from_secs(8 * 60);
 
 mod tag_campaign {
     use super::*;
@@ -116,11 +116,7 @@ mod tag_campaign {
             "crash::tag_campaign::crash_campaign_on_nats",
             format!("sqlite:{}", folder.path().join("shop.db").display()),
         );
-        run_campaign(
-            Campaign { test, program: Program(0), broker: host.program_url(), store },
-            &[],
-        )
-        .await;
+        run_campaign(Campaign::new(test, &host.program_url(), &store), &[]).await;
     }
 
     mod tag_slow {
@@ -136,8 +132,10 @@ mod tag_campaign {
             with_database(async |url| {
                 // They create the tables, which today's services migrate under them.
                 let mut released = released::start(&url).await;
+                let crashes = crashes_without_the_relay();
+                let campaign = Campaign { crashes, ..Campaign::new(TEST, &url, &url) };
                 tokio::select! {
-                    () = run_with_one_database(TEST, &url) => {}
+                    () = run_campaign(campaign, &[]) => {}
                     ended = released.join_next() => panic!("a released service has failed: {ended:?}"),
                 }
                 released.shutdown().await;
@@ -208,13 +206,13 @@ async fn wait_for_finished_sagas(store: &Arc<dyn Store>, count: usize) {
 /// Runs on RabbitMQ. `servers` are the versions in `scripts/brokers`.
 async fn run(test: &'static str, store: String, program: Program, servers: &[&str]) {
     let host = VirtualHost::new(Protocol::Amqp091).await;
-    run_campaign(Campaign { test, program, broker: host.program_url(), store }, servers).await;
+    run_campaign(Campaign { program, ..Campaign::new(test, &host.program_url(), &store) }, servers)
+        .await;
     host.remove().await;
 }
 
 async fn run_with_one_database(test: &'static str, url: &str) {
-    let (broker, store) = (url.to_owned(), url.to_owned());
-    run_campaign(Campaign { test, program: Program(0), broker, store }, &[]).await;
+    run_campaign(Campaign::new(test, url, url), &[]).await;
 }
 
 async fn run_campaign(campaign: Campaign, servers: &[&str]) {
@@ -222,7 +220,7 @@ async fn run_campaign(campaign: Campaign, servers: &[&str]) {
     let store = retry(async || postrider::store(&campaign.store).await).await;
     let program = campaign.program;
 
-    let (remaining, _) = watch::channel(CRASHES.to_vec());
+    let (remaining, _) = watch::channel(campaign.crashes.clone());
     let (stop, _) = watch::channel(false);
     let mut services = JoinSet::new();
     for service in Service::ALL {
