@@ -53,7 +53,9 @@ impl Database {
     pub(super) async fn reserve(connect: Connect) -> Result<Arc<Self>> {
         let (sender, receiver) = oneshot::channel();
         let hold = move || {
-            let runtime = Builder::new_current_thread().enable_all().build();
+            // Without the name, each test would wait until an idle thread for blocking calls has ended.
+            let runtime =
+                Builder::new_current_thread().thread_name(HARNESS_THREAD).enable_all().build();
             runtime.expect("a runtime").block_on(async {
                 let (reserved, released) = oneshot::channel();
                 match Self::prepare(connect, reserved).await {
