@@ -81,6 +81,15 @@ async fn race(saga: Saga, Race(time): Race) -> Result<(), HandlerError> {
     }
 }
 
+/// Gives its child so many milliseconds.
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("hurry")]
+struct Hurry(u32);
+
+async fn hurry(saga: Saga, Hurry(time): Hurry) -> Result<(), HandlerError> {
+    saga.child(&Work(10)).timeout(time * MILLISECOND).await
+}
+
 #[derive(Serialize, Deserialize, Saga)]
 #[saga("pair")]
 struct Pair(u32);
@@ -162,7 +171,8 @@ impl World {
         let store = HookedStore::new(&plain, Observer { fault, ..Observer::default() });
         let (post, log) = (client(store.clone()), Log::default());
         let service = post.service("flows").state(log.clone()).saga_fn(family).saga_fn(work);
-        let service = service.saga_fn(boss).saga_fn(race).saga_fn(pair).start().await.unwrap();
+        let service =
+            service.saga_fn(boss).saga_fn(race).saga_fn(pair).saga_fn(hurry).start().await.unwrap();
         Self { post, other: client(plain), store, log, _service: service }
     }
 
@@ -247,6 +257,16 @@ async fn the_end_of_a_child_does_not_overtake_a_committed_signal() {
     sleep(9 * MILLISECOND).await;
     other.commit(other.saga::<Race>("1").signal_on_commit(&Stop).await.unwrap()).await.unwrap();
     assert_eq!(code(in_time(post.saga::<Race>("1").result()).await), "STOPPED");
+}
+
+/// A shared commit stores the end later, and perhaps after the deadline.
+#[tokio::test(start_paused = true)]
+async fn a_child_commits_its_own_end_shortly_before_the_deadline() {
+    for (time, has_letter) in [(4_000, true), (60_000, false)] {
+        let World { post, store, .. } = &World::start(Fault::None).await;
+        in_time(post.saga("1").run(&Hurry(time))).await.unwrap();
+        assert_eq!(store.count("claim") > 0, has_letter, "{time}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
