@@ -1,7 +1,7 @@
 //! What a *twin* adds to a bare client, so that its tasks have the guarantees of Postrider's.
 //!
 //! A task has an ID, a type and a time. A worker decodes each task on its own, and runs several handlers at once. It renews the
-//! leases of its tasks, retries a failure or a panic later, and sets aside what it cannot handle.
+//! leases of its tasks, retries a failure or a panic later, and sets aside a task that it cannot handle.
 
 use std::{
     collections::HashMap,
@@ -23,7 +23,7 @@ pub const TYPE: &str = "job";
 const CONCURRENCY: usize = 16;
 const MAX_ATTEMPTS: i64 = 5;
 
-/// What is sent beside the body of a task.
+/// The headers of a task.
 #[derive(Serialize, Deserialize)]
 pub struct Properties {
     pub id: Uuid,

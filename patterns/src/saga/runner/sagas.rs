@@ -166,7 +166,7 @@ impl Sagas {
 
     /// Sets the time after which finished sagas are deleted. A new saga can then have the same ID. Default: 30 days.
     ///
-    /// More than 1,000 years, such as `Duration::MAX`, mean "never".
+    /// A child stays as long as its parent can undo it. More than 1,000 years, such as `Duration::MAX`, mean "never".
     pub const fn retention(mut self, retention: Duration) -> Self {
         self.options.retention = retention;
         self
