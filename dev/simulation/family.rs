@@ -87,7 +87,10 @@ async fn race(saga: Saga, Race(time): Race) -> Result<(), HandlerError> {
 struct Hurry(u32);
 
 async fn hurry(saga: Saga, Hurry(time): Hurry) -> Result<(), HandlerError> {
-    saga.child(&Work(10)).timeout(time * MILLISECOND).await
+    tokio::select! {
+        done = saga.child(&Work(10)) => done,
+        _ = saga.sleep(time * MILLISECOND) => Err(HandlerError::rejected("LATE", "no")),
+    }
 }
 
 #[derive(Serialize, Deserialize, Saga)]

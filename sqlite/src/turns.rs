@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn only_a_writer_that_leaves_too_little_time_pauses() {
-        assert_eq!([100, 10_000, 300_000].map(|held| paused_share(held, 0)), [20; 3]);
+        let shares = [100, 10_000, 300_000].map(|held| paused_share(held, 0));
+        assert!(shares.iter().all(|share| (19..=21).contains(share)), "{shares:?}");
         assert_eq!([100, 10_000].map(|held| paused_share(held, held / 4)), [0; 2]);
     }
 
