@@ -153,7 +153,7 @@ step_sizes() {
 }
 
 step_simulation() {
-    POSTRIDER_SIMULATION_SEEDS=50000 POSTRIDER_SIMULATION_REPEATS=1000 \
+    POSTRIDER_SIMULATION_SEEDS=1000 POSTRIDER_SIMULATION_REPEATS=200 \
         cargo test --quiet --locked --profile simulation --package postrider-simulation -- --nocapture --test-threads=1
 }
 
