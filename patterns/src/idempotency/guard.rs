@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use postrider_core::Env;
+
 use super::{Claim, ClaimStatus, IdempotencyKey, IdempotencyStore, StoredReply, Withdrawal};
 use crate::{
     background::Backoff,
@@ -36,7 +38,12 @@ impl<'a> ClaimGuard<'a> {
     pub(crate) async fn try_acquire(&mut self) -> Result<ClaimStatus, HandlerError> {
         // If this future is dropped, the store may already have the claim.
         self.releases_on_drop = true;
-        let status = self.store.claim(&self.claim, LEASE).await;
+        let asked = Env::system().now();
+        let mut status = self.store.claim(&self.claim, LEASE).await;
+        // After a late answer, the lease could end before its first renewal, or has ended already.
+        if matches!(status, Ok(ClaimStatus::Claimed)) && asked.elapsed() >= LEASE / 3 {
+            status = self.store.claim(&self.claim, LEASE).await;
+        }
         self.releases_on_drop = matches!(status, Ok(ClaimStatus::Claimed) | Err(_));
         status
     }
@@ -127,12 +134,16 @@ pub(crate) async fn withdraw(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
+    use async_trait::async_trait;
+    use postrider_core::sync::lock;
     use tokio::time::sleep;
 
     use super::*;
     use crate::idempotency::{IdempotencyKey, InMemoryIdempotencyStore};
 
-    fn guard(store: &InMemoryIdempotencyStore, owner: u128) -> ClaimGuard<'_> {
+    fn guard(store: &dyn IdempotencyStore, owner: u128) -> ClaimGuard<'_> {
         let key = IdempotencyKey::new(["test", "key"]);
         ClaimGuard::new(store, Claim::new(key, uuid::Uuid::from_u128(owner)))
     }
@@ -150,6 +161,48 @@ mod tests {
         };
         let ((), stored) = tokio::join!(complete, second.acquire());
         assert_eq!(stored.unwrap(), Some(reply));
+    }
+
+    /// Delays its answer to the first claim.
+    #[derive(Debug)]
+    struct Late(InMemoryIdempotencyStore, Mutex<Option<Duration>>);
+
+    #[async_trait]
+    impl IdempotencyStore for Late {
+        async fn claim(&self, claim: &Claim, lease: Duration) -> Result<ClaimStatus, HandlerError> {
+            let status = self.0.claim(claim, lease).await;
+            let delay = lock(&self.1).take();
+            sleep(delay.unwrap_or_default()).await;
+            status
+        }
+
+        async fn complete(&self, _: &Claim, _: Option<StoredReply>) -> Result<(), HandlerError> {
+            Ok(())
+        }
+
+        fn release(&self, _: &Claim, _: bool) {}
+
+        fn forget(&self, _: &Claim) {}
+
+        async fn withdraw(&self, key: IdempotencyKey) -> Result<Withdrawal, HandlerError> {
+            self.0.withdraw(key).await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_answer_does_not_let_two_handlers_run() {
+        const SECOND: Duration = Duration::from_secs(1);
+        for (delay, first_wins) in [(9 * SECOND, true), (12 * SECOND, false)] {
+            let store = Late(InMemoryIdempotencyStore::default(), Some(delay).into());
+            let (mut first, mut second) = (guard(&store, 1), guard(&store, 2));
+            let later = async {
+                sleep(LEASE + SECOND).await;
+                second.try_acquire().await
+            };
+            let (first, second) = tokio::join!(first.try_acquire(), later);
+            let winners = [first, second].map(|it| it.unwrap() == ClaimStatus::Claimed);
+            assert_eq!(winners, [first_wins, !first_wins], "{delay:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
