@@ -1,7 +1,7 @@
 //! The saga function, which interprets a program.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{Arc, Mutex},
 };
 
@@ -63,16 +63,23 @@ pub(super) async fn run(world: Arc<World>, saga: Saga, run: Run) -> Outcome {
     Ok(kept)
 }
 
+/// A sender that was down for longer may repeat a signal.
+const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
 /// Records the signals of other sagas in the ledger.
 pub(super) async fn account(world: Arc<World>, saga: Saga) -> Outcome<()> {
-    let mut known = BTreeSet::new();
+    // Until when each key must not arrive again. After its undo, it never may.
+    let mut known = BTreeMap::new();
     loop {
         let (booking, _) = saga.receive().await;
         match booking {
             Booking::Do(Job { key, work }) => {
-                if !known.insert(key.clone()) {
-                    world
-                        .report(EACH_INPUT_ONCE, format!("{key} is repeated, or follows its undo"));
+                if let Some(until) = known.insert(key.clone(), Some(saga.now() + RECEIPT_TIME)) {
+                    if until.is_none_or(|until| saga.now() < until) {
+                        let why = format!("{key} is repeated, or follows its undo");
+                        world.report(EACH_INPUT_ONCE, why);
+                    }
+                    continue;
                 }
                 let mut ledger = world.ledger();
                 let effect = ledger.effect(&key);
@@ -81,7 +88,7 @@ pub(super) async fn account(world: Arc<World>, saga: Saga) -> Outcome<()> {
             }
             Booking::Undo(key) => {
                 world.ledger().effect(&key).undos.insert(key.clone(), saga.now());
-                known.insert(key);
+                known.insert(key, None);
             }
         }
     }

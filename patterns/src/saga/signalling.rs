@@ -10,7 +10,7 @@ use crate::{codec::to_json_value, error::HandlerError};
 
 impl Saga {
     /// Sends a signal to another saga with the same store and tenant, once. The step ends when the signal is stored, and
-    /// does not wait for a reply.
+    /// does not wait for a reply. A repeat after a crash is recognised for 7 days.
     ///
     /// It is retried like a [call](Self::call), also while the other saga has no room for the signal. It is rejected with
     /// the code `NOT_FOUND` if that saga has ended, or does not exist and [cannot be started](Step::or_start).
