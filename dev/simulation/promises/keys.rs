@@ -45,9 +45,14 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
                 || (is_joined && it.has(Feature::UntilStarted) && it.customer == item.customer)
         });
         // A submission that has failed with `Unknown` has no ID, and so no record here.
+        let is_unknown = |it: &Item| {
+            case.sent(Kind::Task)
+                .any(|(of, sent)| of.number == it.number && sent.answer == Answer::Unknown)
+        };
         let is_dead = |it: &Item| case.reports.dead_letter(it.number, Role::Worker).is_some();
         let tasks: Vec<_> = peers.clone().filter_map(|it| case.record(it)).collect();
         if tasks.is_empty()
+            || peers.clone().any(is_unknown)
             || peers.any(is_dead)
             || tasks
                 .iter()
@@ -122,7 +127,10 @@ pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {
             && others.all(|(_, (_, other))| other.is_accepted() && other.precedes(sent));
         let status = case.record(item).map(|task| task.status);
         let is_over = matches!(status, Some(StoredStatus::Done | StoredStatus::Duplicate));
-        let holds = !is_last || !is_over || runs(item).any(|run| run.has_worked());
+        // The payload of a duplicate runs as another task, which may fail.
+        let has_failed = status == Some(StoredStatus::Duplicate)
+            && case.reports.dead_letter(item.number, Role::Worker).is_some();
+        let holds = !is_last || !is_over || has_failed || runs(item).any(|run| run.has_worked());
         case.require(holds, "the last payload has not run", &[item])?;
     }
     Ok(())
