@@ -5,7 +5,7 @@ use std::time::Duration;
 use postrider_core::{
     Address, Binding,
     Capability::{QueueCounts, TemporaryQueues},
-    Envelope, Exchange, Message, Publisher, Queue, Topology, TransportEvent, Verdict,
+    Envelope, Exchange, Message, Publisher, Queue, Topology, Transport, TransportEvent, Verdict,
 };
 use tokio::time;
 
@@ -44,6 +44,15 @@ fn auto_delete(ctx: &TestContext) -> (Address, Topology) {
     (Address::exchange(exchange, "order.created"), topology)
 }
 
+/// On a busy broker, the connection is ready before its queues are restored.
+async fn wait_for_resources(ctx: &TestContext, transport: &dyn Transport) {
+    ctx.eventually("no resource is missing", async || {
+        let missing = transport.health().missing;
+        if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
+    })
+    .await;
+}
+
 async fn restores_auto_delete_queue_and_exchange(ctx: TestContext) {
     let victim = ctx.connect().await;
     let (address, topology) = auto_delete(&ctx);
@@ -52,8 +61,7 @@ async fn restores_auto_delete_queue_and_exchange(ctx: TestContext) {
     let mut reader = ctx.consume_on(&victim.transport, &topology.queues[0].name, 10).await;
     for epoch in 2..=4 {
         ctx.reconnect(&victim, epoch).await;
-        // On a busy broker, the queue is restored later than the connection.
-        ctx.wait_until_ready(&victim.transport).await;
+        wait_for_resources(&ctx, &*victim.transport).await;
         let event = Envelope::new(address.clone(), Message::new(epoch.to_string()));
         ctx.publish_envelopes([event]).await;
         reader.next_after_loss(&epoch.to_string()).await.ack();
@@ -84,6 +92,7 @@ async fn restores_queue_that_expired_while_disconnected(ctx: TestContext) {
     .await;
     proxy.heal();
     ctx.wait_for_restored(&mut events, 2).await;
+    wait_for_resources(&ctx, &*victim.transport).await;
     let address = Address::exchange(exchange, "order.created");
     ctx.publish_envelopes([Envelope::new(address, Message::new("after"))]).await;
     reader.next_after_loss("after").await.ack();
