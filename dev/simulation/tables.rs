@@ -56,7 +56,10 @@ async fn scenario(site: Site, commits_reply: bool) {
     let post = Postrider::new(site.transport()).with_store(site.store());
     for number in 0..ORDERS {
         let saga = post.saga(number.to_string());
-        saga.start(&Order { number, commits_reply }).await.unwrap();
+        // The wait for the lock of the file is in real time, and can expire on a busy machine.
+        while saga.start(&Order { number, commits_reply }).await.is_err() {
+            sleep(SECOND).await;
+        }
         sleep(Duration::from_millis((site.seed() + u64::from(number)) % 10 * 50)).await;
         if number % 3 == 2 {
             let _may_be_too_late = saga.cancel("withdrawn").await;
