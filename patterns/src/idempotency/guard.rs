@@ -134,14 +134,17 @@ pub(crate) async fn withdraw(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use async_trait::async_trait;
     use postrider_core::sync::lock;
     use tokio::time::sleep;
 
     use super::*;
-    use crate::idempotency::{IdempotencyKey, InMemoryIdempotencyStore};
+    use crate::{
+        idempotency::{DurableIdempotencyStore, IdempotencyKey, InMemoryIdempotencyStore},
+        store::{InMemoryStore, Store},
+    };
 
     fn guard(store: &dyn IdempotencyStore, owner: u128) -> ClaimGuard<'_> {
         let key = IdempotencyKey::new(["test", "key"]);
@@ -165,7 +168,7 @@ mod tests {
 
     /// Delays its answer to the first claim.
     #[derive(Debug)]
-    struct Late(InMemoryIdempotencyStore, Mutex<Option<Duration>>);
+    struct Late(DurableIdempotencyStore, Mutex<Option<Duration>>);
 
     #[async_trait]
     impl IdempotencyStore for Late {
@@ -193,7 +196,8 @@ mod tests {
     async fn a_late_answer_does_not_let_two_handlers_run() {
         const SECOND: Duration = Duration::from_secs(1);
         for (delay, first_wins) in [(9 * SECOND, true), (12 * SECOND, false)] {
-            let store = Late(InMemoryIdempotencyStore::default(), Some(delay).into());
+            let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(Env::simulated(1)));
+            let store = Late(DurableIdempotencyStore::new(&store), Some(delay).into());
             let (mut first, mut second) = (guard(&store, 1), guard(&store, 2));
             let later = async {
                 sleep(LEASE + SECOND).await;
