@@ -19,6 +19,7 @@ mod scenario;
 mod sender;
 mod shop;
 mod tables;
+mod takeover;
 
 use std::{
     env,

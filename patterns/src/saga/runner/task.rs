@@ -261,7 +261,7 @@ impl Task<'_> {
             return Ok(Err(Interruption::Released));
         };
         self.saga.set_caught_up(CaughtUp { until, has_more_signals });
-        Ok(self.receive(&item).map(|()| TimeDelta::zero()))
+        Ok(self.receive_if_current(&item).await?.map(|()| TimeDelta::zero()))
     }
 
     /// Releases a saga that only waits, unless something other than a step may wake it.
@@ -303,7 +303,10 @@ impl Task<'_> {
     async fn update(&mut self, update: Update) -> Result<(), Interruption> {
         match update {
             Update::None => Ok(()),
-            Update::Item(item) => self.receive(&item),
+            // No second notification would follow, so the saga is loaded again after an error.
+            Update::Item(item) => {
+                self.receive_if_current(&item).await.unwrap_or(Err(Interruption::Changed))
+            }
             // It may be missing because it was just stored.
             Update::Missing => self.refresh().await.unwrap_or(Ok(())),
         }
@@ -358,9 +361,22 @@ impl Task<'_> {
         let Some(item) = self.instance.find_own_item(&self.slot.saga_id).await? else {
             return Ok(Err(Interruption::Released));
         };
+        self.receive_after_journal(&item).await
+    }
+
+    /// After several changes, another instance may have continued the saga. This copy would drop the results of its new steps.
+    async fn receive_if_current(&mut self, item: &Item) -> Result<Result<(), Interruption>> {
+        match self.saga.stored_version().is_some_and(|version| item.version > version + 1) {
+            true => Box::pin(self.receive_after_journal(item)).await,
+            false => Ok(self.receive(item)),
+        }
+    }
+
+    /// Receives the item, unless the journal has entries that this copy lacks.
+    async fn receive_after_journal(&mut self, item: &Item) -> Result<Result<(), Interruption>> {
         let (journal, next) = (self.saga.info().journal(), self.saga.stored_entries() + 1);
         let has_next = !self.instance.store.journal(&journal, next, 1).await?.is_empty();
-        Ok(if has_next { Err(Interruption::Changed) } else { self.receive(&item) })
+        Ok(if has_next { Err(Interruption::Changed) } else { self.receive(item) })
     }
 
     fn receive(&mut self, item: &Item) -> Result<(), Interruption> {
