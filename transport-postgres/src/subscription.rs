@@ -38,6 +38,9 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(500);
 const MAX_HINDERED_PAUSE: Duration = Duration::from_millis(100);
 
+const TAKE: &str =
+    "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+
 /// Claims beyond the prefetch would let a queue exceed its limits, and a crash counts as a failure of them all.
 const ALLOWS_GROWTH: &str =
     "select from postrider_broker.queues q where id = $1 and not postrider_broker.is_limited(q)
@@ -56,6 +59,8 @@ struct Progress {
     has_returned: bool,
     has_failed: bool,
     has_reported_cancel: bool,
+    /// Whether the connection has run [`TAKE`].
+    is_prepared: bool,
 }
 
 pub(crate) struct Subscription {
@@ -334,7 +339,12 @@ impl Subscription {
         let shares = progress.leaving_some_since.is_none_or(|since| now < since + PATIENCE);
         let has_returned = progress.has_returned
             || request.returned.iter().any(|(_, it)| !matches!(it, Settlement::Reject { .. }));
-        let take = self.take(request, shares, has_returned);
+        // The first claim prepares the statement that also settles, so that no acknowledgement waits for that round trip.
+        let sql = match progress.is_prepared && self.is_light(request) {
+            true => single::TAKE,
+            false => TAKE,
+        };
+        let take = self.take(sql, request, shares, has_returned);
         let rows = if progress.has_failed {
             self.session.turn(Lane::Consuming).await.take(Box::pin(take)).await
         } else {
@@ -343,6 +353,7 @@ impl Subscription {
         let claimed = rows.as_ref().map_or(0, |it| it.len().saturating_sub(1));
         progress.claim_limit.adapt(claimed, self.session.env.now() - now);
         if let Some((outlook, claimed)) = rows?.split_last() {
+            progress.is_prepared = true;
             let now = self.session.env.now();
             self.buffer(claimed, now);
             let more_in = outlook.get::<_, Option<i64>>("more_in");
@@ -381,8 +392,19 @@ impl Subscription {
         Ok(None)
     }
 
+    /// Whether [`single::TAKE`] suits the request.
+    fn is_light(&self, request: &Request) -> bool {
+        request.acknowledged.is_empty()
+            && request.returned.is_empty()
+            && request.wanted > 0
+            && single::is_worthwhile(&self.session)
+            // During a long transaction, each look at the queue is slow.
+            && !self.session.is_hindered.load(Ordering::Relaxed)
+    }
+
     async fn take(
         &self,
+        sql: &str,
         request: &Request,
         shares: bool,
         has_returned: bool,
@@ -417,18 +439,6 @@ impl Subscription {
             &shares,
             &has_returned,
         ];
-        // During a long transaction, each look at the queue is slow.
-        let is_single = request.acknowledged.is_empty()
-            && returned.is_empty()
-            && request.wanted > 0
-            && single::is_worthwhile(&self.session)
-            && !self.session.is_hindered.load(Ordering::Relaxed);
-        let sql = match is_single {
-            true => single::TAKE,
-            false => {
-                "select * from postrider_broker.take($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
-            }
-        };
         self.session.attempt(Lane::Consuming, sql, &values).await
     }
 
