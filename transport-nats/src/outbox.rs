@@ -357,6 +357,7 @@ impl Outbox {
             return self.finish(state, &copy, &Verdict::Accepted);
         }
         let answer = Answer::parse(payload);
+        let is_passing = answer.as_ref().is_some_and(Answer::is_passing);
         let verdict = match (
             answer.as_ref().and_then(|it| Some((it.code(), it.refusal()?))),
             copy.stream(&self.link),
@@ -364,7 +365,7 @@ impl Outbox {
             (Some((code, why)), _) if code::TOO_LARGE.contains(&code) => {
                 Verdict::TooLarge(why.to_owned().into())
             }
-            (Some((code, why)), stream) if !code::PASSING.contains(&code) => Verdict::Rejected(
+            (Some((code, why)), stream) if !is_passing => Verdict::Rejected(
                 with_advice(
                     &format!("{why} in {}", stream.as_deref().unwrap_or(copy.subject())),
                     code,

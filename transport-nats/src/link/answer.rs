@@ -16,7 +16,7 @@ pub(crate) mod code {
     pub(crate) const TOO_LARGE: [u64; 2] = [10_054, 10_097];
     pub(crate) const WRONG_SEQUENCE: [u64; 2] = [10_071, 10_164];
     /// No leader, no replica, too many requests, or an equal message in progress.
-    pub(crate) const PASSING: [u64; 5] = [10_008, 10_118, 10_119, 10_167, 10_158];
+    pub(super) const PASSING: [u64; 5] = [10_008, 10_118, 10_119, 10_167, 10_158];
 }
 
 /// Returns the setting that helps against an error.
@@ -63,6 +63,12 @@ impl Answer {
         self.0["error"]["description"].as_str()
     }
 
+    /// Whether it is an error that ends by itself, so that the request should be repeated.
+    pub(crate) fn is_passing(&self) -> bool {
+        // In NATS 2.12, a leader that has just stepped down refuses a message without a code.
+        code::PASSING.contains(&self.code()) || self.refusal() == Some("raft: not leader")
+    }
+
     pub(crate) fn value(self) -> Result<Value> {
         let Some(why) = self.refusal() else { return Ok(self.0) };
         let kind = match self.code() {
@@ -97,4 +103,19 @@ pub(crate) fn denied(subject: &str) -> Error {
 
 pub(crate) fn count(value: &Value) -> u64 {
     value.as_u64().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_change_of_the_leader_passes_but_a_full_disk_does_not() {
+        let passes = |error: Value| Answer(json!({ "error": error })).is_passing();
+        assert!(passes(json!({ "code": 503, "description": "raft: not leader" })));
+        assert!(passes(json!({ "code": 503, "err_code": 10_008, "description": "unavailable" })));
+        assert!(!passes(json!({ "code": 503, "description": "no space left on device" })));
+    }
 }

@@ -69,7 +69,7 @@ impl Link {
             tokio::select! {
                 biased;
                 Some(reply) = attempts.next() => match reply.ok().and_then(|it| Answer::parse(&it.payload)) {
-                    Some(answer) if !code::PASSING.contains(&answer.code()) => return Ok(answer),
+                    Some(answer) if !answer.is_passing() => return Ok(answer),
                     _ => next = next.min(self.env.deadline(Duration::from_millis(200))),
                 },
                 Ok(denial) = denials.recv() => if denial.eq_ignore_ascii_case(subject) {
