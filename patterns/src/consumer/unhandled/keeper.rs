@@ -30,8 +30,8 @@ const TURNS_TIME: Duration = Duration::from_secs(10 * 60);
 
 const SCOUT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(4), Duration::from_secs(30));
 
-/// A scout is back in the room after this time.
-pub(super) const SCOUT_TIME: Duration = Duration::from_secs(10);
+/// A scout is back in the room at this time after its latest visit here.
+const SCOUT_TIME: Duration = Duration::from_secs(10);
 
 /// If this many polls in a row find a consumer, it is handling messages. Fetching a scout takes less time.
 const TURN_LOOKS: u32 = 4;

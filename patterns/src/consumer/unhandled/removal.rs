@@ -7,11 +7,14 @@ use postrider_core::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::keeper::SCOUT_TIME;
+use super::room;
 use crate::message::headers::VISITS;
 
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// A scout has made all its visits after this time. NATS can extend the delay before each one to 250 ms.
+const TOUR_TIME: Duration = Duration::from_millis(400 * room::VISITS.unsigned_abs());
 
 /// A scout that was between two visits is in its queue after this time.
 const ARRIVAL_TIME: Duration = Duration::from_secs(1);
@@ -74,7 +77,7 @@ impl<'a> Removal<'a> {
             if is_alone && queue.ready + queue.unsettled.unwrap_or(0) == 0 {
                 calm += env.now() - start;
                 let is_empty = [queue.unsettled, queue.delayed, room.unsettled] == [Some(0); 3];
-                if (is_empty || calm >= SCOUT_TIME) && !has_drained {
+                if (is_empty || calm >= TOUR_TIME) && !has_drained {
                     return Ok(None);
                 }
             }
