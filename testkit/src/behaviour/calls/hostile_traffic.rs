@@ -58,7 +58,9 @@ pub(crate) async fn run(ctx: TestContext, duration: Duration) {
         naming.task_queue(Mail::TYPE),
     ];
     for queue in &queues[1..] {
-        let topology = Topology::new().queue(Queue::durable(queue.clone()));
+        // A random type can be well formed, and then waits for a handler.
+        let unhandled = Queue::durable(format!("{queue}.postrider.unhandled"));
+        let topology = Topology::new().queue(Queue::durable(queue.clone())).queue(unhandled);
         ctx.remove_later(topology.and(dead_letter_topology(&naming, queue)));
     }
     for exchange in [naming.event_exchange(), naming.task_exchange(Mail::TYPE)] {
