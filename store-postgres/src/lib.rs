@@ -10,8 +10,8 @@
 //!
 #![cfg_attr(feature = "live-broker", doc = " ```")]
 #![cfg_attr(not(feature = "live-broker"), doc = " ```no_run")]
-//! use postrider_patterns::{Event, EventBus, HandlerError, Store};
-//! use postrider_store_postgres::{PostgresStore, to_json};
+//! use postrider::{Event, EventBus, HandlerError, Store};
+//! use postrider::postgres::{PostgresStore, to_json};
 //! use serde::{Deserialize, Serialize};
 //! use sqlx::PgPool;
 //!
@@ -63,8 +63,8 @@
 #![cfg_attr(not(feature = "live-broker"), doc = " ```no_run")]
 //! use std::sync::Arc;
 //!
-//! use postrider_patterns::{Context, HandlerError, RpcServer, Store};
-//! use postrider_store_postgres::{PostgresStore, to_json};
+//! use postrider::{Context, HandlerError, RpcServer, Store};
+//! use postrider::postgres::{PostgresStore, to_json};
 //! use sqlx::PgPool;
 //! # use postrider_core::Transport;
 //! # use postrider_patterns::RpcClient;

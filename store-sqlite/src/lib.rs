@@ -4,9 +4,11 @@
 //!
 //! # Example: write your own tables and publish an event, or do neither
 //!
+//! This example uses rusqlite. With sqlx, prefer `Postrider::in_transaction` of the crate `postrider`.
+//!
 //! ```
-//! use postrider_patterns::{Event, EventBus, HandlerError, Store};
-//! use postrider_store_sqlite::SqliteStore;
+//! use postrider::{Event, EventBus, HandlerError, Store};
+//! use postrider::sqlite::SqliteStore;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
@@ -52,8 +54,8 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use postrider_patterns::{Context, HandlerError, RpcServer, Store};
-//! use postrider_store_sqlite::SqliteStore;
+//! use postrider::{Context, HandlerError, RpcServer, Store};
+//! use postrider::sqlite::SqliteStore;
 //! # use postrider_core::Transport;
 //! # use postrider_patterns::RpcClient;
 //! # use postrider_transport_inmemory::InMemory;

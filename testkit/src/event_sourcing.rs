@@ -3,7 +3,7 @@
 //! # Example
 //!
 //! ```
-//! use postrider_patterns::{Aggregate, Entity, Event, HandlerError};
+//! use postrider::{Aggregate, Entity, Event, HandlerError};
 //! use postrider_testkit::event_sourcing::given;
 //! use serde::{Deserialize, Serialize};
 //!

@@ -34,33 +34,33 @@ const MAX_REAL_TIME: Duration = Duration::from_secs(60);
 /// # Example: a payment that succeeds at the third attempt
 ///
 /// ```
-/// use postrider_patterns::{Context, Event, EventBus, HandlerError, Subscription, with_state};
+/// use postrider::prelude::*;
 /// use postrider_testkit::Harness;
 /// use serde::{Deserialize, Serialize};
 ///
-/// #[derive(Serialize, Deserialize)]
-/// struct OrderPlaced { order: u64 }
-/// impl Event for OrderPlaced { const TYPE: &'static str = "order.placed"; }
+/// #[derive(Serialize, Deserialize, Task)]
+/// #[task("pay")]
+/// struct Pay { order: u64 }
 ///
-/// #[derive(Debug, PartialEq, Serialize, Deserialize)]
+/// #[derive(Debug, PartialEq, Serialize, Deserialize, Event)]
+/// #[event("order.paid")]
 /// struct OrderPaid { order: u64 }
-/// impl Event for OrderPaid { const TYPE: &'static str = "order.paid"; }
 ///
-/// async fn pay(bus: EventBus, placed: OrderPlaced, context: Context) -> Result<(), HandlerError> {
+/// async fn pay(post: Postrider, task: Pay, context: Context) -> Result<(), HandlerError> {
 ///     if context.attempt() < 3 {
 ///         return Err(HandlerError::transient("the bank is closed"));
 ///     }
-///     bus.publish(&OrderPaid { order: placed.order }).await?;
+///     post.publish(&OrderPaid { order: task.order }).await?;
 ///     Ok(())
 /// }
 ///
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() {
 /// let test = Harness::new().await;
-/// let payments = Subscription::durable("payments", "orders").on(with_state(test.bus(), pay));
-/// let _payments = test.bus().subscribe(payments).await.unwrap();
+/// let post = Postrider::new(test.transport());
+/// let _payments = post.service("payments").task(pay).start().await.unwrap();
 ///
-/// test.bus().publish(&OrderPlaced { order: 7 }).await.unwrap();
+/// post.submit(&Pay { order: 7 }).await.unwrap();
 /// test.wait_until_idle().await;
 /// assert_eq!(test.published::<OrderPaid>(), [OrderPaid { order: 7 }]);
 /// # }

@@ -13,7 +13,7 @@
 //! ```
 //! use std::collections::BTreeSet;
 //!
-//! use postrider_patterns::{HandlerError, Request, saga::Saga};
+//! use postrider::{HandlerError, Request, saga::Saga};
 //! use postrider_testkit::saga::explore;
 //! use serde::{Deserialize, Serialize};
 //!

@@ -20,7 +20,7 @@ struct ExportedSaga {
 /// # Example
 ///
 /// ```
-/// use postrider_patterns::{HandlerError, saga::Saga};
+/// use postrider::{HandlerError, saga::Saga};
 /// use postrider_testkit::saga::replay;
 ///
 /// async fn take_order(saga: Saga, order: u64) -> Result<String, HandlerError> {

@@ -35,7 +35,7 @@ const JSON: &str = Codec::Json.content_type();
 /// # Example
 ///
 /// ```no_run
-/// use postrider_patterns::Event;
+/// use postrider::Event;
 /// use postrider_testkit::Samples;
 /// use serde::{Deserialize, Serialize};
 ///

@@ -7,28 +7,31 @@
 //!
 //! ```
 //! use std::{collections::BTreeSet, sync::{Arc, Mutex}, time::Duration};
-//! use postrider_patterns::{Service, Task, WorkQueue, Worker};
+//! use postrider::prelude::*;
 //! use postrider_testkit::Simulation;
 //!
-//! #[derive(serde::Serialize, serde::Deserialize)]
+//! #[derive(serde::Serialize, serde::Deserialize, Task)]
+//! #[task("mail")]
 //! struct Mail(u32);
-//! impl Task for Mail { const TYPE: &'static str = "mail"; }
+//!
+//! type Sent = Arc<Mutex<BTreeSet<u32>>>;
+//!
+//! async fn send(sent: State<Sent>, Mail(number): Mail) -> Result<(), HandlerError> {
+//!     sent.lock().unwrap().insert(number);
+//!     Ok(())
+//! }
 //!
 //! Simulation::new().seeds(0..3).run(async |site| {
-//!     let sent = Arc::new(Mutex::new(BTreeSet::new()));
-//!     let log = Arc::clone(&sent);
+//!     let sent = Sent::default();
+//!     let state = Arc::clone(&sent);
 //!     site.services("mailer", 2, move |process| {
-//!         let log = Arc::clone(&log);
-//!         let worker = Worker::new("mail").on(move |Mail(number), _| {
-//!             log.lock().unwrap().insert(number);
-//!             async { Ok(()) }
-//!         });
-//!         Service::new("mailer", process.transport()).worker(worker).start()
+//!         let post = Postrider::new(process.transport());
+//!         post.service("mailer").state(Arc::clone(&state)).task(send).start()
 //!     }).await;
-//!     let queue = WorkQueue::new(site.client("web").await.transport()).await.unwrap();
+//!     let post = Postrider::new(site.client("web").await.transport());
 //!     let mut accepted = BTreeSet::new();
 //!     for number in 0..30 {
-//!         accepted.extend(queue.submit(&Mail(number)).await.map(|_| number));
+//!         accepted.extend(post.submit(&Mail(number)).await.map(|_| number));
 //!         tokio::time::sleep(Duration::from_secs(1)).await;
 //!     }
 //!     site.settle().await;
