@@ -1,9 +1,10 @@
 //! Configures TLS for a client certificate that the program provides. The library reads certificates only from files.
 
-use std::{fmt::Display, path::Path};
+use std::{fmt::Display, path::Path, sync::Arc};
 
 use async_nats::rustls::{
     ClientConfig, RootCertStore,
+    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use postrider_core::{Error, ErrorKind, Result, connection::Identity};
@@ -25,8 +26,15 @@ pub(crate) fn configure(
     let chain = chain.map_err(|_| unusable(own, "it is not in PEM"))?;
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| unusable(own, "it has no unencrypted key in PEM"))?;
-    let builder = ClientConfig::builder().with_root_certificates(trusted);
-    builder.with_client_auth_cert(chain, key).map_err(|error| unusable(own, error))
+    let provider = CryptoProvider::get_default().cloned();
+    #[allow(deprecated, reason = "the other provider needs a large build of C code")]
+    let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+    ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| unusable("the crypto provider of rustls", error))?
+        .with_root_certificates(trusted)
+        .with_client_auth_cert(chain, key)
+        .map_err(|error| unusable(own, error))
 }
 
 fn unusable(what: &str, cause: impl Display) -> Error {
