@@ -165,7 +165,7 @@ step_rabbitmq-4-0() {
 step_long-campaigns() {
     build
     if [[ $without_root ]]; then echo scripts/cluster-campaign >>"$left_out"; else scripts/cluster-campaign; fi
-    start 4.3 postgres
+    start 4.3 postgres nats
     scripts/crash-campaign
 }
 
