@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use postrider_core::{Capability::QueueCounts, ConsumerOptions, Delivery};
 use tokio::time;
 
@@ -144,6 +146,8 @@ async fn distributes_messages_among_busy_consumers(ctx: TestContext) {
             delivery = second.next() => (1, delivery),
         };
         shares[consumer].push(text(&delivery));
+        // Without work, the shares would only show which connection wins a race of milliseconds.
+        time::sleep(Duration::from_millis(2)).await;
         delivery.ack();
     }
     for share in &shares {
