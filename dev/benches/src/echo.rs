@@ -1,4 +1,4 @@
-//! The measured RPC call, and its messages for clients without Postrider.
+//! The measured RPC call.
 
 use bytes::Bytes;
 use postrider_patterns::Request;
@@ -14,17 +14,4 @@ pub struct Echo {
 impl Request for Echo {
     const METHOD: &'static str = "echo";
     type Reply = Bytes;
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct EchoBody {
-    pub(crate) method: String,
-    pub(crate) params: Echo,
-    pub(crate) timestamp: String,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct EchoReply {
-    pub(crate) status: String,
-    pub(crate) data: Bytes,
 }

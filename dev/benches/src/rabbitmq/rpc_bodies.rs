@@ -4,11 +4,22 @@ use bytes::Bytes;
 use chrono::SecondsFormat;
 use postrider_core::Env;
 use postrider_patterns::Request;
+use serde::{Deserialize, Serialize};
 
-use crate::{
-    BODY,
-    echo::{Echo, EchoBody, EchoReply},
-};
+use crate::{BODY, echo::Echo};
+
+#[derive(Serialize, Deserialize)]
+struct EchoBody {
+    method: String,
+    params: Echo,
+    timestamp: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct EchoReply {
+    status: String,
+    data: Bytes,
+}
 
 pub(super) fn request(is_encoded: bool) -> Vec<u8> {
     if !is_encoded {

@@ -27,7 +27,7 @@ fn measures_idle_workers() {
 fn a_contest_names_the_missing_program_of_the_rivals() {
     let printed = printed_by(&["contest", "no-such-program"]);
     assert!(
-        printed.contains("pgmq") && printed.contains("cannot run no-such-program"),
+        printed.contains("warm-up of Postrider") && printed.contains("cannot run no-such-program"),
         "{printed}"
     );
 }
