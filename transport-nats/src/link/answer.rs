@@ -63,7 +63,7 @@ impl Answer {
         self.0["error"]["description"].as_str()
     }
 
-    /// Whether it is an error that ends by itself, so that the request should be repeated.
+    /// Whether the server reports a temporary error, so that the request should be repeated.
     pub(crate) fn is_passing(&self) -> bool {
         // In NATS 2.12, a leader that has just stepped down refuses a message without a code.
         code::PASSING.contains(&self.code()) || self.refusal() == Some("raft: not leader")
