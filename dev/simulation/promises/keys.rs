@@ -122,15 +122,20 @@ pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {
         case.require(!is_stale, "an earlier payload has run after a later one", &[earlier, later])?;
     }
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::Debounced)) {
-        let mut others = pairs.iter().filter(|((it, _), _)| it.number == item.number);
+        let others = pairs.iter().filter(|((it, _), _)| it.number == item.number);
         let is_last = sent.is_accepted()
-            && others.all(|(_, (_, other))| other.is_accepted() && other.precedes(sent));
-        let status = case.record(item).map(|task| task.status);
-        let is_over = matches!(status, Some(StoredStatus::Done | StoredStatus::Duplicate));
-        // The payload of a duplicate runs as another task, which may fail.
-        let has_failed = status == Some(StoredStatus::Duplicate)
-            && case.reports.dead_letter(item.number, Role::Worker).is_some();
-        let holds = !is_last || !is_over || has_failed || runs(item).any(|run| run.has_worked());
+            && others.clone().all(|(_, (_, other))| other.is_accepted() && other.precedes(sent));
+        let is_over = match case.record(item).map(|task| task.status) {
+            Some(StoredStatus::Done) => true,
+            // Its payload runs as another task, which may still wait or run, and may fail.
+            Some(StoredStatus::Duplicate) => {
+                let mut twins = others.filter_map(|(_, (twin, _))| case.record(twin));
+                twins.all(|twin| twin.finished_at.is_some())
+                    && case.reports.dead_letter(item.number, Role::Worker).is_none()
+            }
+            _ => false,
+        };
+        let holds = !is_last || !is_over || runs(item).any(|run| run.has_worked());
         case.require(holds, "the last payload has not run", &[item])?;
     }
     Ok(())
