@@ -74,7 +74,9 @@ async fn a_new_task_waits_for_the_next_release(world: &World) {
     let _new = new.start(&transport).await.unwrap();
     assert_eq!(old.stats().dead_lettered, 0);
     old.stop(30 * SECOND).await;
-    assert_eq!(sorted(eventually(|| handled.items(), |it| it.len() == 2).await), [(1, 1), (2, 1)]);
+    let handled = sorted(eventually(|| handled.items(), |it| it.len() == 2).await);
+    // Visits raise no attempt, but the stop returns a scout that is in the prefetch.
+    assert!(matches!(handled[..], [(1, 1 | 2), (2, 1)] | [(1, 1), (2, 2)]), "{handled:?}");
 }
 
 async fn a_task_that_no_release_knows_is_a_problem_and_then_a_dead_letter(world: &World) {
