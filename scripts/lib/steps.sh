@@ -3,7 +3,7 @@
 
 declare -A tiers=(
     [ci]="checks build workspace servers cluster"
-    [full]="patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats timed failover features packages"
+    [full]="patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats timed later-date failover features packages"
     [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals"
 )
 
@@ -106,6 +106,17 @@ step_timed() {
     POSTRIDER_TIMED=1 cargo test --quiet --workspace --locked --test service -- --test-threads=1 memory::admin::
     POSTRIDER_TIMED=1 run timed
     POSTRIDER_DRILL_SECONDS=15 run drills
+}
+
+# Only the tests get the later clock. Cargo would otherwise leave files from the future, and NATS ignores faketime.
+step_later-date() {
+    local host
+    install_package faketime faketime
+    start 4.3 postgres nats
+    host=$(rustc --print host-tuple | tr 'a-z.-' 'A-Z__')
+    export "CARGO_TARGET_${host}_RUNNER=faketime -m --exclude-monotonic -f +400d"
+    timeout --foreground 30m cargo test --workspace --no-fail-fast -- --quiet
+    run later-date
 }
 
 step_failover() {

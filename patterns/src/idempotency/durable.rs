@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, time::Instant};
 use super::{
     Claim, ClaimStatus, IdempotencyKey, IdempotencyStore, KeyState, StoredKey, StoredReply,
     Withdrawal,
-    stored_key::{RETENTION, since_epoch, storable},
+    stored_key::{MAX_RETENTION, RETENTION, since_epoch, storable},
 };
 use crate::{
     background::{boxed, spawn_boxed},
@@ -21,9 +21,6 @@ use crate::{
 };
 
 const MIN_RETENTION: Duration = Duration::from_secs(1);
-
-/// A century, so that each database can represent the time of the deletion.
-const MAX_RETENTION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -77,7 +74,7 @@ impl DurableIdempotencyStore {
     }
 
     /// Sets how long a key and its reply count after their last change, from 1 second to 100 years.
-    /// Stored keys keep the retention that they have. Default: a week.
+    /// Stored keys keep the retention that they have, and a claimed key counts until its lease ends. Default: a week.
     ///
     /// A message that is repeated later is handled again, so choose more than the longest outage and the longest saga.
     #[must_use]
@@ -285,6 +282,23 @@ mod tests {
         keys.complete(&claim("2", 1), None).await.unwrap();
         sleep(Duration::from_secs(1)).await;
         assert_eq!(store.items(&ItemQuery::new(IDEMPOTENCY_KEY, 10)).await.unwrap().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_outlasts_the_retention() {
+        let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(Env::simulated(1)));
+        let keys = DurableIdempotencyStore::new(&store);
+        for (key, lease) in [("long", 3 * RETENTION), ("endless", Duration::MAX)] {
+            assert_eq!(keys.claim(&claim(key, 1), lease).await.unwrap(), ClaimStatus::Claimed);
+        }
+        let after_cleanup = async |key| {
+            sleep(2 * RETENTION).await;
+            DurableIdempotencyStore::clean_up(Arc::clone(&store)).await;
+            keys.claim(&claim(key, 2), LEASE).await.unwrap()
+        };
+        assert_eq!(after_cleanup("long").await, ClaimStatus::InProgress);
+        assert_eq!(after_cleanup("long").await, ClaimStatus::Claimed);
+        assert_eq!(after_cleanup("endless").await, ClaimStatus::InProgress);
     }
 
     #[tokio::test(start_paused = true)]

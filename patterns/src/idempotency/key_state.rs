@@ -89,7 +89,7 @@ impl KeyState {
         self.leased_until.is_some_and(|until| until <= now && now - until < stalled_for())
     }
 
-    fn is_leased(&self, now: Duration) -> bool {
+    pub(super) fn is_leased(&self, now: Duration) -> bool {
         self.leased_until.is_some_and(|until| now < until)
     }
 

@@ -19,6 +19,9 @@ use crate::{
 /// The default time after the last change until a key is deleted, and the minimum while it is claimed.
 pub(super) const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
+/// A century, so that each database can represent the time of the deletion.
+pub(super) const MAX_RETENTION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
 /// Older releases read the first three fields as the [`KeyState`] of all tenants, and drop the others.
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -76,7 +79,10 @@ impl StoredKey {
         let state = KeyState { owner, leased_until, leased_at, result };
         self.entries.insert(0, Entry { tenant, state, expires });
         let now = since_epoch(self.env.timestamp());
-        self.entries.retain(|entry| entry.expires.is_none_or(|expires| now < expires));
+        // Older releases let a key expire during a long lease.
+        self.entries.retain(|entry| {
+            entry.expires.is_none_or(|expires| now < expires) || entry.state.is_leased(now)
+        });
         (self.expected, self.due) = (Expected::Version(item.version), item.due);
         self.own = self.find_own(tenants).await?;
         Ok(())
@@ -146,8 +152,9 @@ impl StoredKey {
             }
             _ => {}
         }
-        let is_claimed = state.leased_until.is_some();
-        let retention = if is_claimed { self.retention.max(RETENTION) } else { self.retention };
+        let retention = state.leased_until.map_or(self.retention, |until| {
+            until.saturating_sub(now).clamp(self.retention.max(RETENTION), MAX_RETENTION)
+        });
         entries.insert(index, Entry { tenant, state, expires: Some(now + retention) });
         entries
     }

@@ -2,6 +2,7 @@
 
 use std::{env, process::ExitCode};
 
+use postrider::core::Env;
 use postrider_compat_client::{nats, store};
 
 #[tokio::main]
@@ -9,7 +10,9 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
-        ["resume", url] => store::resume(url).await,
+        ["resume", url] => {
+            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await
+        }
         ["write-nats", url] => print!("{}", nats::write(url).await),
         ["resume-nats", url] => nats::resume(url).await,
         _ => {

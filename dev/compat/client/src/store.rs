@@ -41,10 +41,9 @@ async fn order(saga: Saga, (): ()) -> Result<u32, HandlerError> {
     Ok(price + saga.signal::<u32>("tip").await?)
 }
 
-async fn connect(url: &str, env: Env) -> Postrider {
+fn connect(store: &Arc<dyn Store>, env: Env) -> Postrider {
     let broker: Arc<dyn Transport> = Arc::new(InMemory::connect_with("memory://", env).unwrap());
-    let store = postrider::store(url).await.unwrap();
-    Postrider::new(&Defaults::new().tenant("billing").on(&broker)).with_store(&store)
+    Postrider::new(&Defaults::new().tenant("billing").on(&broker)).with_store(store)
 }
 
 fn shop(post: &Postrider) -> ServiceBuilder {
@@ -78,7 +77,7 @@ async fn keep_keys(store: &Arc<dyn Store>) {
 ///
 /// If an operation fails.
 pub async fn write(url: &str) {
-    let post = connect(url, Env::system()).await;
+    let post = connect(&postrider::store(url).await.unwrap(), Env::system());
     let quote = async |Quote(count): Quote| Ok::<_, HandlerError>(u32::from(count) * 100);
     let running = shop(&post).method(quote).start().await.unwrap();
     post.start_saga("order", "7", &()).await.unwrap();
@@ -111,8 +110,8 @@ pub async fn write(url: &str) {
 /// # Panics
 ///
 /// If data is missing or has another meaning.
-pub async fn resume(url: &str) {
-    let post = connect(url, Env::system()).await;
+pub async fn resume(store: &Arc<dyn Store>, env: &Env) {
+    let post = connect(store, env.clone());
     let listed = post.schedules().unwrap().list_run_time(None, 10).await.unwrap().schedules;
     let listed: Vec<_> =
         listed.iter().map(|it| format!("{}: {}", it.name, it.definition)).collect();

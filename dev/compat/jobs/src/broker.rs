@@ -115,13 +115,12 @@ pub async fn fill(transport: Arc<dyn Transport>) {
     transport.close(TIMEOUT).await.unwrap();
 }
 
-/// Handles everything that [`fill`] has left. The delayed messages must be due.
+/// Handles everything that [`fill`] has left, and closes the transport. The delayed messages must be due.
 ///
 /// # Panics
 ///
 /// If a message is missing or has another meaning.
-pub async fn resume(url: &str) {
-    let transport = postrider::connect(url).await.unwrap();
+pub async fn resume(transport: Arc<dyn Transport>) {
     wait_until("the delayed tasks are ready", async || ready(&transport, "parcel").await == 5)
         .await;
     let letters = DeadLetters::of(&transport, "parcel");

@@ -2,6 +2,7 @@
 
 use std::{env, io, process::ExitCode, thread};
 
+use postrider::core::Env;
 use postrider_compat_jobs::{broker, instance, service::Deployment, store};
 use tokio::sync::mpsc;
 
@@ -22,9 +23,11 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
-        ["resume", url] => store::resume(url).await,
+        ["resume", url] => {
+            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await
+        }
         ["write-broker", url] => broker::write(url).await,
-        ["resume-broker", url] => broker::resume(url).await,
+        ["resume-broker", url] => broker::resume(postrider::connect(url).await.unwrap()).await,
         ["serve", broker, store] => serve(broker, store).await,
         ["deploy", json] => serde_json::from_str::<Deployment>(json).unwrap().serve().await,
         _ => {

@@ -15,11 +15,11 @@ use postrider::{
     },
     inmemory::InMemory,
     middleware::Deduplicate,
-    store::ItemChange,
+    store::{ItemChange, ItemQuery},
     work_queue::TaskError,
 };
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::{sync::Mutex, time::timeout};
 use uuid::Uuid;
 
 use crate::support::{CENTURY, TIMEOUT, connect, wait_until};
@@ -57,13 +57,15 @@ pub(crate) async fn write(store: &Arc<dyn Store>, url: &str) {
     for owner in [1, 2] {
         keys.claim(&claim("failed", owner), Duration::ZERO).await.unwrap();
     }
-    assert_first_replies(store, "first").await;
-    assert!(!is_duplicate_message(store).await);
-    assert_eq!(run_unique_task(store, url, 1, Duration::ZERO).await.unwrap(), 7);
+    let env = &Env::system();
+    assert_replies(store, env, "first", "first").await;
+    assert!(!is_duplicate_message(store, env).await);
+    name_broker(store, url).await;
+    assert_eq!(run_unique_task(store, env, 1, Duration::ZERO).await.unwrap(), 7);
 }
 
 /// Completes no key, because that would start the deletion of those that have expired.
-pub(crate) async fn resume(store: &Arc<dyn Store>, url: &str) {
+pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     let keys = DurableIdempotencyStore::new(store);
     for (name, status, withdrawal) in [
         ("claimed", ClaimStatus::InProgress, Withdrawal::InProgress),
@@ -78,11 +80,26 @@ pub(crate) async fn resume(store: &Arc<dyn Store>, url: &str) {
         assert_eq!(keys.withdraw(other.key).await.unwrap(), withdrawal, "{name}");
     }
     assert_eq!(keys.claim(&claim("claimed", 1), TIMEOUT).await.unwrap(), ClaimStatus::Claimed);
-    assert_first_replies(store, "second").await;
-    assert!(is_duplicate_message(store).await);
+    assert_replies(store, env, "second", "first").await;
+    assert!(is_duplicate_message(store, env).await);
     // Without a delay, the worker would see that the task has just arrived, and ignore the clock of its submitter.
-    let repeated = run_unique_task(store, url, 2, Duration::from_millis(1)).await;
+    let repeated = run_unique_task(store, env, 2, Duration::from_millis(1)).await;
     assert!(matches!(repeated, Err(TaskError::Duplicate)), "{repeated:?}");
+}
+
+/// A lease outlasts the retention. The other keys are deleted, so their messages are handled again.
+pub(crate) async fn resume_after_retention(store: &Arc<dyn Store>, env: &Env) {
+    let keys = DurableIdempotencyStore::new(store);
+    assert_eq!(keys.claim(&claim("claimed", 2), TIMEOUT).await.unwrap(), ClaimStatus::InProgress);
+    keys.complete(&claim("claimed", 1), None).await.unwrap();
+    let query = ItemQuery::new("idempotency_key", 100);
+    wait_until("the expired keys are deleted", async || {
+        store.items(&query).await.unwrap().len() == 1
+    })
+    .await;
+    assert_replies(store, env, "second", "second").await;
+    assert!(!is_duplicate_message(store, env).await);
+    assert_eq!(run_unique_task(store, env, 2, Duration::from_millis(1)).await.unwrap(), 7);
 }
 
 fn claim(name: &str, owner: u128) -> Claim {
@@ -90,8 +107,8 @@ fn claim(name: &str, owner: u128) -> Claim {
 }
 
 /// Sends the same calls and command each time, to handlers that would reply with `text`.
-async fn assert_first_replies(store: &Arc<dyn Store>, text: &'static str) {
-    let transport = connect(Env::system());
+async fn assert_replies(store: &Arc<dyn Store>, env: &Env, text: &'static str, expected: &str) {
+    let transport = connect(env.clone());
     let pay = move |pay: Pay, _: Context| async move {
         if pay.cents > 100 {
             Err(HandlerError::rejected("NO_MONEY", text))
@@ -108,15 +125,15 @@ async fn assert_first_replies(store: &Arc<dyn Store>, text: &'static str) {
     let call = async |cents| {
         client.call_named::<_, String>("bank", "pay", &Pay { cents }, key(cents)).await
     };
-    assert_eq!(call(7).await.unwrap(), "first");
+    assert_eq!(call(7).await.unwrap(), expected);
     match call(700).await {
         Err(RpcError::Rejected { code, message, .. }) => {
-            assert_eq!([&*code, &*message], ["NO_MONEY", "first"]);
+            assert_eq!([&*code, &*message], ["NO_MONEY", expected]);
         }
         other => panic!("expected a rejection: {other:?}"),
     }
     let commands = CommandBus::new(&transport).await.unwrap();
-    assert_eq!(commands.send_with("ann", &Pay { cents: 7 }, &(), key(7)).await.unwrap(), "first");
+    assert_eq!(commands.send_with("ann", &Pay { cents: 7 }, &(), key(7)).await.unwrap(), expected);
     for server in servers {
         server.stop(TIMEOUT).await;
     }
@@ -127,8 +144,8 @@ fn worker() -> Worker {
 }
 
 /// Delivers a message with the same ID each time.
-async fn is_duplicate_message(store: &Arc<dyn Store>) -> bool {
-    let transport = connect(Env::system());
+async fn is_duplicate_message(store: &Arc<dyn Store>, env: &Env) -> bool {
+    let transport = connect(env.clone());
     let deduplicate = Deduplicate::by_message_id().durable(store);
     let worker = worker().with(deduplicate.clone()).start(&transport).await.unwrap();
     let tasks = WorkQueue::new(&transport).await.unwrap();
@@ -143,27 +160,27 @@ async fn is_duplicate_message(store: &Arc<dyn Store>) -> bool {
 }
 
 /// The name of the broker is the tenant of a unique key. So each database keeps its own, also in a dump.
-async fn broker_name(store: &Arc<dyn Store>, store_url: &str) -> String {
-    if let Some(item) = store.item("setting", "broker").await.unwrap() {
-        return String::from_utf8(item.data.into()).unwrap();
-    }
+async fn name_broker(store: &Arc<dyn Store>, store_url: &str) {
     let mut hasher = DefaultHasher::new();
     store_url.hash(&mut hasher);
-    let name = hasher.finish().to_string();
-    let setting = ItemChange::put("setting", "broker", name.clone());
+    let setting = ItemChange::put("setting", "broker", hasher.finish().to_string());
     store.commit(Changes::new().item(setting)).await.unwrap();
-    name
 }
 
 /// Runs a task that was submitted long ago, before any other with its key was completed. The seed determines its ID.
 async fn run_unique_task(
     store: &Arc<dyn Store>,
-    store_url: &str,
+    env: &Env,
     seed: u64,
     delay: Duration,
 ) -> Result<u64, TaskError> {
-    let url = format!("memory://{}", broker_name(store, store_url).await);
-    let [present, past] = [Env::system(), Env::simulated(seed)]
+    // Tests that load the same fixture share the broker with its name.
+    static BROKER: Mutex<()> = Mutex::const_new(());
+    let _alone = BROKER.lock().await;
+    // The keys of 0.1.1 have no tenant, and its fixture has no name.
+    let name = store.item("setting", "broker").await.unwrap().map_or("any".into(), |it| it.data);
+    let url = format!("memory://{}", String::from_utf8_lossy(&name));
+    let [present, past] = [env.clone(), Env::simulated(seed)]
         .map(|env| Arc::new(InMemory::connect_with(&url, env).unwrap()) as Arc<dyn Transport>);
     let keys = Arc::new(DurableIdempotencyStore::new(store));
     let worker = worker().idempotency_store(keys).start(&present).await.unwrap();

@@ -2,11 +2,16 @@
 
 use std::{env, process::ExitCode};
 
+use postrider::core::Env;
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     match env::args().collect::<Vec<_>>().as_slice() {
         [_, command, url] if command == "write" => postrider_compat_stores::write(url).await,
-        [_, command, url] if command == "resume" => postrider_compat_stores::resume(url).await,
+        [_, command, url] if command == "resume" => {
+            let store = postrider::store(url).await.unwrap();
+            postrider_compat_stores::resume(&store, &Env::system()).await;
+        }
         [_, command, url] if command == "attend" => postrider_compat_stores::attend(url).await,
         _ => {
             eprintln!("usage: old-stores write|resume|attend STORE_URL");

@@ -40,7 +40,7 @@ pub(crate) async fn write(store: &Arc<dyn Store>) {
     store.commit(changes).await.unwrap();
 }
 
-pub(crate) async fn resume(store: &Arc<dyn Store>) {
+pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     let waiting = store.messages(0, 10).await.unwrap();
     assert_eq!((waiting.len(), &*waiting[0].key), (3, "order-6"));
     assert_full(waiting[0].envelope().unwrap(), "invoices");
@@ -52,11 +52,11 @@ pub(crate) async fn resume(store: &Arc<dyn Store>) {
     assert_full(message.envelope().unwrap(), "reminders");
     message.publish(&**store).await.unwrap();
 
-    deliver(store).await;
+    deliver(store, env).await;
 }
 
-async fn deliver(store: &Arc<dyn Store>) {
-    let transport = connect(Env::system());
+async fn deliver(store: &Arc<dyn Store>, env: &Env) {
+    let transport = connect(env.clone());
     let queues =
         Topology::new().queue(Queue::durable("invoices")).queue(Queue::durable("reminders"));
     transport.declare(&queues).await.unwrap();

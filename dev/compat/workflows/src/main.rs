@@ -2,6 +2,7 @@
 
 use std::{env, process::ExitCode};
 
+use postrider::core::Env;
 use postrider_compat_workflows::{file, store, unhandled};
 
 #[tokio::main]
@@ -9,7 +10,9 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
-        ["resume", url] => store::resume(url).await,
+        ["resume", url] => {
+            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await
+        }
         ["write-file", url] => file::write(url).await,
         ["resume-file", url] => file::resume(url).await,
         ["write-unhandled", url] => unhandled::write(url).await,

@@ -1,16 +1,19 @@
 //! Format 4 of the stores.
 
+use std::sync::Arc;
+
 use postrider::{
-    Changes, Defaults, Postrider,
+    Changes, Defaults, Postrider, Store, Transport,
+    core::Env,
+    inmemory::InMemory,
     store::{ItemChange, ItemQuery},
 };
 
 use crate::{committed, sagas};
 
-async fn connect(url: &str) -> Postrider {
-    let broker = postrider::connect("memory://").await.unwrap();
-    let store = postrider::store(url).await.unwrap();
-    Postrider::new(&Defaults::new().tenant("billing").on(&broker)).with_store(&store)
+fn connect(store: &Arc<dyn Store>, env: Env) -> Postrider {
+    let broker: Arc<dyn Transport> = Arc::new(InMemory::connect_with("memory://", env).unwrap());
+    Postrider::new(&Defaults::new().tenant("billing").on(&broker)).with_store(store)
 }
 
 /// Fills an empty store.
@@ -19,7 +22,7 @@ async fn connect(url: &str) -> Postrider {
 ///
 /// If an operation fails.
 pub async fn write(url: &str) {
-    let post = connect(url).await;
+    let post = connect(&postrider::store(url).await.unwrap(), Env::system());
     sagas::write(&post).await;
     // Last, because the relay of the sagas would merge the tasks.
     committed::write(&post).await;
@@ -30,8 +33,8 @@ pub async fn write(url: &str) {
 /// # Panics
 ///
 /// If data is missing or has another meaning.
-pub async fn resume(url: &str) {
-    let post = connect(url).await;
+pub async fn resume(store: &Arc<dyn Store>, env: &Env) {
+    let post = connect(store, env.clone());
     keep_finished_tasks(&post).await;
     committed::create_queue(&post).await;
     sagas::resume(&post).await;

@@ -193,12 +193,13 @@ async fn publish(
     stored: &BTreeMap<String, String>,
     body: Vec<u8>,
 ) -> u64 {
-    let now = Env::system().timestamp().to_rfc3339();
+    // This time has passed, whatever the clocks of the test and the server show.
+    let due = Env::simulated(1).timestamp().to_rfc3339();
     let mut headers = HeaderMap::new();
     for (name, value) in stored {
         let value = match &**name {
-            "Nats-Schedule" => format!("@at {now}"),
-            "Postrider-Due" => now.clone(),
+            "Nats-Schedule" => format!("@at {due}"),
+            "Postrider-Due" => due.clone(),
             _ => value.clone(),
         };
         headers.insert(&**name, value);

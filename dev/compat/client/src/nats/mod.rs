@@ -50,7 +50,7 @@ fn replies() -> Topology {
 ///
 /// If data is missing or has another meaning.
 pub async fn resume(url: &str) {
-    broker::resume(url).await;
+    broker::resume(postrider::connect(url).await.unwrap()).await;
 
     let transport = postrider::connect(url).await.unwrap();
     topology::check(&transport).await;

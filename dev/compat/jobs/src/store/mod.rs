@@ -37,12 +37,11 @@ pub async fn write(url: &str) {
 /// # Panics
 ///
 /// If data is missing or has another meaning.
-pub async fn resume(url: &str) {
-    let store = postrider::store(url).await.unwrap();
-    let transport = with_tenant(broker(Env::system()));
-    tenants::check_and_reassign(&store, &transport).await;
-    tasks::resume(&store, &transport).await;
-    schedules::resume(&store, &transport).await;
+pub async fn resume(store: &Arc<dyn Store>, env: &Env) {
+    let transport = with_tenant(broker(env.clone()));
+    tenants::check_and_reassign(store, &transport).await;
+    tasks::resume(store, &transport).await;
+    schedules::resume(store, &transport).await;
     tenants::receive(&transport).await;
 }
 

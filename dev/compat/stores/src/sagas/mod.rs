@@ -71,10 +71,10 @@ pub(crate) async fn write(store: &Arc<dyn Store>) {
     client.answer("answered", 1, &"by hand").await.unwrap();
 }
 
-pub(crate) async fn resume(store: &Arc<dyn Store>) {
+pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     assert_stored(&SagaClient::new(store)).await;
 
-    let transport = connect(Env::system());
+    let transport = connect(env.clone());
     transport.declare(&Topology::new().queue(Queue::durable("reports"))).await.unwrap();
     let shop = Shop::start(&transport, true).await;
     let sagas = functions::register(Sagas::new(&transport, store), true);

@@ -1,4 +1,8 @@
-use std::fs;
+use std::{fs, sync::Arc};
+
+use postrider::Store;
+
+use crate::clock::{Clock, When};
 
 /// A database for one test.
 pub(crate) trait Database: Sized {
@@ -15,26 +19,34 @@ pub(crate) trait Database: Sized {
     async fn create() -> Self;
     fn url(&self) -> String;
     async fn execute(&self, sql: &str);
+    async fn open(&self, clock: Clock) -> Arc<dyn Store>;
     async fn missing_migrations(&self) -> usize;
     async fn delete(self);
 
-    /// Loads the dump of a database that a release has written.
-    async fn load(version: &str, fixture: &str) -> Self {
+    fn dump(version: &str, fixture: &str) -> String {
         let folder = env!("CARGO_MANIFEST_DIR");
         let path = format!("{folder}/fixtures/{version}/{fixture}-{}.sql", Self::NAME);
+        fs::read_to_string(&path).expect(&path)
+    }
+
+    /// Loads the dump of a database that a release has written.
+    async fn load(version: &str, fixture: &str) -> Self {
         let database = Self::create().await;
-        database.execute(&fs::read_to_string(&path).expect(&path)).await;
+        database.execute(&Self::dump(version, fixture)).await;
         database
     }
 
-    /// Loads the fixture of a store, and [ages](Self::age) it, so that the date does not affect a test.
-    async fn released(version: &str, fixture: &str) -> Self {
+    /// Loads the fixture of a store, and returns the clock with which to [open](Self::open) it.
+    async fn released(version: &str, fixture: &str, when: When) -> (Self, Clock) {
         let database = Self::load(version, fixture).await;
-        database.age().await;
-        database
+        if let When::Written = when {
+            // The crashed writer has left leases of up to a day.
+            database.age().await;
+        }
+        (database, when.clock(&Self::dump(version, fixture)))
     }
 
-    /// Ends all leases, and all retention times below ten years.
+    /// Ends all leases, and makes everything due that waits for less than ten years.
     async fn age(&self) {
         let sql = format!("update {}items set due = due - {}", Self::PREFIX, Self::DECADE);
         self.execute(&sql).await;

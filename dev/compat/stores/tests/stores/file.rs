@@ -1,7 +1,7 @@
 //! Today's code and the released code continue each other's work in the tables of the SQLite broker.
 
 use postrider::transport_sqlite::{self, MIGRATIONS};
-use postrider_compat_workflows::file::{resume, write};
+use postrider_compat_workflows::file::{resume, resume_years_later, write};
 
 use crate::{
     database::Database,
@@ -28,6 +28,7 @@ async fn delivers_released_messages() {
         }
         resume(&database.url()).await;
         assert_eq!(missing_migrations(&database).await, 0);
+        resume_years_later(&Sqlite::load(version, "broker").await.url()).await;
     }
 }
 

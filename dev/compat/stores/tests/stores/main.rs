@@ -1,6 +1,7 @@
 //! Today's code and the released code use each other's databases. See `docs/store_format.md`.
 
 mod broker;
+mod clock;
 mod database;
 mod fields;
 mod file;

@@ -1,16 +1,32 @@
-use std::env;
+use std::{env, sync::Arc};
 
 use postrider::{
+    Store,
     core::Env,
     postgres::{self, PostgresStore},
 };
 use tokio_postgres::NoTls;
 
-use crate::{database::Database, migrations};
+use crate::{clock::Clock, database::Database, migrations};
 
 pub(crate) struct Postgres {
     server: String,
     name: String,
+}
+
+impl Postgres {
+    /// Hides the server's clock from later connections to this database.
+    pub(crate) async fn set_clock(&self, Clock { seconds_ahead }: Clock) {
+        let shift = format!("interval '{seconds_ahead} seconds'");
+        let sql = format!(
+            "create schema clock;
+            create function clock.now() returns timestamptz stable return pg_catalog.now() + {shift};
+            create function clock.clock_timestamp() returns timestamptz return pg_catalog.clock_timestamp() + {shift};
+            alter database {} set search_path = clock, pg_catalog;",
+            self.name
+        );
+        self.execute(&sql).await;
+    }
 }
 
 impl Database for Postgres {
@@ -36,6 +52,14 @@ impl Database for Postgres {
 
     async fn execute(&self, sql: &str) {
         execute(&self.url(), sql).await;
+    }
+
+    async fn open(&self, clock: Clock) -> Arc<dyn Store> {
+        self.set_clock(clock).await;
+        let store = postrider::store(&self.url()).await.unwrap();
+        let error = store.timestamp() - clock.env().timestamp();
+        assert_eq!(error.num_minutes(), 0, "the store must follow the clock of the test");
+        store
     }
 
     async fn missing_migrations(&self) -> usize {

@@ -1,9 +1,12 @@
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
-use postrider::sqlite::{self, SqliteStore, rusqlite::Connection};
+use postrider::{
+    Store,
+    sqlite::{self, SqliteStore, rusqlite::Connection},
+};
 use tempfile::TempDir;
 
-use crate::{database::Database, migrations};
+use crate::{clock::Clock, database::Database, migrations};
 
 pub(crate) struct Sqlite(TempDir);
 
@@ -34,6 +37,10 @@ impl Database for Sqlite {
 
     async fn execute(&self, sql: &str) {
         self.connect().execute_batch(sql).unwrap();
+    }
+
+    async fn open(&self, clock: Clock) -> Arc<dyn Store> {
+        Arc::new(SqliteStore::open_in(self.path(), clock.env()).await.unwrap())
     }
 
     async fn missing_migrations(&self) -> usize {

@@ -1,17 +1,28 @@
 //! Today's code continues the work in the fixtures.
 
-use postrider_compat_stores::resume;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use postrider::{Store, core::Env};
+use postrider_compat_stores::{resume, resume_after_retention};
 
 use crate::{
+    clock::When,
     database::Database,
     postgres::Postgres,
     releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
 
-async fn resumes_released_data<D: Database>() {
-    for &version in WITH_STORES {
-        let database = D::released(version, "stores").await;
+/// Opens a fixture of each release at both times. The programs mostly wait, so they run together.
+async fn resume_each<D: Database>(
+    versions: &[&str],
+    fixture: &str,
+    resume: impl AsyncFn(&Arc<dyn Store>, &Env, When),
+) {
+    let cases = versions.iter().flat_map(|version| When::BOTH.map(|when| (*version, when)));
+    join_all(cases.map(async |(version, when)| {
+        let (database, clock) = D::released(version, fixture, when).await;
         let applied = D::MIGRATIONS.len() - database.missing_migrations().await;
         match version {
             "0.1.1" => assert_eq!(applied, 1),
@@ -24,39 +35,47 @@ async fn resumes_released_data<D: Database>() {
             }
             _ => {}
         }
-        resume(&database.url()).await;
+        resume(&database.open(clock).await, &clock.env(), when).await;
         assert_eq!(database.missing_migrations().await, 0);
         database.delete().await;
-    }
+        // A failed test shows which cases had passed.
+        println!("{fixture} of {version}, {when:?}: passed");
+    }))
+    .await;
+}
+
+async fn resumes_released_data<D: Database>() {
+    resume_each::<D>(WITH_STORES, "stores", async |store, env, when| match when {
+        When::Written => resume(store, env).await,
+        When::YearsLater => resume_after_retention(store, env).await,
+    })
+    .await;
 }
 
 async fn resumes_released_jobs<D: Database>() {
-    for version in WITH_JOBS {
-        let database = D::released(version, "jobs").await;
-        postrider_compat_jobs::store::resume(&database.url()).await;
-        database.delete().await;
-    }
-    for version in WITH_CLIENT {
-        let database = D::released(version, "client").await;
-        postrider_compat_client::store::resume(&database.url()).await;
-        database.delete().await;
-    }
+    resume_each::<D>(WITH_JOBS, "jobs", async |store, env, _| {
+        postrider_compat_jobs::store::resume(store, env).await;
+    })
+    .await;
+    resume_each::<D>(WITH_CLIENT, "client", async |store, env, _| {
+        postrider_compat_client::store::resume(store, env).await;
+    })
+    .await;
 }
 
 async fn resumes_released_workflows<D: Database>() {
-    for version in WITH_WORKFLOWS {
-        let database = D::released(version, "workflows").await;
-        postrider_compat_workflows::store::resume(&database.url()).await;
-        database.delete().await;
-    }
+    resume_each::<D>(WITH_WORKFLOWS, "workflows", async |store, env, _| {
+        postrider_compat_workflows::store::resume(store, env).await;
+    })
+    .await;
 }
 
 async fn ignores_unknown_additions<D: Database>() {
-    let database = D::released(WITH_STORES[0], "stores").await;
+    let (database, clock) = D::released(WITH_STORES[0], "stores", When::Written).await;
     drop(postrider::store(&database.url()).await.unwrap());
     database.apply_unknown_addition().await;
     assert_eq!(database.missing_migrations().await, 0);
-    resume(&database.url()).await;
+    resume(&database.open(clock).await, &clock.env()).await;
     database.delete().await;
 }
 

@@ -70,7 +70,7 @@ pub(super) async fn write(transport: &Arc<dyn Transport>) -> Delivery {
     receive(transport, "held").await
 }
 
-pub(super) async fn resume(transport: &Arc<dyn Transport>) {
+pub(super) async fn resume_expiring(transport: &Arc<dyn Transport>) {
     // The waiting order, and the delayed one.
     for _ in 0..2 {
         let delivery = receive(transport, "orders.ü").await;
@@ -78,6 +78,13 @@ pub(super) async fn resume(transport: &Arc<dyn Transport>) {
         delivery.ack();
     }
 
+    // Its time to live has ended.
+    let delivery = receive(transport, "latest").await;
+    assert_eq!(delivery.message().body, "limited");
+    delivery.ack();
+}
+
+pub(super) async fn resume_lasting(transport: &Arc<dyn Transport>) {
     let delivery = receive(transport, "returning").await;
     let info = delivery.info();
     assert_eq!((info.attempt, info.failures, info.first_failed.is_some()), (2, 1, true));
@@ -85,11 +92,6 @@ pub(super) async fn resume(transport: &Arc<dyn Transport>) {
 
     let delivery = receive(transport, "held").await;
     assert_eq!((&*delivery.message().body, delivery.info().attempt), (&b"held"[..], 2));
-    delivery.ack();
-
-    // Its time to live has ended.
-    let delivery = receive(transport, "latest").await;
-    assert_eq!(delivery.message().body, "limited");
     delivery.ack();
 
     let dead = Topology::new().queue(Queue::durable("dead"));

@@ -67,15 +67,33 @@ pub async fn write(url: &str) {
 ///
 /// If data is missing or has another meaning.
 pub async fn resume(url: &str) {
-    // Whatever the date is, the delays have then ended, and the longer times to live have not.
-    let past = Env::simulated(4);
-    let two_days_later = Env::system().with_clock(move || Some(past.timestamp_after(2 * DAY)));
-    let transport = connect(url, two_days_later).await;
+    // The delays have then ended, and the longer times to live have not.
+    let transport = connect(url, days_after_the_write(2)).await;
     topology::check(&transport).await;
-    messages::resume(&transport).await;
+    messages::resume_expiring(&transport).await;
+    finish(transport).await;
+}
+
+/// As [`resume`], but after all times to live.
+///
+/// # Panics
+///
+/// If data is missing or has another meaning.
+pub async fn resume_years_later(url: &str) {
+    let transport = connect(url, days_after_the_write(5 * 365)).await;
+    let has_expired = async || transport.queue_info("limited").await.unwrap().is_none();
+    wait_until("the unused queue has expired", has_expired).await;
+    finish(transport).await;
+}
+
+fn days_after_the_write(days: u32) -> Env {
+    let past = Env::simulated(4);
+    Env::system().with_clock(move || Some(past.timestamp_after(days * DAY)))
+}
+
+async fn finish(transport: Arc<dyn Transport>) {
+    messages::resume_lasting(&transport).await;
     let is_free = async || transport.declare(&temporary("replies")).await.is_ok();
     wait_until("the exclusive queue is free", is_free).await;
-    transport.close(TIMEOUT).await.unwrap();
-
-    broker::resume(url).await;
+    broker::resume(transport).await;
 }

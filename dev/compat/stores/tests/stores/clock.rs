@@ -1,0 +1,47 @@
+//! The times at which tests open a fixture. Today's date is none of them.
+
+use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
+use postrider::core::Env;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum When {
+    /// Before any retention has ended.
+    Written,
+    /// After all leases, delays and default retentions, and after a leap day.
+    YearsLater,
+}
+
+impl When {
+    pub(crate) const BOTH: [Self; 2] = [Self::Written, Self::YearsLater];
+
+    /// Returns a clock for the dump of a store.
+    pub(crate) fn clock(self, dump: &str) -> Clock {
+        let age = match self {
+            // The program has filled its tables by then.
+            Self::Written => TimeDelta::minutes(5),
+            Self::YearsLater => TimeDelta::days(5 * 365),
+        };
+        let shift = created_at(dump) + age - Env::system().timestamp();
+        Clock { seconds_ahead: shift.num_seconds() }
+    }
+}
+
+/// A running clock, relative to that of the system.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Clock {
+    pub(crate) seconds_ahead: i64,
+}
+
+impl Clock {
+    pub(crate) fn env(self) -> Env {
+        let shift = TimeDelta::seconds(self.seconds_ahead);
+        Env::system().with_clock(move || Some(Env::system().timestamp() + shift))
+    }
+}
+
+/// Returns the time of a migration in the dump.
+fn created_at(dump: &str) -> DateTime<Utc> {
+    let (_, row) = dump.split_once("migrations VALUES").expect("a migration");
+    let (_, time) = row.split_once('\'').expect("its time");
+    NaiveDateTime::parse_and_remainder(time, "%F %T").unwrap().0.and_utc()
+}
