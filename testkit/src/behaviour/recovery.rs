@@ -187,8 +187,12 @@ async fn recovers_from_rapid_connection_losses(ctx: TestContext) {
     }
     ctx.wait_until_ready(&connection.transport).await;
     ctx.publish(&queue, numbers(0..50)).await;
-    // Neither side may have noticed the last loss yet. What the old connection then gets arrives late, or twice.
-    assert_eq!(collect(&mut reader, 50).await, bodies(0..50));
+    if connection.transport.messaging_system() == "nats" {
+        // NATS may not have noticed the last loss yet. What it sends to the old connection arrives late, or twice.
+        assert_eq!(collect(&mut reader, 50).await, bodies(0..50));
+    } else {
+        assert_eq!(reader.bodies(50).await, numbers(0..50));
+    }
     ctx.wait_for_consumers(&queue, 1).await;
     assert_eq!(connection.transport.health().consumers.len(), 1);
 }
