@@ -18,11 +18,19 @@ use postrider_testkit::simulation::{Fault, Simulation, Site};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::plan::SECOND;
+use crate::{
+    applied::{note, note_if},
+    plan::SECOND,
+    seeds::Seeds,
+};
 
 const ORDERS: Range<u32> = 0..8;
-const SEEDS: Range<u64> = 0..20;
 const PAUSE: Duration = Duration::from_millis(250);
+
+const REDELIVERED: &str = "a handler runs again after a kill";
+const INTERRUPTED: &str = "a running task is cancelled";
+const TOO_LATE: &str = "a cancellation comes too late";
+const IN_TIME: &str = "a cancellation comes in time";
 
 /// The kind of the items that handlers commit. Each holds the number of its order.
 const ROW: &str = "row";
@@ -69,6 +77,7 @@ fn id_of(context: &Context) -> &str {
 
 /// Each run writes another row, so a repeated commit shows.
 fn row(order: u32, context: &Context) -> Changes {
+    note_if(context.attempt() > 1, REDELIVERED);
     let key = context.env().new_id().to_string();
     Changes::new().item(ItemChange::put(ROW, key, vec![order as u8]))
 }
@@ -124,7 +133,12 @@ async fn saves_and_mails_once(site: &Site, handlers: fn(Shop, &Postrider) -> Sho
 }
 
 fn kills() -> Simulation {
-    Simulation::new().faults(&[Fault::Kill]).duration(2 * SECOND).seeds(SEEDS)
+    Simulation::new().faults(&[Fault::Kill]).duration(2 * SECOND)
+}
+
+fn holds(checks: &[&'static str], scenario: impl AsyncFn(Site) + Copy + Sync) {
+    // The first seed aims its kills between the effects and their records.
+    Seeds::new(0..20, &[0]).never_replaced().run(&kills(), checks, scenario);
 }
 
 /// Stops at the first seed that fails.
@@ -135,6 +149,7 @@ fn fails_with(cause: &str, scenario: impl AsyncFn(Site)) {
 }
 
 async fn mail(State(mailer): State<Mailer>, Mail(order): Mail, context: Context) -> Handled {
+    note_if(context.attempt() > 1, REDELIVERED);
     mailer.send(order, id_of(&context)).await;
     Ok(())
 }
@@ -157,7 +172,9 @@ fn mail_with_a_key_before_the_commit_is_sent_once() {
         mailer.send(order.0, id_of(&it)).await;
         post.commit_reply(row(order.0, &it), ()).await
     }
-    kills().run(async |site| saves_and_mails_once(&site, |shop, _| shop.task(handle)).await);
+    holds(&[REDELIVERED], async |site| {
+        saves_and_mails_once(&site, |shop, _| shop.task(handle)).await;
+    });
 }
 
 #[test]
@@ -166,7 +183,7 @@ fn mail_in_a_committed_task_is_sent_once() {
         let (_id, mail) = post.submit_on_commit(&Mail(order), SubmitOptions::default()).await?;
         post.commit_reply(row(order, &context).and(mail), ()).await
     }
-    kills().run(async |site| {
+    holds(&[REDELIVERED], async |site| {
         saves_and_mails_once(&site, |shop, _| shop.task(handle).task(mail)).await;
     });
 }
@@ -197,7 +214,7 @@ fn a_deduplicated_batch_that_commits_its_completions_writes_each_row_once() {
         }
         Ok(post.commit(changes).await?)
     }
-    kills().run(async |site| {
+    holds(&[REDELIVERED], async |site| {
         let handlers = |shop: Shop, post: &Postrider| {
             deduplicated(shop.batch(BatchLimits::new(3, 2 * PAUSE), handle), post)
         };
@@ -269,14 +286,15 @@ fn replacing_only_after_the_outcome_cancelled_loses_a_running_task() {
 #[test]
 fn a_task_that_is_replaced_after_its_end_runs_once() {
     async fn handle(post: Postrider, Order(order): Order) -> Handled {
-        post.cancel(&mail_id(order)).await?;
+        let outcome = post.cancel(&mail_id(order)).await?;
         if post.wait(&mail_id(order)).await?.status != StoredStatus::Cancelled {
             return Ok(());
         }
+        note_if(outcome != CancelOutcome::Cancelled, INTERRUPTED);
         let (_id, new) = post.submit_on_commit(&Mail(order), stored()).await?;
         post.commit_reply(new, ()).await
     }
-    kills().run(async |site| {
+    holds(&[INTERRUPTED], async |site| {
         replaces_mails(&site, |shop, _| shop.task(handle).task(slow_mail)).await;
     });
 }
@@ -288,7 +306,7 @@ async fn announces_completed_sagas(site: &Site, handlers: fn(Shop, &Postrider) -
         let saga = post.saga::<Order>(order.to_string());
         saga.start(&Order(order)).await.expect("a store");
         sleep(PAUSE + PAUSE * order / 16).await;
-        let _may_be_too_late = saga.cancel("withdrawn").await;
+        note(if saga.cancel("withdrawn").await.is_ok() { IN_TIME } else { TOO_LATE });
     }
     site.settle().await;
     let mut completed = Vec::new();
@@ -321,7 +339,7 @@ fn a_saga_that_publishes_after_its_pivot_announces_only_its_success() {
         saga.pivot().publish(&order).await;
         Ok(())
     }
-    kills().run(async |site| {
+    holds(&[IN_TIME, TOO_LATE], async |site| {
         announces_completed_sagas(&site, |shop, _| shop.saga_fn(run).event(announce)).await;
     });
 }

@@ -111,6 +111,8 @@ pub(crate) struct Facts {
     /// Those that run now.
     pub(crate) instances: BTreeMap<String, Instance>,
     pub(crate) first_start: Option<Duration>,
+    /// Whether the health has shown more than a notice during the faults.
+    pub(crate) had_problem: bool,
 }
 
 impl Facts {

@@ -1,12 +1,14 @@
 //! Runs a service with all patterns under the faults of the testkit's simulation. See the README.
 
 mod advice;
+mod applied;
 mod backlog;
 mod coverage;
 mod duties;
 mod family;
 mod generated;
 mod history;
+mod leases;
 mod messages;
 mod mistakes;
 mod outcomes;
@@ -16,28 +18,19 @@ mod repairs;
 mod reports;
 mod sagas;
 mod scenario;
+mod seeds;
 mod sender;
 mod shop;
 mod tables;
 mod takeover;
 
-use std::{
-    env,
-    ops::Range,
-    sync::atomic::{AtomicU64, Ordering},
-    thread,
+use postrider_testkit::{Simulation, simulation::Fault};
+
+use self::{
+    coverage::Coverage,
+    plan::Plan,
+    seeds::{Seeds, Selection},
 };
-
-use postrider::core::Env;
-use postrider_testkit::{
-    Simulation,
-    simulation::{Fault, Site},
-};
-
-use self::{coverage::Coverage, plan::Plan};
-
-const FIXED_SEEDS: Range<u64> = 0..300;
-const REPEATED_SEEDS: Range<u64> = 1_000..1_008;
 
 fn simulation() -> Simulation {
     // Most purges find no message in a queue.
@@ -45,61 +38,23 @@ fn simulation() -> Simulation {
     Simulation::new().faults(&faults).duration(plan::DURATION)
 }
 
-/// Reads `from..to`, or a number of new seeds.
-fn seeds(variable: &str, default: Range<u64>) -> Range<u64> {
-    let Ok(text) = env::var(variable) else { return default };
-    let number = |text: &str| text.parse::<u64>().expect("a number, or two with `..` between them");
-    if let Some((from, to)) = text.split_once("..") {
-        return number(from)..number(to);
-    }
-    let first = Env::system().random() >> 24;
-    first..first + number(&text)
-}
-
-fn check(simulation: &Simulation, seeds: Range<u64>) -> Coverage {
-    let coverage = Coverage::default();
-    run_seeds(simulation, seeds, async |site| scenario::run(site, Plan::new, &coverage).await);
-    coverage
-}
-
-/// Runs the seeds on all cores, lists those that fail, and reports the first of them.
-fn run_seeds(
+fn check(
     simulation: &Simulation,
-    seeds: Range<u64>,
-    scenario: impl AsyncFn(Site) + Copy + Sync,
-) {
-    let next = AtomicU64::new(seeds.start);
-    let only = |seed| simulation.clone().seeds(seed..seed + 1);
-    if env::var_os("POSTRIDER_SIMULATION_SEED").is_some() {
-        return simulation.run(scenario);
-    }
-    println!("seeds {seeds:?}");
-    let work = || {
-        let own = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        let failures =
-            own.take_while(|seed| *seed < seeds.end).flat_map(|seed| only(seed).failures(scenario));
-        let list = |(seed, why): &(u64, String)| {
-            println!("seed {seed}: {}", why.lines().next().unwrap_or(""));
-        };
-        failures.inspect(list).min()
-    };
-    let first = thread::scope(|scope| {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().filter_map(|thread| thread.join().unwrap()).min()
-    });
-    if let Some((seed, why)) = first {
-        only(seed).run(scenario);
-        panic!("seed {seed} has failed only once: {why}");
-    }
+    seeds: &Seeds,
+    plan: fn(u64) -> Plan,
+    checks: &[&'static str],
+) -> Coverage {
+    let coverage = Coverage::default();
+    seeds.run(simulation, checks, async |site| scenario::run(site, plan, &coverage).await);
+    coverage
 }
 
 #[test]
 fn keeps_the_promises() {
-    let seeds = seeds("POSTRIDER_SIMULATION_SEEDS", FIXED_SEEDS);
-    let coverage = check(&simulation(), seeds.clone());
+    let seeds = Seeds::new(0..300, &[0, 1, 2, 4, 9, 13, 17, 31, 157]);
+    let coverage = check(&simulation(), &seeds, Plan::new, &promises::names());
     println!("{coverage}");
-    if seeds == FIXED_SEEDS && env::var_os("POSTRIDER_SIMULATION_SEED").is_none() {
+    if seeds.selection() == Selection::Rest {
         assert_eq!(coverage.missing(), [], "these have not met");
     }
 }
@@ -108,29 +63,29 @@ fn keeps_the_promises() {
 #[test]
 fn duplicates_have_live_twins() {
     let simulation = simulation().faults(&[Fault::Kill, Fault::Purge, Fault::StoreOutage]);
-    let coverage = Coverage::default();
-    run_seeds(&simulation, seeds("POSTRIDER_SIMULATION_SEEDS", 30..60), async |site| {
-        scenario::run(site, Plan::of_twins, &coverage).await;
-    });
+    let checks = ["uniqueness", "live twin", promises::LOST_TWIN];
+    check(&simulation, &Seeds::new(30..60, &[31, 137]), Plan::of_twins, &checks);
 }
 
-/// Among all faults, claims rarely fail for long enough to be a problem.
+/// Only one fault in eight lasts long enough to be a problem, and it hits one kind of claims. So a seed has many.
 #[test]
 fn failing_claims_are_reported() {
-    let simulation = simulation().faults(&[Fault::FailingClaims]);
-    check(&simulation, seeds("POSTRIDER_SIMULATION_SEEDS", 0..12));
+    let simulation = simulation().faults(&[Fault::FailingClaims]).max_faults(40);
+    let kinds = scenario::CLAIMS.map(|(kind, _)| kind);
+    check(&simulation, &Seeds::new(0..12, &[0, 1]), Plan::of_claims, &kinds);
 }
 
 #[test]
 fn seeds_repeat() {
-    check(&simulation().twice(), seeds("POSTRIDER_SIMULATION_REPEATS", REPEATED_SEEDS));
+    let seeds = Seeds::new(1_000..1_008, &[1_001]).replaced_by("POSTRIDER_SIMULATION_REPEATS");
+    // That promise applies if a fault has hit work.
+    check(&simulation().twice(), &seeds, Plan::new, &["work ends"]);
 }
 
 #[test]
 fn the_manual_names_each_promise() {
     let manual = include_str!("../../docs/guarantees.md");
-    let names = promises::ALWAYS.map(|it| it.0).into_iter().chain(promises::IN_TIME.map(|it| it.0));
-    for name in names.chain(generated::NAMES) {
+    for name in promises::names().into_iter().chain(generated::NAMES) {
         assert!(manual.contains(&format!("\n| {name} |")), "{name}");
     }
 }

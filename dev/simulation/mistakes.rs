@@ -11,7 +11,9 @@ use postrider_testkit::simulation::{Simulation, Site};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::plan::SECOND;
+use crate::{applied::note_if, plan::SECOND, seeds::Seeds};
+
+const KILL: &str = "a kill between an effect and its record";
 
 const TRIPS: u32 = 10;
 
@@ -132,6 +134,8 @@ async fn scenario(site: Site, mistake: Option<Mistake>) {
         sleep(SECOND).await;
     }
     site.settle().await;
+    // The first seeds have no other faults.
+    note_if(!site.incidents().is_empty(), KILL);
     for trip in 0..TRIPS {
         let has_seat = usize::from(trip % 2 == 0);
         for (effect, expected) in [("booking", 1), ("refund", 1 - has_seat), ("mail", has_seat)] {
@@ -171,7 +175,8 @@ fn the_first_seeds_find_each_mistake() {
 
 #[test]
 fn the_same_seeds_pass_without_a_mistake() {
-    Simulation::new().seeds(0..MAX_SEEDS).run(async |site| scenario(site, None).await);
+    let seeds = Seeds::new(0..MAX_SEEDS, &[0]).never_replaced();
+    seeds.run(&Simulation::new(), &[KILL], async |site| scenario(site, None).await);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::{
     future::{pending, ready},
+    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -12,7 +13,12 @@ use postrider_testkit::{
     simulation::{Fault, Process, Simulation, Site},
 };
 
-use crate::generated::{self, DURATION, Faults, LONG_DOWNTIME, Plan, Service, World};
+use crate::{
+    applied::note,
+    generated::{self, DURATION, Faults, LONG_DOWNTIME, Plan, Service, World},
+    leases,
+    seeds::Seeds,
+};
 
 const SAGAS: usize = 4;
 
@@ -57,7 +63,10 @@ async fn run(site: Site) {
         site.end_faults().await;
         let during = |kinds: &[Fault]| {
             let incidents = site.incidents().into_iter().filter(|it| kinds.contains(&it.fault));
-            incidents.map(|it| it.start..it.end + NOTICING_TIME).collect()
+            incidents.map(|it| it.start..it.end).collect::<Vec<_>>()
+        };
+        let until_noticed = |times: Vec<Range<Duration>>| {
+            times.into_iter().map(|it| it.start..it.end + NOTICING_TIME).collect()
         };
         let doubled = during(&[
             Fault::LostConnection,
@@ -65,16 +74,18 @@ async fn run(site: Site) {
             Fault::Duplicate,
             Fault::UnknownConfirm,
         ]);
-        Faults { cut_off: during(&[Fault::StoreOutage]), doubled }
+        let cut_off = leases::may_be_lost(during(&[Fault::StoreOutage]));
+        Faults { cut_off: until_noticed(cut_off), doubled: until_noticed(doubled) }
     };
     let post = Postrider::new(site.transport()).with_store(site.store());
     let (remote, _alive) = client(&site.client("web").await);
     generated::run(&world, &post, &remote, faults).await;
+    world.applied().into_iter().for_each(note);
 }
 
 #[test]
 fn outcomes_are_true() {
     let simulation =
         Simulation::new().duration(DURATION).max_faults(4).time_limit(2 * LONG_DOWNTIME);
-    crate::run_seeds(&simulation, crate::seeds("POSTRIDER_SIMULATION_SEEDS", 0..100), run);
+    Seeds::new(0..100, &[0, 6, 13]).run(&simulation, &generated::NAMES, run);
 }

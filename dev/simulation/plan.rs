@@ -166,9 +166,14 @@ impl Dice {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
+        Self::with(seed, &[])
+    }
+
+    fn with(seed: u64, required: &[Feature]) -> Self {
         let dice = Dice(Env::simulated(seed ^ 0x91a9));
         let mut features: BTreeSet<_> =
             Feature::ALL.into_iter().filter(|_| dice.below(5) < 2).collect();
+        features.extend(required);
         if features.contains(&Feature::Versioned) && features.contains(&Feature::Renamed) {
             features.remove(&dice.pick(&[Feature::Versioned, Feature::Renamed]));
         }
@@ -216,6 +221,11 @@ impl Plan {
             item.takes = dice.millis(&[50, 800, 4_000]);
         }
         plan
+    }
+
+    /// A plan with each feature whose background work claims items.
+    pub(crate) fn of_claims(seed: u64) -> Self {
+        Self::with(seed, &[Feature::Sagas, Feature::Limited, Feature::Scheduled])
     }
 
     pub(crate) fn has(&self, feature: Feature) -> bool {

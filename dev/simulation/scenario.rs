@@ -2,11 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider::{prelude::*, schedule::Missed};
+use postrider::{
+    prelude::*,
+    schedule::Missed,
+    service::{Problem, Severity},
+};
 use postrider_testkit::simulation::{Fault, Site};
 use tokio::time::sleep;
 
 use crate::{
+    applied::note,
     coverage::Coverage,
     history::History,
     messages::Beat,
@@ -17,6 +22,14 @@ use crate::{
 };
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The kinds of items that background work claims, each with the feature that starts that work.
+pub(crate) const CLAIMS: [(&str, Feature); 4] = [
+    ("saga", Feature::Sagas),
+    ("postrider.saga_mail", Feature::Sagas),
+    ("postrider.limit_line", Feature::Limited),
+    ("postrider.run_time_schedule", Feature::Scheduled),
+];
 
 pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) {
     let start = site.store().timestamp();
@@ -40,7 +53,7 @@ pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) 
     tokio::select! {
         biased;
         _ = async { tokio::join!(site.end_faults(), operator) } => {}
-        () = expect_reports(&site, &history) => {}
+        () = watch_health(&site, &history) => {}
     }
 
     let faults_ended = site.elapsed();
@@ -62,31 +75,32 @@ pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) 
     }
 }
 
-/// Panics if claims have failed for a minute without a problem. Other faults can restart the instances that count that time.
-async fn expect_reports(site: &Site, history: &History) {
+/// Reads the health during the faults. Never returns.
+async fn watch_health(site: &Site, history: &History) {
     loop {
         sleep(LOOK_INTERVAL).await;
-        let (incidents, now) = (site.incidents(), site.elapsed());
-        if incidents.iter().any(|it| it.fault != Fault::FailingClaims) {
-            continue;
-        }
-        for incident in
-            incidents.iter().filter(|it| (it.start + 60 * SECOND..it.end).contains(&now))
-        {
-            let feature = match &*incident.subject {
-                "saga" | "postrider.saga_mail" => Feature::Sagas,
-                "postrider.limit_line" => Feature::Limited,
-                "postrider.run_time_schedule" => Feature::Scheduled,
-                _ => continue,
-            };
-            let facts = history.facts();
-            let mut problems = facts.instances.values().flat_map(|it| it.monitor.health().problems);
-            let is_reported = problems.any(|it| it.subject.as_ref() == Some(&incident.subject));
-            assert!(
-                is_reported || !history.plan.has(feature),
-                "the promise 'true health' is broken: no problem shows {incident:?}"
-            );
-        }
+        let mut facts = history.facts();
+        let problems: Vec<_> =
+            facts.instances.values().flat_map(|it| it.monitor.health().problems).collect();
+        facts.had_problem |= problems.iter().any(|it| it.severity != Severity::Notice);
+        expect_failing_claims(site, &history.plan, &problems);
+    }
+}
+
+/// Panics if claims have failed for a minute without a problem. Other faults can restart the instances that count that time.
+fn expect_failing_claims(site: &Site, plan: &Plan, problems: &[Problem]) {
+    let (incidents, now) = (site.incidents(), site.elapsed());
+    if incidents.iter().any(|it| it.fault != Fault::FailingClaims) {
+        return;
+    }
+    for incident in incidents.iter().filter(|it| (it.start + 60 * SECOND..it.end).contains(&now)) {
+        let mut claims = CLAIMS.into_iter().filter(|(_, feature)| plan.has(*feature));
+        let Some((kind, _)) = claims.find(|(kind, _)| incident.subject == *kind) else { continue };
+        assert!(
+            problems.iter().any(|it| it.subject.as_ref() == Some(&incident.subject)),
+            "the promise 'true health' is broken: no problem shows {incident:?}"
+        );
+        note(kind);
     }
 }
 

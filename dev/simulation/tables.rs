@@ -1,12 +1,18 @@
 //! Steps and undos that write a table with sqlx, while processes are killed between and inside their transactions.
 
-use postrider::{prelude::*, saga::SagaStatus};
-use postrider_testkit::simulation::{Simulation, Site};
+use postrider::{
+    ErrorKind,
+    prelude::*,
+    saga::{SagaRef, SagaStatus},
+};
+use postrider_testkit::simulation::{Fault, Simulation, Site};
 use serde::{Deserialize, Serialize};
 use sqlx::SqlitePool;
 use tokio::time::sleep;
 
-use crate::{plan::SECOND, run_seeds, seeds};
+use crate::{applied::note_if, plan::SECOND, seeds::Seeds};
+
+const KILL: &str = "a kill while the sagas run";
 
 const ORDERS: u32 = 8;
 
@@ -43,6 +49,19 @@ async fn order(saga: Saga, order: Order) -> Result<(), HandlerError> {
     if order.number % 3 == 1 { Err(HandlerError::rejected("NO", "declined")) } else { Ok(()) }
 }
 
+/// Panics if the store does not get the lock of the file, unless the machine has stalled the simulation.
+///
+/// The store waits for five real seconds, in which the virtual clock keeps pace. If that clock has hardly moved, a step
+/// that sleeps in its transaction could not end it.
+async fn start(site: &Site, saga: &SagaRef<Order>, order: Order) {
+    let began = site.elapsed();
+    let Err(error) = saga.start(&order).await else { return };
+    let waited = site.elapsed() - began;
+    let is_locked = error.kind() == ErrorKind::Unavailable && error.to_string().contains("locked");
+    assert!(is_locked && waited < SECOND, "a start has failed after {waited:?}: {error}");
+    saga.start(&order).await.expect("a start after a stall");
+}
+
 async fn scenario(site: Site, commits_reply: bool) {
     sqlx::query("create table bookings (id integer, count integer)")
         .execute(site.pool())
@@ -56,16 +75,14 @@ async fn scenario(site: Site, commits_reply: bool) {
     let post = Postrider::new(site.transport()).with_store(site.store());
     for number in 0..ORDERS {
         let saga = post.saga(number.to_string());
-        // The wait for the lock of the file is in real time, and can expire on a busy machine.
-        while saga.start(&Order { number, commits_reply }).await.is_err() {
-            sleep(SECOND).await;
-        }
+        start(&site, &saga, Order { number, commits_reply }).await;
         sleep(Duration::from_millis((site.seed() + u64::from(number)) % 10 * 50)).await;
         if number % 3 == 2 {
             let _may_be_too_late = saga.cancel("withdrawn").await;
         }
         sleep(SECOND).await;
     }
+    note_if(site.incidents().iter().any(|it| it.fault == Fault::Kill), KILL);
     site.settle().await;
     for number in 0..ORDERS {
         let status = post.saga::<Order>(number.to_string()).status().await.unwrap().status;
@@ -88,8 +105,7 @@ fn simulation() -> Simulation {
 #[test]
 fn steps_and_undos_write_their_rows_once() {
     // These include seeds with aimed kills, and seeds with all faults.
-    let seeds = seeds("POSTRIDER_SIMULATION_SEEDS", 47..52);
-    run_seeds(&simulation(), seeds, async |site| scenario(site, true).await);
+    Seeds::new(47..52, &[50]).run(&simulation(), &[KILL], async |site| scenario(site, true).await);
 }
 
 #[test]

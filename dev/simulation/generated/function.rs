@@ -243,6 +243,9 @@ impl Interpreter {
         if received.contains(&number) {
             self.world.report(EACH_INPUT_ONCE, format!("{key} receives {channel:?} again"));
         }
+        if !received.is_empty() {
+            self.world.note_applied(EACH_INPUT_ONCE);
+        }
         received.push(number);
         Ok(())
     }

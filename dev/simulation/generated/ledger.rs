@@ -49,6 +49,8 @@ pub(super) struct Ledger {
     pub(super) cancelled: BTreeSet<String>,
     /// Promises that were broken along the way, with the reasons.
     pub(super) broken: Vec<(&'static str, String)>,
+    /// Promises that were put to the test.
+    pub(super) applied: BTreeSet<&'static str>,
 }
 
 #[derive(Debug, Default)]
@@ -137,6 +139,15 @@ impl World {
 
     pub(super) fn report(&self, promise: &'static str, why: String) {
         self.ledger().broken.push((promise, why));
+    }
+
+    pub(super) fn note_applied(&self, promise: &'static str) {
+        self.ledger().applied.insert(promise);
+    }
+
+    /// Returns the promises that the run has put to the test.
+    pub(crate) fn applied(&self) -> BTreeSet<&'static str> {
+        self.ledger().applied.clone()
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) use self::{
     ledger::World,
     plan::{DURATION, LONG_DOWNTIME, Plan, Service},
     promises::{Faults, NAMES},
-    services::{service, supervise},
+    services::{LEASE, service, supervise},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -69,14 +69,12 @@ pub(crate) async fn run(
 
     let started_at = world.started_at;
     let holds_results = world.plan.deploy_at.is_some() && !world.plan.hold_time.is_zero();
-    let broken = Judge {
-        ledger: &world.ledger(),
-        outcomes: &outcomes,
-        faults: &faults,
-        started_at,
-        holds_results,
-    }
-    .broken();
+    let mut ledger = world.ledger();
+    let judge =
+        Judge { ledger: &ledger, outcomes: &outcomes, faults: &faults, started_at, holds_results };
+    let (broken, applied) = (judge.broken(), judge.applied());
+    ledger.applied.extend(applied);
+    drop(ledger);
     if let Some((promise, why)) = broken.first() {
         panic!("the promise '{promise}' is broken: {why}\nall: {broken:#?}\n{:?}", world.plan);
     }

@@ -12,6 +12,7 @@ use super::{
     messages::{Brief, Job, Ping, Root},
     plan::Case,
     program::Channel,
+    promises::NO_SILENT_WAIT,
 };
 
 pub(super) struct Operator<'a> {
@@ -33,9 +34,11 @@ impl Operator<'_> {
             let progress = self.progress(&saga.id).await;
             if let Some(failing) = &saga.failing {
                 if let Some(step) = progress.steps.get(failing.step) {
+                    self.world.note_applied(NO_SILENT_WAIT);
                     self.help_to_wait(&saga.id, failing.step, &step.request).await;
                 }
             } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
+                self.world.note_applied(NO_SILENT_WAIT);
                 self.help_after_pivot(&saga, &progress).await;
             } else if saga.problem.iter().any(|it| it.contains("no saga has this ID")) {
                 // The operator knows that the saga of this signal has never started.

@@ -74,6 +74,18 @@ impl Judge<'_> {
         broken
     }
 
+    /// Returns the promises that the outcomes have put to the test.
+    pub(super) fn applied(&self) -> Vec<&'static str> {
+        let Ledger { cancelled, races, .. } = self.ledger;
+        let mut effects = self.outcomes.keys().flat_map(|id| self.ledger.effects_below(id));
+        let promises = [
+            (ALL_OR_UNDONE, effects.any(|(_, it)| it.is_done() && !it.undos.is_empty())),
+            (EARLIER_WINS, races.values().any(|it| self.has_late_decision(it))),
+            (TRUE_ANSWERS, cancelled.iter().any(|id| self.outcomes.contains_key(id))),
+        ];
+        promises.into_iter().filter_map(|(name, applies)| applies.then_some(name)).collect()
+    }
+
     fn fault_of(
         &self,
         key: &str,
@@ -139,19 +151,38 @@ impl Judge<'_> {
     }
 
     fn earlier_loser(&self, race: &Race) -> Option<String> {
-        let winner = &race.runners[race.winner];
-        let won_at = match winner {
-            Runner::Input(_) => self.ledger.inputs[*race.received.last()?].sent,
-            other => self.time_of(other, race)?,
-        };
+        let (winner, won_at) = (&race.runners[race.winner], self.time_of_winner(race)?);
+        let mut losers = self.losers(race, won_at);
+        let (loser, lost_at) = losers.find(|(_, at)| *at + PRECISION < won_at.earliest)?;
+        Some(format!("{winner:?} ({won_at:?}) beats {loser:?} ({lost_at})"))
+    }
+
+    /// Whether a loser had also ended when an instance decided the race.
+    fn has_late_decision(&self, race: &Race) -> bool {
+        let won_at = self.time_of_winner(race);
+        won_at.is_some_and(|it| self.losers(race, it).any(|(_, at)| at < race.decided_at))
+    }
+
+    /// Returns the losers that the promise covers, each with the latest time of its end.
+    fn losers<'a>(
+        &'a self,
+        race: &'a Race,
+        won_at: Span,
+    ) -> impl Iterator<Item = (&'a Runner, Time)> {
         let has_waited = won_at.latest.is_some_and(|it| it + WAITING_TIME < race.decided_at);
         let is_deadline = |it: &Runner| matches!(it, Runner::Deadline(_));
-        race.runners.iter().enumerate().find_map(|(index, loser)| {
+        let covers_all = has_waited || is_deadline(&race.runners[race.winner]);
+        race.runners.iter().enumerate().filter_map(move |(index, loser)| {
             let lost_at = self.time_of(loser, race)?.latest?;
-            let is_promised = is_deadline(winner) || is_deadline(loser) || has_waited;
-            (index != race.winner && is_promised && lost_at + PRECISION < won_at.earliest)
-                .then(|| format!("{winner:?} ({won_at:?}) beats {loser:?} ({lost_at})"))
+            (index != race.winner && (covers_all || is_deadline(loser))).then_some((loser, lost_at))
         })
+    }
+
+    fn time_of_winner(&self, race: &Race) -> Option<Span> {
+        match &race.runners[race.winner] {
+            Runner::Input(_) => Some(self.ledger.inputs[*race.received.last()?].sent),
+            other => self.time_of(other, race),
+        }
     }
 
     fn time_of(&self, runner: &Runner, race: &Race) -> Option<Span> {

@@ -14,6 +14,9 @@ use super::{
     plan::{LONG_DOWNTIME, Service},
 };
 
+/// Of sagas. It is the default.
+pub(crate) const LEASE: Duration = Duration::from_secs(10);
+
 const BRIEF_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
@@ -55,7 +58,7 @@ pub(crate) fn service(
     builder
         .saga_event::<Lasting>(4 * LONG_DOWNTIME)
         .sagas(|it| plan.retention.into_iter().fold(it, postrider::Sagas::retention))
-        .sagas(|it| it.hold_failures(plan.hold_time))
+        .sagas(|it| it.lease(LEASE).hold_failures(plan.hold_time))
 }
 
 /// Runs an instance except in its downtimes, until `stop`. Each start has a new client, with a guard that is dropped at its end.

@@ -12,6 +12,7 @@ use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
+    applied::{note, note_if},
     history::{Role, Run},
     plan::{Feature, Item, Kind, SECOND, TICK_INTERVAL},
     reports::{is_redriven, queue_of},
@@ -93,6 +94,7 @@ pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
             let needs_new = submission.is_new || item.is_merged() || role == Role::Ledger;
             let holds = has_ended(case, item, role) || (needs_new && may_wait(role));
             case.require(holds, &format!("{role:?} has neither ended nor named"), &[item])?;
+            note_if(case.has_met_fault(item), "work ends");
         }
     }
     for (item, submission) in case.sent(Kind::Saga) {
@@ -127,6 +129,7 @@ pub(super) fn handler_reached(case: &Case<'_>) -> Result<(), String> {
                 || case.reports.dead_letter(item.number, role).is_some()
                 || case.was_purged(role, submission.began);
             case.require(holds, &format!("{role:?} of the new release has not received"), &[item])?;
+            note("handler reached");
             // An ordered event also waits for those in front of it.
             let (due, first) =
                 (submission.began + item.delay, case.facts.runs_of(item.number, role).next());
@@ -175,6 +178,8 @@ pub(super) fn every_tick(case: &Case<'_>) -> Result<(), String> {
                 ));
             }
         }
+        let due = Duration::from_secs(number * interval);
+        note_if(case.has_fault(Fault::ALL, due..due + TICK_INTERVAL), "every tick");
     }
     Ok(())
 }
@@ -183,6 +188,7 @@ pub(super) fn true_health(case: &Case<'_>) -> Result<(), String> {
     if case.facts.instances.len() < case.plan.instances {
         return Err("an instance has not started".to_owned());
     }
+    note_if(case.facts.had_problem && !lacks_handler(case), "true health");
     let mut problems = case.reports.problems.iter().filter(|it| it.severity != Severity::Notice);
     match problems.find(|it| !lacks_handler(case) || it.severity == Severity::Down) {
         Some(problem) => Err(format!("a problem remains: {}", problem.message)),

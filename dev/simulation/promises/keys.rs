@@ -7,9 +7,13 @@ use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
+    applied::{note, note_if},
     history::{Answer, Role, Submission},
     plan::{Feature, Item, Kind},
 };
+
+/// A purge has taken the message of a task that had started, and another task with its key has followed.
+pub(crate) const LOST_TWIN: &str = "a lost twin";
 
 type Sent<'a> = (&'a Item, &'a Submission);
 
@@ -29,13 +33,19 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
         false => case.facts.runs_of(item.number, Role::Worker).find(|run| run.has_worked()),
     };
     for ((first, _), (second, sent)) in pairs(case, Feature::Unique) {
-        let (Some(done), Some(again)) = (success(first), success(second)) else { continue };
-        let is_repeated =
-            done.index < again.index && sent.ended.is_some_and(|ended| ended < done.end);
+        let Some(done) = success(first) else { continue };
+        let is_duplicate = sent.ended.is_some_and(|ended| ended < done.end);
         // Only a stored task commits its key with its effect.
-        let may_repeat =
-            !first.commits() && case.has_fault(Fault::ALL, sent.began.min(done.start)..again.end);
-        case.require(!is_repeated || may_repeat, "a duplicate has run", &[first, second])?;
+        let may_repeat = |until| {
+            !first.commits() && case.has_fault(Fault::ALL, sent.began.min(done.start)..until)
+        };
+        let Some(again) = success(second) else {
+            let has_met = is_duplicate && sent.is_accepted() && done.start < sent.began;
+            note_if(has_met && !may_repeat(done.end), "uniqueness");
+            continue;
+        };
+        let holds = !is_duplicate || again.index <= done.index || may_repeat(again.end);
+        case.require(holds, "a duplicate has run", &[first, second])?;
     }
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::UntilStarted)) {
         // A committed task keeps its own ID, so any task of its key can stand for it.
@@ -73,6 +83,7 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
 pub(super) fn live_twin(case: &Case<'_>) -> Result<(), String> {
     for option in [Feature::Unique, Feature::UntilStarted, Feature::Debounced] {
         let pairs = pairs(case, option);
+        note_if(pairs.iter().any(|((twin, _), (_, sent))| was_lost(case, twin, sent)), LOST_TWIN);
         for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(option)) {
             if case.record(item).is_none_or(|task| task.status != StoredStatus::Duplicate) {
                 continue;
@@ -82,9 +93,19 @@ pub(super) fn live_twin(case: &Case<'_>) -> Result<(), String> {
             let holds = twins.iter().any(|twin| was_alive(case, *twin, sent.began));
             let items: Vec<_> = [item].into_iter().chain(twins.iter().map(|it| it.0)).collect();
             case.require(holds, "a task was skipped for a dead twin", &items)?;
+            note("live twin");
         }
     }
     Ok(())
+}
+
+/// Whether a submission has come after the last run of a stored task, and before the loss of that task was recorded.
+fn was_lost(case: &Case<'_>, twin: &Item, sent: &Submission) -> bool {
+    let Some(task) = case.record(twin) else { return false };
+    let last_run = || case.facts.runs_of(twin.number, Role::Worker).last();
+    task.error.as_ref().is_some_and(|it| it.code() == codes::MESSAGE_LOST)
+        && task.finished_at.is_some_and(|end| case.start + sent.began < end)
+        && last_run().is_some_and(|run| run.end < sent.began)
 }
 
 /// Whether a stored task has succeeded after `time`, or could still run then. A duplicate stands for no other task.
@@ -123,6 +144,7 @@ pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {
     }
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::Debounced)) {
         let others = pairs.iter().filter(|((it, _), _)| it.number == item.number);
+        let has_others = others.clone().next().is_some();
         let is_last = sent.is_accepted()
             && others.clone().all(|(_, (_, other))| other.is_accepted() && other.precedes(sent));
         let is_over = match case.record(item).map(|task| task.status) {
@@ -137,6 +159,7 @@ pub(super) fn last_payload(case: &Case<'_>) -> Result<(), String> {
         };
         let holds = !is_last || !is_over || runs(item).any(|run| run.has_worked());
         case.require(holds, "the last payload has not run", &[item])?;
+        note_if(has_others && is_last && is_over, "last payload");
     }
     Ok(())
 }

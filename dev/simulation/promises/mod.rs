@@ -11,6 +11,7 @@ use std::{fmt::Write, ops::Range, time::Duration};
 use postrider::TaskInfo;
 use postrider_testkit::simulation::Fault;
 
+pub(crate) use self::keys::LOST_TWIN;
 use crate::{
     history::{Facts, Role, Run, Submission},
     plan::{Feature, Item, Kind, Plan, SECOND},
@@ -20,7 +21,8 @@ use crate::{
 /// The leases of a killed process have ended after this time.
 const RECOVERY_TIME: Duration = Duration::from_secs(45);
 
-/// Describes the first case that breaks a promise.
+/// Describes the first case that breaks a promise. It [notes](crate::applied::note) the name of the promise if a case has put
+/// it to the test.
 type Check = fn(&Case<'_>) -> Result<(), String>;
 
 /// They hold at any time.
@@ -52,6 +54,10 @@ pub(crate) const IN_TIME: [(&str, u64, After, Check); 4] = [
     ("every tick", 120, After::Faults, endings::every_tick),
     ("true health", 120, After::Work, endings::true_health),
 ];
+
+pub(crate) fn names() -> Vec<&'static str> {
+    ALWAYS.map(|it| it.0).into_iter().chain(IN_TIME.map(|it| it.0)).collect()
+}
 
 pub(crate) struct Case<'a> {
     pub(crate) plan: &'a Plan,
@@ -108,6 +114,13 @@ impl<'a> Case<'a> {
         let mut incidents = self.reports.incidents.iter();
         incidents
             .any(|it| kinds.contains(&it.fault) && it.start <= time.end && it.end >= time.start)
+    }
+
+    /// Whether a fault has happened between the submission of an item and the end of its last run.
+    fn has_met_fault(&self, item: &Item) -> bool {
+        let began = self.facts.submissions[&item.number].began;
+        let last = self.facts.runs.iter().rfind(|run| run.number == item.number);
+        last.is_some_and(|run| self.has_fault(Fault::ALL, began..run.end))
     }
 
     /// Whether no fault can delay work in this time.

@@ -12,6 +12,7 @@ use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
+    applied::note_if,
     history::{Answer, Ending, FLAKY, REFUSED, Role, Run},
     plan::{Feature, Item, Kind},
 };
@@ -25,6 +26,8 @@ pub(super) fn one_effect(case: &Case<'_>) -> Result<(), String> {
             let is_once = effects.len() <= 1
                 && effects.iter().all(|run| role != Role::Worker || tasks.insert(&run.id));
             case.require(is_once, &format!("{role:?} has committed twice"), &[item])?;
+            let successes = case.facts.runs_of(item.number, role).filter(|run| run.has_worked());
+            note_if(!effects.is_empty() && successes.count() > 1, "one effect");
         }
     }
     Ok(())
@@ -43,6 +46,7 @@ pub(super) fn true_status(case: &Case<'_>) -> Result<(), String> {
         }
         if let Some(task) = case.record(item) {
             case.require(is_true(case, item, task), "the status of a task is wrong", &[item])?;
+            note_if(task.status.is_finished() && case.has_met_fault(item), "true status");
         }
         let holds = match submission.cancellation {
             Some((CancelOutcome::Cancelled, _)) => case.effects(*number, Role::Worker).is_empty(),

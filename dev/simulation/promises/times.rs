@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use postrider::{codes, dead_letters::DeadReason};
 use postrider_testkit::simulation::Fault;
 
 use super::Case;
 use crate::{
+    applied::note_if,
     history::{Role, Run},
     plan::{Feature, Item, Kind, SECOND},
 };
@@ -23,9 +25,29 @@ fn first_run<'a>(case: &Case<'a>, item: &Item) -> Option<&'a Run> {
     case.facts.runs_of(item.number, Role::Worker).next()
 }
 
+/// Whether a task was due at `time`, but has started later.
+fn waits_at(case: &Case<'_>, item: &Item, time: Duration) -> bool {
+    let accepted = case.facts.submissions[&item.number].ended;
+    accepted.is_some_and(|it| it + item.delay + STARTING_TIME < time)
+        && first_run(case, item).is_some_and(|run| run.start > time)
+}
+
+fn has_expired(case: &Case<'_>, item: &Item) -> bool {
+    let error = case.record(item).and_then(|task| task.error.as_ref());
+    let letter = case.reports.dead_letter(item.number, Role::Worker);
+    error.is_some_and(|it| it.code() == codes::EXPIRED)
+        || letter.is_some_and(|it| {
+            it.reason() == DeadReason::Expired || it.code() == Some(codes::EXPIRED)
+        })
+}
+
 pub(super) fn expiry(case: &Case<'_>) -> Result<(), String> {
     for (item, sent) in case.sent(Kind::Task) {
-        let (Some(ttl), Some(run)) = (item.ttl, first_run(case, item)) else { continue };
+        let Some(ttl) = item.ttl else { continue };
+        let Some(run) = first_run(case, item) else {
+            note_if(has_expired(case, item), "expiry");
+            continue;
+        };
         let has_wrong_clock =
             item.lacks_store && case.has_fault(&[Fault::WrongClock], sent.began..run.start);
         let is_in_time = run.start <= sent.began + item.delay + ttl + STARTING_TIME;
@@ -36,8 +58,13 @@ pub(super) fn expiry(case: &Case<'_>) -> Result<(), String> {
 
 pub(super) fn delay(case: &Case<'_>) -> Result<(), String> {
     for (item, sent) in case.sent(Kind::Task) {
-        let is_due = first_run(case, item).is_none_or(|run| run.start >= sent.began + item.delay);
-        case.require(is_due, "a task has started too early", &[item])?;
+        let Some(run) = first_run(case, item) else { continue };
+        case.require(
+            run.start >= sent.began + item.delay,
+            "a task has started too early",
+            &[item],
+        )?;
+        note_if(!item.delay.is_zero(), "delay");
     }
     Ok(())
 }
@@ -56,6 +83,9 @@ pub(super) fn limits(case: &Case<'_>) -> Result<(), String> {
         let counted: Vec<_> = runs().filter(counts).map(item).collect();
         let holds = counted.len() <= rule.tasks as usize;
         case.require(holds, &format!("a limit is exceeded: {rule:?}"), &counted)?;
+        let mut peers = runs().map(item).filter(|it| rule.key(it) == rule.key(item(run)));
+        let is_full = counted.len() == rule.tasks as usize;
+        note_if(is_full && peers.any(|it| waits_at(case, it, run.start)), "limits");
     }
     Ok(())
 }
@@ -100,6 +130,15 @@ pub(super) fn no_blocking(case: &Case<'_>) -> Result<(), String> {
             );
             return case.require(false, &why, &[item]);
         }
+        let due = accepted + item.delay;
+        let has_overtaken =
+            |(other, _): (&Item, _)| waits_at(case, other, due) && waits_at(case, other, run.start);
+        note_if(
+            !case.plan.limits.is_empty()
+                && case.is_calm(due..run.start)
+                && case.sent(Kind::Task).any(has_overtaken),
+            "no blocking",
+        );
     }
     Ok(())
 }

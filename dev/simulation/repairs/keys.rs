@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{DURATION, client, dawdle, insist, observer, run};
-use crate::plan::SECOND;
+use crate::{applied::note_if, plan::SECOND};
+
+const MISSING_KEY: &str = "a handler lacks the root key";
+const ERASED: &str = "a handler reads an erased value";
 
 const CUSTOMERS: u64 = 6;
 
@@ -43,7 +46,10 @@ async fn welcome(
 }
 
 async fn read(post: Postrider, address: Sealed<u64>) -> Result<Option<u64>, HandlerError> {
-    Ok(post.unseal(&address).await?)
+    let unsealed = post.unseal(&address).await;
+    note_if(unsealed.as_ref().is_err_and(|it| it.to_string().contains("is missing")), MISSING_KEY);
+    note_if(matches!(unsealed, Ok(None)), ERASED);
+    Ok(unsealed?)
 }
 
 #[derive(Clone)]
@@ -89,7 +95,7 @@ async fn welcome_and_check(site: &Site, remote: &Postrider, customer: u64) {
 
 #[test]
 fn sealed_sagas_survive_a_careless_rotation_and_erasures() {
-    run(async |site| {
+    run(&[7], &[MISSING_KEY, ERASED], async |site| {
         let [old, new] = ["old", "new"]
             .map(|id| format!("{id}:{}", Keys::new_line().unwrap().split_once(':').unwrap().1));
         let both = format!("{new}\n{old}");

@@ -10,13 +10,17 @@ use postrider::{Postrider, core::Env};
 use postrider_testkit::simulation::{Process, Simulation, Site};
 use tokio::time::sleep;
 
-use crate::plan::SECOND;
+use crate::{plan::SECOND, seeds::Seeds};
 
 const DURATION: Duration = Duration::from_secs(20);
 
-fn run(scenario: impl AsyncFn(Site) + Copy + Sync) {
+fn run(
+    quick_seeds: &'static [u64],
+    checks: &[&'static str],
+    scenario: impl AsyncFn(Site) + Copy + Sync,
+) {
     let simulation = Simulation::new().duration(DURATION).max_faults(4);
-    crate::run_seeds(&simulation, crate::seeds("POSTRIDER_SIMULATION_SEEDS", 0..20), scenario);
+    Seeds::new(0..20, quick_seeds).run(&simulation, checks, scenario);
 }
 
 fn client(process: &Process) -> Postrider {

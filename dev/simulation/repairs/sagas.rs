@@ -21,7 +21,11 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{DURATION, client, dawdle, insist, observer, run};
-use crate::plan::SECOND;
+use crate::{applied::note_if, plan::SECOND};
+
+const RETRIED: &str = "a held saga is retried";
+const PAUSED: &str = "a saga is paused before its task";
+const PURGED: &str = "the broker loses a task";
 
 const ORDERS: Range<u32> = 0..6;
 
@@ -166,6 +170,7 @@ async fn retry_held(remote: &Postrider, site: &Site, dice: &Env) {
         (report.done..=report.done + report.left).contains(&recorded),
         "{recorded} records of {report:?}"
     );
+    note_if(report.done > 0, RETRIED);
 }
 
 /// The last order sleeps between its charge and its task, so a pause in that time must keep its task back.
@@ -185,12 +190,14 @@ async fn pause_last(remote: &Postrider, post: &Postrider, dice: &Env) {
     let before = steps().await;
     dawdle(dice, DURATION).await;
     assert_eq!(steps().await, before, "a paused saga has begun a step");
+    // Its charge and its sleep are the first two steps.
+    note_if(before == 2, PAUSED);
     insist(async || unless_over(sagas.resume(&id).await)).await;
 }
 
 #[test]
 fn a_bad_deploy_undoes_nothing() {
-    run(async |site| {
+    run(&[7], &[RETRIED, PAUSED], async |site| {
         use Bug::*;
         let (shop, dice, post) = (Shop::default(), Env::simulated(site.seed()), observer(&site));
         let bugs = [ChargeFailsAfterItsEffect, TaskFails, ShippingIsDown, ResultIsUndecodable];
@@ -224,7 +231,7 @@ fn a_bad_deploy_undoes_nothing() {
 
 #[test]
 fn sagas_submit_the_tasks_that_a_broker_has_lost() {
-    run(async |site| {
+    run(&[7], &[PURGED], async |site| {
         let (shop, post) = (Shop::default(), observer(&site));
         let idle = async |Pack(order): Pack| Ok::<_, HandlerError>(order);
         post.service("depot").task(idle).start().await.unwrap().stop().await;
@@ -232,7 +239,7 @@ fn sagas_submit_the_tasks_that_a_broker_has_lost() {
         start_orders(&post).await;
         dawdle(&Env::simulated(site.seed()), DURATION / 2).await;
         insist(async || {
-            post.transport().purge("pack").await?;
+            note_if(post.transport().purge("pack").await? > 0, PURGED);
             Restore::declare(&**site.store(), Restored::Broker).await
         })
         .await;

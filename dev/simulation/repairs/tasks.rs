@@ -17,7 +17,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{DURATION, client, dawdle, insist, observer, run};
-use crate::plan::SECOND;
+use crate::{applied::note_if, plan::SECOND};
+
+const REPLACED: &str = "a replaced task";
+const RESCHEDULED: &str = "a rescheduled task";
+const CONTINUED: &str = "an attempt after a checkpoint";
 
 const ROW: &str = "row";
 const PAGES: u32 = 60;
@@ -83,6 +87,8 @@ async fn change_and_check(site: &Site, remote: &Postrider, number: u64) {
         "not one of {editions:?}: {info:?}"
     );
     assert!(info.started_at.map(|it| it + SECOND) >= not_before, "before {not_before:?}: {info:?}");
+    note_if(!editions.contains(&0), REPLACED);
+    note_if(not_before.is_some(), RESCHEDULED);
     sleep(FAR).await;
     let rows = store.items(&ItemQuery::new(ROW, 10).with_prefix(format!("{id}/"))).await.unwrap();
     assert_eq!(rows.len(), 1, "{info:?}");
@@ -90,7 +96,7 @@ async fn change_and_check(site: &Site, remote: &Postrider, number: u64) {
 
 #[test]
 fn a_changed_task_runs_once_as_it_was_last_changed() {
-    run(async |site| {
+    run(&[7], &[REPLACED, RESCHEDULED], async |site| {
         site.services("mail", 2, |it| client(&it).service("mail").task(remind).start()).await;
         let remote = client(&site.client("operator").await);
         join_all((0..8).map(|number| Box::pin(change_and_check(&site, &remote, number)))).await;
@@ -104,6 +110,7 @@ async fn export(
     context: Context,
 ) -> Result<u32, HandlerError> {
     let ([saved, repeated], first) = (&*it, context.checkpoint::<u32>()?.unwrap_or(0));
+    note_if(saved.load(Relaxed) > 0, CONTINUED);
     repeated.fetch_max(saved.load(Relaxed).saturating_sub(first), Relaxed);
     for page in first..PAGES {
         sleep(SECOND / 2).await;
@@ -115,7 +122,7 @@ async fn export(
 
 #[test]
 fn a_task_continues_at_its_checkpoint() {
-    run(async |site| {
+    run(&[6, 7], &[CONTINUED], async |site| {
         let pages = Arc::<[AtomicU32; 2]>::default();
         site.services("export", 2, move |process| {
             let service = client(&process).service("export").state(Arc::clone(&pages)).task(export);
