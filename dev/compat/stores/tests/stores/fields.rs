@@ -9,7 +9,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     database::Database,
-    releases::{WITH_CLIENT, WITH_JOBS, WITH_STORES, WITH_WORKFLOWS},
+    releases::{WITH_CLIENT, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
 
@@ -112,26 +112,35 @@ async fn every_released_field_of_mail_and_kept_commands_is_still_written() {
 }
 
 #[tokio::test]
+async fn every_released_field_of_holds_keys_and_projections_is_still_written() {
+    assert_still_written(WITH_REPAIRS, "repairs", postrider_compat_repairs::write).await;
+}
+
+#[tokio::test]
 async fn every_released_field_of_the_sqlite_broker_is_still_written() {
     assert_still_written(WITH_WORKFLOWS, "broker", postrider_compat_workflows::file::write).await;
 }
 
 /// Only a saga that uses a feature which the last release lacks may store these paths, so that the release leaves it alone.
 /// See `sagas`.
-const REFUSED_ON_PURPOSE: &[&str] = &[
-    // The chosen ID of a child. Children and tasks share the type `Payload`.
-    "journal.steps.action.task.id",
-    "journal.steps.undo.saga",
-    "saga.holds",
-    "saga.commands.rerun",
+const REFUSED_ON_PURPOSE: &[&str] = &[];
+
+/// The released paths that no fixture has.
+const RELEASED_WITHOUT_FIXTURE: &[&str] = &[
+    // It takes a lost task, which workers notice only after many seconds.
     "saga.commands.ended.held_until",
 ];
 
 /// Finds a new field or variant even if no test stores it, and shows that the fixtures contain all released ones.
 #[tokio::test]
 async fn saga_records_have_only_released_fields_and_variants() {
-    let mut released = BTreeSet::new();
-    for (version, fixture) in [(WITH_STORES[0], "stores"), (WITH_WORKFLOWS[0], "workflows")] {
+    let mut released: BTreeSet<_> =
+        RELEASED_WITHOUT_FIXTURE.iter().map(|&it| it.to_owned()).collect();
+    let mut accepted = BTreeSet::new();
+    for (versions, fixture) in
+        [(WITH_STORES, "stores"), (WITH_WORKFLOWS, "workflows"), (WITH_REPAIRS, "repairs")]
+    {
+        let version = versions[0];
         let Paths { fields, texts } = Paths::of(&Sqlite::load(version, fixture).await, STORE);
         released.extend(fields.into_iter().chain(texts));
     }
@@ -142,6 +151,8 @@ async fn saga_records_have_only_released_fields_and_variants() {
         ("saga.status", info(r#"{"status": "?"}"#)),
         ("saga.commands", info(r#"{"commands": ["?"]}"#)),
         ("saga.commands.ended", info(r#"{"commands": [{"ended": [0, {"?": 0}]}]}"#)),
+        ("saga.holds", info(r#"{"holds": {"?": 0}}"#)),
+        ("saga.holds.steps.0", info(r#"{"holds": {"steps": {"0": {"?": 0}}}}"#)),
         ("saga.parent", info(r#"{"parent": {"?": 0}}"#)),
         ("saga.replies", info(r#"{"replies": [{"?": 0}]}"#)),
         ("journal", entry(r#"{"?": 0}"#)),
@@ -150,6 +161,10 @@ async fn saga_records_have_only_released_fields_and_variants() {
         ("journal.steps", entry(r#"{"steps": [{"?": 0}]}"#)),
         ("journal.steps.action", entry(r#"{"steps": [{"action": "?"}]}"#)),
         ("journal.steps.action.task", entry(r#"{"steps": [{"action": {"task": {"?": 0}}}]}"#)),
+        (
+            "journal.steps.action.call.saga",
+            entry(r#"{"steps": [{"action": {"call": {"saga": {"?": 0}}}}]}"#),
+        ),
         ("journal.steps.undo", entry(r#"{"steps": [{"undo": {"?": 0}}]}"#)),
     ] {
         // Serde lists the names that it accepts, also for private types.
@@ -161,9 +176,15 @@ async fn saga_records_have_only_released_fields_and_variants() {
             assert!(
                 released.contains(&path)
                     || released.contains(&format!("finished_{path}"))
+                    // Children and tasks share a type.
+                    || released.contains(&path.replace(".task.", ".child."))
                     || REFUSED_ON_PURPOSE.contains(&&*path),
                 "the release rejects a saga with {path}; store new data beside the saga"
             );
+            accepted.insert(path);
         }
+    }
+    for &path in RELEASED_WITHOUT_FIXTURE {
+        assert!(accepted.contains(path), "the released {path} was renamed or removed");
     }
 }

@@ -5,16 +5,19 @@ use std::env;
 use tokio::process::Command;
 
 /// The versions that can build `dev/compat/stores`, oldest first.
-pub(crate) const WITH_STORES: &[&str] = &["0.1.1", "0.1.2", "0.1.3", "0.1.4"];
+pub(crate) const WITH_STORES: &[&str] = &["0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"];
 
 /// The versions that can build `dev/compat/jobs`, oldest first.
-pub(crate) const WITH_JOBS: &[&str] = &["0.1.2", "0.1.3", "0.1.4"];
+pub(crate) const WITH_JOBS: &[&str] = &["0.1.2", "0.1.3", "0.1.4", "0.1.5"];
 
 /// The versions that can build `dev/compat/client`, oldest first.
-pub(crate) const WITH_CLIENT: &[&str] = &["0.1.3", "0.1.4"];
+pub(crate) const WITH_CLIENT: &[&str] = &["0.1.3", "0.1.4", "0.1.5"];
 
 /// The versions that can build `dev/compat/workflows`, oldest first. They also have the second format of NATS.
-pub(crate) const WITH_WORKFLOWS: &[&str] = &["0.1.4"];
+pub(crate) const WITH_WORKFLOWS: &[&str] = &["0.1.4", "0.1.5"];
+
+/// The versions that can build `dev/compat/repairs`, oldest first.
+pub(crate) const WITH_REPAIRS: &[&str] = &["0.1.5"];
 
 pub(crate) const LAST: &str = WITH_STORES[WITH_STORES.len() - 1];
 

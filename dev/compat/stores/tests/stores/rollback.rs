@@ -59,3 +59,15 @@ async fn release_resumes_todays_workflows_in_sqlite() {
 async fn release_resumes_todays_workflows_in_postgres() {
     release_resumes::<Postgres>("workflows", postrider_compat_workflows::store::write).await;
 }
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
+async fn release_resumes_todays_repairs_in_sqlite() {
+    release_resumes::<Sqlite>("repairs", postrider_compat_repairs::write).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
+async fn release_resumes_todays_repairs_in_postgres() {
+    release_resumes::<Postgres>("repairs", postrider_compat_repairs::write).await;
+}

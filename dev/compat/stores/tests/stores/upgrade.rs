@@ -10,7 +10,7 @@ use crate::{
     clock::When,
     database::Database,
     postgres::Postgres,
-    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_STORES, WITH_WORKFLOWS},
+    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
 
@@ -70,6 +70,13 @@ async fn resumes_released_workflows<D: Database>() {
     .await;
 }
 
+async fn resumes_released_repairs<D: Database>() {
+    resume_each::<D>(WITH_REPAIRS, "repairs", async |store, env, _| {
+        postrider_compat_repairs::resume(store, env).await;
+    })
+    .await;
+}
+
 async fn ignores_unknown_additions<D: Database>() {
     let (database, clock) = D::released(WITH_STORES[0], "stores", When::Written).await;
     drop(postrider::store(&database.url()).await.unwrap());
@@ -110,6 +117,17 @@ async fn resumes_released_workflows_in_sqlite() {
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn resumes_released_workflows_in_postgres() {
     resumes_released_workflows::<Postgres>().await;
+}
+
+#[tokio::test]
+async fn resumes_released_repairs_in_sqlite() {
+    resumes_released_repairs::<Sqlite>().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn resumes_released_repairs_in_postgres() {
+    resumes_released_repairs::<Postgres>().await;
 }
 
 #[tokio::test]

@@ -1,0 +1,54 @@
+//! Format 5 of the stores: held sagas, changed tasks, sealed values, and projections that need a repair.
+//!
+//! This source is compiled with today's Postrider and with the releases since 0.1.5, so it uses only the API of 0.1.5. The
+//! tests call [`write()`] in one version and [`resume`] in the other. See `docs/store_format.md`.
+
+#![allow(deprecated, reason = "a released program keeps its names")]
+
+mod api;
+mod entities;
+mod records;
+mod sagas;
+mod sealed;
+mod stalled;
+mod support;
+mod tasks;
+
+use std::sync::Arc;
+
+use postrider::{Store, core::Env};
+
+use self::support::{connect, crash_after};
+
+/// Fills an empty store.
+///
+/// # Panics
+///
+/// If an operation fails.
+pub async fn write(url: &str) {
+    crash_after(url, sagas::hold).await;
+    crash_after(url, sagas::interrupt).await;
+    crash_after(url, tasks::start).await;
+    crash_after(url, entities::write).await;
+    // No instance runs any more, so these stay in the store.
+    let store = postrider::store(url).await.unwrap();
+    let post = connect(&store, Env::system());
+    sagas::command(&post).await;
+    tasks::change(&store).await;
+    sealed::write(&post).await;
+    records::write(&store).await;
+}
+
+/// Checks everything that [`write()`] has stored, and finishes the waiting work. All leases must have ended.
+///
+/// # Panics
+///
+/// If data is missing or has another meaning.
+pub async fn resume(store: &Arc<dyn Store>, env: &Env) {
+    let post = connect(store, env.clone());
+    records::resume(store).await;
+    sealed::resume(&post).await;
+    entities::resume(store).await;
+    sagas::resume(&post).await;
+    tasks::resume(&post).await;
+}
