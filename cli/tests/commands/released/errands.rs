@@ -1,4 +1,4 @@
-//! A saga with children, tasks, events and an earlier run, which never ends.
+//! A saga with children, tasks, events, a signal to another saga and an earlier run, which never ends.
 
 use postrider::{
     Error, ErrorKind, Sagas,
@@ -16,8 +16,9 @@ pub(super) const ID: &str = "errands";
 struct Errands(u32);
 
 /// No service has its function or its handler.
-#[derive(Serialize, Deserialize, Saga, Task, Event)]
+#[derive(Serialize, Deserialize, Saga, Signal, Task, Event)]
 #[saga("errand")]
+#[signal("errand")]
 #[task("errand", version = 2)]
 #[event("errand", version = 2)]
 struct Errand;
@@ -29,7 +30,9 @@ async fn errands(saga: Saga, Errands(run): Errands) -> Result<(), HandlerError> 
         let plan = saga.run("plan", async move |_| Err::<(), _>(own_fault()));
         let _failed = plan.undo_run(async |_| Ok(())).retries(0).await;
         saga.publish(&Errand).await?;
-        saga.child(&Errand).detached().await;
+        let signal = saga.signal_saga::<Errand>("other", &Errand).or_start_again(&Errand);
+        signal.undo_signal(&Errand).await?;
+        saga.child(&Errand).id("chosen").detached().await;
         tokio::select! {
             _ = saga.child(&Errand) => {}
             _ = saga.task(&Errand) => {}

@@ -20,7 +20,7 @@ use super::{
     released,
     shop::{Paid, Shop, full_message, until},
 };
-use crate::{postgres::in_new_database, run};
+use crate::{output, postgres::in_new_database, run};
 
 /// Runs a command such as `sagas show --json`, and adds its keys under that name.
 #[track_caller]
@@ -66,6 +66,13 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     for list in ["messages", "parked", "projections", "sagas", "schedules", "tasks", "tenants"] {
         add(&format!("{list} list --json"), &[]);
     }
+    // Its record then appears in `sagas show`.
+    run(&["sagas", "restart", "declined", "--store", &store_url]);
+    add("changes --json", &[]);
+    add("keys status --json", &[]);
+    for subject in ["ann", "bob"] {
+        add("keys status --json --subject", &[subject]);
+    }
     for saga in ["declined", "failing", errands::ID] {
         add("sagas show --json", &[saga]);
         add("sagas export", &[saga]);
@@ -74,7 +81,11 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
         add("tasks status --json", &[task]);
     }
     add("parked list print --json", &[]);
+    add("tasks run-now --json", &[&tasks[3]]);
+    add("tasks replace --json", &[&tasks[3], "--payload", r#""other""#]);
+    add("tasks reschedule --json", &[&tasks[3], "--at", "2h"]);
     add("tasks cancel --json", &[&tasks[3]]);
+    add("tasks status --json", &[&tasks[3]]);
     for change in ["pause", "resume", "run"] {
         add(&format!("schedules {change} --json"), &["reports"]);
     }
@@ -131,6 +142,7 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("dead-letters show --json", &["print", "full"]);
         add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
         add("backlog --json", &["print", "--store", &shop.store_url]);
+        add("backlog --json --due", &["print", "--store", &shop.store_url]);
         add("unhandled count --json", &["print"]);
         add("unhandled requeue --json", &["print"]);
         add("unhandled drop --json", &["print", "--all"]);
@@ -147,6 +159,13 @@ async fn commands_with_a_broker_print_every_released_key() {
             ("parked drop --json", &["print", "--all"]),
         ] {
             self::add(&mut keys, command, &[arguments, &["--store", &shop.store_url]].concat());
+        }
+        run(&["restore", "declare", "store", "--store", &shop.store_url]);
+        for command in ["check", "repair"] {
+            // It fails, because the workers have yet to confirm the unfinished tasks.
+            let urls = ["--broker", broker, "--store", &shop.store_url];
+            let printed = output(&[&["restore", command, "--json"], &urls[..]].concat()).stdout;
+            keys.add(&format!("restore {command} --json"), &String::from_utf8(printed).unwrap());
         }
         keys.assert_include("json_keys_with_broker.txt");
         shop.service.stop().await;

@@ -10,6 +10,7 @@ use postrider::{
     outbox::UnpublishedMessage,
     saga::{SagaClient, SagaStatus},
     schedule::Overlap,
+    sealed::{Keyring, Keys},
     service::PartSnapshot,
     store::Tenant,
     work_queue::ParkedTasks,
@@ -157,6 +158,7 @@ impl Shop {
         order.record(Paid);
         Repository::new(&store).save(&mut order).await.unwrap();
         set_aside(&store, full_message(transport), 1).await;
+        add_subjects(&store).await;
 
         let sagas = sagas(transport, &store).start().await.unwrap();
         let project = |_: Vec<Recorded<Paid>>, _: Changes| async { Err(refusal()) };
@@ -235,6 +237,13 @@ pub(crate) async fn set_aside(store: &Arc<dyn Store>, message: Message, count: u
     })
     .await;
     relay.stop(Duration::from_secs(60)).await;
+}
+
+/// The subject `ann` has a key, and `bob` is erased.
+async fn add_subjects(store: &Arc<dyn Store>) {
+    let keyring = Keyring::new(&Keys::from_text(&Keys::new_line().unwrap()).unwrap(), store);
+    keyring.subject("ann").seal(&7).await.unwrap();
+    keyring.subject("bob").erase().await.unwrap();
 }
 
 async fn remove_a_dead_letter(transport: &Arc<dyn Transport>, service: &RunningService) {
