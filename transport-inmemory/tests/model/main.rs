@@ -14,11 +14,23 @@ use crate::system::BrokerTest;
 
 prop_state_machine! {
     #![proptest_config(ProptestConfig {
-        cases: 768,
+        cases: 96,
         max_shrink_iters: 20_000,
         ..ProptestConfig::default()
     })]
 
     #[test]
     fn broker_behaves_like_the_model(sequential 1..80 => BrokerTest);
+}
+
+prop_state_machine! {
+    #![proptest_config(ProptestConfig {
+        cases: 672,
+        max_shrink_iters: 20_000,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    #[ignore = "takes ten seconds"]
+    fn broker_behaves_like_the_model_in_more_cases(sequential 1..80 => BrokerTest);
 }
