@@ -148,8 +148,8 @@ impl Sagas {
 
     /// Sets the time after a crash until other instances continue its sagas. Default: 10 seconds.
     ///
-    /// A shorter lease needs more writes. If an instance cannot reach the store for this time, other instances may repeat
-    /// steps that it is executing, with the same idempotency keys.
+    /// A shorter lease needs more writes. If an instance cannot reach the store for half of this time, other instances may
+    /// repeat steps that it is executing, with the same idempotency keys.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.options.lease = lease;
         self
