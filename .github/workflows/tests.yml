@@ -1,5 +1,5 @@
 # Only calls the steps of scripts/test: `ci` for each change, and `full` for a tag or on request.
-# `packages` also runs weekly, because a new version of a dependency can break new projects at any time.
+# `packages` and `advisories` run weekly, because a new version of a dependency, or a report about one, can appear at any time.
 name: tests
 
 on:
@@ -29,7 +29,7 @@ jobs:
         run: |
           tiers=(ci)
           if [[ $WITH_FULL == true ]]; then tiers+=(full); fi
-          if [[ $IS_WEEKLY == true ]]; then tiers=(packages); fi
+          if [[ $IS_WEEKLY == true ]]; then tiers=(packages advisories); fi
           missing=$(scripts/test --missing "${tiers[@]}")
           echo "steps=$(jq --raw-input --null-input --compact-output '[inputs]' <<<"$missing")" >>"$GITHUB_OUTPUT"
 

@@ -8,7 +8,7 @@ servers_of_root=' 3.10 proton cluster pgbouncer '
 tests_of_root='test(/tag_(foreign|pgbouncer|own_postgres|shifted_clock|browser|root|small_disk)::|^cluster::tag_cluster|fault=NodeOutage/)
     | test(/no_job_stops_in_silence|ends_as_process_one/)'
 
-# Sets `targets` to the options of Cargo that select the test targets with `test = false`. All their tests need servers.
+# Sets `targets` to the options of Cargo that select the test targets with `test = false`. Their tests need servers, or wait long.
 find_server_targets() {
     local found
     found=$(cargo metadata --no-deps --format-version=1 | python3 -c 'import json, sys
@@ -16,6 +16,19 @@ targets = [target for package in json.load(sys.stdin)["packages"] for target in 
 print(*sorted({"--test=" + it["name"] for it in targets if it["kind"] == ["test"] and not it["test"]}))')
     read -ra targets <<<"$found"
 }
+
+# Prints the filter of nextest for the packages that `cargo test` tests.
+default_packages() {
+    cargo metadata --no-deps --format-version=1 | python3 -c 'import json, sys
+metadata = json.load(sys.stdin)
+names = [it["name"] for it in metadata["packages"] if it["id"] in metadata["workspace_default_members"]]
+print(*(f"package(={name})" for name in names), sep=" | ")'
+}
+
+# list_without_servers FILTER and run_without_servers FILTER select among the tests of `cargo test --workspace`.
+list_without_servers() { cargo nextest list "${nextest[@]}" --cargo-quiet --message-format=oneline --filterset "$1"; }
+
+run_without_servers() { half=default run_half workspace --filterset "$1"; }
 
 # in_both_halves COMMAND... calls nextest for the tests that `cargo test --workspace` ignores, and then for the targets that it
 # does not build. No option of Cargo selects both. `--test` goes by the name, so the two kinds must not share one.
@@ -57,6 +70,15 @@ build() {
     exports=$(scripts/old-program env)
     eval "$exports"
     provide POSTRIDER_PYTHON scripts/python
+}
+
+# Fails if `cargo test` gives a package other features than the whole workspace does, because ci would then compile twice.
+check_features() {
+    local tree=(cargo tree --locked --prefix=none --format='{p} [{f}]') own all
+    own=$("${tree[@]}" | sed 's/ (\*)$//' | sort -u)
+    all=$("${tree[@]}" --workspace | sed 's/ (\*)$//' | sort -u)
+    ! comm -23 <(echo "$own") <(echo "$all") | grep . ||
+        { echo "the whole workspace enables more features of these; add them to dev/features/Cargo.toml" && return 1; }
 }
 
 # provide VARIABLE COMMAND... exports what the command prints.

@@ -2,14 +2,15 @@
 # The steps of scripts/test. Each runs in a shell of its own, and can run alone.
 
 declare -A tiers=(
-    [ci]="checks build workspace servers cluster"
+    [ci]="checks build readme workspace servers cluster"
     [full]="patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats timed later-date failover features packages"
-    [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals"
+    [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals advisories"
 )
 
 list_step() {
     case $1 in
-        workspace) cargo nextest list "${nextest[@]}" --cargo-quiet --message-format=oneline ;;
+        readme) list_without_servers "$(default_packages)" ;;
+        workspace) list_without_servers "not ($(default_packages))" ;;
         other-servers) list "$1" && list both-versions ;;
         timed) list "$1" && list drills ;;
         *) if grep --quiet "^\[profile.$1\]" .config/nextest.toml; then list "$1"; fi ;;
@@ -21,15 +22,24 @@ list_step() {
 step_checks() { scripts/check; }
 
 step_build() {
+    check_features
     build
     # The profiles that are missing here repeat tests under other conditions.
     check_profiles "servers cluster" "patterns load faults programs campaigns kills other-servers drills failover rabbitmq-4-0"
 }
 
 # The README's command. The timeout ends a test that hangs.
+step_readme() {
+    cargo test --quiet --locked --no-run
+    timeout --foreground 30m cargo test --no-fail-fast -- --quiet
+}
+
+# What else needs no server. Many of these tests wait for programs, so nextest runs them together.
 step_workspace() {
-    cargo test --quiet --workspace --locked --no-run
-    timeout --foreground 30m cargo test --workspace --no-fail-fast -- --quiet
+    run_without_servers "not ($(default_packages))"
+    # The step before has run the examples of these two, which take the longest.
+    cargo test --quiet --workspace --locked --doc --exclude postrider --exclude postrider-patterns
+    POSTRIDER_SIMULATION_SEEDS=rest cargo test --quiet --workspace --locked --test simulation
 }
 
 step_servers() {
@@ -115,7 +125,8 @@ step_later-date() {
     start 4.3 postgres nats
     host=$(rustc --print host-tuple | tr 'a-z.-' 'A-Z__')
     export "CARGO_TARGET_${host}_RUNNER=faketime -m --exclude-monotonic -f +400d"
-    timeout --foreground 30m cargo test --workspace --no-fail-fast -- --quiet
+    step_readme
+    run_without_servers "not ($(default_packages))"
     run later-date
 }
 
@@ -200,4 +211,10 @@ step_rivals() {
     "${smoke[@]}" --no-run
     start 4.3 postgres nats
     "${smoke[@]}"
+}
+
+# Downloads the database of RustSec. A new advisory can fail it on any day, so no change or release waits for it.
+step_advisories() {
+    install_crate cargo-deny
+    cargo deny --all-features check advisories
 }
