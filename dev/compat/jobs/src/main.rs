@@ -24,7 +24,7 @@ async fn main() -> ExitCode {
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
         ["resume", url] => {
-            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await
+            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await;
         }
         ["write-broker", url] => broker::write(url).await,
         ["resume-broker", url] => broker::resume(postrider::connect(url).await.unwrap()).await,

@@ -11,7 +11,7 @@ async fn main() -> ExitCode {
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
         ["resume", url] => {
-            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await
+            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await;
         }
         ["write-file", url] => file::write(url).await,
         ["resume-file", url] => file::resume(url).await,
