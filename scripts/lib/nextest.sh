@@ -74,9 +74,9 @@ build() {
 
 # Fails if `cargo test` gives a package other features than the whole workspace does, because ci would then compile twice.
 check_features() {
-    local tree=(cargo tree --locked --prefix=none --format='{p} [{f}]') own all
-    own=$("${tree[@]}" | sed 's/ (\*)$//' | sort -u)
-    all=$("${tree[@]}" --workspace | sed 's/ (\*)$//' | sort -u)
+    local features=(cargo tree --locked --prefix=none --format='{p} [{f}]') own all
+    own=$("${features[@]}" | sed 's/ (\*)$//' | sort -u)
+    all=$("${features[@]}" --workspace | sed 's/ (\*)$//' | sort -u)
     ! comm -23 <(echo "$own") <(echo "$all") | grep . ||
         { echo "the whole workspace enables more features of these; add them to dev/features/Cargo.toml" && return 1; }
 }
