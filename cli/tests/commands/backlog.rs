@@ -3,7 +3,7 @@
 use std::{
     env,
     io::{BufRead, BufReader},
-    process::{self, Child, Stdio},
+    process::{Child, Stdio},
     sync::Arc,
 };
 
@@ -45,8 +45,8 @@ pub(crate) struct Exporter {
 
 impl Exporter {
     pub(crate) fn start(arguments: &[&str]) -> Self {
-        let mut tool = process::Command::new(env!("CARGO_BIN_EXE_postrider"));
-        let mut child = tool.env_clear().args(arguments).stdout(Stdio::piped()).spawn().unwrap();
+        let mut tool = crate::tool_without_settings();
+        let mut child = tool.args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         let url = line.split_whitespace().last().unwrap_or_default().replace("/backlog", "");

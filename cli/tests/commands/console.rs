@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead, BufReader, Read},
-    process::{Child, Command, Stdio},
+    process::{Child, Stdio},
 };
 
 use crate::{fail, run};
@@ -15,8 +15,8 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn start(arguments: &[&str]) -> Self {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
-        tool.env_clear().args(["console", "--bind", "127.0.0.1:0"]).args(arguments);
+        let mut tool = crate::tool_without_settings();
+        tool.args(["console", "--bind", "127.0.0.1:0"]).args(arguments);
         let mut process = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();

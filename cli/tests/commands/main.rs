@@ -34,6 +34,15 @@ fn output(arguments: &[&str]) -> Output {
     tool.args(arguments).output().expect("the tool runs")
 }
 
+/// Returns the tool with no variables but those of faketime, so that it has the clock of the test.
+fn tool_without_settings() -> Command {
+    let clock = std::env::vars_os()
+        .filter(|(name, _)| name == "LD_PRELOAD" || name.to_string_lossy().starts_with("FAKETIME"));
+    let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
+    tool.env_clear().envs(clock);
+    tool
+}
+
 /// Returns the output of a command that succeeds.
 #[track_caller]
 fn run(arguments: &[&str]) -> String {

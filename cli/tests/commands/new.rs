@@ -20,7 +20,10 @@ fn creates_a_service_that_cargo_accepts() {
     // With the versions of this workspace, which are available offline.
     fs::copy(Path::new(CLONE).join("Cargo.lock"), folder.join("Cargo.lock")).unwrap();
     let cargo = ["tree", "--offline", "--all-features"];
-    let output = Command::new(env!("CARGO")).args(cargo).current_dir(&folder).output().unwrap();
+    let mut command = Command::new(env!("CARGO"));
+    // The compiler hangs with the library of faketime.
+    let output =
+        command.env_remove("LD_PRELOAD").args(cargo).current_dir(&folder).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let tree = String::from_utf8(output.stdout).unwrap();
     assert!(tree.starts_with("billing v0.1.0") && tree.contains("── postrider v"), "{tree}");

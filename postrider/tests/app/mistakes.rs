@@ -16,6 +16,8 @@ fn check(name: &str) {
     let library =
         files.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
     let compiled = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()))
+        // The compiler hangs with the library of faketime.
+        .env_remove("LD_PRELOAD")
         .args(["--edition=2024", "--emit=obj", "--cap-lints=allow", "--color=never"])
         .arg(format!("--extern=postrider={}", library.display()))
         .arg(format!("-Ldependency={}", libraries.display()))
