@@ -34,8 +34,8 @@ async fn delivers_released_messages() {
         }
         // The tables of the broker have no time of creation. They were written right after this store.
         let clock = when.clock(&Postgres::dump(version, "jobs"));
-        database.set_clock(clock).await;
-        let options = Options::default().with_env(clock.env());
+        database.set_clock(&clock).await;
+        let options = Options::default().with_env(clock);
         let transport = transport_postgres::Postgres::connect_with(&database.url(), options).await;
         resume(Arc::new(transport.unwrap())).await;
         assert_eq!(missing_migrations(&database).await, 0);

@@ -14,27 +14,14 @@ pub(crate) enum When {
 impl When {
     pub(crate) const BOTH: [Self; 2] = [Self::Written, Self::YearsLater];
 
-    /// Returns a clock for the dump of a store.
-    pub(crate) fn clock(self, dump: &str) -> Clock {
+    /// Returns a running clock for the dump of a store.
+    pub(crate) fn clock(self, dump: &str) -> Env {
         let age = match self {
             // The program has filled its tables by then.
             Self::Written => TimeDelta::minutes(5),
             Self::YearsLater => TimeDelta::days(5 * 365),
         };
         let shift = created_at(dump) + age - Env::system().timestamp();
-        Clock { seconds_ahead: shift.num_seconds() }
-    }
-}
-
-/// A running clock, relative to that of the system.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Clock {
-    pub(crate) seconds_ahead: i64,
-}
-
-impl Clock {
-    pub(crate) fn env(self) -> Env {
-        let shift = TimeDelta::seconds(self.seconds_ahead);
         Env::system().with_clock(move || Some(Env::system().timestamp() + shift))
     }
 }

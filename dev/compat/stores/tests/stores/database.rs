@@ -1,8 +1,8 @@
 use std::{fs, sync::Arc};
 
-use postrider::Store;
+use postrider::{Store, core::Env};
 
-use crate::clock::{Clock, When};
+use crate::clock::When;
 
 /// A database for one test.
 pub(crate) trait Database: Sized {
@@ -19,7 +19,7 @@ pub(crate) trait Database: Sized {
     async fn create() -> Self;
     fn url(&self) -> String;
     async fn execute(&self, sql: &str);
-    async fn open(&self, clock: Clock) -> Arc<dyn Store>;
+    async fn open(&self, clock: &Env) -> Arc<dyn Store>;
     async fn missing_migrations(&self) -> usize;
     async fn delete(self);
 
@@ -37,7 +37,7 @@ pub(crate) trait Database: Sized {
     }
 
     /// Loads the fixture of a store, and returns the clock with which to [open](Self::open) it.
-    async fn released(version: &str, fixture: &str, when: When) -> (Self, Clock) {
+    async fn released(version: &str, fixture: &str, when: When) -> (Self, Env) {
         let database = Self::load(version, fixture).await;
         if let When::Written = when {
             // The crashed writer has left leases of up to a day.

@@ -7,7 +7,7 @@ use postrider::{
 };
 use tokio_postgres::NoTls;
 
-use crate::{clock::Clock, database::Database, migrations};
+use crate::{database::Database, migrations};
 
 pub(crate) struct Postgres {
     server: String,
@@ -16,14 +16,20 @@ pub(crate) struct Postgres {
 
 impl Postgres {
     /// Hides the server's clock from later connections to this database.
-    pub(crate) async fn set_clock(&self, Clock { seconds_ahead }: Clock) {
-        let shift = format!("interval '{seconds_ahead} seconds'");
+    pub(crate) async fn set_clock(&self, clock: &Env) {
+        // The server computes the shift, because its clock can differ from that of this process.
         let sql = format!(
             "create schema clock;
-            create function clock.now() returns timestamptz stable return pg_catalog.now() + {shift};
-            create function clock.clock_timestamp() returns timestamptz return pg_catalog.clock_timestamp() + {shift};
-            alter database {} set search_path = clock, pg_catalog;",
-            self.name
+            create function clock.shift() returns interval stable return current_setting('clock.shift')::interval;
+            create function clock.now() returns timestamptz stable return pg_catalog.now() + clock.shift();
+            create function clock.clock_timestamp() returns timestamptz return pg_catalog.clock_timestamp() + clock.shift();
+            do $$ begin
+                execute format('alter database {name} set clock.shift = %L',
+                    extract(epoch from '{time}' - clock_timestamp()) * interval '1 second');
+            end $$;
+            alter database {name} set search_path = clock, pg_catalog;",
+            name = self.name,
+            time = clock.timestamp().to_rfc3339(),
         );
         self.execute(&sql).await;
     }
@@ -54,10 +60,10 @@ impl Database for Postgres {
         execute(&self.url(), sql).await;
     }
 
-    async fn open(&self, clock: Clock) -> Arc<dyn Store> {
+    async fn open(&self, clock: &Env) -> Arc<dyn Store> {
         self.set_clock(clock).await;
         let store = postrider::store(&self.url()).await.unwrap();
-        let error = store.timestamp() - clock.env().timestamp();
+        let error = store.timestamp() - clock.timestamp();
         assert_eq!(error.num_minutes(), 0, "the store must follow the clock of the test");
         store
     }

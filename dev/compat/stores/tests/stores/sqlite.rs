@@ -2,11 +2,12 @@ use std::{path::PathBuf, sync::Arc};
 
 use postrider::{
     Store,
+    core::Env,
     sqlite::{self, SqliteStore, rusqlite::Connection},
 };
 use tempfile::TempDir;
 
-use crate::{clock::Clock, database::Database, migrations};
+use crate::{database::Database, migrations};
 
 pub(crate) struct Sqlite(TempDir);
 
@@ -39,8 +40,8 @@ impl Database for Sqlite {
         self.connect().execute_batch(sql).unwrap();
     }
 
-    async fn open(&self, clock: Clock) -> Arc<dyn Store> {
-        Arc::new(SqliteStore::open_in(self.path(), clock.env()).await.unwrap())
+    async fn open(&self, clock: &Env) -> Arc<dyn Store> {
+        Arc::new(SqliteStore::open_in(self.path(), clock.clone()).await.unwrap())
     }
 
     async fn missing_migrations(&self) -> usize {

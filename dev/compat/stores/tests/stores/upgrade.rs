@@ -35,7 +35,7 @@ async fn resume_each<D: Database>(
             }
             _ => {}
         }
-        resume(&database.open(clock).await, &clock.env(), when).await;
+        resume(&database.open(&clock).await, &clock, when).await;
         assert_eq!(database.missing_migrations().await, 0);
         database.delete().await;
         // A failed test shows which cases had passed.
@@ -82,7 +82,7 @@ async fn ignores_unknown_additions<D: Database>() {
     drop(postrider::store(&database.url()).await.unwrap());
     database.apply_unknown_addition().await;
     assert_eq!(database.missing_migrations().await, 0);
-    resume(&database.open(clock).await, &clock.env()).await;
+    resume(&database.open(&clock).await, &clock).await;
     database.delete().await;
 }
 
