@@ -28,7 +28,7 @@ pub(crate) struct Tally(BTreeMap<&'static str, BTreeSet<u64>>);
 
 impl Tally {
     pub(crate) fn of(checks: &[&'static str]) -> Self {
-        assert!(!checks.is_empty(), "a test with seeds must name what has to occur in them");
+        assert!(!checks.is_empty(), "a seeded test needs at least one check");
         Self(checks.iter().map(|check| (*check, BTreeSet::new())).collect())
     }
 

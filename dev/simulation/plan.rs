@@ -223,7 +223,7 @@ impl Plan {
         plan
     }
 
-    /// A plan with each feature whose background work claims items.
+    /// A plan with all features that claim items in the background.
     pub(crate) fn of_claims(seed: u64) -> Self {
         Self::with(seed, &[Feature::Sagas, Feature::Limited, Feature::Scheduled])
     }

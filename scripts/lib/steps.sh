@@ -118,7 +118,7 @@ step_timed() {
     POSTRIDER_DRILL_SECONDS=15 run drills
 }
 
-# Only the tests get the later clock. Cargo would otherwise leave files from the future, and NATS ignores faketime.
+# Only the tests run under faketime. It hangs the compiler, and NATS ignores it.
 step_later-date() {
     local host
     install_package faketime faketime

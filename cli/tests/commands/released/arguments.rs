@@ -1,4 +1,4 @@
-//! Arguments that the help lacks are passed to the parser, because the help may hide what is deprecated.
+//! The help may hide deprecated arguments, so the parser checks those that it does not list.
 
 use std::collections::BTreeMap;
 

@@ -33,7 +33,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, future).await.expect(what)
 }
 
-/// An error that is not retried at once, and whose next attempt comes after the end of the test.
+/// An error with a retry delay that outlasts the test.
 pub(crate) fn bug() -> HandlerError {
     HandlerError::invalid("the deploy is bad").with_code("BUG").with_retry_after(DAY)
 }

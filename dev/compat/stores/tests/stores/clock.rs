@@ -1,4 +1,4 @@
-//! The times at which tests open a fixture. Today's date is none of them.
+//! The times at which tests open a fixture. They do not depend on the current date.
 
 use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
 use postrider::core::Env;
