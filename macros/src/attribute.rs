@@ -39,7 +39,7 @@ impl Kind {
             Self::Task => &["output", "stored", "queue"],
             Self::Event => &["key"],
             Self::Request => &["service", "reply", "idempotent"],
-            Self::Command => &["reply", "idempotent", "kept"],
+            Self::Command => &["entity", "reply", "idempotent", "kept"],
             Self::Query => &["reply"],
             Self::Saga => return vec!["output", "signals", "status"],
             Self::Signal => return vec!["reply"],

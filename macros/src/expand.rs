@@ -48,7 +48,20 @@ impl Declaration {
             .then(|| implement(quote!(saga::TaskStep), quote!(type Value = #output;)));
         let encoding = self.option("encoding");
         let task = self.kept_task().map(|task| task.expand(item));
-        quote! { #own #result #step #task #(::postrider::encoded!(#encoding: #message);)* }
+        let route = self.option("kept").map(|_| {
+            quote! {
+                fn route<S: ::core::clone::Clone + ::core::marker::Send + ::core::marker::Sync + 'static>(
+                    service: ::postrider::app::ServiceBuilder<S>,
+                    handler: ::postrider::app::EntityHandler<Self>,
+                ) -> ::postrider::app::ServiceBuilder<S> {
+                    service.kept_command(handler.into_function())
+                }
+            }
+        });
+        let route = quote!(#(#route)*);
+        let entity =
+            self.option("entity").map(|_| implement(quote!(app::EntityCommand), route.clone()));
+        quote! { #own #result #step #task #(#entity)* #(::postrider::encoded!(#encoding: #message);)* }
     }
 
     /// Returns the stored task that a kept command also is.
@@ -56,6 +69,7 @@ impl Declaration {
         let mut options = self.options.clone();
         let stored = options.remove("kept")?;
         options.remove("encoding");
+        options.remove("entity");
         let output = options.remove("reply").map(|reply| ("output".to_owned(), reply));
         options.extend(output.into_iter().chain([("stored".to_owned(), stored)]));
         Some(Self { kind: Kind::Task, name: self.name.clone(), options })
@@ -119,8 +133,10 @@ impl Declaration {
     }
 
     fn request(&self) -> TokenStream {
-        let (name, service, idempotent) =
-            (&self.name, self.option("service"), self.option("idempotent"));
+        let (name, service) = (&self.name, self.option("service"));
+        let entity = self.option("entity");
+        let is_idempotent =
+            ["idempotent", "entity"].iter().any(|option| self.options.contains_key(*option));
         let (reply, kept) = (self.type_or_unit("reply"), self.option("kept"));
         let history = self.history(&quote!(PARAMS_VERSION), &quote!(request));
         let receiver = match self.kind {
@@ -131,8 +147,9 @@ impl Declaration {
         quote! {
             const METHOD: &'static str = #name;
             const SENT_TO: ::postrider::rpc::SentTo = ::postrider::rpc::SentTo::#receiver;
-            #(const IDEMPOTENT: bool = #idempotent;)*
-                        #(const IS_KEPT_COMMAND: bool = #kept;)*
+            const IDEMPOTENT: bool = #is_idempotent;
+            #(const ENTITY_TYPE: ::core::option::Option<&'static str> = ::core::option::Option::Some(#entity);)*
+            #(const IS_KEPT_COMMAND: bool = #kept;)*
             type Reply = #reply;
             #history
         }

@@ -43,9 +43,14 @@ pub fn request(item: TokenStream) -> TokenStream {
     derive(Kind::Request, item)
 }
 
-/// Declares a command: `#[command("rename_user", reply = u64)]`. The default reply is `()`. With the option `idempotent`, it
-/// is sent again if its outcome is unknown. With the option `kept`, it is also a stored task with the same name, so that it can
-/// wait for its service.
+/// Declares a command: `#[command("rename_user", entity = "user", reply = u64)]`.
+///
+/// | option | meaning | default |
+/// |---|---|---|
+/// | `reply = Type` | the result of its handler | `()` |
+/// | `idempotent` | it is sent again if its outcome is unknown | it is not |
+/// | `kept` | it is also a stored task with the same name, so that it can wait for its service | it is not |
+/// | `entity = "type"` | the type of its entity, for `decide`. It is then idempotent, and kept commands keep their order | none |
 ///
 /// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
 #[proc_macro_derive(Command, attributes(command))]

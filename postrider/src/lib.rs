@@ -283,6 +283,8 @@ pub use postrider_transport_postgres as transport_postgres;
 #[cfg(feature = "sqlite")]
 pub use postrider_transport_sqlite as transport_sqlite;
 
+#[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
+pub use self::app::SqlProjection;
 #[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub use self::connect::connect_with;
 #[cfg(feature = "postgres")]
@@ -294,7 +296,9 @@ pub use postrider_amqp::delay::topology as delay_topology;
 pub use postrider_amqp::{Credentials, Options, Tls};
 pub use postrider_core as core;
 pub use postrider_core::{Error, ErrorKind, Result, Transport};
-pub use postrider_patterns::event_sourcing::{Aggregate, Entity, Repository};
+pub use postrider_patterns::event_sourcing::{
+    Aggregate, Entity, Repository, RowKey, Rows, ViewRow,
+};
 pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{Batch, BatchLimits, Earlier, encoded};

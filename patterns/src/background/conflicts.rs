@@ -23,6 +23,11 @@ impl Conflicts {
         }
     }
 
+    /// Starts the time limit again, after a conflict that is known to be temporary.
+    pub(crate) const fn extend(&mut self) {
+        self.end = None;
+    }
+
     /// Returns `None` if the conflicts have lasted too long.
     pub(crate) fn next_delay(&mut self, env: &Env) -> Option<Duration> {
         // Random, because many commits can conflict at the same time.

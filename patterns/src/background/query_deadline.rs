@@ -18,6 +18,12 @@ pub(crate) fn within<F: Future>(
     DEADLINE.scope(remaining.map(|remaining| Env::system().deadline(remaining)), handler)
 }
 
+/// Returns `None` outside of the handler of a query.
+pub(crate) fn remaining() -> Option<Duration> {
+    let deadline = DEADLINE.try_with(|deadline| *deadline).ok()??;
+    Some(deadline.saturating_duration_since(Env::system().now()))
+}
+
 /// Waits for the deadline, and returns an error with this reason. Outside of the handler of a query, it never ends.
 pub(crate) async fn passed(reason: &'static str) -> Error {
     match DEADLINE.try_with(|deadline| *deadline) {

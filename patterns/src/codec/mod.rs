@@ -451,6 +451,11 @@ fn ends_with_ignore_case(text: &str, suffix: &str) -> bool {
         && text.as_bytes()[text.len() - suffix.len()..].eq_ignore_ascii_case(suffix.as_bytes())
 }
 
+/// Returns the names of the fields of a struct, with their aliases. Other types have none.
+pub(crate) fn field_names<T: DeserializeOwned>() -> &'static [&'static str] {
+    shape::Shape::of::<T>().fields()
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

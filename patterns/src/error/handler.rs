@@ -244,6 +244,25 @@ impl HandlerError {
         error
     }
 
+    /// No server stores it as the reply, so that another release can handle the same command.
+    pub(crate) fn unreadable_entity(command: &str, cause: &(dyn Error + 'static)) -> Self {
+        let why = format!("{} {}", Self::unreadable_entity_prefix(command), chain(cause));
+        let error = Self::new(ErrorClass::Unavailable, why).with_code(codes::UNREADABLE_ENTITY);
+        Self { is_unhandled: true, ..error }
+    }
+
+    /// Tells the refusal of this command from one that its handler has passed on.
+    pub(crate) fn unreadable_entity_prefix(command: &str) -> String {
+        format!(
+            "'{command}' was not handled, because this release cannot load the entity. Has a newer one recorded an event?"
+        )
+    }
+
+    /// Turns a failure into a [postponement](Self::postpone) with the same code and message.
+    pub(crate) fn postponed_by(self, delay: Duration) -> Self {
+        Self { is_postponed: true, ..self.with_retry_after(delay) }
+    }
+
     /// Sets the code.
     #[must_use]
     pub fn with_code(mut self, code: impl Into<Cow<'static, str>>) -> Self {

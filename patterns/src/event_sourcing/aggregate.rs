@@ -1,4 +1,7 @@
-use crate::pubsub::EventSet;
+use postrider_core::{Error, ErrorKind, Result};
+
+use super::Repository;
+use crate::pubsub::{EventBus, EventSet};
 
 /// The state of an entity, computed from its events. [`Default`] is the state without events.
 pub trait Aggregate: Default + Send + Sync + 'static {
@@ -23,4 +26,22 @@ pub trait Aggregate: Default + Send + Sync + 'static {
     fn stream(id: &str) -> String {
         format!("{}/{id}", Self::TYPE)
     }
+
+    /// Sets the options of the repository that `Postrider::entities` and `ServiceBuilder::decide` use, so that all writers save
+    /// the entity alike. Default: no [snapshots](Repository::with_snapshots), and no [publishing](Repository::publish_to) to `bus`.
+    #[must_use]
+    fn configure_repository(repository: Repository<Self>, bus: &EventBus) -> Repository<Self> {
+        let _ = bus;
+        repository
+    }
+}
+
+/// Returns what precedes the ID in the streams of these entities.
+pub(super) fn stream_prefix<A: Aggregate>() -> Result<String> {
+    let prefix = A::stream("");
+    if prefix.is_empty() || A::stream("Id/7").strip_prefix(&prefix) != Some("Id/7") {
+        let why = "the entities cannot be found in the log; `Aggregate::stream` must return a fixed text, followed by the ID";
+        return Err(Error::new(ErrorKind::Invalid, "project", why).with_context("type", A::TYPE));
+    }
+    Ok(prefix)
 }

@@ -1,11 +1,15 @@
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use chrono::SubsecRound;
+use futures_util::future::try_join_all;
 use postrider_core::{Error, ErrorKind, Result};
 use tokio::time::sleep;
 
-use super::{Aggregate, Projection, Repository, projection::Checkpoint};
+use super::{
+    Aggregate, Origin, Projection, Repository,
+    projection::{Checkpoint, Definition, Output, erasures},
+};
 use crate::{
     background::Conflicts,
     store::{
@@ -15,10 +19,12 @@ use crate::{
 };
 
 impl<A: Aggregate> Repository<A> {
-    /// Deletes the events of an entity, its snapshot, and its rows in the views of [`with_view`](Self::with_view). `also`
-    /// is part of the same commit: use it for the rows of other views, from [`View::delete`](super::View::delete). The
-    /// events are not decoded, so this also removes an entity that cannot be loaded.
+    /// Deletes the events of an entity, their [origins](Origin), its snapshot, and its own rows of each [`ViewRow`](super::ViewRow)
+    /// and of [`with_view`](Self::with_view). `also` is part of the same commit: use it for the rows of other views, from
+    /// [`View::delete`](super::View::delete). The events are not decoded, so this also removes an entity that cannot be loaded.
     ///
+    /// - Projections with [shared rows](super::RowKey::shared) or SQL tables call their function `erase` afterwards. It waits up
+    ///   to 5 seconds for that, and logs a warning with those that are stopped or further behind.
     /// - A [`Projection`](super::Projection) with the name of one of these views reads its current events again, so that it
     ///   does not restore the row.
     /// - Other projections are not notified, and keep their rows. It first waits up to 5 seconds until the running ones have
@@ -46,23 +52,76 @@ impl<A: Aggregate> Repository<A> {
             let error = Error::new(ErrorKind::Unsupported, "erase", reason);
             return Err(error.with_context("stream", stream));
         }
-        let rows = self.view_kinds.iter().map(|kind| ItemChange::delete(kind, id));
-        let changes = rows
-            .fold(also, Changes::item)
-            .item(ItemChange::delete(SNAPSHOT, &*stream))
-            .erase_stream(stream)
-            .event(self.erasure_event());
-        let views: BTreeSet<_> =
-            changes.items.iter().filter_map(|item| item.kind.strip_prefix(VIEW)).collect();
+        let definitions = Definition::read_all(&*self.store).await?;
+        let rows = self.views.iter().map(|view| ItemChange::delete(&view.kind, id));
+        let changes = rows.fold(also, Changes::item).item(ItemChange::delete(SNAPSHOT, &*stream));
+        // Those with a definition learn of the erasure, or have no rows of this entity.
+        let mut informed = views_of(&changes);
+        informed.extend(definitions.keys().map(String::as_str));
         let behind =
-            Projection::wait_for_all(&self.store, self.position(id).await?, &views).await?;
+            Projection::wait_for_all(&self.store, self.position(id).await?, &informed).await?;
+
+        let origins =
+            Origin::deletions(&*self.store, &stream).await?.into_iter().map(ItemChange::from);
+        let changes = origins.fold(changes, Changes::item).erase_stream(&*stream);
+        let mut notified = self.commit_erasure(id, changes, &definitions).await?;
+        // A projection that has just started may have read the events.
+        let mut started = Definition::read_all(&*self.store).await?;
+        started.retain(|name, definition| {
+            !definitions.contains_key(name) && definition.follows(&stream)
+        });
+        if !started.is_empty() {
+            notified.extend(self.commit_erasure(id, Changes::new(), &started).await?);
+        }
+        Origin::delete_rest(&*self.store, &stream).await?;
+
+        // The ID may be personal data.
+        if !behind.is_empty() {
+            tracing::warn!(
+                entity_type = A::TYPE, projections = ?behind,
+                "entity erased before these projections have handled its last events; rebuild them if they have rows of it"
+            );
+        }
+        let late = Projection::wait_for_each(&self.store, notified).await;
+        if !late.is_empty() {
+            tracing::warn!(
+                entity_type = A::TYPE, projections = ?late,
+                "entity erased, but these projections keep its data until they have caught up"
+            );
+        }
+        Ok(())
+    }
+
+    /// Commits changes together with what these projections need. Returns those that have received a notice.
+    async fn commit_erasure(
+        &self,
+        id: &str,
+        mut changes: Changes,
+        definitions: &BTreeMap<String, Definition>,
+    ) -> Result<Vec<String>> {
+        let event = self.erasure_event(!definitions.is_empty());
+        let stream = A::stream(id);
+        let mut notified = Vec::new();
+        for (name, definition) in
+            definitions.iter().filter(|(_, definition)| definition.follows(&stream))
+        {
+            if definition.output == Output::OwnRows {
+                changes = changes.item(ItemChange::delete(format!("{VIEW}{name}"), id));
+            } else {
+                changes = changes.item(erasures::notice(name, &event, id));
+                notified.push(name.clone());
+            }
+        }
+        let changes = changes.event(event);
+        let views = views_of(&changes);
         let mut conflicts = Conflicts::new();
         let mut failed: Option<(Changes, Error)> = None;
         loop {
-            let mut fences = Changes::new();
-            for view in &views {
-                fences = fences.and(Checkpoint::read(&*self.store, view).await?.fence(view));
-            }
+            let checkpoints = views.iter().map(|view| Checkpoint::read(&*self.store, view));
+            let checkpoints = try_join_all(checkpoints).await?.into_iter().zip(&views);
+            let fences = checkpoints
+                .map(|(checkpoint, view)| checkpoint.fence(view))
+                .fold(Changes::new(), Changes::and);
             // If no checkpoint has changed, the conflict is in `also`.
             if let Some((before, conflict)) = failed
                 && before == fences
@@ -75,21 +134,13 @@ impl<A: Aggregate> Repository<A> {
                     sleep(delay).await;
                     failed = Some((fences, error));
                 }
-                Ok(()) if !behind.is_empty() => {
-                    // The ID may be personal data.
-                    tracing::warn!(
-                        entity_type = A::TYPE, projections = ?behind,
-                        "entity erased before these projections have handled its last events; rebuild them if they have rows of it"
-                    );
-                    return Ok(());
-                }
-                result => return result,
+                result => return result.map(|()| notified),
             }
         }
     }
 
     /// Projections that pass this event have also passed the erased positions, which ends the waits for those.
-    fn erasure_event(&self) -> EventRecord {
+    fn erasure_event(&self, has_notices: bool) -> EventRecord {
         let id = self.env.new_id();
         EventRecord {
             stream: format!("{ERASURE}/{id}"),
@@ -98,7 +149,12 @@ impl<A: Aggregate> Repository<A> {
             event_type: ERASURE.to_owned(),
             type_version: 1,
             time: self.env.timestamp().trunc_subsecs(6),
-            data: Bytes::from_static(b"{}"),
+            data: Bytes::from_static(if has_notices { erasures::WITH_NOTICES } else { b"{}" }),
         }
     }
+}
+
+/// Returns the names of the views with a changed row.
+fn views_of(changes: &Changes) -> BTreeSet<&str> {
+    changes.items.iter().filter_map(|item| item.kind.strip_prefix(VIEW)).collect()
 }

@@ -1,81 +1,87 @@
 //! Event sourcing: the events of an entity are stored, and its state is computed from them.
 //!
-//! - An [`Aggregate`] is the state, and applies the events to it.
-//! - An [`Entity`] is an aggregate with an ID and a version. A [`Repository`] loads and saves it.
-//! - A [`View`] has rows for queries.
-//! - A [`Projection`] follows the events of all entities, for example to keep a view.
-//!
-//! Create repositories, views and projections on `Postrider::store`. To run a projection in a service, pass it to
-//! [`Service::projection`](crate::Service::projection) in `ServiceBuilder::configure`.
+//! - An [`Aggregate`] is the state, and applies the events to it. An [`Entity`] is an aggregate with an ID and a version.
+//! - A command changes one entity. Add its function to a service with `ServiceBuilder::decide`.
+//! - A [`ViewRow`] is computed from the events, for queries. [`Rows`] reads them.
+//! - A [`Repository`] loads, saves and erases entities without a command. `Postrider::entities` returns one.
+//! - A [`Projection`] with its own handler can follow several types of entities, for example to keep a [`View`].
 //!
 //! # Example
 //!
 //! ```
-//! use postrider::{Aggregate, Entity, Repository, prelude::*};
+//! use postrider::{Aggregate, Entity, prelude::*};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize, Event)]
-//! #[event("account.changed")]
-//! enum AccountEvent { Deposited { cents: u64 }, Withdrawn { cents: u64 } }
+//! #[event("account.booked")]
+//! struct Booked { cents: i64 }
 //!
 //! #[derive(Default)]
-//! struct Account { balance: u64 }
+//! struct Account { cents: i64 }
 //!
 //! impl Aggregate for Account {
 //!     const TYPE: &'static str = "account";
-//!     type Event = AccountEvent;
+//!     type Event = Booked;
 //!
-//!     fn apply(&mut self, event: &AccountEvent) {
-//!         match event {
-//!             AccountEvent::Deposited { cents } => self.balance += cents,
-//!             AccountEvent::Withdrawn { cents } => self.balance -= cents,
-//!         }
+//!     fn apply(&mut self, event: &Booked) {
+//!         self.cents += event.cents;
 //!     }
 //! }
 //!
-//! fn withdraw(account: &mut Entity<Account>, cents: u64) -> Result<(), HandlerError> {
-//!     if account.balance < cents {
+//! #[derive(Serialize, Deserialize, Command)]
+//! #[command("book", entity = "account")]
+//! struct Book { cents: i64 }
+//!
+//! fn book(account: &mut Entity<Account>, command: &Book) -> Result<(), HandlerError> {
+//!     if account.cents + command.cents < 0 {
 //!         return Err(HandlerError::rejected("NO_MONEY", "the balance is too low"));
 //!     }
-//!     account.record(AccountEvent::Withdrawn { cents });
+//!     account.record(Booked { cents: command.cents });
 //!     Ok(())
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), HandlerError> {
 //! let post = Postrider::open("memory:").await?;
-//! let accounts = Repository::<Account>::new(post.store()?).strict_versions(true);
+//! let _bank = post.service("bank").decide(book).start().await?;
+//! post.send("7", &Book { cents: 500 }).await?;
+//! post.send("7", &Book { cents: -300 }).await?;
 //!
-//! let mut account = Entity::<Account>::new("7");
-//! account.record(AccountEvent::Deposited { cents: 500 });
-//! accounts.save(&mut account).await?;
-//!
-//! accounts.update("7", |account| withdraw(account, 300)).await?;
-//! assert_eq!(accounts.load("7").await?.balance, 200);
-//! assert_eq!(accounts.load_at("7", 1).await?.balance, 500);
+//! let accounts = post.entities::<Account>()?;
+//! assert_eq!(accounts.load("7").await?.cents, 200);
+//! assert_eq!(accounts.load_at("7", 1).await?.cents, 500);
 //! # Ok(())
 //! # }
 //! ```
 
 mod aggregate;
+mod commands;
 mod concurrency_error;
 mod entity;
 mod erasure;
+mod inline_views;
+mod origin;
 mod page;
 mod projection;
 mod publishing;
 mod recorded;
 mod repository;
+mod rows;
 mod snapshots;
+mod stream_lock;
 mod view;
 
 pub use self::{
     aggregate::Aggregate,
     concurrency_error::ConcurrencyError,
     entity::Entity,
+    origin::{HistoryEntry, Origin},
     page::Page,
     projection::{Projection, ProjectionFailure, ProjectionStatus},
     recorded::Recorded,
     repository::Repository,
+    rows::{RowKey, Rows, ViewRow},
     view::View,
 };
+#[doc(hidden)]
+pub use self::{commands::Attempt, projection::Input};

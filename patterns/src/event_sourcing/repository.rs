@@ -1,12 +1,15 @@
 use std::{fmt, sync::Arc};
 
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use super::{
-    Aggregate, ConcurrencyError, Entity, View,
+    Aggregate, ConcurrencyError, Entity,
+    inline_views::InlineView,
+    origin::Author,
     snapshots::{DecodeSnapshot, Snapshot},
+    stream_lock::StreamLock,
 };
 use crate::{
     background::Conflicts,
@@ -17,9 +20,11 @@ use crate::{
 };
 
 /// The number of events that are read at once.
-const PAGE: usize = 1_000;
+pub(super) const PAGE: usize = 1_000;
 
 /// Loads and saves the entities of one type. Clones are cheap.
+///
+/// Prefer `Postrider::entities` to create one.
 ///
 /// Errors have the kinds of [`Store`], and [`Invalid`](ErrorKind::Invalid) if an event cannot be encoded or decoded.
 pub struct Repository<A: Aggregate> {
@@ -27,9 +32,10 @@ pub struct Repository<A: Aggregate> {
     pub(super) env: Env,
     pub(super) decode_snapshot: Option<DecodeSnapshot<A>>,
     effects: Vec<Effect<A>>,
-    /// The kinds of the rows of [`with_view`](Self::with_view).
-    pub(super) view_kinds: Vec<String>,
-    tolerance: Arc<Tolerance>,
+    pub(super) views: Vec<InlineView<A>>,
+    pub(super) tolerance: Arc<Tolerance>,
+    /// `None` if it stores no [origins](super::Origin).
+    pub(super) author: Option<Author>,
 }
 
 /// Returns changes that are committed together with new events.
@@ -52,9 +58,16 @@ impl<A: Aggregate> Repository<A> {
             env,
             decode_snapshot: None,
             effects: Vec::new(),
-            view_kinds: Vec::new(),
+            views: Vec::new(),
             tolerance: Arc::new(Tolerance::of_entities(false)),
+            author: None,
         }
+    }
+
+    /// Returns the store, for example to create a [`View`](super::View).
+    #[must_use]
+    pub const fn store(&self) -> &Arc<dyn Store> {
+        &self.store
     }
 
     /// Sets the source of the times and IDs of new events, for tests on virtual time. Entities that are created with
@@ -81,29 +94,6 @@ impl<A: Aggregate> Repository<A> {
         changes: impl Fn(&Entity<A>) -> Result<Changes> + Send + Sync + 'static,
     ) -> Self {
         self.with_effect(move |new| changes(new.entity))
-    }
-
-    /// Writes the row of an entity in a view together with its new events. `row` receives the ID and the new state, and
-    /// returns `None` to delete the row.
-    ///
-    /// Entities without new events keep their row, or have none. To fill a new view, use a
-    /// [`Projection`](super::Projection).
-    #[must_use]
-    pub fn with_view<R: Serialize + DeserializeOwned + 'static>(
-        mut self,
-        view: &View<R>,
-        row: impl Fn(&str, &A) -> Option<R> + Send + Sync + 'static,
-    ) -> Self {
-        self.view_kinds.push(view.kind());
-        let view = view.clone();
-        self.with_changes(move |entity| {
-            let id = entity.id();
-            let change = match row(id, entity) {
-                Some(row) => view.put(id, &row)?,
-                None => view.delete(id),
-            };
-            Ok(Changes::new().item(change))
-        })
     }
 
     pub(super) fn with_effect(
@@ -194,8 +184,10 @@ impl<A: Aggregate> Repository<A> {
         Ok(entity)
     }
 
-    /// Loads an entity, lets `decide` record events, and saves them. If another writer saves events of the entity
-    /// first, all of this is repeated, for at most 5 seconds. If `decide` fails, nothing is saved.
+    /// Loads an entity, lets `decide` record events, and saves them. If `decide` fails, nothing is saved.
+    ///
+    /// Updates of the same entity in this process take turns. If another writer saves events of the entity first, the update is
+    /// repeated, for at most 5 seconds.
     ///
     /// Not cancellation safe: if the future is dropped, the events may have been saved.
     ///
@@ -207,6 +199,7 @@ impl<A: Aggregate> Repository<A> {
         id: &str,
         mut decide: impl FnMut(&mut Entity<A>) -> Result<T, E>,
     ) -> Result<T, E> {
+        let _turn = self.take_turn(id).await;
         let mut conflicts = Conflicts::new();
         loop {
             let mut entity = self.load(id).await?;
@@ -223,7 +216,7 @@ impl<A: Aggregate> Repository<A> {
     /// the reply are committed together, as described at [`Context::completion`]. The handler must return this reply.
     ///
     /// Published events carry the IDs of the request as their cause. After a conflict, the handler must return the
-    /// error, and runs again.
+    /// error, and runs again. Prefer `ServiceBuilder::decide` if the handler needs only the entity and the command.
     ///
     /// Not cancellation safe: if the future is dropped, the events may have been saved.
     ///
@@ -236,8 +229,22 @@ impl<A: Aggregate> Repository<A> {
         id: &str,
         decide: impl FnOnce(&mut Entity<A>) -> Result<T, HandlerError>,
     ) -> Result<T, HandlerError> {
+        let _turn = self.take_turn(id).await;
         let mut entity = self.load(id).await?;
         let reply = decide(&mut entity)?;
+        self.save_with_reply(context, entity, reply).await
+    }
+
+    pub(super) async fn take_turn(&self, id: &str) -> StreamLock {
+        StreamLock::acquire(&self.store, A::stream(id)).await
+    }
+
+    pub(super) async fn save_with_reply<T: Serialize>(
+        &self,
+        context: &Context,
+        mut entity: Entity<A>,
+        reply: T,
+    ) -> Result<T, HandlerError> {
         if !entity.uncommitted().is_empty() {
             let recorded_reply = context.completion().await?.reply(&reply)?;
             let changes = self.changes_caused_by(&entity, Some(context))?;
@@ -286,8 +293,10 @@ impl<A: Aggregate> Repository<A> {
         if records.is_empty() {
             return Ok(Changes::new().expect_stream(A::stream(entity.id()), entity.version()));
         }
+        let cause = cause.or(self.author.as_ref().and_then(|author| author.cause.as_ref()));
         let new = NewEvents { entity, records: &records, cause };
-        let effects = self.effects.iter().map(|effect| effect(&new));
+        let origins = self.author.iter().map(|author| author.origins(&records, cause));
+        let effects = self.effects.iter().map(|effect| effect(&new)).chain(origins);
         let effects = effects.collect::<Result<Vec<_>>>()?.into_iter();
         let events = records.into_iter().fold(Changes::new(), Changes::event);
         Ok(effects.fold(events, Changes::and))
@@ -303,7 +312,7 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Returns the position and the version of the last event.
-    async fn last_event(&self, id: &str) -> Result<(u64, u64)> {
+    pub(super) async fn last_event(&self, id: &str) -> Result<(u64, u64)> {
         let last = EventQuery::stream(A::stream(id), 1).newest_first();
         let last = self.store.events(&last).await?;
         Ok(last.first().map_or((0, 0), |event| (event.position, event.version)))
@@ -360,7 +369,8 @@ impl<A: Aggregate> Clone for Repository<A> {
             env: self.env.clone(),
             decode_snapshot: self.decode_snapshot,
             effects: self.effects.clone(),
-            view_kinds: self.view_kinds.clone(),
+            views: self.views.clone(),
+            author: self.author.clone(),
             tolerance: Arc::clone(&self.tolerance),
         }
     }

@@ -91,20 +91,11 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     ///   them can be decoded
     /// - the errors of the store
     pub async fn page(&self, page: u64, page_size: u64) -> Result<Page<R>> {
-        if page == 0 {
-            return Err(self.invalid("the first page has the number 1, not 0"));
-        }
-        if !(1..=MAX_PAGE_SIZE).contains(&page_size) {
-            let reason = format!("the page size is {page_size}; use 1 to {MAX_PAGE_SIZE}");
-            return Err(self.invalid(reason));
-        }
+        let query = self.page_query(page, page_size)?;
         // In a projection, any row that waits for the commit could belong to this page.
         for key in batch::changed_keys(&self.kind()) {
             self.item(&key).await?;
         }
-        let to_usize = |number| usize::try_from(number).unwrap_or(usize::MAX);
-        let skipped = (page - 1).saturating_mul(page_size);
-        let query = ItemQuery::new(self.kind(), to_usize(page_size)).with_skip(to_usize(skipped));
         let rows = self.store.items(&query).await?;
         let (mut items, mut errors) = (Vec::with_capacity(rows.len()), Vec::new());
         for row in rows {
@@ -122,6 +113,19 @@ impl<R: Serialize + DeserializeOwned> View<R> {
         }
         let total = self.store.count_items(&self.kind()).await?;
         Ok(Page { items, page, page_size, total })
+    }
+
+    pub(super) fn page_query(&self, page: u64, page_size: u64) -> Result<ItemQuery> {
+        if page == 0 {
+            return Err(self.invalid("the first page has the number 1, not 0"));
+        }
+        if !(1..=MAX_PAGE_SIZE).contains(&page_size) {
+            let reason = format!("the page size is {page_size}; use 1 to {MAX_PAGE_SIZE}");
+            return Err(self.invalid(reason));
+        }
+        let to_usize = |number| usize::try_from(number).unwrap_or(usize::MAX);
+        let skipped = (page - 1).saturating_mul(page_size);
+        Ok(ItemQuery::new(self.kind(), to_usize(page_size)).with_skip(to_usize(skipped)))
     }
 
     /// Returns the change that writes a row. Commit it with [`Changes::item`](crate::Changes::item).
@@ -224,7 +228,7 @@ impl<R: Serialize + DeserializeOwned> View<R> {
         Err(error.with_context("position", position.to_string()).with_context("view", &*self.name))
     }
 
-    fn decode(&self, key: &str, data: &[u8]) -> Result<R> {
+    pub(super) fn decode(&self, key: &str, data: &[u8]) -> Result<R> {
         from_json_slice(data).map_err(|error| {
             let reason =
                 "the row cannot be decoded. Does it have the fields of an earlier release?";

@@ -74,6 +74,8 @@ pub const INSTANCE: &str = "postrider-instance";
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
 /// In a kept command: the aggregate that it changes.
 pub const AGGREGATE_ID: &str = "postrider-aggregate-id";
+/// In a kept command that keeps its order: a hash of its entity.
+pub const LINE: &str = "postrider-line";
 /// In a kept command: its metadata, as the text of JSON.
 pub const METADATA: &str = "postrider-metadata";
 /// In a debounced task: the hash of its key, and a number that is higher in later tasks with that key.

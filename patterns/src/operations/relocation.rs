@@ -10,15 +10,18 @@ use crate::{
     schedule::scheduled_envelope,
     store::{
         Item, decode_envelope,
-        kinds::{PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_MERGE},
+        kinds::{
+            LINED_COMMAND, PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_MERGE,
+        },
     },
-    work_queue::{dispatched_envelopes, parked_envelope, unmerged_envelope},
+    work_queue::{dispatched_envelopes, lined_envelope, parked_envelope, unmerged_envelope},
 };
 
 /// The kinds of items that contain messages, each with its name for an operator.
-pub const KINDS: [(&str, &str); 5] = [
+pub const KINDS: [(&str, &str); 6] = [
     (TASK_DISPATCH, "the debounced and unpublished tasks"),
     (TASK_MERGE, "the committed tasks with a key"),
+    (LINED_COMMAND, "the kept commands that wait for their entities"),
     (PARKED_TASK, "the parked tasks"),
     (RESUMED_TASK, "the parked tasks"),
     (RUN_TIME_SCHEDULE, "the schedules"),
@@ -30,6 +33,7 @@ pub fn messages_of_item(kind: &str, item: &Item, broker: &Capabilities) -> Vec<E
     let envelopes = match kind {
         TASK_DISPATCH => dispatched_envelopes(item).unwrap_or_default(),
         TASK_MERGE => unmerged_envelope(item).into_iter().collect(),
+        LINED_COMMAND => lined_envelope(item).into_iter().collect(),
         RUN_TIME_SCHEDULE => scheduled_envelope(item).into_iter().flatten().collect(),
         _ => parked_envelope(item).into_iter().collect(),
     };

@@ -11,7 +11,7 @@ use crate::{
         Identity, Lane, Membership, Offer, OutboxQuery, Store, Tenant, Tenants, Work,
         kinds::OUTBOX, needs_polling, with_clock_of,
     },
-    work_queue::Merger,
+    work_queue::{Lines, Merger},
 };
 
 const MIN_LEASE: Duration = Duration::from_secs(1);
@@ -146,6 +146,7 @@ impl OutboxRelay {
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));
+        let lines = Lines::new(&store, transport.env());
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {
@@ -163,6 +164,7 @@ impl OutboxRelay {
                 never = tenants.stay_present(OUTBOX, &lanes), if !rests => match never {},
                 ended = relay => ended.err(),
                 () = merger.run() => None,
+                () = lines.run() => None,
             };
             if let Some(error) = &error {
                 tracing::error!(error = %Escaped(&error), "outbox relay ended");

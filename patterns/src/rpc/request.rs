@@ -39,6 +39,9 @@ pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Names that the method had before it was renamed, the oldest first. Its handler also answers those. Idempotency keys
     /// are stored under the oldest name. Default: none.
     const FORMER_NAMES: &'static [&'static str] = &[];
+    /// For a command to an entity: the [`Aggregate::TYPE`](crate::Aggregate::TYPE) of that. Its server refuses an ID that was used
+    /// for another entity, and kept commands keep their order. Default: none.
+    const ENTITY_TYPE: Option<&'static str> = None;
     /// Set by the derive if the type is a command that is also a stored task.
     #[doc(hidden)]
     const IS_KEPT_COMMAND: bool = false;

@@ -45,6 +45,7 @@ pub struct Service {
     pub(super) stop_delay: Duration,
     pub(super) stop_deadline: Duration,
     pub(super) stalled_after: Duration,
+    pub(super) max_catch_up: Duration,
     consumer_timeout: Duration,
     pub(super) has_operations: bool,
     #[cfg(feature = "admin")]
@@ -66,6 +67,7 @@ impl Service {
             stop_delay: Duration::ZERO,
             stop_deadline: Duration::from_secs(30),
             stalled_after: Duration::from_secs(60),
+            max_catch_up: Duration::MAX,
             consumer_timeout: CONSUMER_TIMEOUT,
             has_operations: true,
             #[cfg(feature = "admin")]
@@ -123,6 +125,16 @@ impl Service {
     /// Adds a projection of events, named `projection {name}`.
     pub fn projection(self, projection: Projection) -> Self {
         self.add(projection)
+    }
+
+    /// Sets how long the start waits for a new [version](crate::event_sourcing::ViewRow::VERSION) of a projection to catch up.
+    /// Default: no limit.
+    ///
+    /// It waits only while another version runs, which answers the queries meanwhile. The service is then live but not ready, and
+    /// takes no messages. After the limit it starts, and its lists wait for the projection or time out.
+    pub const fn max_catch_up(mut self, limit: Duration) -> Self {
+        self.max_catch_up = limit;
+        self
     }
 
     /// Adds sagas, named `sagas`. They start after the parts that handle messages. Handlers reach them through

@@ -15,6 +15,8 @@ use crate::{
 /// When a part starts and stops. Parts start in this order, after all of them have [declared](Part::declare).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
+    /// Follows one type of entity. It may have to catch up before the other parts start.
+    Projections,
     /// Handles messages or stored events.
     Consumers,
     /// Calls the consumers, and stops together with them.
@@ -27,7 +29,7 @@ pub(super) enum Phase {
 
 impl Phase {
     pub(super) const STOP_ORDER: [&[Self]; 3] =
-        [&[Self::Background], &[Self::Consumers, Self::Sagas], &[Self::Relays]];
+        [&[Self::Background], &[Self::Projections, Self::Consumers, Self::Sagas], &[Self::Relays]];
 }
 
 /// The name of a part that is only a relay.
@@ -71,6 +73,11 @@ pub(super) trait Part: Send {
     /// Declares what must exist before any part publishes, because messages would be lost without it.
     fn declare(&self) -> BoxFuture<'static, Result<()>> {
         Box::pin(ready(Ok(())))
+    }
+
+    /// Returns what the parts of later phases must wait for. It is polled after the start of this part.
+    fn catching_up(&self) -> Option<BoxFuture<'static, Result<()>>> {
+        None
     }
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting;

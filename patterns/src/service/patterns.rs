@@ -196,11 +196,15 @@ impl Part for Projection {
     }
 
     fn declare(&self) -> BoxFuture<'static, Result<()>> {
-        let announcing = self.announce();
-        Box::pin(async {
-            announcing.await;
-            Ok(())
-        })
+        Box::pin(self.announce())
+    }
+
+    fn phase(&self) -> Phase {
+        if self.has_definition() { Phase::Projections } else { Phase::Consumers }
+    }
+
+    fn catching_up(&self) -> Option<BoxFuture<'static, Result<()>>> {
+        Some(Box::pin(self.taking_over()?))
     }
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {

@@ -2,6 +2,7 @@
 
 use std::{future::ready, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::{BoxFuture, try_join_all};
 use postrider_core::{Result, Transport};
 use tokio::time::timeout;
 
@@ -11,7 +12,7 @@ use super::{
     health::{self, ServiceMonitor},
     host::{Service, announcement_name, failed},
     inventory::Inventory,
-    part::{Part, RunningPart, share_relays},
+    part::{Part, Phase, RunningPart, share_relays},
     plan::PartPlan,
     remote::{Agent, Pauses},
     running::RunningService,
@@ -40,6 +41,7 @@ impl Service {
     ///   conflicting declarations; a prefetch below the concurrency; a part that may hold messages longer than the
     ///   consumer timeout.
     /// - [`Unavailable`](postrider_core::ErrorKind::Unavailable) if the admin address cannot be bound.
+    /// - [`Invalid`](postrider_core::ErrorKind::Invalid) if a new version of a projection keeps failing while it [catches up](Self::max_catch_up).
     /// - Errors of the parts, with the name of the part.
     pub async fn start(self) -> Result<RunningService> {
         self.start_until(&Signals::default()).await
@@ -96,6 +98,14 @@ impl Service {
         let pauses = Pauses::new(&self.name, refusals);
         let agent =
             if self.has_operations { Agent::start(&self.transport, &pauses).await } else { None };
+        let waits: Vec<_> = self.parts.iter().filter_map(|part| part.catching_up()).collect();
+        let max_catch_up = self.max_catch_up;
+        let catching_up = (!waits.is_empty()).then(|| {
+            let waiting = catch_up(waits, max_catch_up);
+            #[cfg(feature = "admin")]
+            let waiting = admin::answer_during(listener.as_ref(), &self.name, waiting);
+            Box::pin(waiting) as BoxFuture<'_, _>
+        });
         let Self { name, transport, parts, announcements, stores, stalled_after, .. } = self;
         let shutdown = Shutdown::new(&transport, self.stop_deadline);
         let mut started = Vec::with_capacity(parts.len());
@@ -106,7 +116,7 @@ impl Service {
             shutdown: &shutdown,
             signals,
         };
-        if let Err(error) = starter.start(parts, plan.parts, &mut started).await {
+        if let Err(error) = starter.start(parts, plan.parts, catching_up, &mut started).await {
             shutdown.run(started, &signals.second).await;
             return Err(error);
         }
@@ -158,6 +168,14 @@ impl Service {
     }
 }
 
+async fn catch_up(waits: Vec<BoxFuture<'static, Result<()>>>, limit: Duration) -> Result<()> {
+    let Ok(caught_up) = timeout(limit, try_join_all(waits)).await else {
+        tracing::info!(?limit, "starting before the projections have caught up");
+        return Ok(());
+    };
+    caught_up.map(drop)
+}
+
 struct Starter<'a> {
     name: &'a str,
     transport: &'a Arc<dyn Transport>,
@@ -172,6 +190,7 @@ impl Starter<'_> {
         self,
         parts: Vec<Box<dyn Part>>,
         plans: Vec<PartPlan>,
+        mut catching_up: Option<BoxFuture<'_, Result<()>>>,
         running: &mut Vec<RunningPart>,
     ) -> Result<()> {
         let Self { name, transport, pauses, shutdown, signals: Signals { first: signal, .. } } =
@@ -182,6 +201,9 @@ impl Starter<'_> {
             declared.transpose().map_err(|error| failed(name, &plan.part, error))?;
         }
         for (part, plan) in parts.into_iter().zip(plans) {
+            if let Some(waiting) = catching_up.take_if(|_| part.phase() > Phase::Projections) {
+                signal.run_until_cancelled(waiting).await.transpose()?;
+            }
             if signal.is_cancelled() {
                 break;
             }
@@ -198,6 +220,9 @@ impl Starter<'_> {
                 }
             };
             running.push(RunningPart { phase, stops_early, plan, stores, started });
+        }
+        if let Some(waiting) = catching_up {
+            signal.run_until_cancelled(waiting).await.transpose()?;
         }
         Ok(())
     }

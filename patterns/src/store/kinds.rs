@@ -39,6 +39,15 @@ pub const TASK_DISPATCH: &str = "postrider.task_dispatch";
 /// of earlier releases do not read it, as they would ignore the option.
 pub(crate) const TASK_MERGE: &str = "postrider.task_merge";
 
+/// A kept command that waits for earlier ones of its entity. The key is the line, the time of sending, and an ID.
+pub const LINED_COMMAND: &str = "postrider.lined_command";
+
+/// The command of a line that was published last, by the line. It has an owner while it holds the line up.
+pub(crate) const LINE_HEAD: &str = "postrider.line_head";
+
+/// Due when a relay should look at a line. The key is the line and a hash of the ID of a command.
+pub(crate) const LINE_CHECK: &str = "postrider.line_check";
+
 /// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
 pub(crate) const TASK_KEY: &str = "postrider.task_key";
 
@@ -78,6 +87,18 @@ pub(crate) const SCHEDULER: &str = "postrider.scheduler";
 
 /// Snapshots of entities, by the name of their stream.
 pub(crate) const SNAPSHOT: &str = "snapshot";
+
+/// The cause and the metadata of an event, by a hash of its stream and its version.
+pub(crate) const EVENT_ORIGIN: &str = "postrider.event_origin";
+
+/// What a projection of one type of entity writes, by its name.
+pub(crate) const PROJECTION_DEFINITION: &str = "postrider.projection_definition";
+
+/// The ID of an erased entity until a projection has removed it, by the ID of the erasure. The name of the projection follows.
+pub(crate) const ERASURE_NOTICE: &str = "postrider.erasure_notice/";
+
+/// The key of a shared row to which an entity has contributed, by hashes of both. The name of the projection follows.
+pub(crate) const CONTRIBUTION: &str = "postrider.contribution/";
 
 /// Checkpoints, by the name of their projection.
 pub(crate) const PROJECTION: &str = "projection";

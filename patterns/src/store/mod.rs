@@ -76,7 +76,7 @@ use uuid::Uuid;
 pub use self::duty::claimed_kinds;
 // For the command `backlog`.
 #[doc(hidden)]
-pub use self::kinds::{PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
+pub use self::kinds::{LINED_COMMAND, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
 // For the console.
 #[doc(hidden)]
 pub use self::{
@@ -97,7 +97,7 @@ pub(crate) use self::{
     finder::{Finder, read_cursor, write_cursor},
     lease::Lease,
     outbox_backlog::outbox_backlog,
-    pages::Pages,
+    pages::{Pages, visit_items},
     stall::{lease_holds_until, leases_end},
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},

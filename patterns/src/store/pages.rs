@@ -63,3 +63,19 @@ impl Pages {
         Ok(Some(page))
     }
 }
+
+/// Visits all items of a query without pauses. It ignores the maximum of `query`.
+pub(crate) async fn visit_items(
+    store: &dyn Store,
+    query: ItemQuery,
+    mut visit: impl FnMut(Item) + Send,
+) -> Result<()> {
+    let mut query = ItemQuery { max: PAGE, ..query };
+    loop {
+        let page = store.items(&query).await?;
+        let last = page.get(PAGE - 1).map(|item| item.key.clone());
+        page.into_iter().for_each(&mut visit);
+        let Some(last) = last else { return Ok(()) };
+        query.after = last;
+    }
+}

@@ -25,6 +25,8 @@ pub(crate) struct Accepts {
     former_names: &'static [&'static str],
     pub(crate) version: u32,
     pub(crate) known: Vec<u32>,
+    /// Whether it is a command with an [entity](crate::Request::ENTITY_TYPE).
+    pub(crate) has_entity: bool,
     trial: Trial,
     has_encoding: OnceLock<bool>,
 }
@@ -44,7 +46,7 @@ impl Accepts {
             catch_unwind(AssertUnwindSafe(|| versions.read(version, data))).ok()?.err()
         });
         let (known, has_encoding) = (versions.known(), OnceLock::new());
-        Self { name, former_names, version, known, trial, has_encoding }
+        Self { name, former_names, version, known, has_entity: false, trial, has_encoding }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

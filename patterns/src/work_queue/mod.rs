@@ -105,14 +105,16 @@ pub use handle::TaskHandle;
 pub(crate) use limit::parked_envelope;
 pub use limit::{Limit, ParkedPage, ParkedTask, ParkedTasks};
 pub use options::SubmitOptions;
+#[doc(hidden)]
+pub use options::to_metadata;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{
     CancelOutcome, ChangeOutcome, StoredStatus, TaskFailure, TaskInfo, TaskPage, TaskQuery, Tasks,
 };
 pub(crate) use stored::{
-    Form, Merger, dispatched_envelopes, oldest_unmerged, step_task, unmerged_envelope,
-    visit_waiting,
+    Form, HeldLine, Lines, Merger, dispatched_envelopes, lined_envelope, oldest_unmerged,
+    step_task, unattended_since, unmerged_envelope, visit_waiting,
 };
 #[doc(hidden)]
 pub use stored::{TaskCount, queue_of_lane};

@@ -47,6 +47,8 @@ pub struct SubmitOptions {
     pub retention: Option<Duration>,
     /// ID of the task; see [`with_id`](Self::with_id). Default: a new UUID.
     pub id: Option<String>,
+    /// Whether a kept command may pass the others of its entity; see [`unordered`](Self::unordered). Default: false.
+    pub is_unordered: bool,
     pub(super) merge: Option<Merge>,
     /// The oldest name of the task's type, so that its keys survive a rename.
     pub(super) first_name: Option<&'static str>,
@@ -61,6 +63,17 @@ pub(super) enum Merge {
     UntilEnded(Cow<'static, str>),
     UntilStarted(Cow<'static, str>),
     Debounce { key: Cow<'static, str>, times: Debounce },
+}
+
+/// For the crate `postrider`: encodes the metadata of a command.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`] if JSON cannot represent it.
+pub fn to_metadata(metadata: &impl Serialize) -> Result<serde_json::Value> {
+    to_json_value(metadata).map_err(|error| {
+        Error::new(ErrorKind::Invalid, "submit", format!("cannot encode the metadata: {error}"))
+    })
 }
 
 impl SubmitOptions {
@@ -229,10 +242,15 @@ impl SubmitOptions {
     ///
     /// [`ErrorKind::Invalid`] if JSON cannot represent it.
     pub fn with_metadata(self, metadata: &impl Serialize) -> Result<Self> {
-        let json = to_json_value(metadata).map_err(|error| {
-            Error::new(ErrorKind::Invalid, "submit", format!("cannot encode the metadata: {error}"))
-        })?;
-        Ok(self.with_header(headers::METADATA, json.to_string()))
+        Ok(self.with_header(headers::METADATA, to_metadata(metadata)?.to_string()))
+    }
+
+    /// Lets a kept command with an [entity](crate::Request::ENTITY_TYPE) run without waiting for the earlier ones of that entity, and
+    /// without holding up later ones. It can then have a delay.
+    #[must_use]
+    pub const fn unordered(mut self) -> Self {
+        self.is_unordered = true;
+        self
     }
 
     /// Rounds up to whole milliseconds.

@@ -45,6 +45,7 @@ pub(super) struct Inner {
     codec: Codec,
     pub(super) tenant: Tenant,
     pub(super) stored: Option<Tasks>,
+    pub(super) places: stored::Places,
     sent: Arc<SentRoutes>,
     pub(super) queues: Arc<KnownQueues>,
 }
@@ -443,6 +444,7 @@ impl WorkQueueBuilder {
                 has_middleware: self.has_middleware(),
                 tenant: Tenant::of(&self.transport),
                 stored: self.store.map(|store| Tasks::new(&store).on(&self.transport)),
+                places: stored::Places::default(),
                 sent: SentRoutes::of(&self.transport),
                 queues: KnownQueues::new(&self.transport, &naming),
                 transport: self.transport,

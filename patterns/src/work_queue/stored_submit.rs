@@ -9,13 +9,13 @@ use super::{
     SubmitOptions, Task, Tasks, WorkQueue,
     options::Merge,
     queue::Inner,
-    stored::{Direct, Dispatch, Merger, Recorder, Submission, SubmissionKey, postpone},
+    stored::{Direct, Dispatch, Merger, Recorder, Submission, SubmissionKey, line_of, postpone},
 };
 use crate::{
     background::Backoff,
     error::PublishError,
     io::for_outbox,
-    message::MessageId,
+    message::{MessageId, headers},
     store::{Changes, Lane},
     telemetry,
 };
@@ -64,6 +64,52 @@ impl WorkQueue {
         let (id, envelope) = self.inner.envelope(task, &options)?;
         let earlier = self.inner.submit(T::QUEUE, envelope, &options).await?;
         Ok(Submitted { is_duplicate: earlier.is_some(), id: earlier.unwrap_or(id) })
+    }
+
+    /// For `Postrider::send_kept`: returns the changes that put a command behind the earlier ones of its entity.
+    #[doc(hidden)]
+    pub async fn outbox_in_line<T: Task>(
+        &self,
+        entity_type: &str,
+        entity_id: &str,
+        command: &T,
+        options: SubmitOptions,
+    ) -> Result<(MessageId, Changes), PublishError> {
+        if options.delay.is_some() || options.at.is_some() || options.merge.is_some() {
+            let why = "a command that keeps its order cannot have a delay, a time, `debounce` or `unique_until_started`; add \
+                       `SubmitOptions::unordered`";
+            return Err(Error::new(ErrorKind::Invalid, "submit", why).into());
+        }
+        let inner = &*self.inner;
+        let tasks = inner.stored_tasks()?;
+        let line = line_of(entity_type, entity_id);
+        let options = options.of::<T>().with_header(headers::LINE, line.simple().to_string());
+        let (id, mut task) = inner.envelope(command, &options)?;
+        telemetry::write_current(&mut task.message);
+        let task = for_outbox(&*inner.transport, &inner.clock, task)?;
+        tasks.maintain_soon(task.address.routing_key());
+        Ok((
+            id,
+            inner
+                .places
+                .take(&**tasks.store(), line, &task, &inner.tenant, inner.clock.timestamp())
+                .await?,
+        ))
+    }
+
+    /// As [`outbox_in_line`](Self::outbox_in_line), and commits the changes.
+    #[doc(hidden)]
+    pub async fn submit_in_line<T: Task>(
+        &self,
+        entity_type: &str,
+        entity_id: &str,
+        command: &T,
+        options: SubmitOptions,
+    ) -> Result<MessageId, PublishError> {
+        let (id, changes) = self.outbox_in_line(entity_type, entity_id, command, options).await?;
+        let committed = self.inner.stored_tasks()?.store().commit(changes).await;
+        committed.map_err(|error| id_taken(error).with_context("task", id.as_str()))?;
+        Ok(id)
     }
 
     /// Returns the client for the [stored](super::SubmitOptions::stored) tasks of this tenant.

@@ -50,6 +50,7 @@ pub struct Postrider {
     pub(super) cause: Option<Context>,
     /// That of the local step or undo that has received it.
     pub(super) step: Option<StepCommit>,
+    pub(super) metadata: Option<Arc<serde_json::Value>>,
 }
 
 #[derive(Debug, Clone)]
@@ -154,7 +155,7 @@ impl Postrider {
             #[cfg(feature = "sealed")]
             keys: None,
         };
-        Self { clients: Arc::new(clients), cause: None, step: None }
+        Self { clients: Arc::new(clients), cause: None, step: None, metadata: None }
     }
 
     /// Sets the store, and forgets the work queue. Earlier clones do not change.
@@ -220,7 +221,12 @@ impl Postrider {
     /// [end with the handler](crate::CallOptions::within). A handler that takes a `Postrider` receives such a client.
     #[must_use]
     pub fn within(&self, context: &Context) -> Self {
-        Self { clients: Arc::clone(&self.clients), cause: Some(context.clone()), step: None }
+        Self {
+            clients: Arc::clone(&self.clients),
+            cause: Some(context.clone()),
+            step: None,
+            metadata: None,
+        }
     }
 
     /// Returns the connection, for the other patterns.

@@ -92,13 +92,21 @@ impl Postrider {
         options: CallOptions,
     ) -> Result<C::Reply, RpcError> {
         const { assert_command(C::SENT_TO) };
-        self.command_bus().await?.send_with(aggregate_id, command, &(), self.nested(options)).await
+        let metadata = self.metadata.as_deref();
+        self.command_bus()
+            .await?
+            .send_with(aggregate_id, command, &metadata, self.nested(options))
+            .await
     }
 
     /// Sends a command that waits until its service runs, and returns the ID by which to read its [result](Self::result). If the
     /// future is dropped, it may have been sent.
     ///
-    /// The command needs the option `kept`. It travels as a stored task, so it is retried, and has no order.
+    /// The command needs the option `kept`. It travels as a stored task, so it is retried.
+    ///
+    /// With the option `entity`, it runs after the kept commands that were sent to this entity before, of any type. Each retry
+    /// holds up the later ones. It waits in the store until a running [service](Self::service) publishes it. Other commands have
+    /// no order, and [`send`](Self::send) does not wait for kept ones.
     ///
     /// # Errors
     ///
@@ -115,14 +123,23 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`submit_with`](Self::submit_with).
+    /// As [`submit_with`](Self::submit_with). [`ErrorKind::Invalid`] if a command with an entity has a delay, and is not
+    /// [unordered](SubmitOptions::unordered).
     pub async fn send_kept_with<C: Request + Task>(
         &self,
         aggregate_id: &str,
         command: &C,
         options: SubmitOptions,
     ) -> Result<TaskId<C>, PublishError> {
-        self.submit_with(command, as_command::<C>(aggregate_id, options)).await
+        let options = self.as_command::<C>(aggregate_id, options)?;
+        let Some(entity_type) = line_type::<C>(&options) else {
+            return self.submit_with(command, options).await;
+        };
+        Ok(self
+            .outbox_queue()?
+            .submit_in_line(entity_type, aggregate_id, command, options)
+            .await?
+            .into())
     }
 
     /// Returns changes that [send a kept command](Self::send_kept) if they are [committed](Self::commit). Cancellation safe.
@@ -136,7 +153,29 @@ impl Postrider {
         command: &C,
         options: SubmitOptions,
     ) -> Result<(TaskId<C>, Changes), PublishError> {
-        self.submit_on_commit(command, as_command::<C>(aggregate_id, options)).await
+        let options = self.as_command::<C>(aggregate_id, options)?;
+        let Some(entity_type) = line_type::<C>(&options) else {
+            return self.submit_on_commit(command, options).await;
+        };
+        let (id, changes) = self
+            .outbox_queue()?
+            .outbox_in_line(entity_type, aggregate_id, command, options)
+            .await?;
+        Ok((id.into(), changes))
+    }
+
+    fn as_command<C: Request>(
+        &self,
+        aggregate_id: &str,
+        mut options: SubmitOptions,
+    ) -> Result<SubmitOptions> {
+        const { assert_kept::<C>() };
+        if let Some(metadata) =
+            self.metadata.as_deref().filter(|_| options.headers.get(headers::METADATA).is_none())
+        {
+            options = options.with_metadata(metadata)?;
+        }
+        Ok(self.caused(options).with_header(headers::AGGREGATE_ID, aggregate_id.to_owned()))
     }
 
     /// Sends a query, and waits for its answer. Cancellation safe.
@@ -308,9 +347,9 @@ pub(super) const fn assert_kept<C: Request>() {
     assert!(C::IS_KEPT_COMMAND, "this is not a kept command; add `kept` to its `#[command(…)]`");
 }
 
-fn as_command<C: Request>(aggregate_id: &str, options: SubmitOptions) -> SubmitOptions {
-    const { assert_kept::<C>() };
-    options.with_header(headers::AGGREGATE_ID, aggregate_id.to_owned())
+/// Returns the type of the entity if the command must keep its order.
+fn line_type<C: Request>(options: &SubmitOptions) -> Option<&'static str> {
+    C::ENTITY_TYPE.filter(|_| !options.is_unordered)
 }
 
 pub(super) const fn assert_query(receiver: SentTo) {

@@ -6,6 +6,7 @@ mod arguments;
 #[cfg(feature = "axum08")]
 mod axum08;
 mod client;
+mod entities;
 mod handler;
 mod local_steps;
 mod messages;
@@ -22,13 +23,19 @@ mod transaction;
 #[cfg(all(feature = "sealed", any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite")))]
 pub use self::transaction::SubjectInTransaction;
 #[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
-pub use self::transaction::{InTransaction, OpenTransaction};
+pub use self::{
+    service::{SqlDatabase, SqlProjection},
+    transaction::{InTransaction, OpenTransaction},
+};
+
+#[doc(hidden)]
+pub use self::service::EntityHandler;
 
 pub use self::{
     arguments::State,
     client::Postrider,
     handler::Handler,
     local_steps::{LocalStep, LocalUndo, StepKey},
-    service::ServiceBuilder,
+    service::{EntityCommand, ServiceBuilder},
     task_id::TaskId,
 };

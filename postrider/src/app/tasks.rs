@@ -164,7 +164,7 @@ impl Postrider {
     }
 
     /// Call it before the work queue is opened, which can wait for the broker.
-    fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
+    pub(super) fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
         options.cause = options.cause.or_else(|| self.cause.clone());
         match options.ttl {
             Some(_) => options.requested_at(self.transport().env().now()),

@@ -86,15 +86,20 @@ open_transaction!(sqlx::Sqlite, crate::sqlite::SqliteStore, apply_in);
 
 /// Lets a step run again at once if the database has refused its transaction because of another one.
 pub(super) fn note_conflict(error: &HandlerError) {
+    if let Some(step) = StepCommit::current().filter(|_| is_refused(error)) {
+        step.set_conflict();
+    }
+}
+
+/// Whether the database has refused a transaction because of another one.
+pub(super) fn is_refused(error: &HandlerError) -> bool {
     /// PostgreSQL's serialization failure and deadlock, and SQLite's `BUSY` and `BUSY_SNAPSHOT`.
     const CODES: [&str; 4] = ["40001", "40P01", "5", "517"];
 
-    let (Some(step), error) = (StepCommit::current(), error.clone().into_std()) else { return };
+    let error = error.clone().into_std();
     let mut causes = successors(error.source(), |&it| it.source());
     let code = causes.find_map(|it| it.downcast_ref::<sqlx::Error>()?.as_database_error()?.code());
-    if code.is_some_and(|code| CODES.contains(&&*code)) {
-        step.set_conflict();
-    }
+    code.is_some_and(|code| CODES.contains(&&*code))
 }
 
 impl Postrider {

@@ -11,7 +11,7 @@ use super::{
 use crate::store::{Changes, StoredEvent};
 
 /// Longer than the pauses of an instance that waits for the lease.
-const PAUSE: Duration = Duration::from_secs(2);
+pub(super) const PAUSE: Duration = Duration::from_secs(2);
 
 /// The last chance for an instance whose announcement has ended. After an outage of the store, it may still be reconnecting.
 const LAST_PAUSE: Duration = Duration::from_secs(10);
@@ -26,14 +26,17 @@ pub(super) enum Next {
 
 impl Instance {
     pub(super) fn handles(&self, event: &StoredEvent) -> bool {
-        self.types.contains(&*event.event_type)
+        match &self.definition {
+            Some(definition) => definition.follows(&event.stream),
+            None => self.types.contains(&*event.event_type),
+        }
     }
 
     /// Reads the announcements only for a type that was never skipped. After one skip, only a rebuild helps anyway.
     pub(super) async fn next(&self, events: &[StoredEvent], history: &History) -> Result<Next> {
         let is_doubtful =
             |event: &StoredEvent| !self.handles(event) && history.is_first_skip(event);
-        if !events.iter().any(is_doubtful) {
+        if self.definition.is_some() || !events.iter().any(is_doubtful) {
             return Ok(Next::Take(events.len()));
         }
         let mut others = Announced::read_all(&*self.store, &self.projection).await?;

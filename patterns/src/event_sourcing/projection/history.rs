@@ -9,7 +9,7 @@ use postrider_core::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{Checkpoint, Projection, instances::Announced, unknown_projection};
+use super::{Checkpoint, Projection, erasures, instances::Announced, unknown_projection};
 use crate::{
     background::Conflicts,
     store::{
@@ -32,9 +32,32 @@ pub(super) struct History {
     pub(super) views: BTreeSet<String>,
     /// The position at which the projection was [retired](Projection::retire).
     pub(super) retired_at: Option<u64>,
+    /// For a projection of entities: whether its tables may still have rows from before the first event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_uncleared: bool,
+    /// For such a projection: the newest position when it has begun. It has never seen the entities that were erased by then.
+    begun_at: u64,
 }
 
 impl History {
+    /// That of a projection of entities before its first event.
+    pub(super) fn of_entities(begun_at: u64) -> Self {
+        Self { is_uncleared: true, begun_at, ..Self::default() }
+    }
+
+    /// As [`after`](Self::after), for a projection of entities. It misses only the erasures of earlier releases.
+    pub(super) fn after_of_entities(&self, events: &[StoredEvent]) -> Option<Self> {
+        let mut changed = Self { is_uncleared: false, ..self.clone() };
+        if let Some(erasure) = events
+            .iter()
+            .find(|event| event.position > self.begun_at && erasures::is_unannounced(event))
+        {
+            changed.handled.insert(ERASURE.to_owned());
+            changed.skipped.entry(ERASURE.to_owned()).or_insert(erasure.position);
+        }
+        (changed != *self).then_some(changed)
+    }
+
     pub(super) async fn read(store: &dyn Store, projection: &str) -> Result<Self> {
         let item = store.item(PROJECTION_HISTORY, projection).await?;
         Ok(item.and_then(|item| decode(&item.data).ok()).unwrap_or_default())

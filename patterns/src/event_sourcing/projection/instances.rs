@@ -6,11 +6,12 @@
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{Escaped, Result};
+use postrider_core::{ErrorKind, Escaped, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
+use super::Definition;
 use crate::store::{
     Changes, Expected, ItemChange, ItemQuery, Reporter, Store, decode, encode,
     kinds::PROJECTION_INSTANCE,
@@ -71,6 +72,8 @@ pub(super) struct Instance {
     pub(super) projection: String,
     pub(super) id: Uuid,
     pub(super) types: BTreeSet<&'static str>,
+    /// Set if it follows one type of entity.
+    pub(super) definition: Option<Arc<Definition>>,
 }
 
 impl Instance {
@@ -86,8 +89,23 @@ impl Instance {
     }
 
     /// Call it before this process records events. [`keep_announced`](Self::keep_announced) repeats a failed attempt.
-    pub(super) async fn announce_early(&self) {
+    pub(super) async fn announce_early(&self) -> Result<()> {
+        // The task checks it again before it writes a row.
+        if let Some(definition) = &self.definition
+            && let Ok(Err(error)) =
+                timeout(START_TIMEOUT, definition.check(&*self.store, &self.projection)).await
+            && error.kind() == ErrorKind::Mismatch
+        {
+            return Err(error);
+        }
         let _repeated_later = timeout(START_TIMEOUT, self.announce()).await;
+        Ok(())
+    }
+
+    pub(super) async fn has_others(&self) -> Result<bool> {
+        let all = Announced::read_all(&*self.store, &self.projection).await?;
+        let now = self.store.timestamp();
+        Ok(all.iter().any(|other| other.removal.key != self.key() && other.is_current(now)))
     }
 
     pub(super) async fn keep_announced(&self) -> Infallible {

@@ -1,5 +1,9 @@
 pub(super) mod batch;
+mod catching_up;
 mod checkpoint;
+mod definition;
+mod entities;
+pub(super) mod erasures;
 mod failure;
 mod handover;
 mod history;
@@ -27,12 +31,16 @@ use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running},
     error::HandlerError,
     pubsub::{EventSet, all_types},
-    store::{Changes, Lease, Store, StoredEvent},
+    store::{Changes, EventQuery, Lease, Store, StoredEvent},
     version::Tolerance,
 };
 
-pub(super) use self::checkpoint::Checkpoint;
-pub use self::{failure::ProjectionFailure, status::ProjectionStatus};
+pub(super) use self::{
+    checkpoint::Checkpoint,
+    definition::{Definition, Output},
+    rebuild::mark_rebuild,
+};
+pub use self::{entities::Input, failure::ProjectionFailure, status::ProjectionStatus};
 use self::{instances::Instance, task::ProjectionTask};
 
 /// The time after which another process takes over from one that has crashed. With the pause between its attempts, it is
@@ -40,16 +48,22 @@ use self::{instances::Instance, task::ProjectionTask};
 const LEASE: Duration = Duration::from_secs(9);
 
 type Handler = Arc<
-    dyn Fn(
-            Vec<StoredEvent>,
-            Changes,
-            &Arc<Tolerance>,
-        ) -> BoxFuture<'static, Result<(), HandlerError>>
-        + Send
-        + Sync,
+    dyn Fn(Call, &Arc<Tolerance>) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync,
 >;
 
+/// One batch for a [`Handler`].
+struct Call {
+    events: Vec<StoredEvent>,
+    /// They contain the checkpoint.
+    changes: Changes,
+    /// For a projection of entities: whether no batch was committed since it has started from the first event.
+    is_first: bool,
+}
+
 /// Handles all events of a [`Store`] in the order of their positions, for example to keep a [`View`](super::View).
+///
+/// Prefer a [`ViewRow`](super::ViewRow) or an `SqlProjection`. Write your own handler for the events of several types of entities, or
+/// for another database driver than sqlx. The functions that repair a projection apply to all of them.
 ///
 /// The handler receives events together with a checkpoint, which contains the position of the last one. It commits the
 /// checkpoint together with its effects. So each event has its effects once, also after a crash. To write your own tables
@@ -130,6 +144,7 @@ impl Projection {
             projection: name.into(),
             id: store.env().new_id(),
             types: BTreeSet::new(),
+            definition: None,
         };
         Self { instance, handler: None, max_events: 500 }
     }
@@ -145,19 +160,20 @@ impl Projection {
     {
         let store = self.store();
         self.instance.types = all_types::<E>();
-        self.handler = Some(Arc::new(move |events, checkpoint, tolerance| {
-            let events = events
-                .into_iter()
-                .filter_map(|event| Recorded::decode(event, tolerance).transpose());
-            match events.collect::<Result<Vec<_>>>() {
-                Ok(events) if events.is_empty() => {
-                    let store = Arc::clone(&store);
-                    Box::pin(async move { Ok(store.commit(checkpoint).await?) })
+        self.handler =
+            Some(Arc::new(move |Call { events, changes: checkpoint, .. }, tolerance| {
+                let events = events
+                    .into_iter()
+                    .filter_map(|event| Recorded::decode(event, tolerance).transpose());
+                match events.collect::<Result<Vec<_>>>() {
+                    Ok(events) if events.is_empty() => {
+                        let store = Arc::clone(&store);
+                        Box::pin(async move { Ok(store.commit(checkpoint).await?) })
+                    }
+                    Ok(events) => Box::pin(handler(events, checkpoint)),
+                    Err(error) => Box::pin(ready(Err(error.into()))),
                 }
-                Ok(events) => Box::pin(handler(events, checkpoint)),
-                Err(error) => Box::pin(ready(Err(error.into()))),
-            }
-        }));
+            }));
         self
     }
 
@@ -181,9 +197,16 @@ impl Projection {
     }
 
     /// Keeps the active instance from skipping the events of this one, before any part of a service records them.
-    pub(crate) fn announce(&self) -> impl Future<Output = ()> + use<> {
+    ///
+    /// Fails if the store has rows of another definition.
+    pub(crate) fn announce(&self) -> impl Future<Output = Result<()>> + use<> {
         let instance = self.instance.clone();
         async move { instance.announce_early().await }
+    }
+
+    /// Whether it follows one type of entity.
+    pub(crate) const fn has_definition(&self) -> bool {
+        self.instance.definition.is_some()
     }
 
     pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
@@ -207,7 +230,7 @@ impl Projection {
     /// [`ErrorKind::Invalid`] if it has no handler.
     pub async fn start(self) -> Result<Running> {
         self.handler()?;
-        self.announce().await;
+        self.announce().await?;
         self.start_with(Tolerance::default())
     }
 
@@ -235,6 +258,11 @@ impl Projection {
         };
         Ok(Running::spawn(&name, counters, None, &control, task.run()))
     }
+}
+
+pub(super) async fn newest_position(store: &dyn Store) -> Result<u64> {
+    let newest = store.events(&EventQuery::all(1).newest_first()).await?.pop();
+    Ok(newest.map_or(0, |event| event.position))
 }
 
 fn unknown_projection(operation: &'static str, name: &str) -> Error {

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use postrider_core::{Env, Result};
 
-use super::{Checkpoint, Projection, batch};
+use super::{Checkpoint, Projection, batch, newest_position};
 use crate::{
     background::Backoff,
     store::{ItemQuery, Store, kinds::PROJECTION},
@@ -35,6 +35,19 @@ impl Projection {
             Result::Ok((!has_passed).then_some(item.key))
         });
         Ok(try_join_all(waits).await?.into_iter().flatten().collect())
+    }
+
+    /// Waits briefly until these projections have passed the newest event. Returns those that are not known to have.
+    pub(in crate::event_sourcing) async fn wait_for_each(
+        store: &Arc<dyn Store>,
+        names: Vec<String>,
+    ) -> Vec<String> {
+        let waits = names.into_iter().map(|name| async move {
+            let passing = async { wait_for(store, &name, newest_position(&**store).await?).await };
+            let has_passed = !batch::is_within(&name) && passing.await.unwrap_or(false);
+            (!has_passed).then(|| name.clone())
+        });
+        join_all(waits).await.into_iter().flatten().collect()
     }
 }
 

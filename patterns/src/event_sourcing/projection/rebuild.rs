@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{Checkpoint, Projection, ProjectionFailure, unknown_projection};
 use crate::store::{
     Changes, ItemChange, ItemQuery, Store, decode, encode,
-    kinds::{LAST_REBUILD, REBUILD, VIEW},
+    kinds::{CONTRIBUTION, LAST_REBUILD, REBUILD, VIEW},
 };
 
 /// The number of rows that one commit deletes.
@@ -27,7 +27,8 @@ impl Projection {
     /// [Query caches](crate::QueryCache) drop all answers.
     ///
     /// **All other effects of the handler remain, and happen again**: rows in your own tables or in further views, and
-    /// messages. Unless they are idempotent, stop the projection and remove them first. Skipped events are tried again.
+    /// messages. Unless they are idempotent, stop the projection and remove them first. An `SqlProjection` clears its tables
+    /// itself. Skipped events are tried again.
     ///
     /// If the future is dropped, a running projection or the next call finishes the rebuild.
     ///
@@ -80,12 +81,16 @@ pub(super) async fn clear(
     let begin = Checkpoint::begin_rebuild(name)
         .item(ItemChange::put(REBUILD, name, encode(&views)?))
         .item(ProjectionFailure::delete(name))
-        // Query caches may have answers from the old rows.
-        .item(ItemChange::put(LAST_REBUILD, "", store.env().new_id().to_string()));
+        .item(mark_rebuild(store));
     store.commit(begin).await?;
     tracing::warn!(projection = name, ?views, rows, operation, "rebuilding a projection");
     finish(store, name).await?;
     Ok(rows)
+}
+
+/// Tells query caches and lists that they may have read old rows.
+pub(crate) fn mark_rebuild(store: &dyn Store) -> ItemChange {
+    ItemChange::put(LAST_REBUILD, "", store.env().new_id().to_string())
 }
 
 async fn pending_views(store: &dyn Store, projection: &str) -> Result<Vec<String>> {
@@ -100,8 +105,12 @@ pub(super) async fn finish(store: &dyn Store, projection: &str) -> Result<()> {
             return Ok(());
         }
         let mut changes = Changes::new();
-        for view in pending_views(store, projection).await? {
-            let kind = format!("{VIEW}{view}");
+        let views = pending_views(store, projection).await?;
+        for kind in views
+            .iter()
+            .map(|view| format!("{VIEW}{view}"))
+            .chain([format!("{CONTRIBUTION}{projection}")])
+        {
             for row in store.items(&ItemQuery::new(&*kind, BATCH)).await? {
                 changes = changes.item(ItemChange::delete(&*kind, row.key));
             }

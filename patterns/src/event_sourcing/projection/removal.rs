@@ -5,12 +5,13 @@ use std::sync::Arc;
 use postrider_core::{Error, ErrorKind, Result};
 
 use super::{
-    Checkpoint, Projection, ProjectionFailure, history::History, instances::Announced, lease_kind,
-    rebuild, unknown_projection,
+    Checkpoint, Projection, ProjectionFailure, erasures, history::History, instances::Announced,
+    lease_kind, rebuild, unknown_projection,
 };
 use crate::store::{
-    Changes, ItemChange, Store,
-    kinds::{PROJECTION_HISTORY, PROJECTION_PAUSE, VIEW},
+    Changes, ItemChange, ItemQuery, Store,
+    kinds::{PROJECTION_DEFINITION, PROJECTION_HISTORY, PROJECTION_PAUSE, VIEW},
+    visit_items,
 };
 
 impl Projection {
@@ -39,9 +40,17 @@ impl Projection {
             ItemChange::delete(lease_kind(name), ""),
             ItemChange::delete(PROJECTION_HISTORY, name),
             ItemChange::delete(PROJECTION_PAUSE, name),
+            ItemChange::delete(PROJECTION_DEFINITION, name),
             ProjectionFailure::delete(name),
         ];
-        let removals = instances.into_iter().map(|instance| instance.removal).chain(others);
+        let mut notices = Vec::new();
+        let kind = erasures::kind(name);
+        visit_items(&**store, ItemQuery::new(&*kind, 0), |notice| {
+            notices.push(ItemChange::delete(&*kind, notice.key))
+        })
+        .await?;
+        let removals =
+            instances.into_iter().map(|instance| instance.removal).chain(others).chain(notices);
         store.commit(removals.fold(checkpoint.removal(name), Changes::item)).await?;
         tracing::warn!(projection = name, rows, "projection removed");
         Ok(rows)

@@ -6,11 +6,12 @@ use postrider_core::Result;
 use serde::Serialize;
 
 use super::{
-    Checkpoint, Projection, ProjectionFailure, history::History, instances::Announced, lease_kind,
+    Checkpoint, Definition, Projection, ProjectionFailure, history::History, instances::Announced,
+    lease_kind,
 };
 use crate::store::{
     EventQuery, ItemQuery, Lease, Store,
-    kinds::{PROJECTION, PROJECTION_PAUSE},
+    kinds::{ERASURE, PROJECTION, PROJECTION_PAUSE},
 };
 
 /// How far a projection is, as its store shows it.
@@ -36,6 +37,8 @@ pub struct ProjectionStatus {
     /// The types of the events that it has skipped, although a running or an earlier release handles them. Its rows lack these
     /// events until a [rebuild](Projection::rebuild). See also [`Projection::skip_missed`].
     pub missed: Vec<String>,
+    /// In a [list](Projection::list): the version that has taken the place of this stopped one. After a rollback, it is an older one.
+    pub replaced_by: Option<String>,
     /// Unlike `is_running`, it stays true while one instance hands the projection over to another.
     #[serde(skip)]
     pub(crate) has_instances: bool,
@@ -59,6 +62,11 @@ impl ProjectionStatus {
     /// Describes the [missed](Self::missed) events and their repair, to follow the name of the projection.
     #[must_use]
     pub fn describe_missed(&self) -> Option<String> {
+        if self.missed == [ERASURE] {
+            return Some(
+                "may keep the rows of an entity that an earlier release has erased; run `postrider projections rebuild` after the deploy".to_owned(),
+            );
+        }
         let (first, others) = self.missed.split_first()?;
         let others =
             if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -104,6 +112,7 @@ impl Projection {
         let has_instances = owner.is_some() || !instances.is_empty();
         Ok(Some(ProjectionStatus {
             missed: history.missed(checkpoint.position, &instances),
+            replaced_by: None,
             has_instances,
             is_retired: !has_instances && history.retired_at == Some(checkpoint.position),
             name: name.to_owned(),
@@ -126,11 +135,29 @@ impl Projection {
     pub async fn list(store: &Arc<dyn Store>) -> Result<Vec<ProjectionStatus>> {
         let checkpoints = store.items(&ItemQuery::new(PROJECTION, usize::MAX)).await?;
         let statuses = checkpoints.iter().map(|item| Self::status(store, &item.key));
-        Ok(try_join_all(statuses)
-            .await?
-            .into_iter()
-            .flatten()
-            .filter(|status| !status.is_retired)
-            .collect())
+        let statuses = try_join_all(statuses).await?.into_iter().flatten();
+        let statuses: Vec<_> = statuses.filter(|status| !status.is_retired).collect();
+        if statuses.iter().all(|status| status.has_instances) {
+            return Ok(statuses);
+        }
+        let definitions = Definition::read_all(&**store).await?;
+        let succeeds = |one: &str, other: &str| {
+            definitions.get(one).is_some_and(|one| one.succeeds(other, definitions.get(other)))
+        };
+        let with_replacement = |status: &ProjectionStatus| {
+            let replaces = |other: &&ProjectionStatus| {
+                other.name != status.name
+                    && (succeeds(&other.name, &status.name) || succeeds(&status.name, &other.name))
+                    && (other.has_instances || other.position > status.position)
+            };
+            let newest = statuses
+                .iter()
+                .filter(replaces)
+                .max_by_key(|other| (other.has_instances, other.position));
+            let replaced_by =
+                newest.filter(|_| !status.has_instances).map(|other| other.name.clone());
+            ProjectionStatus { replaced_by, ..status.clone() }
+        };
+        Ok(statuses.iter().map(with_replacement).collect())
     }
 }

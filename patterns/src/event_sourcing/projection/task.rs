@@ -9,13 +9,13 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Escaped, Result, sync::lock};
+use postrider_core::{Env, Error, ErrorKind, Escaped, Result, sync::lock};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checkpoint, Handler, ProjectionFailure,
+    Call, Checkpoint, Handler, ProjectionFailure,
     batch::{Batch, Batching},
-    handover::Next,
+    handover::{self, Next},
     history::History,
     instances::Instance,
     rebuild,
@@ -40,6 +40,9 @@ const MAX_IDLE: Duration = Duration::from_secs(3);
 
 /// The names of views can come from data. Further ones are not recorded.
 const MAX_VIEWS: usize = 100;
+
+/// The time between two log entries about a long catch-up.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The delays after failures of one event.
 const EVENT_BACKOFF: Backoff = Backoff::new(PAUSE, Duration::from_secs(10));
@@ -108,6 +111,12 @@ impl ProjectionTask {
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
         let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
         let mut history = None;
+        // Otherwise each instance would search for the failing event again, each time it takes over.
+        if self.instance.definition.is_some()
+            && let Ok(Some(failure)) = ProjectionFailure::read(&*self.store, &self.name).await
+        {
+            failed.position = failure.position;
+        }
         stop.run_until_cancelled(timeout(PAUSE_LOOKUP, self.pause.allows())).await;
         while let Some(unpaused) = stop.run_until_cancelled(self.unpaused()).await {
             let progress = match unpaused {
@@ -175,7 +184,13 @@ impl ProjectionTask {
         failed: &mut Failed,
         known: &mut Option<(Checkpoint, History)>,
     ) -> Result<Progress> {
+        let definition = self.instance.definition.as_deref();
         let mut checkpoint = self.read_checkpoint().await?;
+        if let Some(definition) =
+            definition.filter(|_| known.as_ref().is_none_or(|(left, _)| *left != checkpoint))
+        {
+            definition.register(&*self.store, &self.name).await?;
+        }
         if checkpoint.is_rebuilding {
             rebuild::finish(&*self.store, &self.name).await?;
             return Ok(Progress::Handled);
@@ -188,8 +203,9 @@ impl ProjectionTask {
         let mut history = match known.take() {
             // Here and not in the rebuild, which an earlier release may have begun.
             _ if checkpoint.position == 0 => {
-                fence = fence.item(History::default().put(&self.name)?);
-                History::default()
+                let new = definition.map_or_else(History::default, |_| History::of_entities(end));
+                fence = fence.item(new.put(&self.name)?);
+                new
             }
             Some((left, history)) if left == checkpoint => history,
             _ => History::read(&*self.store, &self.name).await?,
@@ -199,10 +215,20 @@ impl ProjectionTask {
         // An erasure that has preceded a rebuild, or one of these events, applies to the handler.
         let keys = KeyScope::begin();
         let mut page = Vec::new();
+        let mut next_report = Env::system().deadline(PROGRESS_INTERVAL);
         while checkpoint.position < end
             && !self.control.stop.is_cancelled()
             && !self.pause.is_paused()
         {
+            if Env::system().now() >= next_report {
+                next_report = Env::system().deadline(PROGRESS_INTERVAL);
+                tracing::info!(
+                    projection = self.name,
+                    position = checkpoint.position,
+                    end,
+                    "projection is catching up"
+                );
+            }
             if page.is_empty() {
                 let query = EventQuery::all(self.max_events).with_after(checkpoint.position);
                 page = self.store.events(&query).await?;
@@ -216,13 +242,20 @@ impl ProjectionTask {
             let (count, Some(last)) = (events.len(), events.last().cloned()) else { break };
             let (first, before) = (events[0].clone(), checkpoint);
             let mut changes = checkpoint.move_to(last.position, &self.name);
-            if let Some(changed) = history.after(&events, |event| self.instance.handles(event)) {
+            let is_first = history.is_uncleared;
+            let changed = match definition {
+                Some(_) => history.after_of_entities(&events),
+                None => history.after(&events, |event| self.instance.handles(event)),
+            };
+            if let Some(changed) = changed {
                 changes = changes.item(changed.put(&self.name)?);
                 history = changed;
             }
             let mut views = BTreeSet::new();
-            let Some(handled) =
-                keys.run(self.handle(events, changes, &mut views)).await.transpose()
+            let Some(handled) = keys
+                .run(self.handle(Call { events, changes, is_first }, &mut views))
+                .await
+                .transpose()
             else {
                 return Ok(Progress::Handled);
             };
@@ -239,6 +272,10 @@ impl ProjectionTask {
                     self.counters.obstacles.report_outage(&error, Duration::ZERO);
                     let cause = error.message().to_owned();
                     return Err(Error::new(ErrorKind::Unavailable, "project", cause));
+                }
+                // An erasure, a rebuild or another instance has come first.
+                Err(_) if definition.is_some() && self.read_checkpoint().await? != before => {
+                    return Ok(Progress::Handled);
                 }
                 Err(error) => {
                     self.counters.last_failure.set(self.store.timestamp(), &error);
@@ -324,6 +361,10 @@ impl ProjectionTask {
                 ProjectionFailure::after(earlier.as_ref(), event, error, store.timestamp());
             store.commit(Changes::new().item(failure.put(projection)?)).await?;
         }
+        // The other instance may be of a release that can handle the event.
+        if self.instance.definition.is_some() && self.instance.has_others().await? {
+            return Ok(Progress::HandOver(handover::PAUSE));
+        }
         Ok(Progress::EventFailed)
     }
 
@@ -340,14 +381,12 @@ impl ProjectionTask {
     /// Returns the new checkpoint, or `None` if the handler needs a smaller batch. Sets `views` to the kinds of its rows.
     async fn handle(
         &self,
-        events: Vec<StoredEvent>,
-        changes: Changes,
+        call: Call,
         views: &mut BTreeSet<String>,
     ) -> Result<Option<Checkpoint>, HandlerError> {
-        let position = events.last().map_or(0, |event| event.position);
-        let count = events.iter().filter(|event| self.instance.handles(event)).count();
-        let handling =
-            catch_panic(async { (self.handler)(events, changes, &self.counters.tolerance).await });
+        let position = call.events.last().map_or(0, |event| event.position);
+        let count = call.events.iter().filter(|event| self.instance.handles(event)).count();
+        let handling = catch_panic(async { (self.handler)(call, &self.counters.tolerance).await });
         let Some((handled, written)) = Batch::run(&self.name, count, handling).await else {
             let mut batching = lock(&self.batching);
             *batching = batching.smaller();

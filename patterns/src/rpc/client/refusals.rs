@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::call::Call;
 use crate::{
     background::Backoff,
-    error::{RpcError, codes},
+    error::{HandlerError, RpcError, codes},
 };
 
 /// A command or query reaches a queue only if an instance has bound its type.
@@ -47,7 +47,7 @@ impl Refusals {
     }
 }
 
-/// Returns whether a server has refused the request before it has claimed its key or called a handler.
+/// Returns whether a server has refused the request before it has called the function of the user.
 ///
 /// A handler can pass on the same codes from a call of its own, after it has had an effect. In the replies of released servers,
 /// only the text shows the difference.
@@ -58,6 +58,9 @@ pub(super) fn is_refusal(error: &RpcError, method: &str) -> bool {
         codes::UNKNOWN_VERSION => {
             message.starts_with("no handler for version ")
                 && message.contains(&format!(" of '{method}',"))
+        }
+        codes::UNREADABLE_ENTITY => {
+            message.starts_with(&HandlerError::unreadable_entity_prefix(method))
         }
         _ => false,
     }

@@ -2,7 +2,9 @@
 
 use postrider_core::{Escaped, HeaderValue, Headers};
 
-use crate::{consumer::Context, message::derived_id, rpc::Bus};
+use crate::{
+    consumer::Context, error::HandlerError, message::derived_id, rpc::Bus, version::Accepts,
+};
 
 /// In a stored reply: a hash of the aggregate's ID. The ID itself may be long, or personal data.
 const HEADER: &str = "postrider-aggregate-hash";
@@ -14,17 +16,30 @@ pub(super) fn write(headers: &mut Headers, context: &Context) {
     }
 }
 
-/// Removes the mark from a stored reply. Another aggregate is only a warning, because programs may rely on the replay.
-pub(super) fn check(headers: &mut Headers, context: &Context, command_type: &str) {
+/// Removes the mark from a stored reply, and fails if that is the reply for another entity.
+///
+/// For a command without an entity it only logs a warning, because programs may rely on the replay.
+pub(super) fn check(
+    headers: &mut Headers,
+    context: &Context,
+    command: &Accepts,
+) -> Result<(), HandlerError> {
     let stored = headers.remove(HEADER);
-    let Some(stored) = stored.as_ref().and_then(HeaderValue::as_text) else { return };
-    if hash(context).is_some_and(|own| own != stored) {
-        tracing::warn!(
-            command_type = %Escaped(&command_type),
-            "command not handled: its ID was used for another aggregate, whose reply it receives; give each command its own \
-             idempotency key"
-        );
+    let Some(stored) = stored.as_ref().and_then(HeaderValue::as_text) else { return Ok(()) };
+    if hash(context).is_none_or(|own| own == stored) {
+        return Ok(());
     }
+    if command.has_entity {
+        return Err(HandlerError::invalid(
+            "the command was not handled, because its ID was used for another entity; give each command its own idempotency key",
+        ));
+    }
+    tracing::warn!(
+        command_type = %Escaped(&command.name),
+        "command not handled: its ID was used for another aggregate, whose reply it receives; give each command its own \
+         idempotency key"
+    );
+    Ok(())
 }
 
 fn hash(context: &Context) -> Option<String> {

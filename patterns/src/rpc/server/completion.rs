@@ -152,6 +152,20 @@ impl Context {
         };
         Ok(Completion { context: self.clone(), complete, result })
     }
+
+    /// Call it between a conflict and the next run of a handler. It fails if that conflict has followed the commit of a reply.
+    /// The server then sends that reply.
+    pub(crate) async fn check_claim(&self) -> Result<(), HandlerError> {
+        if let Some(KeySource::Durable(key)) = self.key_source()
+            && self.idempotency_key().is_some()
+            && self.is_committing()
+            && let Some(complete) = key.read().await?
+            && complete(None)?.is_none()
+        {
+            return Err(claim_lost());
+        }
+        Ok(())
+    }
 }
 
 /// Runs a handler, and runs it again if the commit of its effects has failed with a conflict, but never after it has
@@ -186,13 +200,7 @@ where
         if !may_repeat {
             return outcome;
         }
-        // The conflict may have followed the commit of the reply. The server then sends that reply.
-        if let Some(key) = key.filter(|_| context.is_committing())
-            && let Some(complete) = key.read().await?
-            && complete(None)?.is_none()
-        {
-            return Err(claim_lost());
-        }
+        context.check_claim().await?;
         let is_in_time = |delay: &_| context.time_to_reply().is_none_or(|time| time > *delay);
         let Some(delay) = conflicts.next_delay(context.env()).filter(is_in_time) else {
             return outcome;

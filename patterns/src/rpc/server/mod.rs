@@ -120,7 +120,9 @@ impl RpcServer {
         Fut: Future<Output = Result<R::Reply, HandlerError>> + Send + 'static,
     {
         let versions = Versions::of_request();
-        self.add(Accepts::of(versions), Method::unary(versions, handler))
+        let mut accepts = Accepts::of(versions);
+        accepts.has_entity = R::ENTITY_TYPE.is_some();
+        self.add(accepts, Method::unary(versions, handler))
     }
 
     /// Adds a method by name, with any type of parameters and reply.

@@ -389,7 +389,9 @@ impl Run<'_> {
 
     async fn replay(&self, mut stored: StoredReply) -> Disposition {
         self.server.count(Count::Replayed);
-        aggregate_mark::check(&mut stored.headers, self.context, self.request.method);
+        if let Err(error) = aggregate_mark::check(&mut stored.headers, self.context, self.accepts) {
+            return self.publish(self.encode(Err(&error))).await;
+        }
         let first = version::header::read(&stored.headers).ok().flatten().unwrap_or(1);
         let now = self.request.format.version;
         // Only versions that are converted into each other have the same reply.

@@ -5,7 +5,7 @@ mod bounded_listener;
 mod gauges;
 mod prometheus;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
@@ -16,7 +16,7 @@ use axum::{
     routing::get,
 };
 use postrider_core::{Error, ErrorKind, Escaped, Exchange, Result, Transport};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -35,6 +35,8 @@ const GRACE: Duration = Duration::from_millis(500);
 
 pub(super) struct Listener {
     socket: TcpListener,
+    /// The same socket, for [`answer_during`].
+    early_socket: std::net::TcpListener,
     address: SocketAddr,
     plan: String,
     definitions: String,
@@ -49,10 +51,11 @@ impl Listener {
         // Before the first message, so that all are counted.
         let _recorder = prometheus::recorder();
         let bound = async {
-            let socket = TcpListener::bind(address).await?;
+            let early_socket = TcpListener::bind(address).await?.into_std()?;
+            let socket = TcpListener::from_std(early_socket.try_clone()?)?;
             let definitions = definitions(plan, transport).to_string();
             let plan = format!("{plan}\n{}", plan.footprint());
-            Ok(Self { address: socket.local_addr()?, socket, plan, definitions })
+            Ok(Self { address: socket.local_addr()?, socket, early_socket, plan, definitions })
         };
         bound.await.map_err(|error: std::io::Error| {
             let why = format!("cannot listen on the admin address: {error}");
@@ -63,7 +66,7 @@ impl Listener {
     }
 
     pub(super) fn serve(self, monitor: ServiceMonitor, asyncapi: Arc<AsyncApi>) -> Endpoint {
-        let Self { socket, address, plan, definitions } = self;
+        let Self { socket, address, plan, definitions, .. } = self;
         let ended = CancellationToken::new();
         let close = CancellationToken::new();
         let listener = BoundedListener::new(socket, close.clone());
@@ -75,6 +78,36 @@ impl Listener {
             }
         });
         Endpoint { address, task, ended: ended.drop_guard(), close: close.drop_guard() }
+    }
+}
+
+/// Reports the service as live but not ready while its projections catch up. Otherwise a liveness probe would end the process.
+pub(super) fn answer_during<F: Future>(
+    listener: Option<&Listener>,
+    service: &str,
+    waiting: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    let socket = listener.and_then(|listener| listener.early_socket.try_clone().ok());
+    let body =
+        Json(json!({ "service": service, "phase": "catching_up", "live": true, "ready": false }));
+    async move {
+        let Some(socket) = socket.and_then(|socket| TcpListener::from_std(socket).ok()) else {
+            return waiting.await;
+        };
+        let routes = Router::new()
+            .route("/health", get(body.clone()))
+            .fallback((StatusCode::SERVICE_UNAVAILABLE, body))
+            .layer(map_response(close_after_response));
+        let serving = async {
+            let _never_ends =
+                axum::serve(BoundedListener::new(socket, CancellationToken::new()), routes).await;
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            output = waiting => output,
+            output = serving => output,
+        }
     }
 }
 

@@ -25,7 +25,7 @@ enum End {
     Completed,
     /// The commit that deletes or changes an item of this kind.
     With(&'static str),
-    /// A program or an operator. Their number does not grow with the messages.
+    /// A program or an operator. Their number grows at most with the entities and their events.
     Kept,
 }
 
@@ -42,6 +42,9 @@ const TABLE: &[(&str, Runner, End)] = &[
     (TASK, Duty("finished tasks not deleted"), Expires),
     (TASK_DISPATCH, Duty("debounced, changed or interrupted tasks not published"), Completed),
     (TASK_MERGE, Duty("keys of committed tasks not checked"), Completed),
+    (LINE_CHECK, Duty("kept commands of entities not published"), Completed),
+    (LINE_HEAD, Nothing, With(LINE_CHECK)),
+    (LINED_COMMAND, Nothing, With(LINE_HEAD)),
     (TASK_KEY, Duty("old keys of tasks not deleted"), Expires),
     (TASK_KEY_END, Duty("unused keys of tasks not deleted"), Expires),
     (TASK_WORKER, Duty("records of stopped workers not deleted"), Expires),
@@ -67,6 +70,10 @@ const TABLE: &[(&str, Runner, End)] = &[
     (PROJECTION_PAUSE, Nothing, Completed),
     (PROJECTION_INSTANCE, Nothing, With(PROJECTION_INSTANCE)),
     (PROJECTION_HISTORY, Nothing, With(PROJECTION)),
+    (PROJECTION_DEFINITION, Nothing, With(PROJECTION)),
+    (ERASURE_NOTICE, Nothing, With(PROJECTION)),
+    (CONTRIBUTION, Nothing, With(ERASURE_NOTICE)),
+    (EVENT_ORIGIN, Nothing, Kept),
     (REBUILD, Nothing, Completed),
     (LAST_REBUILD, Nothing, Kept),
     (VIEW, Nothing, Kept),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Envelope, Error, ErrorKind, Result, Transport};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -42,6 +42,14 @@ struct Unmerged {
     envelope: Bytes,
     merge: Merge,
     first_name: Option<String>,
+}
+
+/// Pauses after a round that has found nothing to do.
+pub(super) async fn rest_after(began: Instant) {
+    let rest = (began.elapsed() * REST_FACTOR).min(MAX_REST);
+    if !rest.is_zero() {
+        sleep(rest).await;
+    }
 }
 
 /// Returns the changes that store a task until its key is checked.
@@ -126,10 +134,7 @@ impl Merger {
             (&self.tasks.records().store, ItemQuery::new(TASK_MERGE, 1), Ok(()));
         let began = self.transport.env().now();
         if !store.backlog(TASK_MERGE).await?.iter().any(|it| it.lane.tenant == self.tenant) {
-            let rest = (began.elapsed() * REST_FACTOR).min(MAX_REST);
-            if !rest.is_zero() {
-                sleep(rest).await;
-            }
+            rest_after(began).await;
             return Ok(());
         }
         while let Some(item) = store.items(&query).await?.pop() {

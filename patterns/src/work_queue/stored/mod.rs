@@ -15,6 +15,7 @@ mod forms;
 mod info;
 mod keeper;
 mod key_end;
+mod line;
 mod listing;
 mod lost;
 mod marks;
@@ -52,6 +53,7 @@ pub(super) use self::{
     debounce::Debounce,
     direct::Direct,
     dispatch::{Dispatch, Submission},
+    line::{Places, line_of},
     marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
     merger::postpone,
     notices::topology,
@@ -65,5 +67,6 @@ pub(super) use self::{
 pub(crate) use self::{
     dispatch::dispatched_envelopes,
     forms::{Form, visit_waiting},
+    line::{HeldLine, Lines, lined_envelope, unattended_since},
     merger::{Merger, oldest_unmerged, unmerged_envelope},
 };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    StoredStatus, TaskFailure, checkpoint::Checkpoint, edit::Edit, excerpt::Excerpt, marks,
+    StoredStatus, TaskFailure, checkpoint::Checkpoint, edit::Edit, excerpt::Excerpt, line, marks,
     step_task, waiting,
 };
 use crate::{
@@ -77,6 +77,9 @@ pub(super) struct Record {
     pub(super) failures: Vec<TaskFailure>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) checkpoint: Option<Box<Checkpoint>>,
+    /// The [line](super::line) that waits for its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) line: Option<Uuid>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -155,6 +158,7 @@ impl Record {
             edit: None,
             failures: Vec::new(),
             checkpoint: None,
+            line: None,
         }
     }
 
@@ -181,10 +185,12 @@ impl Record {
         self.expected_at.filter(|expected| *expected - self.updated_at > waiting::LONG)
     }
 
-    /// As [`put`](Self::put), with the notice for a saga that waits for the end of the task.
+    /// As [`put`](Self::put), with the notice for a saga or a line that waits for the end of the task.
     pub(super) fn changes(&self, id: &str, version: Option<u64>) -> Result<Changes> {
-        let notice = step_task::notice(id).filter(|_| self.status.is_finished());
-        Ok(notice.into_iter().fold(Changes::new().item(self.put(id, version)?), Changes::item))
+        let check = self.line.map(|line| line::check_now(line, id, self.updated_at));
+        let notices =
+            step_task::notice(id).into_iter().chain(check).filter(|_| self.status.is_finished());
+        Ok(notices.fold(Changes::new().item(self.put(id, version)?), Changes::item))
     }
 
     /// Whether the task is finished, and its queue no longer has its message.

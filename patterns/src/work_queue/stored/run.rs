@@ -252,11 +252,18 @@ impl Run {
                     let retrying = lock(&self.0.error).iter().fold(retrying, Record::with_failure);
                     Some(self.delayed(retrying, delay, self.0.failures.saturating_add(1)))
                 }
-                Disposition::Postpone(delay) => Some(self.delayed(
-                    record.waiting(StoredStatus::Queued, now),
-                    delay,
-                    self.0.failures,
-                )),
+                Disposition::Postpone(delay) => {
+                    let queued = record.waiting(StoredStatus::Queued, now);
+                    // No handler has asked for this wait, so an operator needs its cause.
+                    let error = lock(&self.0.error);
+                    let causes =
+                        error.iter().filter(|error| error.code() == codes::UNREADABLE_ENTITY);
+                    Some(self.delayed(
+                        causes.fold(queued, Record::with_failure),
+                        delay,
+                        self.0.failures,
+                    ))
+                }
                 Disposition::Outage(_) => {
                     Some(record.waiting(StoredStatus::Queued, now).expected_after(MAX_OUTAGE_DELAY))
                 }

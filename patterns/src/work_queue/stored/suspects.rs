@@ -22,7 +22,7 @@ use crate::{
     store::{
         Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Reporter,
         Selection, Tenant, decode, is_ahead,
-        kinds::{PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
+        kinds::{LINED_COMMAND, PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
     },
     work_queue::limit::parked_envelope,
 };
@@ -150,7 +150,7 @@ impl Suspects {
             let Some(last) = page.get(PAGE - 1) else { break };
             outbox.after = last.message.id;
         }
-        for kind in [TASK_DISPATCH, PARKED_TASK, RESUMED_TASK, TASK_MERGE] {
+        for kind in [TASK_DISPATCH, PARKED_TASK, RESUMED_TASK, TASK_MERGE, LINED_COMMAND] {
             let mut query = ItemQuery::new(kind, PAGE);
             while !self.is_empty() {
                 let page = records.store.items(&query).await?;
@@ -203,6 +203,8 @@ async fn is_running(
 async fn envelopes(records: &Records, kind: &str, item: &Item) -> Result<Vec<Envelope>> {
     if kind == TASK_MERGE {
         return Ok(super::merger::unmerged_envelope(item).into_iter().collect());
+    } else if kind == LINED_COMMAND {
+        return Ok(super::lined_envelope(item).into_iter().collect());
     } else if kind != TASK_DISPATCH {
         return Ok(parked_envelope(item).into_iter().collect());
     }

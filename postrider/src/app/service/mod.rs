@@ -1,13 +1,19 @@
 //! Collects the parts of a [`Service`].
 
+mod entities;
 mod handlers;
 mod sagas;
+#[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
+mod tables;
 
 use std::{collections::BTreeMap, fmt};
 
+pub use self::entities::{EntityCommand, EntityHandler};
+#[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
+pub use self::tables::{SqlDatabase, SqlProjection};
 use super::{Postrider, client::no_store};
 use crate::{
-    OutboxRelay, Result, RpcServer, RunningService, Sagas, Schedule, Scheduler, Service,
+    Error, OutboxRelay, Result, RpcServer, RunningService, Sagas, Schedule, Scheduler, Service,
     Subscription, Worker, saga::steps::StepSaga, service::ServiceReport,
 };
 
@@ -58,6 +64,8 @@ struct Parts {
     relay: Option<OutboxRelay>,
     schedules: Vec<Schedule>,
     has_run_time_schedules: bool,
+    /// That of the first part that could not be added.
+    error: Option<Error>,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,6 +98,7 @@ impl Postrider {
             relay: store.map(|store| OutboxRelay::new(store).resting()),
             schedules: Vec::new(),
             has_run_time_schedules: false,
+            error: None,
         };
         ServiceBuilder { state: (), parts }
     }
@@ -201,7 +210,7 @@ impl<S> ServiceBuilder<S> {
         self
     }
 
-    /// Changes the options of the service, or adds other parts, such as a projection or a router.
+    /// Changes the options of the service, or adds other parts, such as a router.
     pub fn configure(mut self, change: impl FnOnce(Service) -> Service) -> Self {
         self.parts.service = change(self.parts.service);
         self
@@ -211,7 +220,7 @@ impl<S> ServiceBuilder<S> {
     ///
     /// # Errors
     ///
-    /// As [`Postrider::store`] if it has sagas or schedules, and as [`Postrider::event_bus`] if it has subscriptions.
+    /// As [`Postrider::store`] if it has sagas, schedules, entities or rows, and as [`Postrider::event_bus`] if it has subscriptions.
     pub async fn build(self) -> Result<Service> {
         self.parts.build().await
     }
@@ -238,6 +247,7 @@ impl<S> ServiceBuilder<S> {
 
 impl Parts {
     async fn build(self) -> Result<Service> {
+        self.error.map_or(Ok(()), Err)?;
         let Self { post, mut service, .. } = self;
         let events = self.subscriptions.get(sagas::AWAITED);
         let sagas = self.sagas.map(|it| events.into_iter().fold(it, Sagas::events_from));

@@ -1,0 +1,115 @@
+//! Runs the handler of a command on its entity.
+
+use std::time::Duration;
+
+use postrider_core::{Error, ErrorKind, Escaped};
+use serde::Serialize;
+use tokio::time::sleep;
+
+use super::{Aggregate, Entity, Repository};
+use crate::{
+    background::Conflicts,
+    consumer::Context,
+    error::{ErrorClass, HandlerError},
+    message::headers,
+};
+
+/// A command in a line waits for another release for this fraction of its age, within these limits.
+const WAIT_DIVISOR: u32 = 10;
+const MIN_WAIT: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// For the crate `postrider`: the end of one run of a handler.
+#[derive(Debug)]
+#[allow(clippy::exhaustive_enums, reason = "it is hidden")]
+pub enum Attempt<T> {
+    /// The reply.
+    Done(T),
+    /// Nothing was committed, because another writer came first.
+    Conflict(HandlerError),
+}
+
+impl<A: Aggregate> Repository<A> {
+    /// For `ServiceBuilder::decide`, which describes it.
+    #[doc(hidden)]
+    pub async fn decide<T: Serialize>(
+        &self,
+        command_type: &str,
+        context: &Context,
+        decide: impl Fn(&mut Entity<A>) -> Result<T, HandlerError>,
+    ) -> Result<T, HandlerError> {
+        let decide = &decide;
+        let attempt = |mut entity| async move {
+            let reply = decide(&mut entity)?;
+            match self.save_with_reply(context, entity, reply).await {
+                Err(error) if error.class() == ErrorClass::Conflict => Ok(Attempt::Conflict(error)),
+                saved => saved.map(Attempt::Done),
+            }
+        };
+        self.run_command(command_type, context, attempt).await
+    }
+
+    /// For the crate `postrider`: returns whether another writer has saved events since the entity was loaded.
+    #[doc(hidden)]
+    pub async fn has_changed(&self, entity: &Entity<A>) -> Result<bool, Error> {
+        Ok(self.last_event(entity.id()).await?.1 != entity.saved_version())
+    }
+
+    /// For the crate `postrider`: passes the current entity of a command to `attempt`, until that has no conflict.
+    #[doc(hidden)]
+    pub async fn run_command<T, F: Future<Output = Result<Attempt<T>, HandlerError>>>(
+        &self,
+        command_type: &str,
+        context: &Context,
+        attempt: impl Fn(Entity<A>) -> F,
+    ) -> Result<T, HandlerError> {
+        let id = context.command()?.aggregate_id;
+        if id.is_empty() {
+            return Err(HandlerError::invalid("the ID of the entity is empty"));
+        }
+        let _turn = while_wanted(context, self.take_turn(&id)).await?;
+        let mut conflicts = Conflicts::new();
+        let mut last_version = None;
+        loop {
+            let entity =
+                self.load(&id).await.map_err(|error| unreadable(command_type, context, error))?;
+            // Another writer has made progress. Any other conflict may be permanent.
+            if last_version.replace(entity.version()) != Some(entity.version()) {
+                conflicts.extend();
+            }
+            let conflict = match attempt(entity).await? {
+                Attempt::Done(reply) => return Ok(reply),
+                Attempt::Conflict(conflict) => conflict,
+            };
+            context.check_claim().await?;
+            context.set_committing(false);
+            let delay = conflicts.next_delay(&self.env).ok_or(conflict)?;
+            while_wanted(context, sleep(delay)).await?;
+        }
+    }
+}
+
+async fn while_wanted<F: Future>(context: &Context, waiting: F) -> Result<F::Output, HandlerError> {
+    let output = context.cancellation().run_until_cancelled(waiting).await;
+    output.ok_or_else(|| {
+        let is_late = context.remaining() == Some(Duration::ZERO);
+        let class = if is_late { ErrorClass::DeadlineExceeded } else { ErrorClass::Cancelled };
+        HandlerError::new(class, "the command was not handled, because it was still waiting for other commands of its entity")
+    })
+}
+
+/// Leaves the command to another release if this one cannot decode an event.
+fn unreadable(command_type: &str, context: &Context, error: Error) -> HandlerError {
+    if error.kind() != ErrorKind::Invalid || error.operation() != "load" {
+        return error.into();
+    }
+    tracing::warn!(command_type, error = %Escaped(&error), "command not handled, because its entity cannot be loaded");
+    let refusal = HandlerError::unreadable_entity(command_type, &error);
+    let message = context.message();
+    // As a dead letter, it would let the later commands of its line pass.
+    if message.headers.get(headers::LINE).is_none() {
+        return refusal;
+    }
+    let age = message.timestamp.and_then(|sent| (context.env().timestamp() - sent).to_std().ok());
+    refusal.postponed_by((age.unwrap_or_default() / WAIT_DIVISOR).clamp(MIN_WAIT, MAX_WAIT))
+}

@@ -1,0 +1,173 @@
+//! The waits for a projection of entities: that of a read, and that of a service that starts.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use postrider_core::{Env, Error, ErrorKind, Result};
+use tokio::time::{sleep, timeout};
+
+use super::{Checkpoint, Definition, Projection, ProjectionStatus, newest_position};
+use crate::{
+    background::{Backoff, query_deadline},
+    consumer::Context,
+    store::Store,
+};
+
+/// For a read without a deadline.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// The part of a wait that is left for finding its cause.
+const MAX_DIAGNOSIS: Duration = Duration::from_millis(500);
+
+const START_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A start gives up after this many failures on one event, which take about ten seconds.
+const MAX_ATTEMPTS: u64 = 7;
+
+impl Projection {
+    /// For the crate `postrider`: waits until a projection has handled all events that are stored now.
+    #[doc(hidden)]
+    pub async fn caught_up(
+        store: &Arc<dyn Store>,
+        name: &str,
+        cause: Option<&Context>,
+    ) -> Result<()> {
+        let end = newest_position(&**store).await?;
+        let is_reached =
+            || async { Result::Ok(Checkpoint::read(&**store, name).await?.position >= end) };
+        if is_reached().await? {
+            return Ok(());
+        }
+        let remaining = cause.and_then(Context::time_to_reply).or_else(query_deadline::remaining);
+        let diagnosis =
+            remaining.map_or(MAX_DIAGNOSIS, |remaining| MAX_DIAGNOSIS.min(remaining / 10));
+        let waiting = async {
+            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
+            loop {
+                backoff.wait().await;
+                if is_reached().await? {
+                    return Ok(());
+                }
+            }
+        };
+        if let Ok(reached) = timeout(remaining.unwrap_or(MAX_WAIT) - diagnosis, waiting).await {
+            return reached;
+        }
+        let state = match timeout(diagnosis, Self::status(store, name)).await {
+            Ok(Ok(None)) => "it has never run; add it to a service".to_owned(),
+            Ok(Ok(Some(ProjectionStatus { failure: Some(failure), .. }))) => {
+                format!("it {failure}")
+            }
+            Ok(Ok(Some(status))) => {
+                format!("it is {}, with a lag of {}", status.state(), status.lag)
+            }
+            _ => "its status is unknown".to_owned(),
+        };
+        let error = Error::new(
+            ErrorKind::TimedOut,
+            "query",
+            format!("the projection has not caught up in time: {state}"),
+        );
+        Err(error.with_context("projection", name).with_outage_mark(false))
+    }
+
+    /// Returns a wait for the time in which another version of this projection runs, and can answer in its place.
+    pub(crate) fn taking_over(&self) -> Option<impl Future<Output = Result<()>> + Send + use<>> {
+        let definition = Arc::clone(self.instance.definition.as_ref()?);
+        let name = self.name().to_owned();
+        let store = self.store();
+        Some(async move {
+            let mut takeover = Takeover { store, name, definition, end: None, first_failure: None };
+            loop {
+                match takeover.is_ready().await {
+                    Ok(true) => return Ok(()),
+                    Err(error) if !error.is_retryable() => return Err(error),
+                    // The task of the projection reports an outage.
+                    _ => sleep(START_INTERVAL).await,
+                }
+            }
+        })
+    }
+}
+
+struct Takeover {
+    store: Arc<dyn Store>,
+    name: String,
+    definition: Arc<Definition>,
+    /// The newest position at some time. If it was reached soon after, a read will not wait long either.
+    end: Option<(u64, tokio::time::Instant)>,
+    /// The position and the attempts of a failure when it was first seen. It may be that of an earlier release.
+    first_failure: Option<(u64, u64)>,
+}
+
+impl Takeover {
+    /// A longer time to reach the end means that many events have arrived since.
+    const MAX_LAG: Duration = Duration::from_secs(2);
+
+    async fn is_ready(&mut self) -> Result<bool> {
+        let definitions = Definition::read_all(&*self.store).await?;
+        let Some(is_upgrade) = self.running_version(&definitions).await? else { return Ok(true) };
+        let status = Projection::status(&self.store, &self.name).await?;
+        let position = status.as_ref().map_or(0, |status| status.position);
+        let now = Env::system().now();
+        match self.end {
+            Some((end, since)) if position >= end && now - since < Self::MAX_LAG => {
+                return Ok(true);
+            }
+            Some((end, _)) if position < end => {}
+            _ => {
+                let end = newest_position(&*self.store).await?;
+                if position >= end {
+                    return Ok(true);
+                }
+                if self.end.replace((end, now)).is_none() {
+                    tracing::info!(
+                        projection = self.name,
+                        position,
+                        end,
+                        "the service starts when this projection has caught up"
+                    );
+                }
+            }
+        }
+        let Some(failure) = status.and_then(|status| status.failure) else { return Ok(false) };
+        // After a rollback, it may never understand an event of the newer release. The service must start anyway.
+        if !is_upgrade {
+            return Ok(true);
+        }
+        let first = self.first_failure.filter(|(position, _)| *position == failure.position);
+        let (_, attempts) =
+            *self.first_failure.insert(first.unwrap_or((failure.position, failure.attempts)));
+        if failure.attempts < attempts + MAX_ATTEMPTS {
+            return Ok(false);
+        }
+        let why =
+            format!("the projection cannot replace the running version, because it {failure}");
+        Err(Error::new(ErrorKind::Invalid, "start", why).with_context("projection", &*self.name))
+    }
+
+    /// Returns whether an older version runs, or else a newer one. `None` if no other version runs.
+    async fn running_version(
+        &self,
+        definitions: &BTreeMap<String, Definition>,
+    ) -> Result<Option<bool>> {
+        let mut found = None;
+        let undefined =
+            self.definition.family.iter().filter(|name| !definitions.contains_key(*name));
+        let others: Vec<_> =
+            definitions.keys().chain(undefined).filter(|name| **name != self.name).collect();
+        for name in others {
+            let other = definitions.get(name);
+            let is_older = self.definition.succeeds(name, other);
+            let is_newer =
+                other.is_some_and(|other| other.succeeds(&self.name, Some(&self.definition)));
+            if (is_older || is_newer)
+                && Projection::status(&self.store, name)
+                    .await?
+                    .is_some_and(|status| status.has_instances)
+            {
+                found = found.max(Some(is_older));
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,96 @@
+//! What a projection of one type of entity writes. Erasures and other versions of the projection read it from the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_core::{Error, ErrorKind, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::store::{
+    Changes, ItemChange, ItemQuery, Store, decode, encode, kinds::PROJECTION_DEFINITION,
+};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Definition {
+    /// What precedes the ID in the streams that it follows.
+    pub(crate) streams: String,
+    pub(crate) output: Output,
+    /// Those of a row.
+    pub(crate) fields: BTreeSet<String>,
+    /// The name that all versions of the rows share, or that of the projection that tables replace.
+    pub(crate) family: Option<String>,
+    pub(crate) version: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Output {
+    /// A row for each entity.
+    OwnRows,
+    SharedRows,
+    /// Those of a later release need a notice of each erasure too.
+    #[serde(other)]
+    Tables,
+}
+
+impl Definition {
+    /// Returns them by the names of their projections.
+    pub(crate) async fn read_all(store: &dyn Store) -> Result<BTreeMap<String, Self>> {
+        let items = store.items(&ItemQuery::new(PROJECTION_DEFINITION, usize::MAX)).await?;
+        items.into_iter().map(|item| Ok((item.key, decode(&item.data)?))).collect()
+    }
+
+    pub(crate) fn follows(&self, stream: &str) -> bool {
+        stream.starts_with(&self.streams)
+    }
+
+    /// Whether this one replaces the projection `name`, which may have no definition.
+    pub(super) fn succeeds(&self, name: &str, other: Option<&Self>) -> bool {
+        self.family.as_deref() == Some(name)
+            || other
+                .is_some_and(|other| other.family == self.family && other.version < self.version)
+    }
+
+    /// Returns whether the store has this definition.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Mismatch`] if the stored rows were computed for another one.
+    pub(super) async fn check(&self, store: &dyn Store, projection: &str) -> Result<bool> {
+        let Some(item) = store.item(PROJECTION_DEFINITION, projection).await? else {
+            return Ok(false);
+        };
+        let stored: Self = decode(&item.data)?;
+        let difference = if stored.streams != self.streams {
+            format!("the stored projection follows the entities '{}'", stored.streams)
+        } else if stored.output != self.output {
+            "the stored projection has another kind of rows".to_owned()
+        } else if stored.fields != self.fields {
+            format!(
+                "the stored rows have the fields {:?}, and not {:?}",
+                stored.fields, self.fields
+            )
+        } else {
+            return Ok(stored == *self);
+        };
+        let change =
+            if self.output == Output::Tables { "choose another `NAME`" } else { "raise `VERSION`" };
+        let why = format!(
+            "{difference}; {change}, or delete the projection with `postrider projections remove`"
+        );
+        Err(Error::new(ErrorKind::Mismatch, "start", why).with_context("projection", projection))
+    }
+
+    /// Call it before any event is read, so that each later erasure knows the projection.
+    pub(super) async fn register(&self, store: &dyn Store, projection: &str) -> Result<()> {
+        if self.check(store, projection).await? {
+            return Ok(());
+        }
+        store
+            .commit(Changes::new().item(ItemChange::put(
+                PROJECTION_DEFINITION,
+                projection,
+                encode(self)?,
+            )))
+            .await
+    }
+}

@@ -1,0 +1,124 @@
+//! The projection of a [`ViewRow`]. It reads and writes each row once for a batch of events.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures_util::future::try_join_all;
+use postrider_core::{Error, Result};
+
+use super::{EventOf, StoredRow, ViewRow, projection_name};
+use crate::{
+    codec::field_names,
+    error::HandlerError,
+    event_sourcing::{
+        Aggregate, Projection, View,
+        aggregate::stream_prefix,
+        projection::{Definition, Input, Output},
+    },
+    message::derived_id,
+    store::{Changes, ItemChange, ItemQuery, Store, kinds::CONTRIBUTION, visit_items},
+};
+
+/// What happens to one row.
+enum Step<R: ViewRow> {
+    Event(EventOf<R>),
+    /// With the ID of the entity.
+    Erasure(String),
+}
+
+impl Projection {
+    /// Creates the projection that computes the rows `R`. Prefer `ServiceBuilder::rows`.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](postrider_core::ErrorKind::Invalid) unless [`Aggregate::stream`] returns a fixed text, followed by the ID.
+    pub fn of_rows<R: ViewRow>(store: &Arc<dyn Store>) -> Result<Self> {
+        let definition = Definition {
+            streams: stream_prefix::<R::Entity>()?,
+            output: if R::KEY.is_shared() { Output::SharedRows } else { Output::OwnRows },
+            fields: field_names::<R>().iter().copied().map(str::to_owned).collect(),
+            family: Some(R::NAME.to_owned()),
+            version: R::VERSION,
+        };
+        let own_store = Arc::clone(store);
+        let handler = move |inputs, changes| fold::<R>(Arc::clone(&own_store), inputs, changes);
+        Ok(Self::of_entities::<R::Entity, _>(&projection_name::<R>(), definition, store, handler))
+    }
+}
+
+async fn fold<R: ViewRow>(
+    store: Arc<dyn Store>,
+    inputs: Vec<Input<<R::Entity as Aggregate>::Event>>,
+    mut changes: Changes,
+) -> Result<(), HandlerError> {
+    let name = projection_name::<R>();
+    let contributions = format!("{CONTRIBUTION}{name}");
+    let mut rows = BTreeMap::<String, Vec<Step<R>>>::new();
+    let mut contributed = BTreeSet::new();
+    for input in inputs {
+        match input {
+            // A rebuild has deleted the rows.
+            Input::Clear => {}
+            Input::Event(event) => {
+                let Some(key) = R::KEY.of(&event) else { continue };
+                if R::KEY.is_shared() {
+                    contributed
+                        .insert((format!("{}/{}", hash(&event.stream), hash(&key)), key.clone()));
+                }
+                rows.entry(key).or_default().push(Step::Event(event));
+            }
+            // The erased events are not in this batch, because it was read after the erasure.
+            Input::Erasure(id) => {
+                let query =
+                    ItemQuery::new(&*contributions, 0).with_prefix(hash(&R::Entity::stream(&id)));
+                visit_items(&*store, query, |item| {
+                    let key = String::from_utf8_lossy(&item.data).into_owned();
+                    rows.entry(key).or_default().push(Step::Erasure(id.clone()));
+                    changes.items.push(ItemChange::delete(&*contributions, item.key));
+                })
+                .await?;
+            }
+        }
+    }
+    let view = View::new(&name, &store);
+    changes.items.extend(
+        try_join_all(rows.into_iter().map(|(key, steps)| change(&view, key, steps))).await?,
+    );
+    changes.items.extend(
+        contributed.into_iter().map(|(item, key)| ItemChange::put(&*contributions, item, key)),
+    );
+    Ok(store.commit(changes).await?)
+}
+
+async fn change<R: ViewRow>(
+    view: &View<StoredRow<R>>,
+    key: String,
+    steps: Vec<Step<R>>,
+) -> Result<ItemChange, Error> {
+    let shared = R::KEY.0;
+    // A row from before the first event is that of an entity that an earlier release has erased.
+    let is_new = shared.is_none() && matches!(&steps[0], Step::Event(event) if event.version == 1);
+    let mut row = if is_new { None } else { view.get(&key).await?.map(|stored| stored.row) };
+    let mut after = None;
+    for step in steps {
+        row = match (step, &shared) {
+            (Step::Event(event), _) => {
+                after = shared.is_none().then_some((event.version, event.id));
+                R::project(row, &event)
+            }
+            (Step::Erasure(id), Some(shared)) => row.and_then(|row| (shared.erase)(row, &id)),
+            (Step::Erasure(_), None) => None,
+        };
+    }
+    match row {
+        Some(row) => view.put(key, &StoredRow { row, after }),
+        None => Ok(view.delete(key)),
+    }
+}
+
+/// Streams and keys can be long, and personal data.
+fn hash(text: &str) -> String {
+    derived_id([text.as_bytes()]).simple().to_string()
+}

@@ -1,0 +1,139 @@
+//! Rows that Postrider computes from the events of one type of entity.
+
+mod fold;
+mod reader;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use uuid::Uuid;
+
+pub use self::reader::Rows;
+use super::{Aggregate, Recorded};
+
+/// An event of the entities of a row.
+type EventOf<R> = Recorded<<<R as ViewRow>::Entity as Aggregate>::Event>;
+
+/// A row for queries, which is computed from events. Add it to a service with `ServiceBuilder::rows`, and read it with
+/// `Postrider::rows`.
+///
+/// Each event counts once, also after a crash. The projection receives all events of the entity type in order. If it cannot decode
+/// one, or [`project`](Self::project) panics, it stops there and reports a problem, until another release handles the event.
+///
+/// # Example
+///
+/// ```
+/// use postrider::{Recorded, ViewRow, prelude::*};
+/// use serde::{Deserialize, Serialize};
+/// # #[derive(Serialize, Deserialize, Event)]
+/// # #[event("account.booked")]
+/// # struct Booked { cents: i64 }
+/// # #[derive(Default)]
+/// # struct Account;
+/// # impl postrider::Aggregate for Account {
+/// #     const TYPE: &'static str = "account";
+/// #     type Event = Booked;
+/// #     fn apply(&mut self, _: &Booked) {}
+/// # }
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct Balance(i64);
+///
+/// impl ViewRow for Balance {
+///     const NAME: &'static str = "balances";
+///     type Entity = Account;
+///
+///     fn project(row: Option<Self>, booked: &Recorded<Booked>) -> Option<Self> {
+///         Some(Self(row.map_or(0, |row| row.0) + booked.event.cents))
+///     }
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a row",
+    note = "implement `postrider::ViewRow` for it"
+)]
+pub trait ViewRow: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The name of the rows. Their projection is named `{NAME}.v{VERSION}`.
+    const NAME: &'static str;
+
+    /// Raise it when you change the fields, or what [`project`](Self::project) does with existing events. The new version computes its
+    /// own rows beside the old ones. A service does not start if the names of the fields have changed without it. Default: 1.
+    const VERSION: u32 = 1;
+
+    /// The entities whose events change the rows.
+    type Entity: Aggregate;
+
+    /// Which row an event changes. Default: each entity has its own row, with its ID as the key.
+    const KEY: RowKey<Self> = RowKey::ENTITY;
+
+    /// Returns the row after an event, or `None` to delete it. `row` is `None` if there is none.
+    ///
+    /// The result must depend only on the arguments, because the function can be called repeatedly and in any process.
+    fn project(
+        row: Option<Self>,
+        event: &Recorded<<Self::Entity as Aggregate>::Event>,
+    ) -> Option<Self>;
+}
+
+/// Selects the row that an event changes. See [`ViewRow::KEY`].
+pub struct RowKey<R: ViewRow>(Option<Shared<R>>);
+
+struct Shared<R: ViewRow> {
+    key: fn(&EventOf<R>) -> Option<String>,
+    erase: fn(R, &str) -> Option<R>,
+}
+
+impl<R: ViewRow> RowKey<R> {
+    /// Each entity has its own row, with its ID as the key. An [erasure](super::Repository::erase) deletes the row.
+    pub const ENTITY: Self = Self(None);
+
+    /// Entities share rows, such as a total for each day.
+    ///
+    /// `key` returns the key of the row that an event changes, or `None` to ignore the event. A key has at most 1,024 bytes.
+    ///
+    /// After an entity was [erased](super::Repository::erase), `erase` receives each row that it has changed, and its ID. It returns
+    /// the row without the personal data, or `None` to delete the row. For anonymous totals, pass `|row, _| Some(row)`. They then
+    /// include the entity until a rebuild.
+    #[must_use]
+    pub const fn shared(
+        key: fn(&Recorded<<R::Entity as Aggregate>::Event>) -> Option<String>,
+        erase: fn(R, &str) -> Option<R>,
+    ) -> Self {
+        Self(Some(Shared { key, erase }))
+    }
+
+    /// For the testkit: returns the key of the row that an event changes.
+    #[doc(hidden)]
+    pub fn of(&self, event: &EventOf<R>) -> Option<String> {
+        match &self.0 {
+            Some(shared) => (shared.key)(event),
+            None => event.stream.strip_prefix(&R::Entity::stream("")).map(str::to_owned),
+        }
+    }
+
+    /// For the testkit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_shared(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
+impl<R: ViewRow> fmt::Debug for RowKey<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RowKey").field("is_shared", &self.is_shared()).finish()
+    }
+}
+
+/// The stored form.
+#[derive(Serialize, Deserialize)]
+struct StoredRow<R> {
+    row: R,
+    /// For the row of one entity: the version and the ID of its last event. After an erasure, another event may have that version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    after: Option<(u64, Uuid)>,
+}
+
+fn projection_name<R: ViewRow>() -> String {
+    format!("{}.v{}", R::NAME, R::VERSION)
+}

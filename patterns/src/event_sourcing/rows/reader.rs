@@ -1,0 +1,219 @@
+use std::{fmt, sync::Arc};
+
+use postrider_core::{Error, ErrorKind, Result};
+
+use super::{StoredRow, ViewRow, projection_name};
+use crate::{
+    consumer::{Context, catch_panic},
+    event_sourcing::{
+        Aggregate, Page, Projection, Recorded, View, projection::Checkpoint, recorded::decode,
+        repository::PAGE,
+    },
+    store::{EventQuery, ItemQuery, Store, StoredEvent, kinds::LAST_REBUILD},
+    version::Tolerance,
+};
+
+/// Reads the rows `R`. `Postrider::rows` returns it. Clones are cheap.
+///
+/// Each read includes all events that were stored before it, so it includes the caller's own commands. For that, lists and
+/// shared rows wait until the projection has [caught up](Self::caught_up). They are never incomplete, even during a rebuild.
+///
+/// All methods are cancellation safe.
+pub struct Rows<R: ViewRow> {
+    name: Arc<str>,
+    store: Arc<dyn Store>,
+    view: View<StoredRow<R>>,
+    cause: Option<Context>,
+}
+
+/// The position of an event that cannot be applied to a row, and the cause.
+struct Obstacle(u64, Error);
+
+impl<R: ViewRow> Rows<R> {
+    /// Creates a reader of the rows in `store`. Prefer `Postrider::rows`.
+    #[must_use]
+    pub fn new(store: &Arc<dyn Store>) -> Self {
+        let name = projection_name::<R>();
+        Self {
+            view: View::new(&name, store),
+            name: name.into(),
+            store: Arc::clone(store),
+            cause: None,
+        }
+    }
+
+    /// For `Postrider::rows`: ends the waits at the deadline of this message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(self, cause: Option<Context>) -> Self {
+        Self { cause, ..self }
+    }
+
+    /// Returns the name of the projection, for its [status](Projection::status) or a [rebuild](Projection::rebuild).
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the row with this key, or `None` if there is none.
+    ///
+    /// For the row of an entity, it does not wait for the projection. It applies the newer events itself.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Invalid`] if the row or a newer event cannot be decoded, or if [`ViewRow::project`] panics
+    /// - for a shared row, those of [`caught_up`](Self::caught_up)
+    /// - the errors of the store
+    pub async fn get(&self, key: &str) -> Result<Option<R>> {
+        if R::KEY.is_shared() {
+            return Ok(self.complete(|| self.view.get(key)).await?.map(|stored| stored.row));
+        }
+        let mut passed = 0;
+        loop {
+            let folded = self.fold(key, passed).await?;
+            let position = match (&folded, passed) {
+                (Ok(_), 0) => 0,
+                _ => Checkpoint::read(&*self.store, &self.name).await?.position,
+            };
+            match folded {
+                Ok(row) if position >= passed => return Ok(row),
+                // A rebuild has begun.
+                Ok(_) => passed = 0,
+                // An operator has skipped the event, or another release has applied it.
+                Err(Obstacle(event, _)) if position >= event => passed = position,
+                Err(Obstacle(_, error)) => return Err(error),
+            }
+        }
+    }
+
+    /// Applies the events that the stored row of an entity lacks, except those up to the position `passed`.
+    async fn fold(&self, id: &str, passed: u64) -> Result<Result<Option<R>, Obstacle>> {
+        let stream = R::Entity::stream(id);
+        let events_after = async |version| {
+            self.store.events(&EventQuery::stream(&*stream, PAGE).with_after(version)).await
+        };
+        let mut row = None;
+        let mut page = Vec::new();
+        if let Some(StoredRow { row: stored, after: Some((version, event_id)) }) =
+            self.view.get(id).await?
+        {
+            page = events_after(version.saturating_sub(1)).await?;
+            row = page.first().is_some_and(|event| event.id == event_id).then_some(stored);
+        }
+        let mut known = usize::from(row.is_some());
+        if row.is_none() {
+            page = events_after(0).await?;
+        }
+        let strict = Arc::new(Tolerance::of_entities(true));
+        loop {
+            let last = page.get(PAGE - 1).map(|event| event.version);
+            for event in page.into_iter().skip(known).filter(|event| event.position > passed) {
+                let position = event.position;
+                match self.apply(row, event, &strict).await {
+                    Ok(next) => row = next,
+                    Err(error) => return Ok(Err(Obstacle(position, error))),
+                }
+            }
+            let Some(last) = last else { return Ok(Ok(row)) };
+            page = events_after(last).await?;
+            known = 0;
+        }
+    }
+
+    async fn apply(
+        &self,
+        row: Option<R>,
+        stored: StoredEvent,
+        strict: &Arc<Tolerance>,
+    ) -> Result<Option<R>> {
+        let event = Recorded { event: decode(&stored, strict)?, stored };
+        catch_panic(async { Ok(R::project(row, &event)) }).await.map_err(|panic| {
+            let error = Error::new(
+                ErrorKind::Invalid,
+                "load",
+                format!("the row cannot be computed: {}", panic.message()),
+            );
+            error
+                .with_context("projection", &*self.name)
+                .with_context("position", event.position.to_string())
+        })
+    }
+
+    /// Returns a page of the rows with their keys, in the order of the keys. The first page has the number 1.
+    ///
+    /// Its time grows with the number of rows. To read many, use [`list`](Self::list).
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if `page` is 0, and the errors of [`list`](Self::list).
+    pub async fn page(&self, page: u64, page_size: u64) -> Result<Page<(String, R)>> {
+        let query = self.view.page_query(page, page_size)?;
+        let read =
+            || async { tokio::try_join!(self.read(&query), self.store.count_items(&query.kind)) };
+        let (items, total) = self.complete(read).await?;
+        Ok(Page { items, page, page_size, total })
+    }
+
+    /// Returns at most `max` rows with their keys, from the first key that sorts after `after`. Pass `""` for the first rows, and
+    /// then the last key that you have received.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if `max` is 0 or above 1,000, or if a row cannot be decoded. Also the errors of
+    /// [`caught_up`](Self::caught_up).
+    pub async fn list(&self, after: &str, max: u64) -> Result<Vec<(String, R)>> {
+        let query = self.view.page_query(1, max)?.with_after(after);
+        self.complete(|| self.read(&query)).await
+    }
+
+    async fn read(&self, query: &ItemQuery) -> Result<Vec<(String, R)>> {
+        let items = self.store.items(query).await?.into_iter();
+        items
+            .map(|item| {
+                self.view.decode(&item.key, &item.data).map(|stored| (item.key, stored.row))
+            })
+            .collect()
+    }
+
+    /// Waits until the projection has handled all events that are stored now.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::TimedOut`] shortly before the deadline of the request that is being handled, and otherwise after 30 seconds.
+    ///   The error says whether the projection is stopped, fails or lags.
+    /// - the errors of the store
+    pub async fn caught_up(&self) -> Result<()> {
+        Projection::caught_up(&self.store, &self.name, self.cause.as_ref()).await
+    }
+
+    /// Reads when the projection has caught up, and again if a rebuild may have deleted rows in between.
+    async fn complete<T, F: Future<Output = Result<T>>>(&self, read: impl Fn() -> F) -> Result<T> {
+        let mut before = self.store.item(LAST_REBUILD, "").await?;
+        loop {
+            self.caught_up().await?;
+            let rows = read().await?;
+            let after = self.store.item(LAST_REBUILD, "").await?;
+            if after == before {
+                return Ok(rows);
+            }
+            before = after;
+        }
+    }
+}
+
+impl<R: ViewRow> Clone for Rows<R> {
+    fn clone(&self) -> Self {
+        Self {
+            name: Arc::clone(&self.name),
+            store: Arc::clone(&self.store),
+            view: self.view.clone(),
+            cause: self.cause.clone(),
+        }
+    }
+}
+
+impl<R: ViewRow> fmt::Debug for Rows<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rows").field("name", &self.name).finish_non_exhaustive()
+    }
+}

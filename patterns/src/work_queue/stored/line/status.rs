@@ -1,0 +1,75 @@
+//! Finds the lines that stand still.
+
+use std::{fmt, sync::Arc};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::Result;
+
+use super::{HOLDING, Head};
+use crate::{
+    error::HandlerError,
+    store::{
+        ItemQuery, ItemSearch, Selection, Store, decode,
+        kinds::{LINE_CHECK, LINE_HEAD, LINED_COMMAND},
+    },
+    work_queue::stored::{StoredStatus, records::Records},
+};
+
+/// Longer than a restart.
+const MAX_UNATTENDED: TimeDelta = TimeDelta::minutes(1);
+
+/// A command that has held up its entity for more than a minute.
+#[derive(Debug, Clone)]
+pub(crate) struct HeldLine {
+    /// The ID of its task.
+    pub(crate) task: String,
+    command_type: String,
+    status: StoredStatus,
+    error: Option<HandlerError>,
+}
+
+impl HeldLine {
+    /// Returns at most `max`, of all tenants.
+    pub(crate) async fn read(store: &Arc<dyn Store>, max: usize) -> Result<Vec<Self>> {
+        let records = Records { store: Arc::clone(store), env: None };
+        let mut held = Vec::new();
+        for item in store.items(&ItemQuery::new(LINE_HEAD, max).owned_by(HOLDING)).await? {
+            let head: Head = decode(&item.data)?;
+            let record = records.read(&head.task).await?.map(|current| current.record);
+            held.extend(record.filter(|record| !record.status.is_finished()).map(|mut record| {
+                Self {
+                    task: head.task,
+                    command_type: record.task_type,
+                    status: record.status,
+                    error: record.failures.pop().map(|failure| failure.error),
+                }
+            }));
+        }
+        Ok(held)
+    }
+}
+
+impl fmt::Display for HeldLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { task, command_type, status, error } = self;
+        write!(
+            f,
+            "the kept command '{command_type}' (task {task}) has held up its entity for more than a minute, and is {status}"
+        )?;
+        error.iter().try_for_each(|error| write!(f, ": {error}"))
+    }
+}
+
+/// Returns since when no relay has looked at a line, if that is long and commands wait.
+pub(crate) async fn unattended_since(store: &dyn Store) -> Result<Option<DateTime<Utc>>> {
+    if store.items(&ItemQuery::new(LINED_COMMAND, 1)).await?.is_empty() {
+        return Ok(None);
+    }
+    let search =
+        ItemSearch::new(LINE_CHECK, Selection::Due { owner: None, is_descending: false }, 100);
+    let checks = store.search(&search).await?.unwrap_or_default();
+    let times = checks
+        .iter()
+        .filter_map(|check| DateTime::from_timestamp(serde_json::from_slice(&check.data).ok()?, 0));
+    Ok(times.min().filter(|since| store.timestamp() - *since > MAX_UNATTENDED))
+}

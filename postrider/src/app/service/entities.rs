@@ -1,0 +1,131 @@
+//! Adds the commands and the rows of entities to a service.
+
+use std::{fmt, sync::Arc};
+
+use futures_util::future::BoxFuture;
+
+use super::ServiceBuilder;
+use crate::{
+    Aggregate, Context, Entity, HandlerError, Postrider, Projection, Request, Result, ViewRow,
+};
+
+/// A command to an entity, for [`ServiceBuilder::decide`]. The derive `Command` implements it if it has the option `entity`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a command to an entity",
+    note = "add `entity = \"…\"` to its `#[command(…)]`, with the `TYPE` of the aggregate"
+)]
+pub trait EntityCommand: Request {
+    /// The derive overrides it for a kept command, because no bound can ask whether a type is also a task.
+    #[doc(hidden)]
+    fn route<S: Clone + Send + Sync + 'static>(
+        service: ServiceBuilder<S>,
+        handler: EntityHandler<Self>,
+    ) -> ServiceBuilder<S> {
+        service.command(handler.into_function())
+    }
+}
+
+pub(super) type Handling<C> = BoxFuture<'static, Result<<C as Request>::Reply, HandlerError>>;
+
+/// For the derive `Command`.
+#[doc(hidden)]
+pub struct EntityHandler<C: Request>(
+    Box<dyn Fn(C, Postrider, Context) -> Handling<C> + Send + Sync>,
+);
+
+impl<C: Request> EntityHandler<C> {
+    pub fn into_function(
+        self,
+    ) -> impl Fn(C, Postrider, Context) -> Handling<C> + Send + Sync + 'static {
+        self.0
+    }
+}
+
+impl<C: Request> fmt::Debug for EntityHandler<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("EntityHandler").field(&C::METHOD).finish()
+    }
+}
+
+impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
+    /// Adds the function that decides a command: it checks the entity, records events, and returns the reply. It needs a store.
+    ///
+    /// Postrider loads the entity, and commits the events together with the reply, so a repeated command has no second effect. If
+    /// the function fails, nothing is saved. An entity without events has its default state and the version 0.
+    ///
+    /// Commands for one entity take turns within a process. If another process saves first, the function runs again, until the
+    /// deadline of the command. So it must have no other effects.
+    ///
+    /// If this release cannot decode an event of the entity, the command is left to other instances. After 5 seconds, `send` fails
+    /// with the code [`UNREADABLE_ENTITY`](crate::error::codes::UNREADABLE_ENTITY). A kept command goes on waiting.
+    ///
+    /// The [module](crate::event_sourcing) has an example.
+    pub fn decide<A, C, E>(
+        self,
+        decide: impl Fn(&mut Entity<A>, &C) -> Result<C::Reply, E> + Send + Sync + 'static,
+    ) -> Self
+    where
+        A: Aggregate,
+        C: EntityCommand,
+        E: Into<HandlerError>,
+    {
+        let decide = Arc::new(decide);
+        self.entity_command::<A, C>(move |command, post, context| {
+            let decide = Arc::clone(&decide);
+            Box::pin(async move {
+                let decide = |entity: &mut Entity<A>| decide(entity, &command).map_err(Into::into);
+                post.entities::<A>()?.decide(C::METHOD, &context, decide).await
+            })
+        })
+    }
+
+    pub(super) fn entity_command<A: Aggregate, C: EntityCommand>(
+        mut self,
+        handler: impl Fn(C, Postrider, Context) -> Handling<C> + Send + Sync + 'static,
+    ) -> Self {
+        const {
+            assert!(
+                matches!(C::ENTITY_TYPE, Some(name) if is_equal(name, A::TYPE)),
+                "the `entity` of the command is not the `TYPE` of the aggregate that its function takes"
+            );
+        };
+        if let Err(error) = self.parts.post.store() {
+            self.parts.error.get_or_insert(error.with_context("command", C::METHOD));
+        }
+        C::route(self, EntityHandler(Box::new(handler)))
+    }
+
+    /// Adds the projection that computes the rows `R`. It needs a store. Read them with [`Postrider::rows`].
+    ///
+    /// One instance of the service is active at a time. If another [version](ViewRow::VERSION) of the rows runs, the service
+    /// [starts](crate::Service::max_catch_up) only when these have caught up.
+    pub fn rows<R: ViewRow>(self) -> Self {
+        let projection = self.parts.post.store().and_then(Projection::of_rows::<R>);
+        self.add_projection(R::NAME, projection)
+    }
+
+    pub(super) fn add_projection(
+        mut self,
+        name: &'static str,
+        projection: Result<Projection>,
+    ) -> Self {
+        match projection {
+            Ok(projection) => self.parts.service = self.parts.service.projection(projection),
+            Err(error) => {
+                _ = self.parts.error.get_or_insert(error.with_context("projection", name))
+            }
+        }
+        self
+    }
+}
+
+const fn is_equal(one: &str, other: &str) -> bool {
+    let mut index = 0;
+    while index < one.len()
+        && index < other.len()
+        && one.as_bytes()[index] == other.as_bytes()[index]
+    {
+        index += 1;
+    }
+    index == one.len() && index == other.len()
+}

@@ -1,0 +1,241 @@
+//! Commands and projections that write the user's own tables, in transactions of sqlx that Postrider begins and commits.
+
+#![allow(unnameable_types, unreachable_pub, reason = "the traits are sealed")]
+
+use std::sync::Arc;
+
+use sqlx::{Pool, Transaction};
+
+use super::{EntityCommand, ServiceBuilder};
+use crate::{
+    Aggregate, Changes, Entity, Error, ErrorClass, ErrorKind, HandlerError, Postrider, Projection,
+    Recorded, Result,
+    app::transaction::{Sealed, is_refused},
+    event_sourcing::{Attempt, Input},
+};
+
+/// A database of sqlx 0.9 that can also be the store: `Postgres` or `Sqlite`. This trait is sealed.
+pub trait SqlDatabase: sqlx::Database + Joinable {}
+
+pub trait Joinable: sqlx::Database {
+    const BEGIN: &'static str;
+
+    fn joinable<'a>(transaction: &'a mut Transaction<'static, Self>) -> &'a mut dyn Sealed;
+}
+
+macro_rules! sql_database {
+    ($database:ty, $begin:literal) => {
+        impl SqlDatabase for $database {}
+
+        impl Joinable for $database {
+            const BEGIN: &'static str = $begin;
+
+            fn joinable<'a>(transaction: &'a mut Transaction<'static, Self>) -> &'a mut dyn Sealed {
+                transaction
+            }
+        }
+    };
+}
+
+#[cfg(feature = "sqlx09-postgres")]
+sql_database!(sqlx::Postgres, "begin");
+// A transaction that has read cannot wait for the lock of the file.
+#[cfg(feature = "sqlx09-sqlite")]
+sql_database!(sqlx::Sqlite, "begin immediate");
+
+/// A projection that writes your own tables, in the database of the store. Add it with [`ServiceBuilder::tables`].
+///
+/// Postrider calls its functions in a transaction, and commits that together with the checkpoint. So each event counts once. If a
+/// function fails, or an event cannot be decoded, the projection stops there and reports a problem. Create the tables before the
+/// service starts. Before a query, call [`Postrider::caught_up`].
+///
+/// To change the tables without a pause, add a projection with a new `NAME` and new tables, and set [`REPLACES`](Self::REPLACES).
+pub trait SqlProjection: Send + Sync + 'static {
+    /// The name of the projection. Use that of its table, because no two projections may write the same one.
+    const NAME: &'static str;
+
+    /// The name of the projection that this one replaces. While that one runs, the service
+    /// [starts](crate::Service::max_catch_up) only when this one has caught up. Default: none.
+    const REPLACES: Option<&'static str> = None;
+
+    /// The entities whose events it receives.
+    type Entity: Aggregate;
+
+    /// `sqlx::Postgres` or `sqlx::Sqlite`.
+    type Database: SqlDatabase;
+
+    /// Applies an event. It can be called again after a rollback, so it must have no effects outside of the transaction.
+    fn project(
+        &self,
+        transaction: &mut Transaction<'_, Self::Database>,
+        event: &Recorded<<Self::Entity as Aggregate>::Event>,
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
+
+    /// Deletes the data of an entity that was [erased](crate::Repository::erase). The tables may have none.
+    fn erase(
+        &self,
+        transaction: &mut Transaction<'_, Self::Database>,
+        id: &str,
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
+
+    /// Deletes all rows of the projection. It is called before the first event, also in a [rebuild](Projection::rebuild).
+    fn clear(
+        &self,
+        transaction: &mut Transaction<'_, Self::Database>,
+    ) -> impl Future<Output = Result<(), HandlerError>> + Send;
+}
+
+/// Names the future of an `async fn` that borrows its arguments, so that it can be required to be `Send`.
+pub trait DecideIn<'a, D: SqlDatabase, A: Aggregate, C: 'a>:
+    Fn(&'a mut Transaction<'static, D>, &'a mut Entity<A>, &'a C) -> Self::Future
+{
+    type Future: Future<Output = Result<Self::Reply, Self::Error>> + Send + 'a;
+    type Reply;
+    type Error: Into<HandlerError>;
+}
+
+impl<'a, D, A, C, F, Fut, R, E> DecideIn<'a, D, A, C> for F
+where
+    D: SqlDatabase,
+    A: Aggregate,
+    C: 'a,
+    F: Fn(&'a mut Transaction<'static, D>, &'a mut Entity<A>, &'a C) -> Fut,
+    Fut: Future<Output = Result<R, E>> + Send + 'a,
+    E: Into<HandlerError>,
+{
+    type Future = Fut;
+    type Reply = R;
+    type Error = E;
+}
+
+impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
+    /// As [`decide`](Self::decide), for a function that also reads or writes your own tables. Its rows, the events and the reply
+    /// are committed together. `pool` must be on the database of the store.
+    ///
+    /// The function is an `async fn` that takes `&mut sqlx::Transaction<'_, D>`, `&mut Entity<A>` and `&C`. After a conflict or
+    /// a deadlock, the transaction is rolled back, and the function runs again. On SQLite, all other writers wait while it runs.
+    pub fn decide_in<D, A, C, F>(self, pool: &Pool<D>, decide: F) -> Self
+    where
+        D: SqlDatabase,
+        A: Aggregate,
+        C: EntityCommand,
+        F: for<'a> DecideIn<'a, D, A, C, Reply = C::Reply> + Send + Sync + 'static,
+    {
+        let shared = Arc::new((pool.clone(), decide));
+        self.entity_command::<A, C>(move |command, post, context| {
+            let shared = Arc::clone(&shared);
+            Box::pin(async move {
+                let (pool, decide) = &*shared;
+                let attempt = |entity| attempt(&post, pool, decide, entity, &command);
+                post.entities::<A>()?.run_command(C::METHOD, &context, attempt).await
+            })
+        })
+    }
+
+    /// Adds a projection that writes your own tables. `pool` must be on the database of the store.
+    ///
+    /// One instance of the service is active at a time. It commits up to 500 events in one transaction.
+    pub fn tables<P: SqlProjection>(self, pool: &Pool<P::Database>, projection: P) -> Self {
+        let post = &self.parts.post;
+        let shared = Arc::new((post.clone(), pool.clone(), projection));
+        let handler = move |inputs, changes| {
+            let shared = Arc::clone(&shared);
+            async move {
+                let (post, pool, projection) = &*shared;
+                project(post, pool, projection, inputs, changes).await
+            }
+        };
+        let projection = post.store().and_then(|store| {
+            Projection::of_tables::<P::Entity, _>(P::NAME, P::REPLACES, store, handler)
+        });
+        self.add_projection(P::NAME, projection)
+    }
+}
+
+impl Postrider {
+    /// Waits until the tables of `P` include all events that are stored now, and so the caller's own commands. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`store`](Self::store) and [`Rows::caught_up`](crate::Rows::caught_up).
+    pub async fn caught_up<P: SqlProjection>(&self) -> Result<()> {
+        Projection::caught_up(self.store()?, P::NAME, self.cause.as_ref()).await
+    }
+}
+
+async fn attempt<D, A, C, F>(
+    post: &Postrider,
+    pool: &Pool<D>,
+    decide: &F,
+    mut entity: Entity<A>,
+    command: &C,
+) -> Result<Attempt<C::Reply>, HandlerError>
+where
+    D: SqlDatabase,
+    A: Aggregate,
+    C: EntityCommand,
+    F: for<'a> DecideIn<'a, D, A, C, Reply = C::Reply>,
+{
+    let mut transaction = begin(pool).await?;
+    let reply = match decide(&mut transaction, &mut entity, command).await.map_err(Into::into) {
+        Ok(reply) => reply,
+        Err(error) => {
+            drop(transaction);
+            // Its rows may be those of a newer entity, as for a key that it has inserted twice.
+            let is_outdated =
+                is_refused(&error) || post.entities::<A>()?.has_changed(&entity).await?;
+            return if is_outdated {
+                Ok(Attempt::Conflict(HandlerError::conflict(error.message().to_owned())))
+            } else {
+                Err(error)
+            };
+        }
+    };
+    let changes =
+        post.completion().await?.reply(&reply)?.and(post.entities::<A>()?.changes(&entity)?);
+    match commit(post, transaction, changes).await {
+        Err(error) if error.class() == ErrorClass::Conflict => Ok(Attempt::Conflict(error)),
+        committed => committed.map(|()| Attempt::Done(reply)),
+    }
+}
+
+async fn project<P: SqlProjection>(
+    post: &Postrider,
+    pool: &Pool<P::Database>,
+    projection: &P,
+    inputs: Vec<Input<<P::Entity as Aggregate>::Event>>,
+    changes: Changes,
+) -> Result<(), HandlerError> {
+    let mut transaction = begin(pool).await?;
+    for input in inputs {
+        match input {
+            Input::Clear => projection.clear(&mut transaction).await?,
+            Input::Event(event) => projection.project(&mut transaction, &event).await?,
+            Input::Erasure(id) => projection.erase(&mut transaction, &id).await?,
+        }
+    }
+    commit(post, transaction, changes).await
+}
+
+async fn begin<D: SqlDatabase>(pool: &Pool<D>) -> Result<Transaction<'static, D>> {
+    let begun = pool.begin_with(D::BEGIN).await;
+    begun.map_err(|error| {
+        Error::new(ErrorKind::Unavailable, "commit", "the transaction cannot begin")
+            .with_source(error)
+    })
+}
+
+async fn commit<D: SqlDatabase>(
+    post: &Postrider,
+    mut transaction: Transaction<'static, D>,
+    changes: Changes,
+) -> Result<(), HandlerError> {
+    D::joinable(&mut transaction).apply(post, changes).await?;
+    let Err(error) = transaction.commit().await else { return Ok(()) };
+    if error.as_database_error().is_none() {
+        let why = "the database did not report whether the transaction was committed";
+        return Err(Error::new(ErrorKind::Unknown, "commit", why).with_source(error).into());
+    }
+    let error = HandlerError::from(error);
+    Err(if is_refused(&error) { HandlerError::conflict(error.message().to_owned()) } else { error })
+}
