@@ -208,8 +208,11 @@ step_other-builds() {
 
 step_rivals() {
     local smoke=(cargo test --quiet --locked --workspace --features postrider-benches/live-broker --test smoke)
-    (use_folder_of_checks && cargo clippy --quiet --locked --manifest-path dev/benches/rivals/Cargo.toml \
-        --target-dir "$CARGO_TARGET_DIR/rivals" -- -D warnings)
+    local manifest
+    for manifest in dev/benches/rivals{,/entities}/Cargo.toml; do
+        (use_folder_of_checks && cargo clippy --quiet --locked --manifest-path "$manifest" \
+            --target-dir "$CARGO_TARGET_DIR/rivals" -- -D warnings)
+    done
     cargo test --quiet --locked --package postrider-benches --lib
     "${smoke[@]}" --no-run
     start 4.3 postgres nats

@@ -4,6 +4,7 @@
 
 #![allow(clippy::missing_panics_doc, reason = "see above")]
 
+pub mod arguments;
 pub mod echo;
 pub mod front_door;
 pub mod in_memory;

@@ -1,6 +1,7 @@
 //! Short runs of the benchmarks.
 
 mod tag_benchmark {
+    mod entities;
     mod postgres;
     mod rabbitmq;
     mod stores;

@@ -8,6 +8,7 @@ use std::{env, num::NonZero, path::PathBuf, time::Duration};
 
 use clap::{Parser, ValueEnum};
 use postrider_benches::{
+    arguments::{name, or_all},
     postgres::{connect, describe, with_database},
     process::machine,
     rounds::{Comparison, Metric},
@@ -76,14 +77,6 @@ enum Setting {
     Distant,
     /// One file
     Sqlite,
-}
-
-fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
-}
-
-fn or_all<T: ValueEnum>(chosen: &[T]) -> &[T] {
-    if chosen.is_empty() { T::value_variants() } else { chosen }
 }
 
 impl Workload {
