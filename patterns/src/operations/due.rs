@@ -10,7 +10,7 @@ use crate::{
     schedule::due_schedule,
     store::{
         Item, ItemQuery, ItemSearch, Selection, Store, Tenant,
-        kinds::{OUTBOX, RUN_TIME_SCHEDULE, SAGA, SAGA_MAIL, SCHEDULE, TASK_MERGE},
+        kinds::{LINED_COMMAND, OUTBOX, RUN_TIME_SCHEDULE, SAGA, SAGA_MAIL, SCHEDULE, TASK_MERGE},
     },
 };
 
@@ -24,7 +24,7 @@ const LEASE_HORIZON: TimeDelta = TimeDelta::minutes(1);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct DueWork {
-    /// Committed messages that wait for a relay.
+    /// Committed messages that wait for a relay, and kept commands that wait for their entities.
     pub outbox: u64,
     /// Sagas that run or can go on, and the signals and results that are on their way to them.
     pub sagas: u64,
@@ -53,7 +53,8 @@ impl DueWork {
         let is_own = |other: &Tenant| other.is_none() || tenant.is_none_or(|it| it == other);
         let is_named = |name: &str| names.is_empty() || names.contains(name);
         let (mut work, now) = (Self::default(), store.timestamp());
-        for kind in [OUTBOX, TASK_MERGE] {
+        // The outbox is last, so that a message which moves on to it is counted twice rather than never.
+        for kind in [LINED_COMMAND, TASK_MERGE, OUTBOX] {
             let lanes = store.backlog_up_to(kind, MAX as u64).await?;
             work.outbox +=
                 lanes.iter().filter(|it| is_own(&it.lane.tenant)).map(|it| it.count).sum::<u64>();

@@ -50,6 +50,7 @@ mod moments;
 mod names;
 mod overview;
 mod problems;
+mod projection_catalog;
 mod reconciliation;
 #[doc(hidden)]
 pub mod relocation;
@@ -74,5 +75,6 @@ pub use self::{
 pub use self::{
     due::DueWork,
     moments::{future_time, past_time},
+    projection_catalog::{ProjectionCatalog, ProjectionKind, RowPage, ShownRow},
 };
 pub use crate::service::command_line::shell_word;

@@ -73,7 +73,7 @@ pub struct FleetProblem {
     pub kind: ProblemKind,
     /// The name of the affected part, if it concerns only one.
     pub part: Option<String>,
-    /// What to repair: the name of a consumed queue or of a projection, or the ID of a saga.
+    /// What to repair: the name of a consumed queue or of a projection, or the ID of a saga or task.
     pub subject: Option<String>,
     /// A sentence with the cause.
     pub message: String,

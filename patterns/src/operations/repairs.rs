@@ -1,7 +1,7 @@
 //! Suggests the commands that inspect and repair a problem.
 
 use super::FleetProblem;
-use crate::service::{ProblemKind, command_line::command_line};
+use crate::service::{ProblemKind, Severity, command_line::command_line};
 
 impl FleetProblem {
     /// Returns the commands of the tool `postrider` that inspect and repair the problem, without the options for broker,
@@ -23,10 +23,18 @@ impl FleetProblem {
                 &[("sagas show", &[subject]), ("sagas retry", &[subject])]
             }
             ProblemKind::Saga => &[("sagas list", &[])],
+            // It was replaced.
+            ProblemKind::Projection if self.names_repair && self.severity == Severity::Notice => {
+                &[("projections remove", &[subject])]
+            }
             ProblemKind::Projection if self.names_repair => &[("projections list", &[])],
             ProblemKind::Projection => {
                 &[("projections list", &[]), ("projections skip", &[subject])]
             }
+            ProblemKind::Entity if subject.is_some() => {
+                &[("tasks status", &[subject]), ("tasks cancel", &[subject])]
+            }
+            ProblemKind::Entity => &[("tasks list --status queued", &[])],
             ProblemKind::Schedule => &[("schedules list", &[])],
             ProblemKind::Outbox => &[("messages list", &[])],
             ProblemKind::Paused => &[("resume", &[service, part])],

@@ -16,6 +16,7 @@ use crate::{
         Counting, MANY, Store, Tenant, Tenants, has_run_time_scheduler, kinds::PARKED_TASK,
         stranded, with_clock_of, with_run_time_schedules, without_worker,
     },
+    work_queue::{HeldLine, unattended_since},
 };
 
 /// Sagas that are listed one by one.
@@ -32,12 +33,13 @@ pub(super) async fn read(
             sagas(store),
             projections(store),
             outbox(store),
+            lines(store),
             unattended_work(store, link)
         )
     };
     let (severity, message) = match timeout(limit, reading).await {
-        Ok(Ok((sagas, projections, outbox, tenants))) => {
-            return [sagas, projections, outbox, tenants].concat();
+        Ok(Ok((sagas, projections, outbox, lines, tenants))) => {
+            return [sagas, projections, outbox, lines, tenants].concat();
         }
         Ok(Err(error)) => (Severity::Down, format!("the store is unavailable: {}", brief(error))),
         Err(_elapsed) => (Severity::Degraded, format!("the store did not answer within {limit:?}")),
@@ -122,11 +124,37 @@ async fn projections(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
             )
         };
         let with_repair = |what| FleetProblem { names_repair: true, ..problem(what) };
+        // No instance runs it, so its lag and its failure affect no query.
+        if let Some(other) = &status.replaced_by {
+            let what = format!("was replaced by '{other}'; remove it when no rollback needs it");
+            problems.push(FleetProblem { severity: Severity::Notice, ..with_repair(what) });
+            continue;
+        }
         problems
             .extend(status.failure.as_ref().map(brief).map(problem).or(stopped.map(with_repair)));
         problems.extend(status.describe_missed().map(with_repair));
     }
     Ok(problems)
+}
+
+async fn lines(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
+    let max = HeldLine::MAX_LISTED;
+    let (held, since) =
+        tokio::try_join!(HeldLine::read(store, max + 1), unattended_since(&**store))?;
+    let listed = held.iter().take(max);
+    let listed =
+        listed.map(|line| FleetProblem { service: None, ..FleetProblem::of("", line.problem()) });
+    let more =
+        (held.len() > max).then(|| format!("more than {max} kept commands hold up their entities"));
+    let unattended = since.map(|since| {
+        format!(
+            "kept commands of entities have waited for a relay since {}; start a service with this store. A release of \
+             Postrider up to 0.1.5 does not publish them",
+            since.format("%F %T UTC")
+        )
+    });
+    let problem = |message| FleetProblem::new(Severity::Degraded, ProblemKind::Entity, message);
+    Ok(listed.chain(more.into_iter().chain(unattended).map(problem)).collect())
 }
 
 async fn unattended_work(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<FleetProblem>> {

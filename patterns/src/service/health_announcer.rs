@@ -106,6 +106,7 @@ fn health_of(service: &ServiceHealth) -> InstanceHealth {
             ProblemKind::Saga => Some("a saga makes no progress"),
             ProblemKind::Schedule => Some("a schedule fails"),
             ProblemKind::Outbox => Some("messages stay in the outbox"),
+            ProblemKind::Entity => Some("a command holds up its entity"),
             _ => None,
         });
     if let Some(part) = find(is_bad) {

@@ -164,7 +164,7 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// The name of the affected part, if it concerns only one.
     pub part: Option<String>,
-    /// What to repair: the name of a queue, projection or schedule, or the ID of a saga.
+    /// What to repair: the name of a queue, projection or schedule, or the ID of a saga or task.
     pub subject: Option<String>,
     /// A sentence with the cause. It can contain text of messages.
     pub message: String,
@@ -246,6 +246,8 @@ pub enum ProblemKind {
     Schedule,
     /// An instance has rejected the newest value of a setting.
     Setting = 13,
+    /// A kept command holds up the later ones of its entity, or no relay publishes them.
+    Entity = 14,
     /// A kind of a later version.
     // Serde needs it last, and released programs may have cast it to its number.
     #[default]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
+use super::Projection;
 use crate::store::{
     Changes, ItemChange, ItemQuery, Store, decode, encode, kinds::PROJECTION_DEFINITION,
 };
@@ -32,11 +33,23 @@ pub(crate) enum Output {
     Tables,
 }
 
+impl Projection {
+    /// Returns those of all projections of entities, by their names.
+    pub(crate) async fn definitions(store: &dyn Store) -> Result<BTreeMap<String, Definition>> {
+        Definition::read_all(store).await
+    }
+}
+
 impl Definition {
     /// Returns them by the names of their projections.
     pub(crate) async fn read_all(store: &dyn Store) -> Result<BTreeMap<String, Self>> {
         let items = store.items(&ItemQuery::new(PROJECTION_DEFINITION, usize::MAX)).await?;
         items.into_iter().map(|item| Ok((item.key, decode(&item.data)?))).collect()
+    }
+
+    /// Returns `None` for tables.
+    pub(crate) fn version_of_rows(&self) -> Option<u32> {
+        (self.output != Output::Tables).then_some(self.version)
     }
 
     pub(crate) fn follows(&self, stream: &str) -> bool {

@@ -24,6 +24,8 @@ pub struct ProjectionStatus {
     pub position: u64,
     /// The number of positions from its next event to the last one. Fewer events wait if positions are missing.
     pub lag: u64,
+    /// The share of all events that it has handled, from 0 to 100. It is 100 only without a lag.
+    pub percent: u8,
     /// When its next event was recorded. `None` if no event waits.
     pub waiting_since: Option<DateTime<Utc>>,
     /// Whether a process runs it. After a crash, this stays true for up to 9 seconds.
@@ -59,10 +61,17 @@ impl ProjectionStatus {
         }
     }
 
+    /// For the tools: whether it has [missed](Self::missed) only an erasure by an earlier release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_missed_erasure(&self) -> bool {
+        self.missed == [ERASURE]
+    }
+
     /// Describes the [missed](Self::missed) events and their repair, to follow the name of the projection.
     #[must_use]
     pub fn describe_missed(&self) -> Option<String> {
-        if self.missed == [ERASURE] {
+        if self.has_missed_erasure() {
             return Some(
                 "may keep the rows of an entity that an earlier release has erased; run `postrider projections rebuild` after the deploy".to_owned(),
             );
@@ -75,6 +84,14 @@ impl ProjectionStatus {
              `postrider projections rebuild` after the deploy, or `postrider projections skip --missed` if it needs none"
         ))
     }
+}
+
+fn percent(position: u64, lag: u64) -> u8 {
+    if lag == 0 {
+        return 100;
+    }
+    let position = u128::from(position);
+    u8::try_from(position * 100 / (position + u128::from(lag))).unwrap_or(100)
 }
 
 impl Projection {
@@ -118,6 +135,7 @@ impl Projection {
             name: name.to_owned(),
             position: checkpoint.position,
             lag,
+            percent: percent(checkpoint.position, lag),
             waiting_since: next.as_ref().map(|next| next.time),
             is_running: owner.is_some(),
             is_paused: owner.zip(pause).is_some_and(|(owner, mark)| mark.data == owner.to_string()),

@@ -38,7 +38,7 @@ const OF_OUTBOX: [Gauge<OutboxSnapshot>; 3] = [
 ];
 
 /// The kinds that have a series even without a problem.
-const KINDS: [ProblemKind; 12] = [
+const KINDS: [ProblemKind; 13] = [
     ProblemKind::Broker,
     ProblemKind::Store,
     ProblemKind::Missing,
@@ -51,6 +51,7 @@ const KINDS: [ProblemKind; 12] = [
     ProblemKind::Paused,
     ProblemKind::Schedule,
     ProblemKind::Setting,
+    ProblemKind::Entity,
 ];
 
 pub(super) fn write(text: &mut String, snapshot: &ServiceSnapshot) -> fmt::Result {

@@ -1,4 +1,4 @@
-//! Watches a store for the stored tasks, parked tasks and run-time schedules of the service's tenant.
+//! Watches a store for the stored tasks, parked tasks, kept commands and run-time schedules of the service's tenant.
 //!
 //! It also starts the work for them in those workers that have not expected any.
 
@@ -17,9 +17,12 @@ use crate::{
     store::{
         Backlog, Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant,
         has_run_time_scheduler,
-        kinds::{PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_QUEUE},
+        kinds::{
+            LINE_CHECK, PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_QUEUE,
+        },
         with_clock_of, without_worker,
     },
+    work_queue::HeldLine,
 };
 
 const USUAL_INTERVAL: Duration = Duration::from_secs(15);
@@ -72,6 +75,7 @@ impl Watch {
         let count = parked.iter().map(|backlog| backlog.count).sum();
         let mut problems = self.parked_problems(parked).await?;
         problems.extend(self.schedule_problem().await?);
+        problems.extend(self.held_lines().await?);
         Ok((problems, count))
     }
 
@@ -130,6 +134,20 @@ impl Watch {
             }
         }
         Ok(problems)
+    }
+
+    /// Only the service with the worker of a command reports it, although others may share the store.
+    async fn held_lines(&self) -> Result<Vec<Problem>> {
+        // Each head has a check, and the relay polls for those anyway.
+        if self.workers().next().is_none() || !Board::of(&self.store).may_have(LINE_CHECK).await {
+            return Ok(Vec::new());
+        }
+        let held = HeldLine::read(&self.store, HeldLine::MAX_LISTED).await?;
+        let problems = held.iter().filter_map(|line| {
+            let (part, ..) = self.workers().find(|(_, gauge, _)| *gauge.queue == *line.queue)?;
+            Some(line.problem().of_part(part))
+        });
+        Ok(problems.collect())
     }
 
     async fn schedule_problem(&mut self) -> Result<Option<Problem>> {

@@ -1,13 +1,15 @@
 //! Finds the lines that stand still.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::Result;
+use postrider_core::{ErrorKind, Result};
 
 use super::{HOLDING, Head};
 use crate::{
+    consumer::brief,
     error::HandlerError,
+    service::{Problem, ProblemKind, Severity},
     store::{
         ItemQuery, ItemSearch, Selection, Store, decode,
         kinds::{LINE_CHECK, LINE_HEAD, LINED_COMMAND},
@@ -22,23 +24,32 @@ const MAX_UNATTENDED: TimeDelta = TimeDelta::minutes(1);
 #[derive(Debug, Clone)]
 pub(crate) struct HeldLine {
     /// The ID of its task.
-    pub(crate) task: String,
+    task: String,
+    pub(crate) queue: String,
     command_type: String,
     status: StoredStatus,
     error: Option<HandlerError>,
 }
 
 impl HeldLine {
+    /// The number of lines that are problems of their own.
+    pub(crate) const MAX_LISTED: usize = 10;
+
     /// Returns at most `max`, of all tenants.
     pub(crate) async fn read(store: &Arc<dyn Store>, max: usize) -> Result<Vec<Self>> {
         let records = Records { store: Arc::clone(store), env: None };
         let mut held = Vec::new();
         for item in store.items(&ItemQuery::new(LINE_HEAD, max).owned_by(HOLDING)).await? {
-            let head: Head = decode(&item.data)?;
-            let record = records.read(&head.task).await?.map(|current| current.record);
+            // The relay reports a line that cannot be decoded.
+            let Ok(head) = decode::<Head>(&item.data) else { continue };
+            let record = match records.read(&head.task).await {
+                Err(error) if error.kind() == ErrorKind::Invalid => continue,
+                current => current?.map(|current| current.record),
+            };
             held.extend(record.filter(|record| !record.status.is_finished()).map(|mut record| {
                 Self {
                     task: head.task,
+                    queue: record.queue,
                     command_type: record.task_type,
                     status: record.status,
                     error: record.failures.pop().map(|failure| failure.error),
@@ -47,16 +58,14 @@ impl HeldLine {
         }
         Ok(held)
     }
-}
 
-impl fmt::Display for HeldLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { task, command_type, status, error } = self;
-        write!(
-            f,
-            "the kept command '{command_type}' (task {task}) has held up its entity for more than a minute, and is {status}"
-        )?;
-        error.iter().try_for_each(|error| write!(f, ": {error}"))
+    pub(crate) fn problem(&self) -> Problem {
+        let Self { task, command_type, status, error, .. } = self;
+        let cause = error.as_ref().map(|error| format!(": {}", brief(error))).unwrap_or_default();
+        let message = format!(
+            "the kept command '{command_type}' (task {task}) has held up its entity for more than a minute, and is {status}{cause}"
+        );
+        Problem::new(Severity::Degraded, ProblemKind::Entity, message).about(task)
     }
 }
 
