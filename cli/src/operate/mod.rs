@@ -11,6 +11,7 @@ mod completions;
 mod connection;
 mod console;
 mod dead_letters;
+mod entities;
 mod fleet;
 mod forget;
 mod json_input;
@@ -82,7 +83,9 @@ pub(crate) enum Command {
     DeadLetters(dead_letters::Arguments),
     /// Delete the waiting messages of a queue
     Purge(purge::Arguments),
-    /// List projections with their lag, skip a failing event, or rebuild one
+    /// Show the events of an entity, with their origins
+    Entities(entities::Arguments),
+    /// List projections with their lag, or their rows; skip a failing event, rebuild or remove one
     Projections(projections::Arguments),
     /// List the messages of the outbox, publish or discard those that could not be published
     Messages(messages::Arguments),
@@ -132,6 +135,7 @@ impl Command {
             Self::Parked(arguments) => parked::run(arguments).await,
             Self::Unhandled(arguments) => unhandled::run(arguments).await,
             Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
+            Self::Entities(arguments) => entities::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,
             Self::Purge(arguments) => purge::run(arguments).await,

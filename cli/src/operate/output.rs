@@ -21,7 +21,9 @@ pub(crate) fn table<const COLUMNS: usize>(
     });
     let line = |row: &[String; COLUMNS]| {
         let cells = row.iter().zip(widths);
-        let cells = cells.map(|(cell, width)| format!("{:width$}  ", printable(cell)));
+        // `format!` panics at a width above 65,535.
+        let cells = cells
+            .map(|(cell, width)| printable(cell) + &" ".repeat(width + 2 - cell.chars().count()));
         format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()
@@ -56,6 +58,11 @@ pub(crate) fn json_line(value: &impl Serialize) -> Result<String> {
     Ok(escape_json(&serde_json::to_string(value)?) + "\n")
 }
 
+/// Returns a value as JSON for a cell of a table.
+pub(crate) fn json_cell(value: &impl Serialize) -> Result<String> {
+    Ok(json_line(value)?.trim_end().to_owned())
+}
+
 /// `serde_json` escapes only the control characters below the space.
 fn escape_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
@@ -72,6 +79,13 @@ fn escape_json(json: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn aligns_cells_of_any_length() {
+        let long = "ä".repeat(70_000);
+        let text = table(["KEY", "ROW"], [["7".to_owned(), long.clone()]]);
+        assert_eq!(text, format!("KEY  ROW\n7    {long}\n"));
+    }
 
     #[test]
     fn prints_no_characters_that_control_a_terminal() {

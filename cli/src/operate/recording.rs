@@ -30,6 +30,7 @@ const UNRECORDED: &[&str] = &[
     "new",
     "plan",
     "result",
+    "rows",
     "running",
     "show",
     "status",

@@ -5,6 +5,7 @@ mod backlog;
 mod console;
 mod dead_letters;
 mod drills;
+mod entities;
 mod guides;
 mod live;
 mod messages;

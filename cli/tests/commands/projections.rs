@@ -65,7 +65,7 @@ async fn skips_the_failing_event_and_rebuilds_while_the_projection_runs() {
     let list = tool(&["list"]);
     assert!(
         list.contains(
-            "\nsales       failing  1         2    fails on the event at position 2 (order/7"
+            "\nsales       failing  1         2    33 %      fails on the event at position 2 (order/7"
         ),
         "{list}"
     );

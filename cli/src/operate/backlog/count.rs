@@ -9,9 +9,9 @@ use std::{
 use postrider::{
     ErrorKind, Store, Transport,
     consumer::Unhandled,
-    operations::{DueWork, Fleet, Overview},
+    operations::{DueWork, Fleet, Overview, ProjectionCatalog},
     service::{ProblemKind, Severity},
-    store::{self, Lane, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH, Tenant},
+    store::{self, LINED_COMMAND, Lane, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH, Tenant},
     work_queue::queue_of_lane,
 };
 use serde::Serialize;
@@ -26,11 +26,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Serialize)]
 pub(super) struct Backlog {
     total: u64,
-    /// What a scaler should follow: the total and the due work, and at least 1 after recent work.
+    /// What a scaler should follow: the total, the due work and the lagging projections, and at least 1 after recent work.
     pub(super) demand: u64,
     pub(super) queues: BTreeMap<String, QueueBacklog>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) due: Option<DueWork>,
+    /// 1 for each that lags, otherwise 0.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) projections: BTreeMap<String, u64>,
 }
 
 #[derive(Serialize)]
@@ -53,6 +56,7 @@ pub(super) struct Counter<'a> {
     pub(super) max_parked: Option<u64>,
     /// Set to count due work: of the sagas and schedules with these names, or of all if it is empty.
     pub(super) due: Option<BTreeSet<String>>,
+    pub(super) projections: Vec<String>,
     pub(super) activity: Option<Activity>,
 }
 
@@ -69,7 +73,8 @@ impl Counter<'_> {
             Some((store, names)) => Some(DueWork::read(store, self.tenant.as_ref(), names).await?),
             None => None,
         };
-        let unpublished = self.stored(TASK_DISPATCH).await?;
+        let mut unpublished = self.stored(LINED_COMMAND).await?;
+        unpublished.extend(self.stored(TASK_DISPATCH).await?);
         let parked = self.stored(PARKED_TASK).await?;
         let resumed = self.stored(RESUMED_TASK).await?;
         let survey = OnceCell::<Overview>::new();
@@ -102,7 +107,10 @@ impl Counter<'_> {
             );
         }
         let total = queues.values().map(|it| it.total).fold(0, u64::saturating_add);
-        let mut demand = total.saturating_add(due.map_or(0, |it| it.total));
+        // After the queues, because their handlers record events.
+        let projections = self.lagging().await?;
+        let in_store = due.map_or(0, |it| it.total) + projections.values().sum::<u64>();
+        let mut demand = total.saturating_add(in_store);
         if let Some(activity) = &mut self.activity {
             let overview = survey.get_or_try_init(|| self.fleet.survey()).await?;
             let now = self.transport.env().now();
@@ -112,7 +120,18 @@ impl Counter<'_> {
             }
             demand = demand.max(activity.is_recent(None, now).into());
         }
-        Ok(Backlog { total, demand, queues, due })
+        Ok(Backlog { total, demand, queues, due, projections })
+    }
+
+    async fn lagging(&self) -> Result<BTreeMap<String, u64>> {
+        let mut lagging = BTreeMap::new();
+        if let Some(store) = self.store.as_ref().filter(|_| !self.projections.is_empty()) {
+            let catalog = ProjectionCatalog::read(store).await?;
+            for name in &self.projections {
+                lagging.insert(name.clone(), catalog.lags(name).await?.into());
+            }
+        }
+        Ok(lagging)
     }
 
     async fn stored(&self, kind: &str) -> Result<Vec<store::Backlog>> {

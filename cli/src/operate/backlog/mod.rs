@@ -26,7 +26,7 @@ use crate::Result;
 #[derive(Args)]
 pub(crate) struct Arguments {
     /// Names of the queues in the broker, as `postrider status` shows them
-    #[arg(required_unless_present = "due", value_name = "QUEUE")]
+    #[arg(required_unless_present_any = ["due", "projections"], value_name = "QUEUE")]
     queues: Vec<String>,
     /// Print JSON
     #[arg(long, conflicts_with = "bind")]
@@ -47,6 +47,9 @@ pub(crate) struct Arguments {
     /// Count only the sagas or the ticks with this name; repeat it for several
     #[arg(long, value_name = "NAME", requires = "due")]
     only: Vec<String>,
+    /// Add 1 to the demand while this projection lags; repeat it for several. The name of rows needs no version
+    #[arg(long = "projection", value_name = "NAME", conflicts_with = "no_store")]
+    projections: Vec<String>,
     /// Keep the demand at 1 or more for this long after an instance has finished any work
     #[arg(long, value_name = "SECONDS", requires = "bind")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
@@ -68,6 +71,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
         max_parked,
         due,
         only,
+        projections,
         recent,
         services,
         store,
@@ -82,8 +86,17 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
         let (fleet, tenant) = (Fleet::new(transport), tenant.get());
         let due = due.then(|| only.into_iter().collect());
         let activity = recent.map(|seconds| Activity::new(Duration::from_secs(seconds)));
-        let mut counter =
-            Counter { transport, fleet, store, tenant, queues, max_parked, due, activity };
+        let mut counter = Counter {
+            transport,
+            fleet,
+            store,
+            tenant,
+            queues,
+            max_parked,
+            due,
+            projections,
+            activity,
+        };
         match bind {
             Some(address) => serve::run(&mut counter, address).await,
             None if json => output::json(&counter.read().await?),
@@ -107,5 +120,8 @@ fn text(backlog: &Backlog) -> String {
             [[it.outbox, it.sagas, it.ticks].map(|it| it.to_string())],
         )
     });
-    queues.into_iter().chain(due).collect::<Vec<_>>().join("\n")
+    let lagging = backlog.projections.iter().map(|(name, it)| [name.clone(), it.to_string()]);
+    let projections =
+        (!backlog.projections.is_empty()).then(|| table(["PROJECTION", "DEMAND"], lagging));
+    queues.into_iter().chain(due).chain(projections).collect::<Vec<_>>().join("\n")
 }

@@ -92,13 +92,19 @@ fn gauges(backlog: Option<&Backlog>) -> String {
     }
     let mut demand = head("postrider_backlog_demand", "The work that a scaler should follow.");
     demand += &format!("postrider_backlog_demand {}\n", backlog.demand);
+    let mut work = Vec::new();
+    if let Some(due) = backlog.due {
+        work.extend([("outbox", due.outbox), ("sagas", due.sagas), ("ticks", due.ticks)]);
+    }
+    if !backlog.projections.is_empty() {
+        work.push(("projections", backlog.projections.values().sum()));
+    }
     let mut due = String::new();
-    if let Some(work) = backlog.due {
+    if !work.is_empty() {
         due = head("postrider_backlog_due", "Work in the store that needs an instance.");
-        for (kind, count) in [("outbox", work.outbox), ("sagas", work.sagas), ("ticks", work.ticks)]
-        {
-            due += &format!("postrider_backlog_due{{kind=\"{kind}\"}} {count}\n");
-        }
+    }
+    for (kind, count) in work {
+        due += &format!("postrider_backlog_due{{kind=\"{kind}\"}} {count}\n");
     }
     [up, messages, consumers, demand, due].concat()
 }

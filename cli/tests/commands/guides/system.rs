@@ -19,7 +19,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::released::shop::{set_aside, until};
+use crate::{
+    entities::{project, record},
+    released::shop::{set_aside, until},
+};
 
 pub(super) const ID: &str = "0198c5a2-7f00-7000-8000-000000000000";
 const WAITING_TASK: &str = "0198c5b7-1200-7000-8000-000000000000";
@@ -182,7 +185,7 @@ fn daily(name: &str) -> Schedule {
     Schedule::every(name, DAY).submit(|_| Charge(Value::Null))
 }
 
-/// Leaves unpublished messages, events, and the schedule and the subscription of stopped services.
+/// Leaves unpublished messages, events, rows, and the schedule and the subscription of stopped services.
 async fn leave_traces(post: &Postrider) {
     let (transport, store, env) = (post.transport(), post.store().unwrap(), Env::system());
     set_aside(store, Message::new("7"), 14).await;
@@ -197,6 +200,8 @@ async fn leave_traces(post: &Postrider) {
     };
     let row = Changes::new().item(ItemChange::put("view/totals", "7", "1"));
     store.commit((1..=47).map(event).fold(row, Changes::event)).await.unwrap();
+    record(post, "7", 500).await;
+    project::<1>(post).await;
     Scheduler::new(store)
         .schedule(daily("reminders"))
         .start(transport)

@@ -13,7 +13,7 @@ use postrider::{
         PublisherOptions, Queue, Topology,
     },
     prelude::*,
-    store::ItemChange,
+    store::{Backlog, ItemChange, LINED_COMMAND},
     transport_sqlite::snapshot::Snapshot,
 };
 use postrider_testkit::{
@@ -24,7 +24,12 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::{fail, postgres::in_new_database, run};
+use crate::{
+    entities::{Account, Book, Statement, book, project, record},
+    fail,
+    postgres::in_new_database,
+    run,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -180,6 +185,39 @@ async fn copies_all_work_and_keeps_the_file() {
         }
         run(&with(&command, "--skip-copied"));
         assert_eq!(counts(new, "ship").await, (0, Some(1)));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn copies_origins_rows_and_the_commands_in_a_line() {
+    let (_folder, file) = file();
+    let commands = on_file(&file, async |old| {
+        record(&old.with_metadata(&"teller").unwrap(), "7", 1).await;
+        project::<1>(old).await;
+        [
+            old.send_kept("7", &Book(20)).await.unwrap(),
+            old.send_kept("7", &Book(300)).await.unwrap(),
+        ]
+    })
+    .await;
+    in_new_database(async |url| {
+        run(&["move", &file, "--store", url, "--broker", url]);
+        assert!(
+            run(&["projections", "rows", "statements", "--store", url]).contains(r#"{"cents":1}"#)
+        );
+        let post = Postrider::open(url).await.unwrap();
+        let lanes = post.store().unwrap().backlog(LINED_COMMAND).await.unwrap();
+        let [Backlog { lane, count: 2, .. }] = &lanes[..] else { panic!("{lanes:?}") };
+        assert!(lane.name.contains("book"), "{lane:?}");
+        let bank = post.service("bank").decide(book).rows::<Statement<1>>().start().await.unwrap();
+        for (id, cents) in commands.iter().zip([21, 321]) {
+            assert_eq!(timeout(TIMEOUT, post.result(id)).await.unwrap().unwrap(), cents);
+        }
+        let history = post.entities::<Account>().unwrap().history("7", 0, 1).await.unwrap();
+        assert_eq!(history[0].origin.as_ref().unwrap().metadata, "teller");
+        bank.stop().await;
     })
     .await;
 }
