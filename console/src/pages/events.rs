@@ -1,18 +1,24 @@
 //! The events of an entity, or of the whole store.
 
+use std::collections::BTreeMap;
+
 use askama::Template;
 use axum::{
     Router,
     extract::{Query, State},
     routing::get,
 };
-use postrider_patterns::store::{EventQuery, StoredEvent};
+use futures_util::future::try_join_all;
+use postrider_patterns::{
+    event_sourcing::Origin,
+    store::{EventQuery, StoredEvent},
+};
 use serde::Deserialize;
 
-use super::stored::{self, ROWS, read};
+use super::stored::{self, MAX_BODY_CHARS, ROWS, read};
 use crate::{
     app::App,
-    format::link,
+    format::{link, short_json},
     page::{Failure, Page},
 };
 
@@ -35,7 +41,24 @@ struct List {
     search: Search,
     /// The latest first.
     events: Vec<StoredEvent>,
+    /// Of the events of one entity, by their versions.
+    origins: BTreeMap<u64, Origin>,
     earlier: Option<String>,
+}
+
+impl List {
+    /// Returns the known parts of the origin of an event, with their names.
+    fn origin(&self, event: &StoredEvent) -> Vec<(&'static str, String)> {
+        let origin = self.origins.get(&event.version).cloned().unwrap_or_default();
+        let metadata = (!origin.metadata.is_null()).then(|| origin.metadata.to_string());
+        let facts = [
+            ("Caused by", origin.message_type),
+            ("Causation ID", origin.causation_id),
+            ("Correlation ID", origin.correlation_id),
+            ("Metadata", metadata.map(|json| short_json(&json, MAX_BODY_CHARS))),
+        ];
+        facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
 }
 
 /// Returns the URL of the events of a stream, up to a version.
@@ -70,7 +93,11 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
     };
     let earlier = (before > 0).then(|| events_link(&search.stream, Some(before)));
     let title = if search.stream.is_empty() { "Events" } else { &search.stream }.to_owned();
-    Page::new(title, &List { search, events, earlier })
+    let of_entity = events.iter().filter(|_| !search.stream.is_empty());
+    let origins = read(try_join_all(of_entity.map(|event| Origin::read(&store, event)))).await?;
+    let origins = events.iter().zip(origins);
+    let origins = origins.filter_map(|(event, origin)| Some((event.version, origin?))).collect();
+    Page::new(title, &List { search, events, origins, earlier })
 }
 
 fn data(event: &StoredEvent) -> String {
@@ -79,5 +106,5 @@ fn data(event: &StoredEvent) -> String {
 
 /// Returns the beginning of the data, in one line.
 fn preview(event: &StoredEvent) -> String {
-    crate::format::short_json(&String::from_utf8_lossy(&event.data), 80)
+    short_json(&String::from_utf8_lossy(&event.data), 80)
 }

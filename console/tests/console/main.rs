@@ -2,6 +2,7 @@
 
 mod access;
 mod dead_letters;
+mod entities;
 mod jobs;
 #[cfg(feature = "axum08")]
 mod mounted;

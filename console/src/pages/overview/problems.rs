@@ -76,6 +76,12 @@ impl Row {
             ProblemKind::Projection => {
                 ("Projection", Some(("Open projections", "/projections".into())))
             }
+            ProblemKind::Entity if subject.is_empty() => {
+                ("Kept commands", Some(("Open tasks", "/tasks?status=queued".into())))
+            }
+            ProblemKind::Entity => {
+                ("Kept command", Some(("Open task", link("/tasks/show", &[("id", subject)]))))
+            }
             ProblemKind::Schedule => ("Schedule", Some(("Open schedules", "/schedules".into()))),
             ProblemKind::Outbox => ("Outbox", Some(("Open outbox", "/outbox".into()))),
             ProblemKind::NoInstance => ("No instance", service),
