@@ -22,6 +22,7 @@ mod sealed_transactions;
 mod servers;
 #[cfg(target_os = "linux")]
 mod stops;
+mod tables;
 mod transactions;
 mod tutorial;
 

@@ -112,27 +112,40 @@ impl<A: Aggregate> Repository<A> {
                 notified.push(name.clone());
             }
         }
-        let changes = changes.event(event);
-        let views = views_of(&changes);
+        let mut fenced: Vec<_> = views_of(&changes).into_iter().map(str::to_owned).collect();
         let mut conflicts = Conflicts::new();
-        let mut failed: Option<(Changes, Error)> = None;
+        let mut failed: Option<(BTreeMap<String, Checkpoint>, Error)> = None;
         loop {
-            let checkpoints = views.iter().map(|view| Checkpoint::read(&*self.store, view));
-            let checkpoints = try_join_all(checkpoints).await?.into_iter().zip(&views);
-            let fences = checkpoints
-                .map(|(checkpoint, view)| checkpoint.fence(view))
-                .fold(Changes::new(), Changes::and);
-            // If no checkpoint has changed, the conflict is in `also`.
-            if let Some((before, conflict)) = failed
-                && before == fences
-            {
-                return Err(conflict);
+            let read = try_join_all(fenced.iter().map(|view| Checkpoint::read(&*self.store, view)))
+                .await?;
+            let mut checkpoints: BTreeMap<_, _> = fenced.into_iter().zip(read).collect();
+            if let Some((before, conflict)) = failed {
+                // Then the conflict is in `also`.
+                if before == checkpoints {
+                    return Err(conflict);
+                }
+                // Busy projections would win each race. After a notice, they delete a row that they have restored.
+                let is_busy = |name: &String, now: &mut Checkpoint| {
+                    before[name] != *now
+                        && !notified.contains(name)
+                        && definitions.get(name).is_some_and(|it| it.follows(&stream))
+                };
+                let busy: Vec<_> =
+                    checkpoints.extract_if(.., is_busy).map(|(name, _)| name).collect();
+                changes.items.extend(busy.iter().map(|name| erasures::notice(name, &event, id)));
+                notified.extend(busy);
             }
-            match self.store.commit(changes.clone().and(fences.clone())).await {
+            let fences = checkpoints.iter().map(|(view, checkpoint)| checkpoint.fence(view));
+            match self
+                .store
+                .commit(fences.fold(changes.clone().event(event.clone()), Changes::and))
+                .await
+            {
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     let Some(delay) = conflicts.next_delay(&self.env) else { return Err(error) };
                     sleep(delay).await;
-                    failed = Some((fences, error));
+                    fenced = checkpoints.keys().cloned().collect();
+                    failed = Some((checkpoints, error));
                 }
                 result => return result.map(|()| notified),
             }

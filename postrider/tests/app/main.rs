@@ -5,6 +5,7 @@
 mod client;
 mod commits;
 mod derives;
+mod entities;
 mod hooks;
 #[cfg(feature = "axum08")]
 mod http;

@@ -2,7 +2,9 @@ use std::sync::Arc;
 
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::{Checkpoint, Projection, ProjectionFailure};
+use super::{
+    Checkpoint, Definition, Projection, ProjectionFailure, history::History, newest_position,
+};
 use crate::store::{EventQuery, Store, StoredEvent};
 
 /// A running projection changes its checkpoint once for each retry, so that conflicts are rare.
@@ -78,7 +80,12 @@ impl Projection {
                 return Err(failed(ErrorKind::Conflict, reason));
             }
             attempts += 1;
-            let skip = checkpoint.move_to(position, name).item(ProjectionFailure::delete(name));
+            let mut skip = checkpoint.move_to(position, name).item(ProjectionFailure::delete(name));
+            // Its task does this only before the first event, and must still clear its tables.
+            if checkpoint.position == 0 && Definition::read_all(&**store).await?.contains_key(name)
+            {
+                skip = skip.item(History::of_entities(newest_position(&**store).await?).put(name)?);
+            }
             match store.commit(skip).await {
                 Err(error) if error.kind() == ErrorKind::Conflict && attempts < MAX_ATTEMPTS => {}
                 Err(error) => return Err(error),

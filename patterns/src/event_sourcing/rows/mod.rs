@@ -76,14 +76,17 @@ pub trait ViewRow: Serialize + DeserializeOwned + Send + Sync + 'static {
 }
 
 /// Selects the row that an event changes. See [`ViewRow::KEY`].
-pub struct RowKey<R: ViewRow>(Option<Shared<R>>);
+// With the event as a parameter, the compiler infers the arguments of closures.
+pub struct RowKey<R: ViewRow, E = <<R as ViewRow>::Entity as Aggregate>::Event>(
+    Option<Shared<R, E>>,
+);
 
-struct Shared<R: ViewRow> {
-    key: fn(&EventOf<R>) -> Option<String>,
+struct Shared<R, E> {
+    key: fn(&Recorded<E>) -> Option<String>,
     erase: fn(R, &str) -> Option<R>,
 }
 
-impl<R: ViewRow> RowKey<R> {
+impl<R: ViewRow, E> RowKey<R, E> {
     /// Each entity has its own row, with its ID as the key. An [erasure](super::Repository::erase) deletes the row.
     pub const ENTITY: Self = Self(None);
 
@@ -96,7 +99,7 @@ impl<R: ViewRow> RowKey<R> {
     /// include the entity until a rebuild.
     #[must_use]
     pub const fn shared(
-        key: fn(&Recorded<<R::Entity as Aggregate>::Event>) -> Option<String>,
+        key: fn(&Recorded<E>) -> Option<String>,
         erase: fn(R, &str) -> Option<R>,
     ) -> Self {
         Self(Some(Shared { key, erase }))
@@ -104,7 +107,7 @@ impl<R: ViewRow> RowKey<R> {
 
     /// For the testkit: returns the key of the row that an event changes.
     #[doc(hidden)]
-    pub fn of(&self, event: &EventOf<R>) -> Option<String> {
+    pub fn of(&self, event: &Recorded<E>) -> Option<String> {
         match &self.0 {
             Some(shared) => (shared.key)(event),
             None => event.stream.strip_prefix(&R::Entity::stream("")).map(str::to_owned),
@@ -119,7 +122,7 @@ impl<R: ViewRow> RowKey<R> {
     }
 }
 
-impl<R: ViewRow> fmt::Debug for RowKey<R> {
+impl<R: ViewRow, E> fmt::Debug for RowKey<R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RowKey").field("is_shared", &self.is_shared()).finish()
     }

@@ -69,8 +69,9 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         C: EntityCommand,
         E: Into<HandlerError>,
     {
+        const { assert_entity::<A, C>() };
         let decide = Arc::new(decide);
-        self.entity_command::<A, C>(move |command, post, context| {
+        self.entity_command::<C>(move |command, post, context| {
             let decide = Arc::clone(&decide);
             Box::pin(async move {
                 let decide = |entity: &mut Entity<A>| decide(entity, &command).map_err(Into::into);
@@ -79,16 +80,10 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         })
     }
 
-    pub(super) fn entity_command<A: Aggregate, C: EntityCommand>(
+    pub(super) fn entity_command<C: EntityCommand>(
         mut self,
         handler: impl Fn(C, Postrider, Context) -> Handling<C> + Send + Sync + 'static,
     ) -> Self {
-        const {
-            assert!(
-                matches!(C::ENTITY_TYPE, Some(name) if is_equal(name, A::TYPE)),
-                "the `entity` of the command is not the `TYPE` of the aggregate that its function takes"
-            );
-        };
         if let Err(error) = self.parts.post.store() {
             self.parts.error.get_or_insert(error.with_context("command", C::METHOD));
         }
@@ -117,6 +112,13 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         }
         self
     }
+}
+
+pub(super) const fn assert_entity<A: Aggregate, C: Request>() {
+    assert!(
+        matches!(C::ENTITY_TYPE, Some(name) if is_equal(name, A::TYPE)),
+        "the `entity` of the command is not the `TYPE` of the aggregate that its function takes"
+    );
 }
 
 const fn is_equal(one: &str, other: &str) -> bool {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use sqlx::{Pool, Transaction};
 
-use super::{EntityCommand, ServiceBuilder};
+use super::{EntityCommand, ServiceBuilder, entities::assert_entity};
 use crate::{
     Aggregate, Changes, Entity, Error, ErrorClass, ErrorKind, HandlerError, Postrider, Projection,
     Recorded, Result,
@@ -121,8 +121,9 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         C: EntityCommand,
         F: for<'a> DecideIn<'a, D, A, C, Reply = C::Reply> + Send + Sync + 'static,
     {
+        const { assert_entity::<A, C>() };
         let shared = Arc::new((pool.clone(), decide));
-        self.entity_command::<A, C>(move |command, post, context| {
+        self.entity_command::<C>(move |command, post, context| {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (pool, decide) = &*shared;

@@ -6,6 +6,22 @@ fn main() {
     service().query(async |_: Count| ok(1_u32)); //~ derive `Query`
     postrider::Earlier::task(|_: Clean| Count); //~ needs a higher version
     drop(saga().receive::<Cart>()); //~ does not declare this signal
+    service().decide(|_: &mut postrider::Entity<User>, _: &Pay| ok(())); //~ is not the `TYPE`
+}
+
+#[derive(Serialize, Deserialize, Command, Event)]
+#[serde(crate = "serde")]
+#[command("pay", entity = "account")]
+#[event("paid")]
+struct Pay;
+
+#[derive(Default)]
+struct User;
+
+impl postrider::Aggregate for User {
+    const TYPE: &'static str = "user";
+    type Event = Pay;
+    fn apply(&mut self, _: &Pay) {}
 }
 
 fn saga() -> SagaOf<Cart> {

@@ -1,0 +1,115 @@
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+
+use postrider::{CancelOutcome, error::codes};
+use tokio::time::{sleep, timeout};
+
+use super::*;
+
+/// It has another queue than `Book`.
+#[derive(Serialize, Deserialize, Command)]
+#[command("empty", entity = "account", kept)]
+struct Empty;
+
+fn empty(account: &mut Entity<Account>, _: &Empty) -> Result<(), HandlerError> {
+    book(account, &Book(-account.0)).map(drop)
+}
+
+async fn amounts(post: &Postrider, id: &str) -> Vec<i64> {
+    let history = post.entities::<Account>().unwrap().history(id, 0, 100).await.unwrap();
+    history.iter().map(|entry| entry.recorded.event.0).collect()
+}
+
+async fn assert_no_lines(post: &Postrider) {
+    for kind in ["postrider.lined_command", "postrider.line_head", "postrider.line_check"] {
+        assert_eq!(count(post, kind).await, 0, "{kind}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_of_all_types_and_senders_keep_their_order_after_a_downtime() -> anyhow::Result<()>
+{
+    let post = connect();
+    let other = Postrider::new(post.transport()).with_store(post.store()?);
+    for cents in 1..=10 {
+        post.send_kept("7", &Book(cents)).await?;
+        other.send_kept("7", &Empty).await?;
+    }
+    let (_, first) = post.send_kept_on_commit("8", &Book(5), SubmitOptions::default()).await?;
+    let (_, second) = post.send_kept_on_commit("8", &Empty, SubmitOptions::default()).await?;
+    post.commit(first.and(second)).await?;
+    // Longer than the search for lost tasks needs.
+    sleep(600 * SECOND).await;
+
+    let _service = post.service("bank").decide(book).decide(empty).start().await?;
+    sleep(SECOND).await;
+    assert_eq!(
+        amounts(&post, "7").await,
+        Vec::from_iter((1..=10).flat_map(|cents| [cents, -cents]))
+    );
+    assert_eq!(amounts(&post, "8").await, [5, -5]);
+    assert_no_lines(&post).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_holds_its_line_and_any_end_frees_it() -> anyhow::Result<()> {
+    let post = connect();
+    let failures = AtomicU32::new(0);
+    let flaky = move |account: &mut Entity<Account>, command: &Book| match command.0 {
+        1 if failures.fetch_add(1, SeqCst) < 2 => Err(HandlerError::transient("not yet")),
+        2 => Err(HandlerError::postpone(600 * SECOND)),
+        _ => book(account, command),
+    };
+    let _service = post.service("bank").decide(flaky).start().await?;
+    let mut ids = Vec::new();
+    for cents in [1, -100, 2, 3, 4] {
+        ids.push(post.send_kept("7", &Book(cents)).await?);
+    }
+    assert_eq!(post.cancel(&ids[3]).await?, CancelOutcome::Cancelled);
+    post.send_kept("8", &Book(9)).await?;
+    post.send_kept_with(
+        "7",
+        &Book(7),
+        SubmitOptions::default().with_delay(200 * SECOND).unordered(),
+    )
+    .await?;
+    sleep(300 * SECOND).await;
+    assert_eq!((amounts(&post, "7").await, amounts(&post, "8").await), (vec![1, 7], vec![9]));
+    assert_eq!(post.status(&ids[1]).await?.status, StoredStatus::Failed);
+    assert_eq!(post.status(&ids[4]).await?.status, StoredStatus::Queued);
+
+    assert_eq!(post.cancel(&ids[2]).await?, CancelOutcome::Cancelled);
+    assert_eq!(timeout(SECOND, post.result(&ids[4])).await??, 12);
+    sleep(600 * SECOND).await;
+    assert_no_lines(&post).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_line_waits_for_the_release_that_can_load_its_entity() -> anyhow::Result<()> {
+    let post = connect();
+    save(&post, "7", 5).await;
+    next::double(&post, "7").await;
+    let _old = post.service("bank").decide(book).start().await?;
+    let first = post.send_kept("7", &Book(1)).await?;
+    let second = post.send_kept("7", &Book(2)).await?;
+    sleep(3_600 * SECOND).await;
+    assert_eq!(post.status(&first).await?.failures[0].error.code(), codes::UNREADABLE_ENTITY);
+
+    let _new = post.service("bank").decide(next::book).start().await?;
+    assert_eq!((post.result(&first).await?, post.result(&second).await?), (11, 13));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delay_and_a_used_id_are_refused() -> anyhow::Result<()> {
+    let post = connect();
+    let delayed =
+        post.send_kept_with("7", &Book(1), SubmitOptions::default().with_delay(SECOND)).await;
+    assert!(delayed.unwrap_err().to_string().contains("unordered"));
+    let with_id = || post.send_kept_with("7", &Book(1), SubmitOptions::default().with_id("a"));
+    with_id().await?;
+    assert!(with_id().await.unwrap_err().to_string().contains("has this ID already"));
+    assert_eq!(count(&post, "postrider.lined_command").await, 1);
+    Ok(())
+}
