@@ -1,11 +1,11 @@
-//! CQRS: commands create users, and queries read them, with a cache of answers.
+//! CQRS: commands create and rename users, and queries read the rows that their events produce.
 //!
 //! `cargo run -p postrider-examples --bin cqrs -- --store sqlite:users.db`
 
 use std::error::Error;
 
 use clap::Parser;
-use postrider::{Aggregate, Entity, Page, QueryCache, Repository, prelude::*};
+use postrider::{Aggregate, Entity, Page, QueryCache, Recorded, ViewRow, prelude::*};
 use postrider_examples::BrokerArgs;
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +22,12 @@ struct Args {
 }
 
 #[derive(Serialize, Deserialize, Command)]
-#[command("create_user", reply = String)]
-struct CreateUser {
-    email: String,
-    name: String,
-}
+#[command("create_user", entity = "user", reply = String)]
+struct CreateUser(User);
+
+#[derive(Serialize, Deserialize, Command)]
+#[command("rename_user", entity = "user", kept)]
+struct RenameUser(String);
 
 #[derive(Serialize, Deserialize, Query)]
 #[query("get_user", reply = User)]
@@ -35,20 +36,20 @@ struct GetUser {
 }
 
 #[derive(Serialize, Deserialize, Query)]
-#[query("list_users", reply = Page<User>)]
+#[query("list_users", reply = Page<(String, User)>)]
 struct ListUsers {
     page: u64,
     page_size: u64,
 }
 
 #[derive(Serialize, Deserialize, Event)]
-#[event("user.created")]
-struct UserCreated {
-    email: String,
-    name: String,
+#[event("user.changed")]
+enum UserEvent {
+    Created(User),
+    Renamed(String),
 }
 
-/// The state of a user, and its row in the view.
+/// The state of a user, and its row.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct User {
     email: String,
@@ -57,76 +58,66 @@ struct User {
 
 impl Aggregate for User {
     const TYPE: &'static str = "user";
-    type Event = UserCreated;
+    type Event = UserEvent;
 
-    fn apply(&mut self, event: &UserCreated) {
-        (self.email, self.name) = (event.email.clone(), event.name.clone());
+    fn apply(&mut self, event: &UserEvent) {
+        match event {
+            UserEvent::Created(user) => self.clone_from(user),
+            UserEvent::Renamed(name) => self.name.clone_from(name),
+        }
     }
 }
 
-fn create(user: &mut Entity<User>, command: CreateUser) -> Result<String, HandlerError> {
+impl ViewRow for User {
+    const NAME: &'static str = "users";
+    type Entity = Self;
+
+    fn project(row: Option<Self>, recorded: &Recorded<UserEvent>) -> Option<Self> {
+        let mut row = row.unwrap_or_default();
+        row.apply(&recorded.event);
+        Some(row)
+    }
+}
+
+fn create(user: &mut Entity<User>, command: &CreateUser) -> Result<String, HandlerError> {
     if user.version() > 0 {
         return Err(HandlerError::rejected("USER_EXISTS", "this user exists already"));
     }
-    user.record(UserCreated { email: command.email, name: command.name });
+    user.record(UserEvent::Created(command.0.clone()));
     Ok(format!("{} was created", user.id()))
 }
 
-/// A repeated command receives the recorded result.
-async fn create_user(
-    users: State<Repository<User>>,
-    command: CreateUser,
-    context: Context,
-) -> Result<String, HandlerError> {
-    let id = context.command()?.aggregate_id;
-    users.update_in(&context, &id, |user| create(user, command)).await
+fn rename(user: &mut Entity<User>, command: &RenameUser) -> Result<(), HandlerError> {
+    if user.version() == 0 {
+        return Err(HandlerError::not_found("there is no such user"));
+    }
+    user.record(UserEvent::Renamed(command.0.clone()));
+    Ok(())
 }
 
-/// Answers queries from the view, and from the cache until an event changes the answer.
-#[derive(Clone)]
-struct Queries {
-    users: View<User>,
-    cache: QueryCache,
+async fn get(post: Postrider, query: GetUser) -> Result<User, HandlerError> {
+    let user = post.rows::<User>()?.get(&query.user_id).await?;
+    user.ok_or_else(|| HandlerError::not_found("there is no such user"))
 }
 
-async fn get_user(
-    queries: State<Queries>,
-    query: GetUser,
-    context: Context,
-) -> Result<User, HandlerError> {
-    let load = |_| async {
-        println!("reading {}", query.user_id);
-        let user = queries.users.get(&query.user_id).await?;
-        user.ok_or_else(|| HandlerError::not_found("there is no such user"))
-    };
-    queries.cache.get_in(&context, &query, [User::stream(&query.user_id)], load).await
-}
-
-async fn list_users(
-    queries: State<Queries>,
+/// Answers from the cache until any user has a new event.
+async fn list(
+    post: Postrider,
+    cache: State<QueryCache>,
     query: ListUsers,
     context: Context,
-) -> Result<Page<User>, HandlerError> {
-    let load = |_| async { Ok(queries.users.page(query.page, query.page_size).await?) };
-    // All users.
-    queries.cache.get_in(&context, &query, [User::stream("")], load).await
+) -> Result<Page<(String, User)>, HandlerError> {
+    let load = |_| async { Ok(post.rows::<User>()?.page(query.page, query.page_size).await?) };
+    cache.get_in(&context, &query, [User::stream("")], load).await
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let Args { broker, store, serve } = Args::parse();
     let post = broker.connect_with_store(&store).await?;
-    let store = post.store()?;
-    let view = View::new("users", store);
-    let _service = post
-        .service("users")
-        .state(Repository::<User>::new(store).with_view(&view, |_id, user| Some(user.clone())))
-        .command(create_user)
-        .state(Queries { users: view, cache: QueryCache::new(store).await? })
-        .query(get_user)
-        .query(list_users)
-        .start()
-        .await?;
+    let cache = QueryCache::new(post.store()?).await?;
+    let service = post.service("users").decide(create).decide(rename).rows::<User>();
+    let _running = service.state(cache).query(get).query(list).start().await?;
     if serve {
         println!("ready");
         return Ok(tokio::signal::ctrl_c().await?);
@@ -134,18 +125,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     for (id, name) in [("user-1", "Ann"), ("user-2", "Bob")] {
         let email = format!("{}@example.com", name.to_lowercase());
-        match post.send(id, &CreateUser { email, name: name.to_owned() }).await {
+        match post.send(id, &CreateUser(User { email, name: name.to_owned() })).await {
             Ok(created) => println!("{created}"),
             Err(error) => println!("{error}"), // In the second run with the same database.
         }
     }
+    // Kept commands run in this order.
+    post.send_kept("user-1", &RenameUser("Anna".into())).await?;
+    post.wait(&post.send_kept("user-1", &RenameUser("Anne".into())).await?).await?;
 
-    for _ in 0..2 {
-        let User { email, name } = post.ask(&GetUser { user_id: "user-1".into() }).await?;
-        println!("{name} <{email}>");
+    let User { email, name } = post.ask(&GetUser { user_id: "user-1".into() }).await?;
+    println!("{name} <{email}>");
+    for (id, user) in post.ask(&ListUsers { page: 1, page_size: 10 }).await?.items {
+        println!("{id}: {}", user.name);
     }
-    let users = post.ask(&ListUsers { page: 1, page_size: 10 }).await?;
-    let names: Vec<_> = users.items.iter().map(|user| user.name.as_str()).collect();
-    println!("{} users: {}", users.total, names.join(", "));
     Ok(())
 }

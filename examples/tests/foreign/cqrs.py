@@ -87,11 +87,13 @@ class Cqrs(unittest.TestCase):
     def test_queries_are_cached(self):
         self.send(create_user("user-3", "Zoe"))
         zoe = {"email": "Zoe@example.com", "name": "Zoe"}
+        reply = self.ask("get_user", {"user_id": "user-3"})
+        self.assertEqual(reply, {"success": True, "data": zoe, "error": None, "cached": False})
         for cached in (False, True):
-            reply = self.ask("get_user", {"user_id": "user-3"})
-            self.assertEqual(reply, {"success": True, "data": zoe, "error": None, "cached": cached})
-        page = self.ask("list_users", {"page": 1, "page_size": 100})["data"]
-        self.assertIn(zoe, page["items"])
+            reply = self.ask("list_users", {"page": 1, "page_size": 100})
+            self.assertEqual(reply["cached"], cached)
+        page = reply["data"]
+        self.assertIn(["user-3", zoe], page["items"])
         self.assertEqual((page["page"], page["page_size"], page["total"]), (1, 100, len(page["items"])))
         missing = self.ask("get_user", {"user_id": "user-0"})
         self.assertEqual((missing["success"], missing["error"]), (False, "there is no such user"))

@@ -107,16 +107,19 @@ fn trace() {
 #[test]
 fn cqrs() {
     let folder = tempfile::tempdir().expect("a folder");
-    let store = format!("sqlite:{}", folder.path().join("users.db").display());
-    let answers =
-        "reading user-1\nAnn <ann@example.com>\nAnn <ann@example.com>\n2 users: Ann, Bob\n";
-    for commands in [
-        "user-1 was created\nuser-2 was created\n",
-        "rejected, USER_EXISTS: this user exists already\n\
-         rejected, USER_EXISTS: this user exists already\n",
-    ] {
-        let output = run(env!("CARGO_BIN_EXE_cqrs"), &["--store", &store]);
-        assert_eq!(output, format!("{commands}{answers}"));
+    let file = |name| format!("sqlite:{}", folder.path().join(name).display());
+    let answers = "Anne <ann@example.com>\nuser-1: Anne\nuser-2: Bob\n";
+    for (broker, store) in
+        [("memory://".to_owned(), file("users.db")), (file("both.db"), file("both.db"))]
+    {
+        for commands in [
+            "user-1 was created\nuser-2 was created\n",
+            "rejected, USER_EXISTS: this user exists already\n\
+             rejected, USER_EXISTS: this user exists already\n",
+        ] {
+            let output = run(env!("CARGO_BIN_EXE_cqrs"), &["--broker", &broker, "--store", &store]);
+            assert_eq!(output, format!("{commands}{answers}"), "{broker}");
+        }
     }
 }
 
