@@ -117,7 +117,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let post = broker.connect_with_store(&store).await?;
     let cache = QueryCache::new(post.store()?).await?;
     let service = post.service("users").decide(create).decide(rename).rows::<User>();
-    let _running = service.state(cache).query(get).query(list).start().await?;
+    let running = service.state(cache).query(get).query(list).start().await?;
     if serve {
         println!("ready");
         return Ok(tokio::signal::ctrl_c().await?);
@@ -139,5 +139,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for (id, user) in post.ask(&ListUsers { page: 1, page_size: 10 }).await?.items {
         println!("{id}: {}", user.name);
     }
+    running.stop().await; // Otherwise the next run waits for the leases of this one.
     Ok(())
 }
