@@ -105,6 +105,7 @@ fn main() -> ExitCode {
         operations::surveys::TESTS,
         operations::pauses::TESTS,
         operations::stores::TESTS,
+        operations::entities::TESTS,
         #[cfg(feature = "admin")]
         admin::TESTS,
         #[cfg(feature = "admin")]

@@ -1,5 +1,6 @@
 //! Surveys and pauses through the broker.
 
+pub(crate) mod entities;
 pub(crate) mod pauses;
 pub(crate) mod stores;
 pub(crate) mod surveys;
