@@ -48,7 +48,7 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> Given<
 pub struct Given<A: Aggregate>(Entity<A>);
 
 impl<A: Aggregate> Given<A> {
-    /// Makes the decision.
+    /// Makes the decision. For a function of `ServiceBuilder::decide`, pass `|account| book(account, &command)`.
     pub fn when<T, E>(
         mut self,
         decide: impl FnOnce(&mut Entity<A>) -> Result<T, E>,

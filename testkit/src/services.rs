@@ -9,7 +9,8 @@ use postrider_core::{
 };
 use postrider_patterns::{
     Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Store, Task, WorkQueue, headers,
-    store::InMemoryStore, version::Versions,
+    store::{InMemoryStore, ItemQuery},
+    version::Versions,
 };
 use postrider_transport_inmemory::{Broker, InMemory, Strictness};
 use serde::{
@@ -25,6 +26,11 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_TIME: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Limit in real time, for tests without a paused clock.
 const MAX_REAL_TIME: Duration = Duration::from_secs(60);
+
+/// The store has an item of this kind for each entity with unfinished kept commands.
+const LINE_CHECK: &str = "postrider.line_check";
+/// A running service publishes the next kept command of an entity within this time.
+const LINE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Runs services on a broker in memory, and records their messages (feature `patterns`).
 ///
@@ -194,7 +200,8 @@ impl Harness {
     }
 
     /// Waits until all messages are handled, including retries and delayed messages. Messages in queues without a
-    /// consumer stay there, for example dead letters.
+    /// consumer stay there, for example dead letters. It also waits for the kept commands of entities, which wait in the
+    /// [store](Self::store).
     ///
     /// Does not wait for timers of the services, such as a saga that sleeps. Cancellation safe.
     ///
@@ -204,12 +211,13 @@ impl Harness {
     #[expect(clippy::disallowed_methods, reason = "tokio's clock may be paused")]
     pub async fn wait_until_idle(&self) {
         let (start, real_start) = (self.transport.env().now(), Instant::now());
+        let mut last_activity = (0, start);
         loop {
             // On a paused clock, this also lets all tasks run until they wait.
             let elapsed = self.transport.env().now() - start;
             sleep(MIN_PAUSE.max(elapsed / 10)).await;
             let busy = self.busy_queues();
-            if busy.is_empty() {
+            if busy.is_empty() && !self.has_moving_line(&mut last_activity).await {
                 return;
             }
             let is_in_time = elapsed < MAX_TIME && real_start.elapsed() < MAX_REAL_TIME;
@@ -218,6 +226,19 @@ impl Harness {
                 "messages are unfinished after {elapsed:?}; does a handler hang?{busy}"
             );
         }
+    }
+
+    /// A line can also stand still, for want of a service. `last_activity` is a number of messages, and when it was first seen.
+    async fn has_moving_line(&self, last_activity: &mut (usize, tokio::time::Instant)) -> bool {
+        if self.store.items(&ItemQuery::new(LINE_CHECK, 1)).await.expect("a store").is_empty() {
+            return false;
+        }
+        let messages = self.broker.recorded().len();
+        let now = self.transport.env().now();
+        if messages != last_activity.0 {
+            *last_activity = (messages, now);
+        }
+        now - last_activity.1 < LINE_PAUSE
     }
 
     fn busy_queues(&self) -> String {

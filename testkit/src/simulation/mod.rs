@@ -51,6 +51,7 @@ mod inject;
 mod link;
 mod moments;
 mod report;
+mod rows;
 mod sagas;
 mod site;
 mod store;
