@@ -30,8 +30,9 @@ impl Hooks for Database {
     async fn before(&self, call: Call<'_>) -> postrider::Result<()> {
         let name = format!("{} {}", call.method, call.kind);
         *self.calls.lock().unwrap().entry(name).or_default() += 1;
-        // Committed tasks are read, and not claimed.
-        let is_work = call.is_write || call.kind == "postrider.task_merge";
+        // Committed tasks are read, and not claimed. The checks of lines are claimed only if a read finds one.
+        let is_work =
+            call.is_write || matches!(call.kind, "postrider.task_merge" | "postrider.line_check");
         if is_work && self.seems_due(call.kind) {
             return Err(Error::new(ErrorKind::Unavailable, "claim", "the index is damaged"));
         }

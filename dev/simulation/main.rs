@@ -3,6 +3,7 @@
 mod advice;
 mod applied;
 mod backlog;
+mod bank;
 mod coverage;
 mod duties;
 mod entities;

@@ -2,6 +2,8 @@
 
 mod account;
 mod callers;
+mod decisions;
+mod instance;
 mod operator;
 mod plan;
 mod projections;

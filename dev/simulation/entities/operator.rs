@@ -8,7 +8,7 @@ use postrider_testkit::simulation::{Fault, Process};
 use tokio::time::timeout;
 
 use super::{
-    account::{OldFields, Row},
+    account::{NewFields, OldFields, Row},
     plan::Act,
     promises::{DERIVED_DATA, REPORTED_REPAIR},
     service::accounts,
@@ -48,6 +48,10 @@ impl<'a> Operator<'a> {
         let world = self.world;
         let follows_deploy = world.is_deployed() && mem::take(&mut world.ledger().has_old_rows);
         let mut has_rebuilt = false;
+        if world.has_new_state() && mem::take(&mut world.ledger().has_old_inline_rows) {
+            let accounts = accounts::<NewFields, true>(world, &self.store);
+            insist(async || accounts.rebuild_views().await).await;
+        }
         for (index, report) in world.plan.reports.iter().enumerate() {
             let is_advised = self.is_rebuild_advised(&report.name).await;
             if is_advised {

@@ -5,7 +5,10 @@ use std::{ops::Range, time::Duration};
 use postrider::core::Env;
 use serde::{Deserialize, Serialize};
 
-use super::account::Kind;
+use super::{
+    account::Kind,
+    instance::{Instance, Restart},
+};
 use crate::plan::SECOND;
 
 /// Commands, restarts and acts begin within this time, apart from the rest of a deploy.
@@ -71,24 +74,6 @@ pub(super) enum Style {
 pub(super) struct Kinds {
     pub(super) withdrawals: bool,
     pub(super) refunds: bool,
-}
-
-#[derive(Debug)]
-pub(super) struct Instance {
-    /// Whether it handles commands and queries.
-    pub(super) serves: bool,
-    pub(super) projects: bool,
-    /// In the order of their starts.
-    pub(super) restarts: Vec<Restart>,
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct Restart {
-    pub(super) downtime: Range<Duration>,
-    /// Whether the service is dropped, and not stopped. Only a kill of the testkit also leaves its leases behind.
-    pub(super) is_crash: bool,
-    /// `None` keeps the release.
-    pub(super) to_new_release: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -185,38 +170,31 @@ impl Kinds {
     }
 }
 
-impl Instance {
-    pub(super) fn is_new_release(&self, now: Duration) -> bool {
-        let begun = self.restarts.iter().filter(|restart| restart.downtime.start <= now);
-        begun.rev().find_map(|restart| restart.to_new_release).unwrap_or(false)
-    }
-}
-
-struct Dice(Env);
+pub(super) struct Dice(pub(super) Env);
 
 impl Dice {
-    fn below(&self, end: usize) -> usize {
+    pub(super) fn below(&self, end: usize) -> usize {
         (self.0.random() % end as u64) as usize
     }
 
-    fn one_in(&self, cases: usize) -> bool {
+    pub(super) fn one_in(&self, cases: usize) -> bool {
         self.below(cases) == 0
     }
 
-    fn pick<T: Copy>(&self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
-    fn seconds(&self, choices: &[u64]) -> Duration {
+    pub(super) fn seconds(&self, choices: &[u64]) -> Duration {
         Duration::from_secs(self.pick(choices))
     }
 
     /// The instances start in the first second.
-    fn time(&self) -> Duration {
+    pub(super) fn time(&self) -> Duration {
         Duration::from_millis(1_000 + self.below(DURATION.as_millis() as usize - 1_000) as u64)
     }
 
-    fn span(&self, seconds: &[u64]) -> Range<Duration> {
+    pub(super) fn span(&self, seconds: &[u64]) -> Range<Duration> {
         let start = self.time();
         start..start + self.seconds(seconds)
     }

@@ -1,6 +1,6 @@
 //! The checks, under the names of the manual.
 //!
-//! Two faults are exempt, because the API has no means against them: see [`has_inline_field`] and [`may_keep_erased`].
+//! One fault is exempt, because a projection with its own handler has no means against it: see [`may_keep_erased`].
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ use crate::{
 };
 
 pub(super) const DERIVED_DATA: &str = "derived data";
-const ONE_COMMAND: &str = "one command";
-const OWN_COMMAND: &str = "own command";
+pub(super) const ONE_COMMAND: &str = "one command";
+pub(super) const OWN_COMMAND: &str = "own command";
 const BOUNDED_WAIT: &str = "bounded wait";
 
 pub(crate) const NAMES: [&str; 4] = [DERIVED_DATA, ONE_COMMAND, OWN_COMMAND, BOUNDED_WAIT];
@@ -32,13 +32,14 @@ pub(super) const REPORTED_REPAIR: &str = "the health advises a rebuild";
 const NEW_STATE: &str = "a state has a field that older snapshots lack";
 const NEW_ROW: &str = "a row has a field that older rows lack";
 const REBUILT_CACHE: &str = "a cached view was rebuilt";
+const REBUILT_INLINE: &str = "an inline view was rebuilt for a new field";
 const AWAITED_ERASURE: &str = "an erasure has waited for shared rows";
 const OWN_INLINE: &str = "a caller reads an inline view";
 const OWN_REPORT: &str = "a caller reads a projection";
 const OWN_CACHED: &str = "a caller reads a projection through the cache";
 
 /// Each must occur in the fixed seeds.
-pub(super) const SITUATIONS: [&str; 14] = [
+pub(super) const SITUATIONS: [&str; 15] = [
     DERIVED_DATA,
     ONE_COMMAND,
     OWN_COMMAND,
@@ -49,6 +50,7 @@ pub(super) const SITUATIONS: [&str; 14] = [
     NEW_STATE,
     NEW_ROW,
     REBUILT_CACHE,
+    REBUILT_INLINE,
     AWAITED_ERASURE,
     OWN_INLINE,
     OWN_REPORT,
@@ -86,7 +88,10 @@ pub(super) async fn derived_data(world: &World, post: &Postrider) -> Vec<String>
     for account in 0..ACCOUNTS {
         let row = stored_row(world, INLINE_VIEW, &account.to_string()).await;
         let expected = fold(&log, |booking| booking.account == account);
-        if row.bookings != expected || (has_inline_field(&row) && !row.has_right_count()) {
+        // The old release writes rows without the field.
+        let has_field = row.count.is_some() || world.has_new_state();
+        note_if(world.has_new_state() && !expected.is_empty(), REBUILT_INLINE);
+        if row.bookings != expected || (has_field && !row.has_right_count()) {
             differences.push(format!("the inline row {account} is {row:?}, not {expected:?}"));
         }
         let state = Way { source: Source::State, is_cached: false };
@@ -104,11 +109,6 @@ pub(super) async fn derived_data(world: &World, post: &Postrider) -> Vec<String>
     }
     differences.dedup();
     differences
-}
-
-/// The exemption "an inline view cannot be recomputed": a row that the old release wrote last lacks the new field.
-const fn has_inline_field(row: &Row) -> bool {
-    row.count.is_some()
 }
 
 /// The exemption "erasure and projections disagree": shared rows keep an erased event until their next rebuild. They may

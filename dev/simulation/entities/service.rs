@@ -1,11 +1,10 @@
-//! An instance with its restarts, and its handlers of commands and queries.
+//! An instance with its handlers of commands and queries.
 
-use std::{future::pending, sync::Arc};
+use std::sync::Arc;
 
 use postrider::{QueryCache, Repository, RunningService, Store, prelude::*};
 use postrider_testkit::simulation::Process;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
 use super::{
     account::{Account, Booking, Fields, INLINE_VIEW, Known, NewFields, OldFields, Row},
@@ -14,7 +13,7 @@ use super::{
     promises,
     world::{Live, World},
 };
-use crate::{history::OnDrop, plan::SECOND, repairs::client};
+use crate::{history::OnDrop, repairs::client};
 
 /// The reply is the new version of the account.
 #[derive(Serialize, Deserialize, Command)]
@@ -35,41 +34,19 @@ pub(super) struct Read {
     pub(super) deadline: Duration,
 }
 
-/// Runs an instance except in its downtimes, until the testkit stops its process.
 pub(super) async fn supervise(world: Arc<World>, index: usize, process: Process) {
+    let world = &world;
+    let process = &process;
     let instance = &world.plan.instances[index];
-    loop {
-        let now = world.now();
-        let next = instance
-            .restarts
-            .iter()
-            .find(|restart| restart.downtime.start > now || restart.downtime.contains(&now));
-        if let Some(restart) = next.filter(|restart| restart.downtime.start <= now) {
-            world.wait_until(restart.downtime.end).await;
-            continue;
-        }
-        let is_new_release = process.is_new_release() || instance.is_new_release(now);
+    let start = |is_new_release: bool| async move {
         world.ledger().has_old_rows |= instance.projects && !is_new_release;
-        let Ok(running) = Box::pin(start(&world, index, &process, is_new_release)).await else {
-            sleep(SECOND).await;
-            continue;
-        };
+        world.ledger().has_old_inline_rows |= instance.serves && !is_new_release;
+        let running = Box::pin(start(world, index, process, is_new_release)).await?;
         let live = Live { is_new_release, since: world.now(), monitor: running.monitor() };
         world.ledger().live.insert(index, live);
-        let _gone = OnDrop(|| drop(world.ledger().live.remove(&index)));
-        let goes_down = async {
-            let Some(restart) = next else { return pending().await };
-            world.wait_until(restart.downtime.start).await;
-            restart.is_crash
-        };
-        tokio::select! {
-            biased;
-            () = process.stopped() => return drop(running.stop().await),
-            is_crash = goes_down => if !is_crash {
-                running.stop().await;
-            },
-        }
-    }
+        Ok((running, OnDrop(move || drop(world.ledger().live.remove(&index)))))
+    };
+    instance.run(&world.site, process, start).await;
 }
 
 async fn start(

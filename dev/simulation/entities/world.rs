@@ -33,6 +33,8 @@ pub(super) struct Ledger {
     pub(super) live: BTreeMap<usize, Live>,
     /// Whether the old release has run the projections since the last rebuild after a deploy.
     pub(super) has_old_rows: bool,
+    /// Whether the old release has handled commands since the last `rebuild_views`.
+    pub(super) has_old_inline_rows: bool,
     /// By their numbers.
     pub(super) commands: BTreeMap<usize, Sent>,
     /// With the index of their report.
@@ -99,6 +101,12 @@ impl World {
     /// Returns whether each instance with projections runs the new release.
     pub(super) fn is_deployed(&self) -> bool {
         self.projection_releases().is_some_and(|releases| !releases.contains(&false))
+    }
+
+    /// Returns whether each instance with commands runs a release with the new field of the state.
+    pub(super) fn has_new_state(&self) -> bool {
+        let mut releases = self.releases(|index| self.plan.instances[index].serves);
+        self.plan.adds_state_field && releases.all(|is_new| is_new == Some(true))
     }
 
     fn releases(&self, is_asked: impl Fn(usize) -> bool) -> impl Iterator<Item = Option<bool>> {

@@ -1,0 +1,85 @@
+//! A bank with `decide`, `ViewRow` and kept commands. Under steady commands, it is deployed, rolled back and deployed again.
+
+mod bank;
+mod callers;
+mod plan;
+mod promises;
+mod world;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{join_all, join3};
+use postrider_testkit::simulation::{Fault, Simulation, Site};
+use tokio::time::sleep;
+
+use self::{
+    bank::{Group, Statement},
+    plan::Plan,
+    world::World,
+};
+use crate::{plan::SECOND, repairs::client, seeds::Seeds};
+
+/// All work must end within this time after the last fault.
+const SETTLING_TIME: Duration = Duration::from_secs(120);
+
+#[test]
+fn decisions_keep_their_promises() {
+    // The plan has its own deploys.
+    let mut faults = Fault::ALL.to_vec();
+    faults.retain(|fault| {
+        !matches!(fault, Fault::Deploy | Fault::Rollback | Fault::Purge | Fault::FailingClaims)
+    });
+    let simulation = Simulation::new().faults(&faults).duration(plan::DURATION).max_faults(5);
+    Seeds::new(0..60, &[0, 1, 6, 9]).run(&simulation, &promises::SITUATIONS, async |site| {
+        scenario(Plan::new(site.seed()), site).await;
+    });
+}
+
+#[test]
+fn unordered_commands_break_the_order() {
+    let unordered = async |site: Site| {
+        scenario(Plan { is_unordered: true, ..Plan::new(site.seed()) }, site).await;
+    };
+    let simulation = Simulation::new().faults(&[]).duration(plan::DURATION).seeds(0..1);
+    let (_, why) = simulation.failures(unordered).pop().expect("a failure");
+    assert!(why.starts_with("the promise 'kept order' is broken"), "{why}");
+}
+
+async fn scenario(plan: Plan, site: Site) {
+    let world = Arc::new(World::new(plan, site));
+    let site = &world.site;
+    for index in 0..world.plan.instances.len() {
+        let world = Arc::clone(&world);
+        site.processes(&format!("bank{index}"), 1, move |process| {
+            bank::supervise(Arc::clone(&world), index, process)
+        });
+    }
+    let mut senders = Vec::new();
+    for index in 0..plan::SENDERS {
+        senders.push(client(&site.client(&format!("web{index}")).await));
+    }
+    let operator = client(&site.client("operator").await);
+    let commands = world.plan.commands.iter().enumerate();
+    let commands = commands.map(|(number, command)| {
+        Box::pin(callers::run(&world, &senders[command.sender], number, command))
+    });
+    let acts = world.plan.acts.iter().map(|act| Box::pin(callers::act(&world, &operator, act)));
+    let end = world.wait_until(world.plan.end());
+    let deadline = async {
+        end.await;
+        site.end_faults().await;
+        site.elapsed() + SETTLING_TIME
+    };
+    let (deadline, ..) = join3(deadline, join_all(commands), join_all(acts)).await;
+    while let Some(why) = promises::unfinished_work(&world).await {
+        assert!(site.elapsed() < deadline, "work does not end: {why}\n{:?}", world.plan);
+        sleep(2 * SECOND).await;
+    }
+    site.check_rows::<Statement<true>>().await;
+    site.check_rows::<Group<true>>().await;
+    promises::judge_end(&world).await;
+    let broken = world.ledger().broken.clone();
+    if let Some((promise, why)) = broken.first() {
+        panic!("the promise '{promise}' is broken: {why}\nall: {broken:#?}\n{:?}", world.plan);
+    }
+}
