@@ -51,6 +51,8 @@ macro_rules! tables {
             async fn project(&self, tx: &mut Transaction<'_, $database>, booked: &Recorded<Booked>) -> Result<(), HandlerError> {
                 let insert = sqlx::query("insert into ledger values ($1, $2)");
                 insert.bind(booked.aggregate_id()).bind(booked.event.0).execute(&mut **tx).await?;
+                // A batch does not fit into one transaction of SQLite.
+                tokio::time::sleep(Duration::from_millis(10)).await;
                 if self.0.swap(false, SeqCst) { Err(HandlerError::transient("once")) } else { Ok(()) }
             }
 

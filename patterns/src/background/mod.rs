@@ -7,7 +7,7 @@ mod backoff;
 mod commit_count;
 mod conflicts;
 pub(crate) mod key_scope;
-pub(crate) mod query_deadline;
+pub(crate) mod query_scope;
 pub(crate) mod stalls;
 pub(crate) mod turn;
 

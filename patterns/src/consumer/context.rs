@@ -2,7 +2,7 @@ use std::{
     fmt,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -48,6 +48,8 @@ struct Inner {
     task_result: Option<TaskResult>,
     /// Whether this run of the handler has a [`Completion`](crate::rpc::Completion).
     is_committing: AtomicBool,
+    /// The sum of the versions of the entities that this run of the handler has tried to save.
+    entity_versions: AtomicU64,
     /// Whether the reply to a query comes from a cache.
     is_cached: AtomicBool,
     pauses: Pauses,
@@ -113,6 +115,7 @@ impl Context {
             key_source: OnceLock::new(),
             task_result: None,
             is_committing: AtomicBool::new(false),
+            entity_versions: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
             pauses: Pauses::default(),
             trace: TraceSlot::default(),
@@ -210,6 +213,15 @@ impl Context {
 
     pub(crate) fn set_committing(&self, is_committing: bool) {
         self.0.is_committing.store(is_committing, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_entity_version(&self, version: u64) {
+        self.0.entity_versions.fetch_add(version, Ordering::Relaxed);
+    }
+
+    /// If the result differs from that after the previous run, other writers have changed an entity in between.
+    pub(crate) fn take_entity_versions(&self) -> u64 {
+        self.0.entity_versions.swap(0, Ordering::Relaxed)
     }
 
     pub(crate) fn is_cached(&self) -> bool {

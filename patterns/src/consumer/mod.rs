@@ -129,7 +129,7 @@ pub(crate) use self::{
     pause::PauseSwitch,
     paused::PausedQueues,
     process::Process,
-    received::{FromStore, Received},
+    received::{FromStore, Received, without_slot},
     request_queue::{RequestQueue, is_about_queue, request_queue},
     runner::Runner,
     running::{Gauge, LoopControl, State},

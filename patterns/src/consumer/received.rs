@@ -6,11 +6,15 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
+    time::Duration,
 };
 
 use futures_util::poll;
-use postrider_core::{DeliveryInfo, Envelope};
-use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use postrider_core::{DeliveryInfo, Envelope, sync::lock};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::store_wait::LastWait;
@@ -41,6 +45,18 @@ impl Received<'_> {
         self.slot.into_iter().for_each(Slot::free);
     }
 
+    /// Lets a handler wait [without its slot](without_slot).
+    pub(crate) async fn lending_slot<F: Future>(&self, handler: F) -> F::Output {
+        let Some(own) = self.slot else { return handler.await };
+        let lent = Slot(Mutex::new(lock(&own.0).take()));
+        LENT.scope(lent, async {
+            let output = handler.await;
+            *lock(&own.0) = LENT.with(|lent| lock(&lent.0).take());
+            output
+        })
+        .await
+    }
+
     /// Runs a wait that does not count as the time of the handler, also if the broker revokes the delivery meanwhile.
     pub(crate) async fn waiting<T>(&self, wait: impl Future<Output = T>) -> T {
         struct Ended<'a>(&'a LastWait);
@@ -61,6 +77,30 @@ impl Received<'_> {
     pub(super) fn set_started(&self) {
         self.has_started.store(true, Ordering::Relaxed);
     }
+}
+
+tokio::task_local! {
+    static LENT: Slot;
+}
+
+/// Lets other messages start during a wait, if the handler has been [lent](Received::lending_slot) its slot.
+pub(crate) async fn without_slot<F: Future>(wait: F) -> F::Output {
+    /// The handlers that have the slots may wait for what this one has just received.
+    const MAX_RETURN_TIME: Duration = Duration::from_secs(1);
+
+    let mut wait = pin!(wait);
+    if let Poll::Ready(output) = poll!(&mut wait) {
+        return output;
+    }
+    let permit = LENT.try_with(|lent| lock(&lent.0).take()).ok().flatten();
+    let Some(slots) = permit.map(|permit| Arc::clone(permit.semaphore())) else {
+        return wait.await;
+    };
+    let output = wait.await;
+    if let Ok(Ok(permit)) = timeout(MAX_RETURN_TIME, slots.acquire_owned()).await {
+        LENT.with(|lent| *lock(&lent.0) = Some(permit));
+    }
+    output
 }
 
 /// A delivery's part of the concurrency limit.

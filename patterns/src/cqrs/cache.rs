@@ -22,7 +22,7 @@ use crate::{
     background::{
         self,
         key_scope::{ERASURE_DELAY, KeyScope},
-        query_deadline,
+        query_scope,
     },
     codec::exact::exact_bytes,
     consumer::Context,
@@ -257,7 +257,7 @@ impl QueryCache {
             Ok(Ok(Arc::new(reply) as Arc<dyn Any + Send + Sync>))
         };
         let gives_up = async {
-            let error = query_deadline::passed(
+            let error = query_scope::deadline_passed(
                 "another query has not loaded the answer before the deadline",
             )
             .await;

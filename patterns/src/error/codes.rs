@@ -19,7 +19,7 @@ pub const UNKNOWN_TASK: &str = "UNKNOWN_TASK";
 pub const UNKNOWN_EVENT: &str = "UNKNOWN_EVENT";
 /// No handler reads the [version](crate::version) of a message.
 pub const UNKNOWN_VERSION: &str = "UNKNOWN_VERSION";
-/// The entity of a command has an event that this release cannot decode. The handler did not run.
+/// A command or query needs an event that this release cannot decode. It has had no effect.
 pub const UNREADABLE_ENTITY: &str = "UNREADABLE_ENTITY";
 /// No rule of a router matches the message.
 pub const NO_ROUTE: &str = "NO_ROUTE";

@@ -254,7 +254,7 @@ impl HandlerError {
     /// Tells the refusal of this command from one that its handler has passed on.
     pub(crate) fn unreadable_entity_prefix(command: &str) -> String {
         format!(
-            "'{command}' was not handled, because this release cannot load the entity. Has a newer one recorded an event?"
+            "'{command}' was not handled, because this release cannot read an event. Has a newer one recorded it?"
         )
     }
 

@@ -12,12 +12,13 @@ use crate::{
     consumer::Context,
     error::{ErrorClass, HandlerError},
     message::headers,
+    store::EventQuery,
 };
 
-/// A command in a line waits for another release for this fraction of its age, within these limits.
+/// A command in a line waits for another release for this fraction of the time in which its entity has stood still, within these limits.
 const WAIT_DIVISOR: u32 = 10;
-const MIN_WAIT: Duration = Duration::from_millis(500);
-const MAX_WAIT: Duration = Duration::from_secs(30);
+const MIN_WAIT: Duration = Duration::from_millis(10);
+const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// For the crate `postrider`: the end of one run of a handler.
 #[derive(Debug)]
@@ -71,8 +72,10 @@ impl<A: Aggregate> Repository<A> {
         let mut conflicts = Conflicts::new();
         let mut last_version = None;
         loop {
-            let entity =
-                self.load(&id).await.map_err(|error| unreadable(command_type, context, error))?;
+            let entity = match self.load(&id).await {
+                Ok(entity) => entity,
+                Err(error) => return Err(self.refusal(command_type, context, &id, error).await?),
+            };
             // Another writer has made progress. Any other conflict may be permanent.
             if last_version.replace(entity.version()) != Some(entity.version()) {
                 conflicts.extend();
@@ -87,6 +90,33 @@ impl<A: Aggregate> Repository<A> {
             while_wanted(context, sleep(delay)).await?;
         }
     }
+
+    /// Leaves the command to another release if this one cannot decode an event.
+    async fn refusal(
+        &self,
+        command_type: &str,
+        context: &Context,
+        id: &str,
+        error: Error,
+    ) -> Result<HandlerError, Error> {
+        if error.kind() != ErrorKind::Invalid || error.operation() != "load" {
+            return Err(error);
+        }
+        tracing::warn!(command_type, error = %Escaped(&error), "command not handled, because its entity cannot be loaded");
+        let refusal = HandlerError::unreadable_entity(command_type, &error);
+        let message = context.message();
+        // As a dead letter, it would let the later commands of its line pass.
+        if message.headers.get(headers::LINE).is_none() {
+            return Ok(refusal);
+        }
+        let newest =
+            self.store.events(&EventQuery::stream(A::stream(id), 1).newest_first()).await?.pop();
+        let since = newest.map(|event| event.time).max(message.timestamp);
+        let standstill = since
+            .and_then(|since| (context.env().timestamp() - since).to_std().ok())
+            .unwrap_or_default();
+        Ok(refusal.postponed_by((standstill / WAIT_DIVISOR).clamp(MIN_WAIT, MAX_WAIT)))
+    }
 }
 
 async fn while_wanted<F: Future>(context: &Context, waiting: F) -> Result<F::Output, HandlerError> {
@@ -96,20 +126,4 @@ async fn while_wanted<F: Future>(context: &Context, waiting: F) -> Result<F::Out
         let class = if is_late { ErrorClass::DeadlineExceeded } else { ErrorClass::Cancelled };
         HandlerError::new(class, "the command was not handled, because it was still waiting for other commands of its entity")
     })
-}
-
-/// Leaves the command to another release if this one cannot decode an event.
-fn unreadable(command_type: &str, context: &Context, error: Error) -> HandlerError {
-    if error.kind() != ErrorKind::Invalid || error.operation() != "load" {
-        return error.into();
-    }
-    tracing::warn!(command_type, error = %Escaped(&error), "command not handled, because its entity cannot be loaded");
-    let refusal = HandlerError::unreadable_entity(command_type, &error);
-    let message = context.message();
-    // As a dead letter, it would let the later commands of its line pass.
-    if message.headers.get(headers::LINE).is_none() {
-        return refusal;
-    }
-    let age = message.timestamp.and_then(|sent| (context.env().timestamp() - sent).to_std().ok());
-    refusal.postponed_by((age.unwrap_or_default() / WAIT_DIVISOR).clamp(MIN_WAIT, MAX_WAIT))
 }

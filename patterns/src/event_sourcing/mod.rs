@@ -84,4 +84,7 @@ pub use self::{
     view::View,
 };
 #[doc(hidden)]
-pub use self::{commands::Attempt, projection::Input};
+pub use self::{
+    commands::Attempt,
+    projection::{Input, Inputs},
+};

@@ -5,7 +5,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use futures_util::future::try_join_all;
-use postrider_core::Result;
+use postrider_core::{ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
@@ -15,7 +15,7 @@ use crate::{
     consumer::Context,
     message::derived_id,
     store::{
-        Changes, EventQuery, EventRecord, ItemChange, ItemQuery, Store, decode, encode,
+        Changes, EventQuery, EventRecord, Expected, ItemChange, ItemQuery, Store, decode, encode,
         kinds::EVENT_ORIGIN, visit_items,
     },
 };
@@ -80,7 +80,7 @@ impl Origin {
         let query = ItemQuery::new(EVENT_ORIGIN, 0).with_prefix(key_prefix(stream));
         visit_items(store, query, |item| {
             let event_id = decode::<Record<'_>>(&item.data).ok().map(|record| record.event_id);
-            deletions.push(Deletion { key: item.key, event_id });
+            deletions.push(Deletion { key: item.key, version: item.version, event_id });
         })
         .await?;
         Ok(deletions)
@@ -95,7 +95,15 @@ impl Origin {
             // The ID of the entity may be in use again.
             if store.events(&query).await?.pop().is_none_or(|event| Some(event.id) != rest.event_id)
             {
-                store.commit(Changes::new().item(rest.into())).await?;
+                let unchanged = Expected::Version(rest.version);
+                match store
+                    .commit(Changes::new().item(ItemChange::from(rest).expect(unchanged)))
+                    .await
+                {
+                    // It is that of a new event now.
+                    Err(error) if error.kind() == ErrorKind::Conflict => {}
+                    deleted => deleted?,
+                }
             }
         }
         Ok(())
@@ -105,6 +113,7 @@ impl Origin {
 /// A stored origin, without its contents.
 pub(super) struct Deletion {
     key: String,
+    version: u64,
     event_id: Option<Uuid>,
 }
 

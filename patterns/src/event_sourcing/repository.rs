@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     background::Conflicts,
-    consumer::Context,
+    consumer::{Context, without_slot},
     error::HandlerError,
     store::{Changes, EventQuery, EventRecord, Store, kinds::SNAPSHOT},
     version::Tolerance,
@@ -236,7 +236,8 @@ impl<A: Aggregate> Repository<A> {
     }
 
     pub(super) async fn take_turn(&self, id: &str) -> StreamLock {
-        StreamLock::acquire(&self.store, A::stream(id)).await
+        // Otherwise the commands for one busy entity would delay all others.
+        without_slot(StreamLock::acquire(&self.store, A::stream(id))).await
     }
 
     pub(super) async fn save_with_reply<T: Serialize>(
@@ -289,11 +290,14 @@ impl<A: Aggregate> Repository<A> {
     }
 
     fn changes_caused_by(&self, entity: &Entity<A>, cause: Option<&Context>) -> Result<Changes> {
+        let cause = cause.or(self.author.as_ref().and_then(|author| author.cause.as_ref()));
+        if let Some(cause) = cause.filter(|_| self.author.is_some()) {
+            cause.note_entity_version(entity.saved_version());
+        }
         let records = entity.records()?;
         if records.is_empty() {
             return Ok(Changes::new().expect_stream(A::stream(entity.id()), entity.version()));
         }
-        let cause = cause.or(self.author.as_ref().and_then(|author| author.cause.as_ref()));
         let new = NewEvents { entity, records: &records, cause };
         let origins = self.author.iter().map(|author| author.origins(&records, cause));
         let effects = self.effects.iter().map(|effect| effect(&new)).chain(origins);

@@ -8,7 +8,7 @@ use super::{
     projection::{Checkpoint, Projection, batch},
 };
 use crate::{
-    background::{Backoff, query_deadline},
+    background::{Backoff, query_scope},
     codec::{Codec, Limits, from_json_slice},
     error::HandlerError,
     store::{EventQuery, Expected, Item, ItemChange, ItemQuery, Store, kinds::VIEW},
@@ -194,7 +194,7 @@ impl<R: Serialize + DeserializeOwned> View<R> {
         tokio::select! {
             biased;
             reached = self.reach(position) => reached,
-            error = query_deadline::passed("the projection has not reached the position before the deadline") => {
+            error = query_scope::deadline_passed("the projection has not reached the position before the deadline") => {
                 Err(error.with_context("position", position.to_string()).with_context("view", &*self.name))
             }
         }

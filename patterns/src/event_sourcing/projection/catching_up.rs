@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use chrono::TimeDelta;
 use postrider_core::{Env, Error, ErrorKind, Result};
 use tokio::time::{sleep, timeout};
 
-use super::{Checkpoint, Definition, Projection, ProjectionStatus, newest_position};
+use super::{
+    Checkpoint, Definition, Projection, ProjectionFailure, ProjectionStatus, newest_position,
+};
 use crate::{
-    background::{Backoff, query_deadline},
+    background::{Backoff, query_scope},
     consumer::Context,
     store::Store,
 };
@@ -17,6 +20,13 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 
 /// The part of a wait that is left for finding its cause.
 const MAX_DIAGNOSIS: Duration = Duration::from_millis(500);
+
+/// When a read looks for a failure of its projection.
+const FIRST_CHECK: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A read waits for a failing projection only if its failure is newer. Until then, another instance may take over.
+const MAX_FAILURE_AGE: TimeDelta = TimeDelta::seconds(10);
 
 const START_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -37,15 +47,20 @@ impl Projection {
         if is_reached().await? {
             return Ok(());
         }
-        let remaining = cause.and_then(Context::time_to_reply).or_else(query_deadline::remaining);
+        let remaining = cause.and_then(Context::time_to_reply).or_else(query_scope::remaining);
         let diagnosis =
             remaining.map_or(MAX_DIAGNOSIS, |remaining| MAX_DIAGNOSIS.min(remaining / 10));
         let waiting = async {
             let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
+            let mut next_check = Env::system().deadline(FIRST_CHECK);
             loop {
                 backoff.wait().await;
                 if is_reached().await? {
                     return Ok(());
+                }
+                if Env::system().now() >= next_check {
+                    check_moves(store, name).await?;
+                    next_check = Env::system().deadline(CHECK_INTERVAL);
                 }
             }
         };
@@ -89,6 +104,35 @@ impl Projection {
     }
 }
 
+/// Fails if waiting for the projection is in vain.
+async fn check_moves(store: &Arc<dyn Store>, name: &str) -> Result<()> {
+    if ProjectionFailure::read(&**store, name).await?.is_none() {
+        return Ok(());
+    }
+    let Some(failure) = Projection::status(store, name).await?.and_then(|status| status.failure)
+    else {
+        return Ok(());
+    };
+    let definitions = Definition::read_all(&**store).await?;
+    let has_other_version = match definitions.get(name) {
+        Some(definition) => running_version(store, name, definition, &definitions).await?.is_some(),
+        None => false,
+    };
+    if !has_other_version && failure.last_at - failure.since < MAX_FAILURE_AGE {
+        return Ok(());
+    }
+    let error = Error::new(
+        ErrorKind::Unavailable,
+        "query",
+        format!("the projection cannot catch up, because it {failure}"),
+    );
+    let error = error.with_context("projection", name).with_outage_mark(false);
+    if has_other_version {
+        query_scope::leave_to_others(&error);
+    }
+    Err(error)
+}
+
 struct Takeover {
     store: Arc<dyn Store>,
     name: String,
@@ -105,7 +149,11 @@ impl Takeover {
 
     async fn is_ready(&mut self) -> Result<bool> {
         let definitions = Definition::read_all(&*self.store).await?;
-        let Some(is_upgrade) = self.running_version(&definitions).await? else { return Ok(true) };
+        let Some(is_upgrade) =
+            running_version(&self.store, &self.name, &self.definition, &definitions).await?
+        else {
+            return Ok(true);
+        };
         let status = Projection::status(&self.store, &self.name).await?;
         let position = status.as_ref().map_or(0, |status| status.position);
         let now = Env::system().now();
@@ -144,30 +192,28 @@ impl Takeover {
             format!("the projection cannot replace the running version, because it {failure}");
         Err(Error::new(ErrorKind::Invalid, "start", why).with_context("projection", &*self.name))
     }
+}
 
-    /// Returns whether an older version runs, or else a newer one. `None` if no other version runs.
-    async fn running_version(
-        &self,
-        definitions: &BTreeMap<String, Definition>,
-    ) -> Result<Option<bool>> {
-        let mut found = None;
-        let undefined =
-            self.definition.family.iter().filter(|name| !definitions.contains_key(*name));
-        let others: Vec<_> =
-            definitions.keys().chain(undefined).filter(|name| **name != self.name).collect();
-        for name in others {
-            let other = definitions.get(name);
-            let is_older = self.definition.succeeds(name, other);
-            let is_newer =
-                other.is_some_and(|other| other.succeeds(&self.name, Some(&self.definition)));
-            if (is_older || is_newer)
-                && Projection::status(&self.store, name)
-                    .await?
-                    .is_some_and(|status| status.has_instances)
-            {
-                found = found.max(Some(is_older));
-            }
+/// Returns whether an older version of a projection runs, or else a newer one. `None` if no other version runs.
+async fn running_version(
+    store: &Arc<dyn Store>,
+    own_name: &str,
+    own: &Definition,
+    definitions: &BTreeMap<String, Definition>,
+) -> Result<Option<bool>> {
+    let mut found = None;
+    let undefined = own.family.iter().filter(|name| !definitions.contains_key(*name));
+    let others: Vec<_> =
+        definitions.keys().chain(undefined).filter(|name| *name != own_name).collect();
+    for name in others {
+        let other = definitions.get(name);
+        let is_older = own.succeeds(name, other);
+        let is_newer = other.is_some_and(|other| other.succeeds(own_name, Some(own)));
+        if (is_older || is_newer)
+            && Projection::status(store, name).await?.is_some_and(|status| status.has_instances)
+        {
+            found = found.max(Some(is_older));
         }
-        Ok(found)
     }
+    Ok(found)
 }

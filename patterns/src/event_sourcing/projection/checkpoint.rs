@@ -49,6 +49,12 @@ impl Checkpoint {
         Changes::new().item(item.expect(self.expected))
     }
 
+    /// Gives the changes of [`move_to`](Self::move_to) an earlier position.
+    pub(super) fn shorten(changes: &mut Changes, position: u64) {
+        let checkpoints = changes.items.iter_mut().filter(|item| item.kind == PROJECTION);
+        checkpoints.for_each(|item| item.data = Some(position.to_string().into()));
+    }
+
     /// Returns the changes that delete the checkpoint, unless it has changed since it was read.
     pub(super) fn removal(self, projection: &str) -> Changes {
         Changes::new().item(ItemChange::delete(PROJECTION, projection).expect(self.expected))

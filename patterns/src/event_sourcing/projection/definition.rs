@@ -68,7 +68,7 @@ impl Definition {
     /// # Errors
     ///
     /// [`ErrorKind::Mismatch`] if the stored rows were computed for another one.
-    pub(super) async fn check(&self, store: &dyn Store, projection: &str) -> Result<bool> {
+    pub(crate) async fn check(&self, store: &dyn Store, projection: &str) -> Result<bool> {
         let Some(item) = store.item(PROJECTION_DEFINITION, projection).await? else {
             return Ok(false);
         };
@@ -90,7 +90,9 @@ impl Definition {
         let why = format!(
             "{difference}; {change}, or delete the projection with `postrider projections remove`"
         );
-        Err(Error::new(ErrorKind::Mismatch, "start", why).with_context("projection", projection))
+        Err(Error::new(ErrorKind::Mismatch, "project", why)
+            .with_context("projection", projection)
+            .with_outage_mark(false))
     }
 
     /// Call it before any event is read, so that each later erasure knows the projection.

@@ -1,15 +1,18 @@
 //! Projections that receive all events of one type of entity, and its erasures.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use postrider_core::Result;
 
-use super::{Call, Definition, Output, Projection, erasures};
+use super::{Call, Checkpoint, Definition, Output, Projection, erasures};
 use crate::{
     error::HandlerError,
     event_sourcing::{Aggregate, Recorded, aggregate::stream_prefix, recorded::decode},
     pubsub::all_types,
-    store::{Changes, Store},
+    store::{Changes, ItemChange, Store, kinds::ERASURE},
     version::Tolerance,
 };
 
@@ -25,14 +28,59 @@ pub enum Input<E> {
     Erasure(String),
 }
 
+/// For the crate `postrider`: a batch. Its handler may stop after any event or erasure.
+#[derive(Debug)]
+pub struct Inputs<E> {
+    rest: VecDeque<Waiting<E>>,
+    /// With the checkpoint after the whole batch.
+    changes: Changes,
+    has_erasure: bool,
+}
+
+#[derive(Debug)]
+struct Waiting<E> {
+    input: Input<E>,
+    position: u64,
+    notice: Option<ItemChange>,
+}
+
+impl<E> Iterator for Inputs<E> {
+    type Item = Input<E>;
+
+    fn next(&mut self) -> Option<Input<E>> {
+        let Waiting { input, notice, .. } = self.rest.pop_front()?;
+        self.has_erasure |= notice.is_some();
+        self.changes.items.extend(notice);
+        Some(input)
+    }
+}
+
+impl<E> Inputs<E> {
+    /// Returns changes with which the store overwrites what it has deleted, if an erasure was taken. SQLite then also empties its log.
+    #[must_use]
+    pub fn overwriting(&self) -> Changes {
+        // No stream has this name.
+        if self.has_erasure { Changes::new().erase_stream(ERASURE) } else { Changes::new() }
+    }
+
+    /// Returns the changes that must be committed together with the effects of the inputs that were taken.
+    #[must_use]
+    pub fn into_changes(mut self) -> Changes {
+        if let Some(next) = self.rest.front() {
+            Checkpoint::shorten(&mut self.changes, next.position.saturating_sub(1));
+        }
+        self.changes
+    }
+}
+
 impl Projection {
-    /// For `ServiceBuilder::tables`. The handler must commit the changes together with its effects.
+    /// For `ServiceBuilder::tables`.
     #[doc(hidden)]
     pub fn of_tables<A, F>(
         name: &str,
         replaces: Option<&str>,
         store: &Arc<dyn Store>,
-        handler: impl Fn(Vec<Input<A::Event>>, Changes) -> F + Send + Sync + 'static,
+        handler: impl Fn(Inputs<A::Event>) -> F + Send + Sync + 'static,
     ) -> Result<Self>
     where
         A: Aggregate,
@@ -53,7 +101,7 @@ impl Projection {
         name: &str,
         definition: Definition,
         store: &Arc<dyn Store>,
-        handler: impl Fn(Vec<Input<A::Event>>, Changes) -> F + Send + Sync + 'static,
+        handler: impl Fn(Inputs<A::Event>) -> F + Send + Sync + 'static,
     ) -> Self
     where
         A: Aggregate,
@@ -66,28 +114,35 @@ impl Projection {
         let strict = Arc::new(Tolerance::of_entities(true));
         let shared = Arc::new((name.to_owned(), definition, Arc::clone(store), strict, handler));
         projection.handler = Some(Arc::new(move |call, _tolerance| {
-            let Call { events, mut changes, is_first } = call;
+            let Call { events, changes, is_first } = call;
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (name, definition, store, strict, handler) = &*shared;
-                let mut inputs = Vec::from_iter(is_first.then_some(Input::Clear));
+                let mut rest = VecDeque::from_iter(is_first.then_some(Waiting {
+                    input: Input::Clear,
+                    position: 0,
+                    notice: None,
+                }));
                 for stored in events {
+                    let position = stored.position;
                     if definition.follows(&stored.stream) {
-                        inputs.push(Input::Event(Recorded {
-                            event: decode(&stored, strict)?,
-                            stored,
-                        }));
-                    } else if let Some((id, deletion)) =
+                        let input =
+                            Input::Event(Recorded { event: decode(&stored, strict)?, stored });
+                        rest.push_back(Waiting { input, position, notice: None });
+                    } else if let Some((id, notice)) =
                         erasures::take(&**store, name, &stored).await?
                     {
-                        inputs.push(Input::Erasure(id));
-                        changes = changes.item(deletion);
+                        rest.push_back(Waiting {
+                            input: Input::Erasure(id),
+                            position,
+                            notice: Some(notice),
+                        });
                     }
                 }
-                if inputs.is_empty() {
+                if rest.is_empty() {
                     return Ok(store.commit(changes).await?);
                 }
-                handler(inputs, changes).await
+                handler(Inputs { rest, changes, has_erasure: false }).await
             })
         }));
         projection

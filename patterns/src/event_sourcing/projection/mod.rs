@@ -40,7 +40,11 @@ pub(super) use self::{
     definition::{Definition, Output},
     rebuild::mark_rebuild,
 };
-pub use self::{entities::Input, failure::ProjectionFailure, status::ProjectionStatus};
+pub use self::{
+    entities::{Input, Inputs},
+    failure::ProjectionFailure,
+    status::ProjectionStatus,
+};
 use self::{instances::Instance, task::ProjectionTask};
 
 /// The time after which another process takes over from one that has crashed. With the pause between its attempts, it is

@@ -251,6 +251,7 @@ impl ProjectionTask {
                 changes = changes.item(changed.put(&self.name)?);
                 history = changed;
             }
+            let positions: Vec<_> = events.iter().map(|event| event.position).collect();
             let mut views = BTreeSet::new();
             let Some(handled) = keys
                 .run(self.handle(Call { events, changes, is_first }, &mut views))
@@ -259,7 +260,13 @@ impl ProjectionTask {
             else {
                 return Ok(Progress::Handled);
             };
-            self.count(count, if handled.is_ok() { Count::Acked } else { Count::Retried });
+            match &handled {
+                Ok(stored) => self.count(
+                    positions.partition_point(|position| *position <= stored.position),
+                    Count::Acked,
+                ),
+                Err(_) => self.count(count, Count::Retried),
+            }
             checkpoint = checkpoint.moved_to(last.position);
             match handled {
                 Ok(stored) if stored == checkpoint => {
@@ -400,7 +407,8 @@ impl ProjectionTask {
         handled?;
         *views = written;
         let checkpoint = self.read_checkpoint().await?;
-        if checkpoint.position < position {
+        // A projection of entities may commit a part of its batch.
+        if checkpoint.position < position && self.instance.definition.is_none() {
             let reason = "the handler has not committed the checkpoint; commit it together with the effects, in the \
                           store of the projection";
             return Err(HandlerError::internal(reason));

@@ -8,14 +8,12 @@ use std::{
 use futures_util::future::try_join_all;
 use postrider_core::{Error, Result};
 
-use super::{EventOf, StoredRow, ViewRow, projection_name};
+use super::{EventOf, StoredRow, ViewRow, definition, projection_name};
 use crate::{
-    codec::field_names,
     error::HandlerError,
     event_sourcing::{
         Aggregate, Projection, View,
-        aggregate::stream_prefix,
-        projection::{Definition, Input, Output},
+        projection::{Input, Inputs},
     },
     message::derived_id,
     store::{Changes, ItemChange, ItemQuery, Store, kinds::CONTRIBUTION, visit_items},
@@ -35,29 +33,23 @@ impl Projection {
     ///
     /// [`Invalid`](postrider_core::ErrorKind::Invalid) unless [`Aggregate::stream`] returns a fixed text, followed by the ID.
     pub fn of_rows<R: ViewRow>(store: &Arc<dyn Store>) -> Result<Self> {
-        let definition = Definition {
-            streams: stream_prefix::<R::Entity>()?,
-            output: if R::KEY.is_shared() { Output::SharedRows } else { Output::OwnRows },
-            fields: field_names::<R>().iter().copied().map(str::to_owned).collect(),
-            family: Some(R::NAME.to_owned()),
-            version: R::VERSION,
-        };
+        let definition = definition::<R>()?;
         let own_store = Arc::clone(store);
-        let handler = move |inputs, changes| fold::<R>(Arc::clone(&own_store), inputs, changes);
+        let handler = move |inputs| fold::<R>(Arc::clone(&own_store), inputs);
         Ok(Self::of_entities::<R::Entity, _>(&projection_name::<R>(), definition, store, handler))
     }
 }
 
 async fn fold<R: ViewRow>(
     store: Arc<dyn Store>,
-    inputs: Vec<Input<<R::Entity as Aggregate>::Event>>,
-    mut changes: Changes,
+    mut inputs: Inputs<<R::Entity as Aggregate>::Event>,
 ) -> Result<(), HandlerError> {
     let name = projection_name::<R>();
     let contributions = format!("{CONTRIBUTION}{name}");
     let mut rows = BTreeMap::<String, Vec<Step<R>>>::new();
     let mut contributed = BTreeSet::new();
-    for input in inputs {
+    let mut changes = Changes::new();
+    for input in &mut inputs {
         match input {
             // A rebuild has deleted the rows.
             Input::Clear => {}
@@ -92,7 +84,7 @@ async fn fold<R: ViewRow>(
     changes.items.extend(
         contributed.into_iter().map(|(item, key)| ItemChange::put(&*contributions, item, key)),
     );
-    Ok(store.commit(changes).await?)
+    Ok(store.commit(inputs.overwriting().and(inputs.into_changes()).and(changes)).await?)
 }
 
 async fn change<R: ViewRow>(

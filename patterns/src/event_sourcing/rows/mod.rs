@@ -5,11 +5,17 @@ mod reader;
 
 use std::fmt;
 
+use postrider_core::Result;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
 pub use self::reader::Rows;
-use super::{Aggregate, Recorded};
+use super::{
+    Aggregate, Recorded,
+    aggregate::stream_prefix,
+    projection::{Definition, Output},
+};
+use crate::codec::field_names;
 
 /// An event of the entities of a row.
 type EventOf<R> = Recorded<<<R as ViewRow>::Entity as Aggregate>::Event>;
@@ -139,4 +145,14 @@ struct StoredRow<R> {
 
 fn projection_name<R: ViewRow>() -> String {
     format!("{}.v{}", R::NAME, R::VERSION)
+}
+
+fn definition<R: ViewRow>() -> Result<Definition> {
+    Ok(Definition {
+        streams: stream_prefix::<R::Entity>()?,
+        output: if R::KEY.is_shared() { Output::SharedRows } else { Output::OwnRows },
+        fields: field_names::<R>().iter().copied().map(str::to_owned).collect(),
+        family: Some(R::NAME.to_owned()),
+        version: R::VERSION,
+    })
 }

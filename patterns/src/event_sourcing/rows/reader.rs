@@ -2,8 +2,9 @@ use std::{fmt, sync::Arc};
 
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::{StoredRow, ViewRow, projection_name};
+use super::{StoredRow, ViewRow, definition, projection_name};
 use crate::{
+    background::query_scope,
     consumer::{Context, catch_panic},
     event_sourcing::{
         Aggregate, Page, Projection, Recorded, View, projection::Checkpoint, recorded::decode,
@@ -18,12 +19,17 @@ use crate::{
 /// Each read includes all events that were stored before it, so it includes the caller's own commands. For that, lists and
 /// shared rows wait until the projection has [caught up](Self::caught_up). They are never incomplete, even during a rebuild.
 ///
-/// All methods are cancellation safe.
+/// All methods are cancellation safe. Reads fail with [`ErrorKind::Mismatch`] if the stored rows have other fields than `R`.
 pub struct Rows<R: ViewRow> {
     name: Arc<str>,
     store: Arc<dyn Store>,
     view: View<StoredRow<R>>,
     cause: Option<Context>,
+}
+
+struct Folded<R> {
+    row: Option<R>,
+    has_ignored: bool,
 }
 
 /// The position of an event that cannot be applied to a row, and the cause.
@@ -68,26 +74,44 @@ impl<R: ViewRow> Rows<R> {
         if R::KEY.is_shared() {
             return Ok(self.complete(|| self.view.get(key)).await?.map(|stored| stored.row));
         }
-        let mut passed = 0;
+        let read_state = async || {
+            let store = &*self.store;
+            let (checkpoint, rebuild) = tokio::try_join!(
+                Checkpoint::read(store, &self.name),
+                store.item(LAST_REBUILD, "")
+            )?;
+            Result::Ok((checkpoint.position, rebuild))
+        };
+        let (mut before, ()) = tokio::try_join!(read_state(), self.check_definition())?;
         loop {
-            let folded = self.fold(key, passed).await?;
-            let position = match (&folded, passed) {
-                (Ok(_), 0) => 0,
-                _ => Checkpoint::read(&*self.store, &self.name).await?.position,
+            let folded = match self.fold(key, before.0).await? {
+                Ok(Folded { row, has_ignored: false }) => return Ok(row),
+                folded => folded,
             };
+            let after = read_state().await?;
             match folded {
-                Ok(row) if position >= passed => return Ok(row),
-                // A rebuild has begun.
-                Ok(_) => passed = 0,
-                // An operator has skipped the event, or another release has applied it.
-                Err(Obstacle(event, _)) if position >= event => passed = position,
-                Err(Obstacle(_, error)) => return Err(error),
+                // Otherwise a rebuild may have deleted the row that had the ignored events.
+                Ok(Folded { row, .. }) if after.0 >= before.0 && after.1 == before.1 => {
+                    return Ok(row);
+                }
+                Err(Obstacle(position, error)) if after.0 < position => {
+                    query_scope::leave_to_others(&error);
+                    return Err(error);
+                }
+                _ => before = after,
             }
         }
     }
 
-    /// Applies the events that the stored row of an entity lacks, except those up to the position `passed`.
-    async fn fold(&self, id: &str, passed: u64) -> Result<Result<Option<R>, Obstacle>> {
+    /// A process that only reads would otherwise decode old rows as a changed type.
+    async fn check_definition(&self) -> Result<()> {
+        let checked = definition::<R>()?.check(&*self.store, &self.name).await;
+        checked.map(drop)
+    }
+
+    /// Applies the events that the stored row of an entity lacks. It ignores those up to the checkpoint `passed`: they have deleted
+    /// the row, or an operator has skipped them.
+    async fn fold(&self, id: &str, passed: u64) -> Result<Result<Folded<R>, Obstacle>> {
         let stream = R::Entity::stream(id);
         let events_after = async |version| {
             self.store.events(&EventQuery::stream(&*stream, PAGE).with_after(version)).await
@@ -104,17 +128,22 @@ impl<R: ViewRow> Rows<R> {
         if row.is_none() {
             page = events_after(0).await?;
         }
+        let mut has_ignored = false;
         let strict = Arc::new(Tolerance::of_entities(true));
         loop {
             let last = page.get(PAGE - 1).map(|event| event.version);
-            for event in page.into_iter().skip(known).filter(|event| event.position > passed) {
+            for event in page.into_iter().skip(known) {
                 let position = event.position;
+                if position <= passed {
+                    has_ignored = true;
+                    continue;
+                }
                 match self.apply(row, event, &strict).await {
                     Ok(next) => row = next,
                     Err(error) => return Ok(Err(Obstacle(position, error))),
                 }
             }
-            let Some(last) = last else { return Ok(Ok(row)) };
+            let Some(last) = last else { return Ok(Ok(Folded { row, has_ignored })) };
             page = events_after(last).await?;
             known = 0;
         }
@@ -180,7 +209,9 @@ impl<R: ViewRow> Rows<R> {
     /// # Errors
     ///
     /// - [`ErrorKind::TimedOut`] shortly before the deadline of the request that is being handled, and otherwise after 30 seconds.
-    ///   The error says whether the projection is stopped, fails or lags.
+    ///   The error says whether the projection is stopped or lags.
+    /// - [`ErrorKind::Unavailable`] at once if the projection keeps failing on an event. If another version runs, a query that fails
+    ///   with this error is sent to other instances for 5 seconds.
     /// - the errors of the store
     pub async fn caught_up(&self) -> Result<()> {
         Projection::caught_up(&self.store, &self.name, self.cause.as_ref()).await
@@ -188,7 +219,8 @@ impl<R: ViewRow> Rows<R> {
 
     /// Reads when the projection has caught up, and again if a rebuild may have deleted rows in between.
     async fn complete<T, F: Future<Output = Result<T>>>(&self, read: impl Fn() -> F) -> Result<T> {
-        let mut before = self.store.item(LAST_REBUILD, "").await?;
+        let (mut before, ()) =
+            tokio::try_join!(self.store.item(LAST_REBUILD, ""), self.check_definition())?;
         loop {
             self.caught_up().await?;
             let rows = read().await?;

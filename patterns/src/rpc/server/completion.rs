@@ -1,4 +1,4 @@
-use std::fmt;
+use std::{fmt, mem};
 
 use postrider_core::Headers;
 use serde::Serialize;
@@ -81,7 +81,7 @@ impl Context {
     ///
     /// The commit fails with a conflict if another message has changed the same items first, or if another process has
     /// taken over the message. If the handler of a request returns this error, it runs again, until the deadline of the
-    /// request and for at most 5 seconds. To events and tasks, the retry policy applies.
+    /// request. It gives up after 5 seconds, unless an entity of `Postrider::entities` keeps changing. To events and tasks, the retry policy applies.
     ///
     /// While the store is unavailable, the handlers of events and tasks wait here, and their timeout is paused. Requests fail
     /// at once.
@@ -179,6 +179,7 @@ where
 {
     let mut conflicts = Conflicts::new();
     let mut last_conflict = None;
+    let mut last_versions = 0;
     let key = match context.key_source() {
         Some(KeySource::Durable(key)) => context.idempotency_key().map(|_| key),
         _ => None,
@@ -201,6 +202,11 @@ where
             return outcome;
         }
         context.check_claim().await?;
+        // Such a conflict is not permanent.
+        let versions = context.take_entity_versions();
+        if mem::replace(&mut last_versions, versions) != versions && context.deadline().is_some() {
+            conflicts.extend();
+        }
         let is_in_time = |delay: &_| context.time_to_reply().is_none_or(|time| time > *delay);
         let Some(delay) = conflicts.next_delay(context.env()).filter(is_in_time) else {
             return outcome;

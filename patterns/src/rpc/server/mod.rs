@@ -46,6 +46,9 @@ use crate::{
 
 const CONTROL_PREFETCH: u16 = 1_000;
 
+/// Commands for other entities can pass this many that wait for a busy one. More would leave other instances without work.
+const ENTITY_PREFETCH: u16 = 256;
+
 pub(crate) const MAX_WAITING: u64 = 10_000;
 
 /// Handles requests to a service. Several servers share the requests of their service.
@@ -113,7 +116,7 @@ impl RpcServer {
     }
 
     /// Adds the method of a typed request. Each [version](crate::version) can have its own.
-    pub fn method<R, F, Fut>(self, handler: F) -> Self
+    pub fn method<R, F, Fut>(mut self, handler: F) -> Self
     where
         R: Request,
         F: Fn(R, Context) -> Fut + Send + Sync + 'static,
@@ -122,6 +125,9 @@ impl RpcServer {
         let versions = Versions::of_request();
         let mut accepts = Accepts::of(versions);
         accepts.has_entity = R::ENTITY_TYPE.is_some();
+        if accepts.has_entity {
+            self.settings.min_default_prefetch = ENTITY_PREFETCH;
+        }
         self.add(accepts, Method::unary(versions, handler))
     }
 
@@ -230,14 +236,15 @@ impl RpcServer {
 
     /// Sets how many requests are handled concurrently. Default: 16.
     ///
-    /// Above 1, a request no longer counts while a reply of up to 64 KiB waits for its confirm.
+    /// Above 1, a request no longer counts while a reply of up to 64 KiB waits for its confirm. Nor does a command while it
+    /// waits for other commands of its [entity](Request::ENTITY_TYPE).
     pub fn concurrency(mut self, requests: usize) -> Self {
         self.settings.concurrency = requests;
         self
     }
 
     /// Sets the maximum number of unacknowledged requests. Default: three times the concurrency, at
-    /// most 1,000.
+    /// most 1,000. With commands to [entities](Request::ENTITY_TYPE), it is at least 256.
     pub fn prefetch(mut self, requests: u16) -> Self {
         self.settings.prefetch = Some(requests);
         self

@@ -16,7 +16,7 @@ use super::{
     stream_sender::{StreamOutcome, StreamSender},
 };
 use crate::{
-    background::query_deadline,
+    background::query_scope,
     codec::{Body, Codec, CodecError},
     consumer::{
         AttemptTimer, Context, Count, Disposition, Format, KeySource, MiddlewareStack, Process,
@@ -425,7 +425,16 @@ impl Run<'_> {
         let run = || catch_panic(async { handler(format, self.context.clone()).await });
         let is_query = matches!(self.server.replies.bus, Some(Bus::Queries));
         let remaining = is_query.then(|| self.context.remaining()).flatten();
-        query_deadline::within(remaining, retry_conflicts(self.context, run)).await
+        if self.accepts.has_entity {
+            // Boxed, because this future is part of that of each request.
+            return Box::pin(self.received.lending_slot(retry_conflicts(self.context, run))).await;
+        }
+        match query_scope::run(remaining, retry_conflicts(self.context, run)).await {
+            (Err(_), Some(cause)) if is_query => {
+                Err(HandlerError::unreadable_entity(self.request.method, &cause))
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     async fn with_middleware(

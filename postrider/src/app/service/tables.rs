@@ -2,33 +2,46 @@
 
 #![allow(unnameable_types, unreachable_pub, reason = "the traits are sealed")]
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use sqlx::{Pool, Transaction};
+use tokio::time::sleep;
 
 use super::{EntityCommand, ServiceBuilder, entities::assert_entity};
 use crate::{
     Aggregate, Changes, Entity, Error, ErrorClass, ErrorKind, HandlerError, Postrider, Projection,
     Recorded, Result,
     app::transaction::{Sealed, is_refused},
-    event_sourcing::{Attempt, Input},
+    core::Env,
+    event_sourcing::{Attempt, Input, Inputs},
 };
 
+/// A projection commits after this time, or sooner if it blocks all other writers.
+const MAX_TIME: Duration = Duration::from_secs(1);
+const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(100);
+
 /// A database of sqlx 0.9 that can also be the store: `Postgres` or `Sqlite`. This trait is sealed.
+///
+/// PostgreSQL ends a transaction that Postrider has begun if it sends no statement for 15 seconds. On SQLite, Postrider turns on
+/// the pragma `secure_delete` of each connection that it uses.
 pub trait SqlDatabase: sqlx::Database + Joinable {}
 
 pub trait Joinable: sqlx::Database {
     const BEGIN: &'static str;
 
+    /// Whether a transaction blocks all other writers.
+    const HAS_ONE_WRITER: bool;
+
     fn joinable<'a>(transaction: &'a mut Transaction<'static, Self>) -> &'a mut dyn Sealed;
 }
 
 macro_rules! sql_database {
-    ($database:ty, $begin:literal) => {
+    ($database:ty, $begin:literal, has_one_writer: $has_one_writer:literal) => {
         impl SqlDatabase for $database {}
 
         impl Joinable for $database {
             const BEGIN: &'static str = $begin;
+            const HAS_ONE_WRITER: bool = $has_one_writer;
 
             fn joinable<'a>(transaction: &'a mut Transaction<'static, Self>) -> &'a mut dyn Sealed {
                 transaction
@@ -37,11 +50,12 @@ macro_rules! sql_database {
     };
 }
 
+// The locks of a frozen process, or of a lost machine, would block its successor until the connection ends.
 #[cfg(feature = "sqlx09-postgres")]
-sql_database!(sqlx::Postgres, "begin");
-// A transaction that has read cannot wait for the lock of the file.
+sql_database!(sqlx::Postgres, "begin; set local idle_in_transaction_session_timeout = '15s'", has_one_writer: false);
+// A transaction that has read cannot wait for the lock of the file. Without the pragma, erased rows would stay in free pages.
 #[cfg(feature = "sqlx09-sqlite")]
-sql_database!(sqlx::Sqlite, "begin immediate");
+sql_database!(sqlx::Sqlite, "pragma secure_delete = on; begin immediate", has_one_writer: true);
 
 /// A projection that writes your own tables, in the database of the store. Add it with [`ServiceBuilder::tables`].
 ///
@@ -135,15 +149,15 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
 
     /// Adds a projection that writes your own tables. `pool` must be on the database of the store.
     ///
-    /// One instance of the service is active at a time. It commits up to 500 events in one transaction.
+    /// One instance of the service is active at a time. It commits after 500 events or a second, and on SQLite after 0.1 seconds.
     pub fn tables<P: SqlProjection>(self, pool: &Pool<P::Database>, projection: P) -> Self {
         let post = &self.parts.post;
         let shared = Arc::new((post.clone(), pool.clone(), projection));
-        let handler = move |inputs, changes| {
+        let handler = move |inputs| {
             let shared = Arc::clone(&shared);
             async move {
                 let (post, pool, projection) = &*shared;
-                project(post, pool, projection, inputs, changes).await
+                project(post, pool, projection, inputs).await
             }
         };
         let projection = post.store().and_then(|store| {
@@ -204,18 +218,33 @@ async fn project<P: SqlProjection>(
     post: &Postrider,
     pool: &Pool<P::Database>,
     projection: &P,
-    inputs: Vec<Input<<P::Entity as Aggregate>::Event>>,
-    changes: Changes,
+    mut inputs: Inputs<<P::Entity as Aggregate>::Event>,
 ) -> Result<(), HandlerError> {
     let mut transaction = begin(pool).await?;
-    for input in inputs {
-        match input {
+    let start = Env::system().now();
+    let max_time = if P::Database::HAS_ONE_WRITER { MAX_EXCLUSIVE_TIME } else { MAX_TIME };
+    for input in &mut inputs {
+        match &input {
             Input::Clear => projection.clear(&mut transaction).await?,
-            Input::Event(event) => projection.project(&mut transaction, &event).await?,
-            Input::Erasure(id) => projection.erase(&mut transaction, &id).await?,
+            Input::Event(event) => projection.project(&mut transaction, event).await?,
+            Input::Erasure(id) => projection.erase(&mut transaction, id).await?,
+        }
+        // Without an event, the checkpoint would not move.
+        if start.elapsed() > max_time && !matches!(input, Input::Clear) {
+            break;
         }
     }
-    commit(post, transaction, changes).await
+    let overwriting = inputs.overwriting();
+    commit(post, transaction, inputs.into_changes()).await?;
+    if P::Database::HAS_ONE_WRITER {
+        let locked = start.elapsed();
+        if !overwriting.is_empty() {
+            post.commit(overwriting).await?;
+        }
+        // Other writers only poll for the lock, and would never find it free during a rebuild.
+        sleep(locked.min(MAX_EXCLUSIVE_TIME) / 2).await;
+    }
+    Ok(())
 }
 
 async fn begin<D: SqlDatabase>(pool: &Pool<D>) -> Result<Transaction<'static, D>> {

@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use futures_util::{FutureExt, future::try_join_all};
 use postrider::{ErrorClass, ErrorKind, RpcError, error::codes};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::*;
 
@@ -131,4 +131,46 @@ async fn inline_views_are_computed_again() {
     assert_eq!(view.page(1, 10).await.unwrap().items, [5, 7]);
     accounts.erase("8", Changes::new()).await.unwrap();
     assert_eq!(accounts.rebuild_views().await.unwrap(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_entity_does_not_delay_others() {
+    let post = connect();
+    // Each command for this entity spends 3 seconds on conflicts.
+    let accounts = post.entities::<Account>().unwrap();
+    let runs = AtomicU32::new(0);
+    let slow = move |account: &mut Entity<Account>, command: &Book| {
+        if account.id() == "busy" && runs.fetch_add(1, SeqCst) % 60 < 59 {
+            let mut other = accounts.load("busy").now_or_never().unwrap()?;
+            other.record(Booked(0));
+            accounts.save(&mut other).now_or_never().unwrap()?;
+        }
+        book(account, command)
+    };
+    let _service = post.service("bank").decide(slow).start().await.unwrap();
+    let other = async {
+        sleep(SECOND).await;
+        timeout(SECOND / 10, post.send("idle", &Book(1))).await
+    };
+    tokio::select! {
+        _ = try_join_all((0..100).map(|_| post.send("busy", &Book(1)))) => panic!("the entity is not busy"),
+        sent = other => assert_eq!(sent.unwrap().unwrap(), 1),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_commits_an_entity_itself_is_repeated_beyond_five_seconds() {
+    async fn overtaken(post: Postrider, command: Book) -> Result<i64, HandlerError> {
+        let accounts = post.entities::<Account>()?;
+        let mut account = accounts.load("7").await?;
+        if account.0 < 200 {
+            save(&post, "7", 1).await;
+        }
+        let reply = book(&mut account, &command)?;
+        post.commit_reply(accounts.changes(&account)?, reply).await
+    }
+
+    let post = connect();
+    let _service = post.service("bank").kept_command(overtaken).start().await.unwrap();
+    assert_eq!(post.send("7", &Book(1_000)).await.unwrap(), 1_200);
 }

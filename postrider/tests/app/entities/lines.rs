@@ -1,6 +1,6 @@
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-use postrider::{CancelOutcome, error::codes};
+use postrider::{CancelOutcome, ChangeOutcome, error::codes};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -66,6 +66,7 @@ async fn a_retry_holds_its_line_and_any_end_frees_it() -> anyhow::Result<()> {
         ids.push(post.send_kept("7", &Book(cents)).await?);
     }
     assert_eq!(post.cancel(&ids[3]).await?, CancelOutcome::Cancelled);
+    assert_eq!(post.replace(&ids[4], &Book(40)).await?, ChangeOutcome::Changed);
     post.send_kept("8", &Book(9)).await?;
     post.send_kept_with(
         "7",
@@ -79,7 +80,7 @@ async fn a_retry_holds_its_line_and_any_end_frees_it() -> anyhow::Result<()> {
     assert_eq!(post.status(&ids[4]).await?.status, StoredStatus::Queued);
 
     assert_eq!(post.cancel(&ids[2]).await?, CancelOutcome::Cancelled);
-    assert_eq!(timeout(SECOND, post.result(&ids[4])).await??, 12);
+    assert_eq!(timeout(SECOND, post.result(&ids[4])).await??, 48);
     sleep(600 * SECOND).await;
     assert_no_lines(&post).await;
     Ok(())
@@ -92,12 +93,16 @@ async fn a_line_waits_for_the_release_that_can_load_its_entity() -> anyhow::Resu
     next::double(&post, "7").await;
     let _old = post.service("bank").decide(book).start().await?;
     let first = post.send_kept("7", &Book(1)).await?;
-    let second = post.send_kept("7", &Book(2)).await?;
+    let mut last = first.clone();
+    for _ in 0..20 {
+        last = post.send_kept("7", &Book(2)).await?;
+    }
     sleep(3_600 * SECOND).await;
     assert_eq!(post.status(&first).await?.failures[0].error.code(), codes::UNREADABLE_ENTITY);
 
     let _new = post.service("bank").decide(next::book).start().await?;
-    assert_eq!((post.result(&first).await?, post.result(&second).await?), (11, 13));
+    assert_eq!(post.result(&first).await?, 11);
+    assert_eq!(timeout(5 * SECOND, post.result(&last)).await??, 51);
     Ok(())
 }
 

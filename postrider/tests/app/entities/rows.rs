@@ -64,6 +64,7 @@ async fn an_unknown_event_waits_for_an_instance_that_knows_it() {
     assert_eq!(status.failure.unwrap().event_type, "account.doubled");
 
     let _new = post.service("bank").rows::<next::Balance<1>>().start().await.unwrap();
+    sleep(15 * SECOND).await;
     assert_eq!(balances(&post).await, [("7".into(), 10)]);
     assert_eq!(
         post.rows::<Balance>().unwrap().get("7").await.unwrap(),
@@ -168,6 +169,37 @@ async fn other_fields_need_a_new_version() {
     old.stop().await;
     let error = post.service("bank").rows::<Changed>().start().await.unwrap_err();
     assert!(error.to_string().contains("raise `VERSION`"), "{error}");
+    assert_eq!(
+        post.rows::<Changed>().unwrap().get("7").await.err().map(|error| error.kind()),
+        Some(ErrorKind::Mismatch)
+    );
     Projection::remove(post.store().unwrap(), "balances.v1", &[]).await.unwrap();
-    post.service("bank").rows::<Changed>().start().await.unwrap();
+    let _new = post.service("bank").rows::<Changed>().start().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn queries_go_to_the_version_that_knows_a_new_event() {
+    #[derive(Serialize, Deserialize, Query)]
+    #[query("count", reply = u64)]
+    struct Count;
+
+    async fn total<R: ViewRow>(post: Postrider, _: Count) -> postrider::Result<u64> {
+        Ok(post.rows::<R>()?.page(1, 1).await?.total)
+    }
+
+    let post = connect();
+    let _old =
+        post.service("bank").rows::<Balance>().query(total::<Balance>).start().await.unwrap();
+    let _new = post
+        .service("bank")
+        .rows::<next::Balance<2>>()
+        .query(total::<next::Balance<2>>)
+        .start()
+        .await
+        .unwrap();
+    save(&post, "7", 5).await;
+    next::double(&post, "7").await;
+    for _ in 0..10 {
+        assert_eq!(timeout(2 * SECOND, post.ask(&Count)).await.unwrap().unwrap(), 1);
+    }
 }

@@ -149,7 +149,7 @@ impl Lines {
             data: Some(encode(&Head { task: id.clone(), since: now })?.into()),
             ..free
         };
-        let record = Record { line: Some(line), ..record.renewed(now) };
+        let record = Record { line: Some(line), edit: record.edit.clone(), ..record.renewed(now) };
         let changes = changes
             .item(head)
             .item(check_at(line, &id, now + MIN_PAUSE))
