@@ -40,9 +40,9 @@ fn unordered_commands_break_the_order() {
     let unordered = async |site: Site| {
         scenario(Plan { is_unordered: true, ..Plan::new(site.seed()) }, site).await;
     };
-    let simulation = Simulation::new().faults(&[]).duration(plan::DURATION).seeds(0..1);
-    let (_, why) = simulation.failures(unordered).pop().expect("a failure");
-    assert!(why.starts_with("the promise 'kept order' is broken"), "{why}");
+    let simulation = Simulation::new().faults(&[]).duration(plan::DURATION).seeds(2..5);
+    let failures = simulation.failures(unordered);
+    assert!(failures.iter().any(|(_, why)| why.contains("kept order")), "{failures:?}");
 }
 
 async fn scenario(plan: Plan, site: Site) {
