@@ -142,14 +142,16 @@ async fn lines(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
     let (held, since) =
         tokio::try_join!(HeldLine::read(store, max + 1), unattended_since(&**store))?;
     let listed = held.iter().take(max);
-    let listed =
-        listed.map(|line| FleetProblem { service: None, ..FleetProblem::of("", line.problem()) });
+    let listed = listed.map(|line| FleetProblem {
+        service: None,
+        ..FleetProblem::of("", Problem::held_line(line))
+    });
     let more =
         (held.len() > max).then(|| format!("more than {max} kept commands hold up their entities"));
     let unattended = since.map(|since| {
         format!(
-            "kept commands of entities have waited for a relay since {}; start a service with this store. A release of \
-             Postrider up to 0.1.5 does not publish them",
+            "kept commands of entities have waited for a relay since {}; start a service with this store. An earlier \
+             release of Postrider does not publish them",
             since.format("%F %T UTC")
         )
     });

@@ -1,13 +1,20 @@
-//! Describes parked tasks and schedules that no instance runs as problems.
+//! Describes parked tasks, schedules and kept commands that no instance finishes as problems.
 
 use super::{
     command_line::command_line,
     problems::counted,
     snapshot::{Problem, ProblemKind, Severity},
 };
-use crate::store::{Backlog, Tenant};
+use crate::{
+    store::{Backlog, Tenant},
+    work_queue::HeldLine,
+};
 
 impl Problem {
+    pub(crate) fn held_line(line: &HeldLine) -> Self {
+        Self::new(Severity::Degraded, ProblemKind::Entity, line.describe()).about(&line.task)
+    }
+
     /// It has no part, unlike the backlog of a queue.
     pub(crate) fn parked_without_worker(Backlog { lane, count }: &Backlog) -> Self {
         let (tasks, queue) = (counted(*count, "task", "tasks"), &lane.name);

@@ -30,7 +30,8 @@ fn decisions_keep_their_promises() {
         !matches!(fault, Fault::Deploy | Fault::Rollback | Fault::Purge | Fault::FailingClaims)
     });
     let simulation = Simulation::new().faults(&faults).duration(plan::DURATION).max_faults(5);
-    Seeds::new(0..60, &[0, 1, 6, 9]).run(&simulation, &promises::SITUATIONS, async |site| {
+    // In 1009, a command uses an ID again while its erasure deletes the origins.
+    Seeds::new(0..60, &[0, 1, 6, 9, 1_009]).run(&simulation, &promises::SITUATIONS, async |site| {
         scenario(Plan::new(site.seed()), site).await;
     });
 }

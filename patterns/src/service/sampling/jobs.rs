@@ -145,7 +145,7 @@ impl Watch {
         let held = HeldLine::read(&self.store, HeldLine::MAX_LISTED).await?;
         let problems = held.iter().filter_map(|line| {
             let (part, ..) = self.workers().find(|(_, gauge, _)| *gauge.queue == *line.queue)?;
-            Some(line.problem().of_part(part))
+            Some(Problem::held_line(line).of_part(part))
         });
         Ok(problems.collect())
     }

@@ -9,7 +9,6 @@ use super::{HOLDING, Head};
 use crate::{
     consumer::brief,
     error::HandlerError,
-    service::{Problem, ProblemKind, Severity},
     store::{
         ItemQuery, ItemSearch, Selection, Store, decode,
         kinds::{LINE_CHECK, LINE_HEAD, LINED_COMMAND},
@@ -24,7 +23,7 @@ const MAX_UNATTENDED: TimeDelta = TimeDelta::minutes(1);
 #[derive(Debug, Clone)]
 pub(crate) struct HeldLine {
     /// The ID of its task.
-    task: String,
+    pub(crate) task: String,
     pub(crate) queue: String,
     command_type: String,
     status: StoredStatus,
@@ -59,13 +58,12 @@ impl HeldLine {
         Ok(held)
     }
 
-    pub(crate) fn problem(&self) -> Problem {
+    pub(crate) fn describe(&self) -> String {
         let Self { task, command_type, status, error, .. } = self;
         let cause = error.as_ref().map(|error| format!(": {}", brief(error))).unwrap_or_default();
-        let message = format!(
+        format!(
             "the kept command '{command_type}' (task {task}) has held up its entity for more than a minute, and is {status}{cause}"
-        );
-        Problem::new(Severity::Degraded, ProblemKind::Entity, message).about(task)
+        )
     }
 }
 
