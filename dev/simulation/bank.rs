@@ -164,7 +164,7 @@ impl ViewRow for Total {
 
 /// Returns the message with which `check` fails, after the rows `R` have received a booking of two accounts.
 fn failure<R: ViewRow>(check: impl AsyncFn(&Site)) -> Option<String> {
-    let scenario = async |site: Site| {
+    let scenario = async move |site: Site| {
         let post = observer(&site);
         let _bank = post.service("bank").decide(book).rows::<R>().start().await.unwrap();
         for id in ["7", "8"] {

@@ -86,7 +86,7 @@ macro_rules! tables {
             }
             let mut replies = sending.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
             replies.sort_unstable();
-            assert_eq!(replies, Vec::from_iter(1..=20));
+            assert_eq!(replies, (1..=20).collect::<Vec<_>>());
             assert!(post.send("7", &Book(-21)).await.is_err());
             assert_eq!(post.result(&post.send_kept("8", &Book(5)).await?).await?, 5);
             assert_eq!(count("select count(*) from receipts").await?, 21);

@@ -1,7 +1,9 @@
 //! The commands for entities, their rows, and their kept commands.
 
 use postrider::{
-    Aggregate, Entity, Projection, Recorded, View, ViewRow, event_sourcing::Input, prelude::*,
+    Aggregate, Entity, Projection, Recorded, View, ViewRow,
+    event_sourcing::{Input, Inputs},
+    prelude::*,
     store::EventRecord,
 };
 use postrider_testkit::wait::eventually_async;
@@ -174,11 +176,12 @@ async fn a_rebuild_clears_tables_and_a_removal_leaves_them() {
     record(&post, "7", 5).await;
     let (clears, mut cleared) = mpsc::unbounded_channel();
     let store = post.store().unwrap().clone();
-    let handler = move |inputs: Vec<Input<Booked>>, changes| {
+    let handler = move |mut inputs: Inputs<Booked>| {
         let (store, clears) = (store.clone(), clears.clone());
         async move {
-            store.commit(changes).await?;
-            clears.send(matches!(inputs[0], Input::Clear)).unwrap();
+            let taken: Vec<_> = inputs.by_ref().collect();
+            store.commit(inputs.into_changes()).await?;
+            clears.send(matches!(taken[0], Input::Clear)).unwrap();
             Ok(())
         }
     };

@@ -86,7 +86,7 @@ impl<A: Aggregate> Repository<A> {
                 match written {
                     Ok(()) => result = result.map(|entities| entities + 1),
                     Err(error) if error.kind() == ErrorKind::Invalid => {
-                        result = result.and(Err(error))
+                        result = result.and(Err(error));
                     }
                     Err(error) => return Err(error),
                 }

@@ -48,6 +48,11 @@ impl StreamLock {
             *writers += 1;
             Arc::clone(turns)
         };
+        // Without another writer, it needs no timer of the runtime.
+        own.guard = Arc::clone(&turns.current).try_lock_owned().ok();
+        if own.guard.is_some() {
+            return own;
+        }
         let mut locking = pin!(Arc::clone(&turns.current).lock_owned());
         loop {
             let begun = turns.begun.load(Ordering::Relaxed);

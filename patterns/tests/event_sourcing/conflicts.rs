@@ -147,3 +147,10 @@ async fn events_are_saved_once_if_the_reply_of_the_store_is_lost() {
     assert_eq!((account.uncommitted().len(), account.version()), (0, 1));
     assert_eq!(accounts.load("7").await.unwrap().version(), 1);
 }
+
+#[test]
+fn an_update_without_a_conflict_needs_no_runtime() {
+    let (_, accounts) = in_memory();
+    let updated = accounts.update("7", |account| deposit(account, 5)).now_or_never();
+    assert_eq!(updated.unwrap().unwrap(), 5);
+}

@@ -11,6 +11,7 @@ mod operations;
 mod projections;
 mod publishing;
 mod requests;
+mod rows;
 mod skipping;
 mod snapshots;
 mod unreadable;

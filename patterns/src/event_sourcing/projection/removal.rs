@@ -46,7 +46,7 @@ impl Projection {
         let mut notices = Vec::new();
         let kind = erasures::kind(name);
         visit_items(&**store, ItemQuery::new(&*kind, 0), |notice| {
-            notices.push(ItemChange::delete(&*kind, notice.key))
+            notices.push(ItemChange::delete(&*kind, notice.key));
         })
         .await?;
         let removals =

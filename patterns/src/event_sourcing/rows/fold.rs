@@ -62,7 +62,7 @@ async fn fold<R: ViewRow>(
                 rows.entry(key).or_default().push(Step::Event(event));
             }
             Input::Erasure(id) if !R::KEY.is_shared() => {
-                rows.entry(id.clone()).or_default().push(Step::Erasure(id))
+                rows.entry(id.clone()).or_default().push(Step::Erasure(id));
             }
             // The erased events are not in this batch, because it was read after the erasure.
             Input::Erasure(id) => {

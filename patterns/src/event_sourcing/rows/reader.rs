@@ -10,7 +10,7 @@ use crate::{
         Aggregate, Page, Projection, Recorded, View, projection::Checkpoint, recorded::decode,
         repository::PAGE,
     },
-    store::{EventQuery, ItemQuery, Store, StoredEvent, kinds::LAST_REBUILD},
+    store::{EventQuery, Item, ItemQuery, Store, StoredEvent, kinds::LAST_REBUILD},
     version::Tolerance,
 };
 
@@ -27,9 +27,17 @@ pub struct Rows<R: ViewRow> {
     cause: Option<Context>,
 }
 
+struct Progress {
+    position: u64,
+    /// It changes with each rebuild.
+    rebuild: Option<Item>,
+}
+
 struct Folded<R> {
     row: Option<R>,
     has_ignored: bool,
+    /// The position of the first event that was applied.
+    first_applied: Option<u64>,
 }
 
 /// The position of an event that cannot be applied to a row, and the cause.
@@ -74,33 +82,36 @@ impl<R: ViewRow> Rows<R> {
         if R::KEY.is_shared() {
             return Ok(self.complete(|| self.view.get(key)).await?.map(|stored| stored.row));
         }
-        let read_state = async || {
-            let store = &*self.store;
-            let (checkpoint, rebuild) = tokio::try_join!(
-                Checkpoint::read(store, &self.name),
-                store.item(LAST_REBUILD, "")
-            )?;
-            Result::Ok((checkpoint.position, rebuild))
-        };
-        let (mut before, ()) = tokio::try_join!(read_state(), self.check_definition())?;
+        let (mut before, ()) = tokio::try_join!(self.progress(), self.check_definition())?;
         loop {
-            let folded = match self.fold(key, before.0).await? {
-                Ok(Folded { row, has_ignored: false }) => return Ok(row),
+            let folded = match self.fold(key, before.position).await? {
+                Ok(Folded { row, has_ignored: false, .. }) => return Ok(row),
                 folded => folded,
             };
-            let after = read_state().await?;
+            let after = self.progress().await?;
             match folded {
-                // Otherwise a rebuild may have deleted the row that had the ignored events.
-                Ok(Folded { row, .. }) if after.0 >= before.0 && after.1 == before.1 => {
+                // Otherwise a rebuild, or an event that was applied here too, may have deleted the row that had the ignored events.
+                Ok(Folded { row, first_applied, .. })
+                    if after.rebuild == before.rebuild
+                        && (before.position..first_applied.unwrap_or(u64::MAX))
+                            .contains(&after.position) =>
+                {
                     return Ok(row);
                 }
-                Err(Obstacle(position, error)) if after.0 < position => {
+                Err(Obstacle(position, error)) if after.position < position => {
                     query_scope::leave_to_others(&error);
                     return Err(error);
                 }
                 _ => before = after,
             }
         }
+    }
+
+    async fn progress(&self) -> Result<Progress> {
+        let store = &*self.store;
+        let (checkpoint, rebuild) =
+            tokio::try_join!(Checkpoint::read(store, &self.name), store.item(LAST_REBUILD, ""))?;
+        Ok(Progress { position: checkpoint.position, rebuild })
     }
 
     /// A process that only reads would otherwise decode old rows as a changed type.
@@ -129,6 +140,7 @@ impl<R: ViewRow> Rows<R> {
             page = events_after(0).await?;
         }
         let mut has_ignored = false;
+        let mut first_applied = None;
         let strict = Arc::new(Tolerance::of_entities(true));
         loop {
             let last = page.get(PAGE - 1).map(|event| event.version);
@@ -138,12 +150,15 @@ impl<R: ViewRow> Rows<R> {
                     has_ignored = true;
                     continue;
                 }
+                first_applied.get_or_insert(position);
                 match self.apply(row, event, &strict).await {
                     Ok(next) => row = next,
                     Err(error) => return Ok(Err(Obstacle(position, error))),
                 }
             }
-            let Some(last) = last else { return Ok(Ok(Folded { row, has_ignored })) };
+            let Some(last) = last else {
+                return Ok(Ok(Folded { row, has_ignored, first_applied }));
+            };
             page = events_after(last).await?;
             known = 0;
         }

@@ -14,7 +14,12 @@ impl InputKeys {
     /// As `Keyring::reveal`, with the first of both keyrings. Without one, the inputs stay as they are.
     #[cfg_attr(
         not(feature = "sealed"),
-        allow(unused, clippy::unused_async, reason = "there are no keys")
+        allow(
+            unused,
+            clippy::unused_async,
+            clippy::needless_pass_by_ref_mut,
+            reason = "there are no keys"
+        )
     )]
     pub(super) async fn reveal(&self, other: &Self, inputs: &mut [Value; 2]) -> Result<bool> {
         #[cfg(feature = "sealed")]

@@ -107,7 +107,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         match projection {
             Ok(projection) => self.parts.service = self.parts.service.projection(projection),
             Err(error) => {
-                _ = self.parts.error.get_or_insert(error.with_context("projection", name))
+                self.parts.error.get_or_insert(error.with_context("projection", name));
             }
         }
         self

@@ -44,7 +44,7 @@ async fn simultaneous_commands_for_one_entity_run_once_each() {
     let service = post.service("bank").decide(counted).start().await.unwrap();
     let mut replies = try_join_all((0..30).map(|_| post.send("7", &Book(1)))).await.unwrap();
     replies.sort_unstable();
-    assert_eq!((replies, RUNS.load(SeqCst)), (Vec::from_iter(1..=30), 30));
+    assert_eq!((replies, RUNS.load(SeqCst)), ((1..=30).collect(), 30));
     service.stop().await;
 }
 

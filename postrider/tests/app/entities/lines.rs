@@ -44,7 +44,7 @@ async fn commands_of_all_types_and_senders_keep_their_order_after_a_downtime() -
     sleep(SECOND).await;
     assert_eq!(
         amounts(&post, "7").await,
-        Vec::from_iter((1..=10).flat_map(|cents| [cents, -cents]))
+        (1..=10).flat_map(|cents| [cents, -cents]).collect::<Vec<_>>()
     );
     assert_eq!(amounts(&post, "8").await, [5, -5]);
     assert_no_lines(&post).await;
