@@ -251,7 +251,7 @@ impl HandlerError {
         Self { is_unhandled: true, ..error }
     }
 
-    /// Tells the refusal of this command from one that its handler has passed on.
+    /// It distinguishes the refusal of this command from one that its handler has passed on.
     pub(crate) fn unreadable_entity_prefix(command: &str) -> String {
         format!(
             "'{command}' was not handled, because this release cannot read an event. Has a newer one recorded it?"

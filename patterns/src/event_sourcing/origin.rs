@@ -1,4 +1,4 @@
-//! Who has caused an event, and why.
+//! The author and the cause of each event.
 //!
 //! An event has no room for this, because its record and its data are released formats. So each has an item beside it.
 

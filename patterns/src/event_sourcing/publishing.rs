@@ -6,6 +6,7 @@ use super::{Aggregate, Repository, entity::unencodable};
 use crate::{
     codec::{Codec, CodecError},
     error::PublishError,
+    io::UNDECLARED,
     message::format_time,
     pubsub::{EventBus, EventSet, Identity},
     store::{Changes, EventRecord},
@@ -58,18 +59,33 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// Errors of [`Transport::declare`](postrider_core::Transport::declare).
     pub async fn publish_json(self, bus: &EventBus) -> Result<Self> {
-        let (exchange, bus) = (bus.declare_event_store().await?, bus.clone());
-        Ok(self.with_effect(move |new| {
+        bus.declare_event_store().await?;
+        Ok(self.with_json_messages(bus, true))
+    }
+
+    /// As [`publish_json`](Self::publish_json), but the relay declares the exchange. Use it in [`Aggregate::configure_repository`].
+    #[must_use]
+    pub fn publish_json_to(self, bus: &EventBus) -> Self {
+        self.with_json_messages(bus, false)
+    }
+
+    fn with_json_messages(self, bus: &EventBus, is_declared: bool) -> Self {
+        let exchange = bus.event_store_exchange();
+        let bus = bus.clone();
+        self.with_effect(move |new| {
             let mut changes = Changes::new();
             for record in new.records {
-                let message = json_message(record, new.entity.id())
+                let mut message = json_message(record, new.entity.id())
                     .map_err(|error| unencodable(&record.event_type, error))?;
+                if !is_declared {
+                    message.headers.set(UNDECLARED, true);
+                }
                 let key = format!("events.{}", record.event_type);
                 let envelope = Envelope::new(Address::exchange(exchange.clone(), key), message);
                 changes = changes.and(bus.to_outbox(&record.stream, envelope)?);
             }
             Ok(changes)
-        }))
+        })
     }
 }
 

@@ -110,7 +110,11 @@ pub(super) async fn publish_in_order(
 
 async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<()> {
     let envelope = message.envelope()?;
-    if envelope.message.headers.get(UNDECLARED).is_some() && !outlet.watches[0].is_known() {
+    let is_known =
+        |exchange| outlet.watches.iter().any(|watch| watch.name() == exchange && watch.is_known());
+    if envelope.message.headers.get(UNDECLARED).is_some()
+        && !is_known(envelope.address.exchange_name())
+    {
         let exchange = Exchange::topic(envelope.address.exchange_name().to_owned());
         Box::pin(outlet.declare(|_| Topology::new().exchange(exchange))).await?;
     }

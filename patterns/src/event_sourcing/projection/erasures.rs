@@ -1,4 +1,4 @@
-//! Tells a projection which entity was erased.
+//! Passes the ID of an erased entity to a projection.
 //!
 //! The event of an erasure stays in the log, so it must not identify the entity. Instead each projection gets a notice, and
 //! deletes it together with its checkpoint.

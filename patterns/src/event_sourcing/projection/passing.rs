@@ -43,7 +43,12 @@ impl Projection {
         names: Vec<String>,
     ) -> Vec<String> {
         let waits = names.into_iter().map(|name| async move {
-            let passing = async { wait_for(store, &name, newest_position(&**store).await?).await };
+            let passing = async {
+                let end = newest_position(&**store).await?;
+                wait_for(store, &name, end).await?;
+                // A retired projection needs no wait, but has not passed either.
+                Checkpoint::read(&**store, &name).await.map(|checkpoint| checkpoint.position >= end)
+            };
             let has_passed = !batch::is_within(&name) && passing.await.unwrap_or(false);
             (!has_passed).then(|| name.clone())
         });

@@ -88,7 +88,7 @@ pub(super) async fn clear(
     Ok(rows)
 }
 
-/// Tells query caches and lists that they may have read old rows.
+/// After this change, query caches and lists no longer trust the rows that they have read.
 pub(crate) fn mark_rebuild(store: &dyn Store) -> ItemChange {
     ItemChange::put(LAST_REBUILD, "", store.env().new_id().to_string())
 }

@@ -172,7 +172,8 @@ impl EventBus {
     }
 
     /// Returns changes that publish a message on the transport of this bus.
-    pub(crate) fn to_outbox(&self, key: &str, envelope: Envelope) -> Result<Changes> {
+    pub(crate) fn to_outbox(&self, key: &str, mut envelope: Envelope) -> Result<Changes> {
+        self.inner.mark_undeclared(&mut envelope);
         self.inner.sent.add_envelope(RouteKind::Event, &envelope);
         to_outbox(
             &*self.inner.transport,
@@ -195,12 +196,14 @@ impl EventBus {
         Ok(envelope)
     }
 
-    /// Declares the topic exchange of event stores, and returns its name.
-    pub(crate) async fn declare_event_store(&self) -> Result<String> {
-        let exchange = self.inner.naming.event_store_exchange();
-        let topology = Topology::new().exchange(Exchange::topic(exchange.clone()));
-        declare(&*self.inner.transport, &self.inner.naming, &topology).await?;
-        Ok(exchange)
+    /// Returns the name of the topic exchange of event stores.
+    pub(crate) fn event_store_exchange(&self) -> String {
+        self.inner.naming.event_store_exchange()
+    }
+
+    pub(crate) async fn declare_event_store(&self) -> Result<()> {
+        let topology = Topology::new().exchange(Exchange::topic(self.event_store_exchange()));
+        declare(&*self.inner.transport, &self.inner.naming, &topology).await.map(drop)
     }
 
     /// As [`publish`](Self::publish), but takes the type of the event at run time. `version` and `aggregate_id` are
@@ -343,12 +346,17 @@ impl Inner {
     ) -> Result<Changes, PublishError> {
         let (id, mut envelope) = self.envelope(event, self.new_identity(), cause)?;
         telemetry::write_current(&mut envelope.message);
-        if !self.is_declared && !self.watch.is_known() {
-            envelope.message.headers.set(UNDECLARED, true);
-        }
+        self.mark_undeclared(&mut envelope);
         // Without an aggregate, an event waits for no other.
         let key = event.aggregate_id().map_or_else(|| id.to_string(), Cow::into_owned);
         Ok(to_outbox(&*self.transport, self.transport.env(), &self.tenant, key, envelope)?)
+    }
+
+    /// Lets the relay declare the exchange, if this bus only fills the outbox.
+    fn mark_undeclared(&self, envelope: &mut Envelope) {
+        if !self.is_declared && !self.watch.is_known() {
+            envelope.message.headers.set(UNDECLARED, true);
+        }
     }
 }
 

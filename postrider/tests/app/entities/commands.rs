@@ -1,7 +1,7 @@
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use futures_util::{FutureExt, future::try_join_all};
-use postrider::{ErrorClass, ErrorKind, RpcError, error::codes};
+use postrider::{ErrorClass, ErrorKind, EventBus, Repository, RpcError, error::codes};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -173,4 +173,41 @@ async fn a_handler_that_commits_an_entity_itself_is_repeated_beyond_five_seconds
     let post = connect();
     let _service = post.service("bank").kept_command(overtaken).start().await.unwrap();
     assert_eq!(post.send("7", &Book(1_000)).await.unwrap(), 1_200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_are_published_on_a_broker_without_their_exchanges() {
+    #[derive(Default)]
+    struct Published;
+
+    impl Aggregate for Published {
+        const TYPE: &'static str = "account";
+        type Event = Booked;
+
+        fn apply(&mut self, _: &Booked) {}
+
+        fn configure_repository(accounts: Repository<Self>, bus: &EventBus) -> Repository<Self> {
+            accounts.publish_to(bus).publish_json_to(bus)
+        }
+    }
+
+    let post = connect();
+    let record = |account: &mut Entity<Published>, command: &Book| {
+        account.record(Booked(command.0));
+        anyhow::Ok(0)
+    };
+    post.entities::<Published>()
+        .unwrap()
+        .update("7", |account| record(account, &Book(1)))
+        .await
+        .unwrap();
+    let store = post.store().unwrap();
+    assert_eq!(store.messages(0, 10).await.unwrap().len(), 2);
+    let _service = post.service("bank").decide(record).start().await.unwrap();
+    post.send("7", &Book(2)).await.unwrap();
+    sleep(30 * SECOND).await;
+    assert_eq!(
+        (store.messages(0, 10).await.unwrap().len(), count(&post, "unpublished_message").await),
+        (0, 0)
+    );
 }
