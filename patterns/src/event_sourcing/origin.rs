@@ -29,7 +29,7 @@ use crate::{
 pub struct Origin {
     /// What the sender has passed to `Postrider::with_metadata`, such as the name of a user. Otherwise null.
     pub metadata: Value,
-    /// The type of the command, or of another message whose handler has recorded the event.
+    /// The type of the message that has caused the event, usually a command.
     pub message_type: Option<String>,
     /// The ID of that message. For a command, it is the idempotency key if the sender has set one.
     pub causation_id: Option<String>,

@@ -130,7 +130,7 @@ impl Service {
     /// Sets how long the start waits for a new [version](crate::event_sourcing::ViewRow::VERSION) of a projection to catch up.
     /// Default: no limit.
     ///
-    /// It waits only while another version runs, which answers the queries meanwhile. The service is then live but not ready, and
+    /// It waits only while another version runs and answers the queries. During the wait, the service is live but not ready, and
     /// takes no messages. After the limit it starts, and its lists wait for the projection or time out.
     pub const fn max_catch_up(mut self, limit: Duration) -> Self {
         self.max_catch_up = limit;

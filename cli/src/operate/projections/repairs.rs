@@ -1,4 +1,4 @@
-//! Skips, rebuilds and removals. What they leave behind depends on the kind of the projection.
+//! Skips, rebuilds and removals. Their effect on rows and tables depends on the kind of the projection.
 
 use std::sync::Arc;
 

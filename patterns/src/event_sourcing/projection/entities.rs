@@ -56,7 +56,7 @@ impl<E> Iterator for Inputs<E> {
 }
 
 impl<E> Inputs<E> {
-    /// Returns changes with which the store overwrites what it has deleted, if an erasure was taken. SQLite then also empties its log.
+    /// After an erasure, returns changes that make SQLite overwrite the deleted rows and empty its write-ahead log.
     #[must_use]
     pub fn overwriting(&self) -> Changes {
         // No stream has this name.

@@ -66,7 +66,7 @@ pub trait ViewRow: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// own rows beside the old ones. A service does not start if the names of the fields have changed without it. Default: 1.
     const VERSION: u32 = 1;
 
-    /// The entities whose events change the rows.
+    /// The aggregate that records the events.
     type Entity: Aggregate;
 
     /// Which row an event changes. Default: each entity has its own row, with its ID as the key.

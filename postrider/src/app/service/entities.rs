@@ -57,7 +57,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     /// deadline of the command. So it must have no other effects.
     ///
     /// If this release cannot decode an event of the entity, the command is left to other instances. After 5 seconds, `send` fails
-    /// with the code [`UNREADABLE_ENTITY`](crate::error::codes::UNREADABLE_ENTITY). A kept command goes on waiting.
+    /// with the code [`UNREADABLE_ENTITY`](crate::error::codes::UNREADABLE_ENTITY). A kept command goes on waiting,
+    /// unless it is [unordered](crate::SubmitOptions::unordered). Then the retry policy applies.
     ///
     /// The [module](crate::event_sourcing) has an example.
     pub fn decide<A, C, E>(

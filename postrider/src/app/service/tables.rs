@@ -72,7 +72,7 @@ pub trait SqlProjection: Send + Sync + 'static {
     /// [starts](crate::Service::max_catch_up) only when this one has caught up. Default: none.
     const REPLACES: Option<&'static str> = None;
 
-    /// The entities whose events it receives.
+    /// The aggregate that records the events.
     type Entity: Aggregate;
 
     /// `sqlx::Postgres` or `sqlx::Sqlite`.

@@ -183,7 +183,7 @@ impl Race<'_> {
     async fn measure(&self, contestant: &str, count: u64) -> Result<Vec<f64>> {
         let measure = async |url: String| {
             if self.workload == Workload::Rebuild {
-                // In another process, whose memory does not count.
+                // Another process fills the log, so that its memory does not count.
                 self.run(contestant, "fill", &url, count).await?;
             }
             self.run(contestant, &name(&self.workload), &url, count).await
