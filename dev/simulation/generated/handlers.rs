@@ -9,6 +9,8 @@ use super::{
     program::Flaw,
 };
 
+pub(super) const UNDO_REFUSED: &str = "UNDO_REFUSED";
+
 /// Acts as another system does: no transaction takes the effect back.
 pub(super) async fn perform(world: &World, Job { key, work }: &Job) -> Result<(), HandlerError> {
     let attempt = {
@@ -38,9 +40,11 @@ pub(super) async fn perform(world: &World, Job { key, work }: &Job) -> Result<()
 }
 
 /// Undoes the step with this key. The undo of a child takes back all that the child has done.
-#[allow(clippy::unnecessary_wraps, reason = "it is a handler")]
 pub(super) fn undo(world: &World, step: &str) -> Result<(), HandlerError> {
     let mut ledger = world.ledger();
+    if world.plan.refuses_undos && !ledger.are_undos_repaired {
+        return Err(HandlerError::rejected(UNDO_REFUSED, "nothing was undone"));
+    }
     let below = || ledger.effects_below(step).map(|(key, _)| key.clone()).collect();
     let keys: Vec<_> = ledger.children.get(step).cloned().unwrap_or_else(below);
     for key in keys.iter().map(String::as_str).chain([step]) {

@@ -45,6 +45,7 @@ pub(super) struct Ledger {
     pub(super) answers: BTreeMap<String, Time>,
     pub(super) repaired: BTreeSet<String>,
     pub(super) is_all_repaired: bool,
+    pub(super) are_undos_repaired: bool,
     /// The sagas for which `cancel` has returned `Ok`.
     pub(super) cancelled: BTreeSet<String>,
     /// Promises that were broken along the way, with the reasons.

@@ -61,6 +61,7 @@ pub(crate) async fn run(
         join_all(cases.iter().map(|case| operator.answer_as_planned(case))),
         Box::pin(operator.redrive_as_planned()),
         Box::pin(operator.pause_as_planned()),
+        Box::pin(operator.meddle_as_planned()),
     );
     world.wait_until(world.plan.last_downtime_ends()).await;
     Box::pin(operator.repair_all()).await;

@@ -1,16 +1,19 @@
 //! The acts of an operator: repairs of reported problems, and the answers and redrives of the plan.
 
+use futures_util::future::join_all;
 use postrider::{
     dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
     prelude::*,
     saga::{Action, Progress, SagaClient, SagaInfo, StepId, StepProgress, StepRequest, StepStatus},
 };
 use serde::Serialize;
+use tokio::time::sleep;
 
 use super::{
+    handlers::UNDO_REFUSED,
     ledger::World,
     messages::{Brief, Job, Ping, Root},
-    plan::Case,
+    plan::{Case, Meddling},
     program::Channel,
     promises::NO_SILENT_WAIT,
 };
@@ -40,6 +43,10 @@ impl Operator<'_> {
             } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
                 self.world.note_applied(NO_SILENT_WAIT);
                 self.help_after_pivot(&saga, &progress).await;
+            } else if saga.problem.iter().any(|it| it.contains(UNDO_REFUSED)) {
+                self.world.note_applied(NO_SILENT_WAIT);
+                self.world.ledger().are_undos_repaired = true;
+                let _late = self.sagas().retry(&saga.id).await;
             } else if saga.problem.iter().any(|it| it.contains("no saga has this ID")) {
                 // The operator knows that the saga of this signal has never started.
                 let is_undo = |it: &StepProgress| it.status == StepStatus::Compensating;
@@ -105,6 +112,23 @@ impl Operator<'_> {
         let _ended = self.sagas().pause(id).await;
         self.world.wait_until(times.end).await;
         let _cancelled = self.sagas().resume(id).await;
+    }
+
+    pub(super) async fn meddle_as_planned(&self) {
+        let meddle = async |(time, number, command): &(Duration, usize, Meddling)| {
+            self.world.wait_until(*time).await;
+            let sagas = self.sagas().list(None, "", 100).await.expect("a store");
+            let Some(saga) = sagas.iter().cycle().nth(*number) else { return };
+            match command {
+                Meddling::Pause(length) => {
+                    let _ended = self.sagas().pause(&saga.id).await;
+                    sleep(*length).await;
+                    let _cancelled = self.sagas().resume(&saga.id).await;
+                }
+                Meddling::Retry => drop(self.sagas().retry(&saga.id).await),
+            }
+        };
+        join_all(self.world.plan.meddling.iter().map(meddle)).await;
     }
 
     pub(super) async fn redrive_as_planned(&self) {

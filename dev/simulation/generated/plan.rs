@@ -42,6 +42,18 @@ pub(crate) struct Plan {
     pub(super) hold_time: Duration,
     /// The position of a case, and when the operator pauses and resumes its saga.
     pub(super) pause: Option<(usize, Range<Duration>)>,
+    /// Commands that the operator gives without a reason. The number selects any unfinished saga, also a child.
+    pub(super) meddling: Vec<(Duration, usize, Meddling)>,
+    /// Whether the service refuses undos until the operator repairs it.
+    pub(super) refuses_undos: bool,
+}
+
+/// None of them may change an outcome.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Meddling {
+    /// For this time.
+    Pause(Duration),
+    Retry,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -103,6 +115,8 @@ impl Plan {
                 let start = dice.time() / 2;
                 (dice.below(sagas as u64) as usize, start..start + dice.time())
             }),
+            meddling: dice.meddling(),
+            refuses_undos: dice.one_in(6),
             downtimes,
         }
     }
@@ -149,6 +163,14 @@ impl Dice {
             (_, 3) => vec![down(Service::Others, short)],
             _ => vec![down(Service::Parents, short)],
         }
+    }
+
+    fn meddling(&self) -> Vec<(Duration, usize, Meddling)> {
+        let command = |_| {
+            let command = self.pick(&[Meddling::Pause(self.time() / 4), Meddling::Retry]);
+            (self.time(), self.below(100) as usize, command)
+        };
+        (0..self.pick(&[0, 0, 12])).map(command).collect()
     }
 
     fn case(&self, id: String) -> Case {

@@ -50,6 +50,7 @@ mod fault;
 mod inject;
 mod link;
 mod moments;
+mod records;
 mod report;
 mod rows;
 mod sagas;
@@ -213,12 +214,17 @@ impl Simulation {
 
     fn check(&self, seed: u64, is_detailed: bool, scenario: &impl AsyncFn(Site)) -> Outcome {
         let faults = fault::plan(seed, &self.faults, self.max_faults, self.duration);
+        let record = records::file_of(seed);
         // With a file, a second run may not fail again.
-        let is_detailed = is_detailed || self.runs_twice || self.has_file;
+        let is_detailed = is_detailed || self.runs_twice || self.has_file || record.is_some();
         let mut outcome = self.once(seed, &faults, is_detailed, scenario);
         if self.runs_twice && outcome.failure.is_none() {
             let second = self.once(seed, &faults, true, scenario);
             outcome.failure = outcome.timeline.difference(&second.timeline).or(second.failure);
+        }
+        if let Some(file) = record {
+            outcome.failure =
+                records::write_or_compare(file, &outcome.timeline).or(outcome.failure);
         }
         outcome
     }

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -146,6 +147,24 @@ impl Timeline {
                 }
             }
         }
+    }
+
+    /// Returns a line for each entry that [`difference`](Self::difference) compares, with a hash of its contents.
+    pub(super) fn fingerprints(&self) -> Vec<String> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let line = |Entry { at, who, what }: &Entry| {
+            let summary = match what {
+                What::Log(_) => return None,
+                What::Call(method, kind, rows) => {
+                    return Some(format!("{at:?} {who} {method} {kind} {rows}"));
+                }
+                What::Commit(changes) => describe_commit(changes, true),
+                What::Message(step, _) => format!("{step:?}"),
+                What::Fault(_) | What::Note(_) | What::Transaction => String::new(),
+            };
+            Some(format!("{at:?} {who} {summary} {:x}", hasher.hash_one(format!("{what:?}"))))
+        };
+        lock(&self.entries).iter().filter_map(line).collect()
     }
 
     /// Unless it `is_whole`, it has only the messages and sagas whose IDs `failure` names, or else those that took no usual
