@@ -120,52 +120,37 @@
 //! as one in random order, and its old steps would be assigned to new code without notice. A clear error is safer. If it
 //! occurs, retry the saga: the order is random again and may match. Or cancel it, which does not need the function.
 
-mod attempt;
-mod comparison;
-mod display;
-mod encoded;
-mod execution;
-mod forward;
-mod function;
-mod handle;
-mod inbox;
-mod journal;
-mod linked;
-mod other_waits;
-mod patches;
-mod payload;
-mod progress;
-mod runner;
-mod shape;
-mod signalling;
-mod state;
-mod step;
-pub mod steps;
-mod stuck;
-mod typed;
-mod typed_handle;
-mod waker;
+// Each module imports only those above it here.
+mod format;
 
-pub(crate) use self::runner::SagaWatch;
+mod function;
+
+pub mod steps;
+
+mod engine;
+
+mod client;
+
+mod inbox;
+
+mod worker;
+
+pub(crate) use self::worker::SagaWatch;
 #[doc(hidden)]
-pub use self::runner::{StepCommit, within_handler};
+pub use self::{client::within_handler, worker::StepCommit};
 pub use self::{
-    attempt::Attempt,
-    execution::Execution,
-    forward::Forward,
-    function::{SagaFunction, StepClosure},
-    handle::Saga,
-    inbox::SignalReply,
-    journal::{Action, Call, Cause, JournalEntry, Outcome, StepId, StepRequest},
-    payload::Payload,
-    progress::{Effect, Progress, StepProgress, StepStatus},
-    runner::{
-        FailedAttempts, RunningSagas, SagaClient, SagaCompensated, SagaCompleted, SagaCounts,
-        SagaDetails, SagaFilter, SagaInfo, SagaPage, SagaQuery, SagaRef, SagaStarted, SagaStatus,
-        SagaStuck, SagaTrouble, Sagas, SagasHandle,
+    client::{
+        SagaClient, SagaCounts, SagaDetails, SagaFilter, SagaPage, SagaQuery, SagaRef, SagaTrouble,
     },
-    step::Step,
-    stuck::StuckReason,
-    typed::{SagaId, SagaInput, SagaWithStatus, Signal, TaskStep},
-    typed_handle::SagaOf,
+    engine::Execution,
+    format::{
+        Action, Call, Cause, Effect, FailedAttempts, JournalEntry, Outcome, Payload, Progress,
+        SagaCompensated, SagaCompleted, SagaInfo, SagaStarted, SagaStatus, SagaStuck, StepId,
+        StepProgress, StepRequest, StepStatus,
+    },
+    function::{
+        Attempt, Forward, Saga, SagaFunction, SagaId, SagaInput, SagaOf, SagaWithStatus, Signal,
+        SignalReply, Step, StepClosure, StuckReason, TaskStep,
+    },
+    worker::{RunningSagas, Sagas, SagasHandle},
 };

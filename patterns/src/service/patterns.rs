@@ -17,7 +17,7 @@ use crate::{
     pubsub::{EventBus, Subscription},
     routing::{Aggregator, Flow, Router, Splitter},
     rpc::RpcServer,
-    saga::{RunningSagas, SagaClient, SagaWatch, Sagas},
+    saga::{RunningSagas, Sagas},
     schedule::{RunningScheduler, Scheduler},
     store::{Store, Tenant},
     streaming::StreamReceiver,
@@ -317,7 +317,7 @@ impl Started for StartedSagas {
     }
 
     fn work(&self) -> Option<Work> {
-        Some(Work::Sagas(SagaWatch::new(SagaClient::clone(&self.sagas))))
+        Some(Work::Sagas(self.sagas.watch()))
     }
 
     fn transport(&self) -> Option<Arc<dyn Transport>> {

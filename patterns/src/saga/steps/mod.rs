@@ -42,7 +42,7 @@
 //! # }
 //! ```
 //!
-//! [`Sagas`]: super::Sagas
+//! [`Sagas`]: crate::saga::Sagas
 
 mod report;
 
@@ -51,9 +51,15 @@ use std::{collections::HashSet, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::{
+    error::HandlerError,
+    saga::{
+        format::{Call, Method},
+        function::Saga,
+    },
+};
+
 pub use self::report::{Report, Status, StepReport, StepStatus};
-use super::{handle::Saga, journal::Call, journal::Method};
-use crate::error::HandlerError;
 
 /// A saga with more steps takes long to load after a crash.
 const MAX_STEPS: usize = 1_000;

@@ -6,10 +6,7 @@ use super::StepSaga;
 use crate::{
     codec::Codec,
     error::HandlerError,
-    saga::{
-        journal::{Cause, JournalEntry},
-        progress::{Progress, StepProgress, StepStatus as Recorded},
-    },
+    saga::format::{Cause, JournalEntry, Progress, StepProgress, StepStatus as Recorded},
 };
 
 /// The status of a saga and its steps. Its JSON form is the reply to clients in any language.
@@ -85,7 +82,7 @@ pub enum StepStatus {
 
 impl Report {
     /// Derives the status from a journal, which must not be empty.
-    pub(in crate::saga) fn new(saga_id: &str, journal: &[JournalEntry]) -> Self {
+    pub(crate) fn new(saga_id: &str, journal: &[JournalEntry]) -> Self {
         let progress: Progress = journal.iter().collect();
         let input = match journal.first().map(|entry| &entry.cause) {
             Some(Cause::Started(input)) => StepSaga::deserialize(input).unwrap_or_default(),
@@ -116,7 +113,7 @@ impl Report {
     }
 
     /// Encodes the report as JSON, without the results if it would be too large.
-    pub(in crate::saga) fn encode(mut self) -> Bytes {
+    pub(crate) fn encode(mut self) -> Bytes {
         Codec::Json.encode(&self).unwrap_or_else(|_too_large| {
             self.steps.iter_mut().for_each(|step| step.result = None);
             Codec::Json.encode(&self).unwrap_or_default()

@@ -1,0 +1,178 @@
+//! What can follow the end of a saga: its restart, its deletion, or a new saga with its ID.
+
+use std::time::Duration;
+
+use postrider_core::{ErrorKind, Result};
+
+use super::{
+    SagaClient,
+    repairs::{missing, refused},
+};
+use crate::{
+    saga::format::{
+        Cause, SagaInfo, SagaStatus,
+        storage::{FINISHED, UNFINISHED, encode, journal_name, read_journal},
+        unstarted,
+    },
+    store::{Changes, Expected, Item, ItemChange, kinds::SAGA_RECEIPT},
+};
+
+const RESTART: &str = "/restart-";
+/// With a longer ID, a derived one could become too long.
+const MAX_BASE_BYTES: usize = 900;
+/// The mark of a restart outlives its saga, which a parent can keep for longer.
+const MARK_MARGIN: Duration = Duration::from_secs(24 * 60 * 60);
+
+impl SagaInfo {
+    /// Returns the ID of the saga that an operator has [restarted](SagaClient::restart) as this one.
+    #[must_use]
+    pub fn restart_of(&self) -> Option<&str> {
+        let (id, suffix) = self.id.rsplit_once(RESTART)?;
+        (suffix.len() == 8 && suffix.bytes().all(|it| it.is_ascii_hexdigit())).then_some(id)
+    }
+
+    pub(crate) fn awaiting_parent(&self) -> Option<&str> {
+        self.parent_id().filter(|_| !self.is_detached)
+    }
+
+    /// The run distinguishes sagas that have had the same ID.
+    fn derived_id(&self, infix: &str) -> String {
+        match self.id.len() > MAX_BASE_BYTES {
+            true => {
+                format!("{}{infix}{}", &self.id[..self.id.floor_char_boundary(100)], self.run_id())
+            }
+            false => format!("{}{infix}{:08x}", self.id, self.run_id().as_u128() as u32),
+        }
+    }
+
+    fn restart_mark(&self) -> String {
+        format!("restart/{}", self.run_id())
+    }
+}
+
+impl SagaClient {
+    /// Starts the input of an undone saga again, and returns the ID of the new saga, which begins with `{id}/restart-`.
+    /// All steps run again, with new idempotency keys. Signals are not sent again.
+    ///
+    /// A saga is restarted only once: a repeat returns the same ID. Not cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] unless the saga is [compensated](SagaStatus::Compensated), or if it is a child that its parent
+    /// has awaited. Otherwise see [`SagaClient`].
+    pub async fn restart(&self, saga_id: &str) -> Result<String> {
+        let (item, info) = self.finished(saga_id).await?;
+        if info.status != SagaStatus::Compensated {
+            return Err(refused(
+                saga_id,
+                "the saga has completed, so a restart would repeat its work",
+            ));
+        }
+        if let Some(parent) = info.awaiting_parent() {
+            return Err(refused(saga_id, format!("it is a child; restart its parent '{parent}'")));
+        }
+        let journal = read_journal(&*self.store, saga_id, &info.journal()).await?;
+        let Some(Cause::Started(input)) = journal.into_iter().next().map(|it| it.cause) else {
+            return Err(missing(saga_id));
+        };
+        let (id, now) = (info.derived_id(RESTART), self.now());
+        let tenant = self.store.lane(FINISHED, saga_id).await?.tenant;
+        let mark = ItemChange::put(SAGA_RECEIPT, info.restart_mark(), id.clone());
+        let due = item.due.map(|due| due.max(now) + MARK_MARGIN);
+        let mark = ItemChange { due, ..mark.expect(Expected::Absent) };
+        let new = unstarted::of_client(&id, &info.name, input, &self.env());
+        match self.store.commit(unstarted::changes(&new, &tenant, now).item(mark)).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => {
+                self.restarted_as(&info).await?.ok_or(error)
+            }
+            committed => committed.map(|()| id),
+        }
+    }
+
+    /// Returns the ID of the restart of a saga, if it has one.
+    pub(crate) async fn restarted_as(&self, info: &SagaInfo) -> Result<Option<String>> {
+        if info.status != SagaStatus::Compensated {
+            return Ok(None);
+        }
+        let mark = self.store.item(SAGA_RECEIPT, &info.restart_mark()).await?;
+        Ok(mark.map(|it| String::from_utf8_lossy(&it.data).into_owned()))
+    }
+
+    /// Deletes a saga that has ended, with its journal. Its ID can then start a new saga. Not cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the saga has not ended, or if its parent can still undo it. Otherwise see [`SagaClient`].
+    pub async fn delete(&self, saga_id: &str) -> Result<()> {
+        loop {
+            let (item, _) = self.finished(saga_id).await?;
+            let deletion =
+                ItemChange::delete(FINISHED, saga_id).expect(Expected::Version(item.version));
+            let Some(changes) = self.deletion(item).await? else {
+                return Err(refused(saga_id, "its parent has not ended, and may have to undo it"));
+            };
+            match self.store.commit(changes.item(deletion)).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed,
+            }
+        }
+    }
+
+    async fn finished(&self, saga_id: &str) -> Result<(Item, SagaInfo)> {
+        let (item, lane) = self.find_with_lane(saga_id).await?.ok_or_else(|| missing(saga_id))?;
+        self.own_lane("command", saga_id, lane).await?;
+        let info = SagaInfo::from_item(&item)?;
+        if !info.status.is_final() {
+            return Err(refused(saga_id, "the saga has not ended"));
+        }
+        Ok((item, info))
+    }
+
+    /// Frees the ID of a saga that has ended, by giving it another one.
+    pub(super) async fn set_aside(&self, item: &Item, info: &SagaInfo) -> Result<()> {
+        let (first, mut moved) = (journal_name(&info.id), info.clone());
+        let mut changes = Changes::new().delete_journal(&*first);
+        moved.has_run_journal = true;
+        if !info.has_run_journal {
+            for (number, entry) in (1..).zip(read_journal(&*self.store, &info.id, &first).await?) {
+                changes = changes.append(moved.journal(), number, encode(&entry));
+            }
+        }
+        let kept = ItemChange::put(FINISHED, info.derived_id("/ended-"), moved.encode());
+        let kept = ItemChange { due: item.due, ..kept.expect(Expected::Absent) };
+        let kept = kept.in_lane(self.store.lane(FINISHED, &info.id).await?);
+        let ended = ItemChange::delete(FINISHED, &info.id).expect(Expected::Version(item.version));
+        self.store.commit(changes.item(ended).item(kept)).await
+    }
+
+    /// Returns the changes that go with the deletion of a finished saga, or `None` if it must stay.
+    pub(crate) async fn deletion(&self, saga: Item) -> Result<Option<Changes>> {
+        let changes = Changes::new().delete_journal(journal_name(&saga.key));
+        let Ok(info) = SagaInfo::from_item(&saga) else { return Ok(Some(changes)) };
+        if self.may_be_undone(&info).await? {
+            return Ok(None);
+        }
+        Ok(Some(if info.has_run_journal {
+            changes.delete_journal(info.journal())
+        } else {
+            changes
+        }))
+    }
+
+    /// Whether the parent of a finished saga can still undo it. That parent may have finished, and be undone by its own.
+    pub(crate) async fn may_be_undone(&self, child: &SagaInfo) -> Result<bool> {
+        let Some(address) = child.parent.as_ref().filter(|_| !child.is_detached) else {
+            return Ok(false);
+        };
+        // In this order, a parent is found that ends or is reopened between the queries.
+        for kind in [UNFINISHED, FINISHED, UNFINISHED] {
+            let Some(item) = self.store.item(kind, &address.saga).await? else { continue };
+            let Ok(parent) = SagaInfo::from_item(&item) else { return Ok(true) };
+            let is_child = parent.parent.is_some() && !parent.is_detached;
+            let is_open =
+                kind == UNFINISHED || (parent.status == SagaStatus::Completed && is_child);
+            return Ok(is_open && parent.run_id() == address.run_id);
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,100 @@
+//! Changes the state of an unfinished saga from outside of its task.
+
+use chrono::DateTime;
+use postrider_core::Result;
+
+use super::SagaClient;
+use crate::{
+    saga::format::{
+        Progress, SagaInfo, SagaStatus,
+        lanes::{check_tenant, function_lane},
+        storage::{self, UNFINISHED},
+    },
+    store::{Changes, Expected, Item, ItemChange, Lane},
+};
+
+/// An unfinished saga, as a client has read it to change it.
+pub(crate) struct OpenSaga {
+    pub(crate) info: SagaInfo,
+    /// Whether the change wakes the saga although it is stuck.
+    pub(crate) wakes_stuck: bool,
+    pub(crate) item: Item,
+    pub(crate) lane: Lane,
+    has_new_lane: bool,
+}
+
+impl OpenSaga {
+    /// Continues the saga, also if it is stuck.
+    pub(crate) fn set_progressing(&mut self, progress: &Progress) {
+        if self.info.status == SagaStatus::Stuck {
+            self.info.set_progressing(progress);
+        }
+        // Instances that lack the function or a patch can still cancel the saga.
+        let usual = function_lane(&self.info.name);
+        if !self.lane.name.is_empty() && self.lane.name != usual {
+            (self.lane.name, self.has_new_lane) = (usual, true);
+        }
+    }
+
+    /// Whether its change makes the saga due: no instance runs it, and it does not stay stuck.
+    pub(crate) fn wakes(&self) -> bool {
+        self.item.owner.is_none() && (self.info.status != SagaStatus::Stuck || self.wakes_stuck)
+    }
+
+    /// Returns the change that stores the state.
+    pub(crate) fn change(&self) -> ItemChange {
+        let Self { info, item, .. } = self;
+        ItemChange {
+            due: if self.wakes() { Some(DateTime::UNIX_EPOCH) } else { item.due },
+            owner: item.owner,
+            expected: Expected::Version(item.version),
+            lane: self.has_new_lane.then(|| self.lane.clone()),
+            ..ItemChange::put(UNFINISHED, &*item.key, info.encode())
+        }
+    }
+}
+
+impl SagaClient {
+    /// Returns `None` if the saga has ended, or never started.
+    pub(crate) async fn open(&self, saga_id: &str) -> Result<Option<OpenSaga>> {
+        let Some(item) = self.store.item(UNFINISHED, saga_id).await? else { return Ok(None) };
+        // After the item, so that a change of the lane in between causes a conflict.
+        let lane = self.store.lane(UNFINISHED, saga_id).await?;
+        let (lane, info) =
+            (self.own_lane("command", saga_id, lane).await?, SagaInfo::from_item(&item)?);
+        // The other steps of a held saga go on.
+        let wakes_stuck = info.holds.is_holding() && !info.is_paused();
+        Ok(Some(OpenSaga { info, wakes_stuck, item, lane, has_new_lane: false }))
+    }
+
+    /// Returns the lane of a saga after a takeover, unless it belongs to another tenant.
+    pub(crate) async fn own_lane(
+        &self,
+        operation: &'static str,
+        saga_id: &str,
+        lane: Lane,
+    ) -> Result<Lane> {
+        if self.delivers_inbox {
+            return Ok(lane);
+        }
+        if let Some(instance) = self.local() {
+            return instance.own_lane(operation, saga_id, lane).await;
+        }
+        if !self.tenant.is_none() {
+            check_tenant(&self.tenant, operation, saga_id, &lane)?;
+        }
+        Ok(lane)
+    }
+
+    /// Stores the state together with `changes`, and wakes the saga.
+    pub(crate) async fn save(&self, open: OpenSaga, changes: Changes) -> Result<()> {
+        let put = open.change();
+        if !self.delivers_inbox {
+            storage::check(&Changes::new().item(put.clone()))?;
+        }
+        match self.local() {
+            Some(instance) => instance.save(&*self.store, open, put, changes).await,
+            None => self.store.commit(Changes::new().item(put).and(changes)).await,
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Pauses and resumes a saga.
+
+use postrider_core::Result;
+
+use super::{SagaClient, repairs::refused};
+use crate::{saga::format::journal::whole_millis, store::Changes};
+
+impl SagaClient {
+    /// Pauses a saga until it is [resumed](Self::resume) or cancelled. Does nothing if it is paused already.
+    ///
+    /// Within a second, it begins no further step, attempt or undo. Attempts in progress end, and their results are stored.
+    /// Its tasks and children go on, and the time of its sleeps passes. Its status is `Stuck`. This needs no running instance.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn pause(&self, saga_id: &str) -> Result<()> {
+        let now = whole_millis(self.now());
+        self.change(saga_id, |open, progress| {
+            open.info.holds.paused_at.get_or_insert(now);
+            open.info.set_progressing(progress);
+            open.wakes_stuck = false;
+            Ok(Changes::new())
+        })
+        .await
+    }
+
+    /// Continues a [paused](Self::pause) saga.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid) if the saga is not paused. Otherwise see [`SagaClient`].
+    pub async fn resume(&self, saga_id: &str) -> Result<()> {
+        self.change(saga_id, |open, progress| {
+            open.info
+                .holds
+                .paused_at
+                .take()
+                .ok_or_else(|| refused(saga_id, "the saga is not paused"))?;
+            open.set_progressing(progress);
+            open.wakes_stuck = true;
+            Ok(Changes::new())
+        })
+        .await
+    }
+}

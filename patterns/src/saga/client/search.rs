@@ -1,0 +1,466 @@
+//! Finds sagas for operators.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use chrono::{DateTime, Utc};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use postrider_core::{Error, ErrorKind, Result};
+
+use super::SagaClient;
+use crate::{
+    message::abbreviates,
+    saga::format::{
+        FailedAttempts, FailureRecord, JournalEntry, SagaInfo, SagaStatus,
+        failing::read_attempts,
+        storage::{FINISHED, PAGE, UNFINISHED},
+    },
+    store::{
+        Finder, ItemQuery, SagaGroup, Selection, kinds::FAILING_SAGA, read_cursor, write_cursor,
+    },
+};
+
+/// The number of IDs in the error for an ambiguous prefix.
+const MAX_CANDIDATES: usize = 10;
+
+/// The number of sagas that are compared with their marks at the same time.
+const CONCURRENT_READS: usize = 8;
+
+/// Selects sagas by their state. As text, it is `unfinished`, `all`, `failing`, `held`, `paused` or the name of a status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SagaFilter {
+    /// Sagas that are running, compensating or stuck.
+    #[default]
+    Unfinished,
+    /// Unfinished and finished sagas.
+    All,
+    /// Sagas with a step that [keeps failing](SagaInfo::failing).
+    Failing,
+    /// Sagas with this status.
+    Status(SagaStatus),
+    /// Stuck sagas with a [held](crate::saga::Sagas::hold_failures) failure that are not paused.
+    Held,
+    /// Stuck sagas that an operator has [paused](SagaClient::pause).
+    Paused,
+}
+
+impl SagaFilter {
+    /// Returns the filter that the store can apply.
+    const fn stored(self) -> Self {
+        match self {
+            Self::Held | Self::Paused => Self::Status(SagaStatus::Stuck),
+            other => other,
+        }
+    }
+
+    /// It cannot see whether a step is failing.
+    fn admits(self, info: &SagaInfo) -> bool {
+        match self {
+            Self::All => true,
+            Self::Unfinished | Self::Failing => !info.status.is_final(),
+            Self::Status(status) => info.status == status,
+            Self::Held => {
+                info.status == SagaStatus::Stuck && info.holds.is_holding() && !info.is_paused()
+            }
+            Self::Paused => info.is_paused(),
+        }
+    }
+}
+
+const FILTERS: [(&str, SagaFilter); 10] = [
+    ("unfinished", SagaFilter::Unfinished),
+    ("all", SagaFilter::All),
+    ("failing", SagaFilter::Failing),
+    ("held", SagaFilter::Held),
+    ("paused", SagaFilter::Paused),
+    ("running", SagaFilter::Status(SagaStatus::Running)),
+    ("compensating", SagaFilter::Status(SagaStatus::Compensating)),
+    ("stuck", SagaFilter::Status(SagaStatus::Stuck)),
+    ("completed", SagaFilter::Status(SagaStatus::Completed)),
+    ("compensated", SagaFilter::Status(SagaStatus::Compensated)),
+];
+
+impl fmt::Display for SagaFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(FILTERS.iter().find(|(_, filter)| filter == self).map_or("", |(name, _)| name))
+    }
+}
+
+impl FromStr for SagaFilter {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        FILTERS.iter().find(|(name, _)| *name == text).map(|(_, filter)| *filter).ok_or_else(|| {
+            let names = FILTERS.map(|(name, _)| name).join(", ");
+            Error::new(ErrorKind::Invalid, "parse", format!("unknown status; use one of {names}"))
+        })
+    }
+}
+
+/// Selects sagas, for [`SagaClient::page`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SagaQuery {
+    /// The state of the sagas.
+    pub filter: SagaFilter,
+    /// The IDs must begin with this text. Default: empty.
+    pub prefix: String,
+    /// The name of the function. Default: any. Sagas of other functions are read too, so a rare one is slow to find.
+    pub name: Option<String>,
+    /// A step at which the saga stands or has failed, or its undo: `service.method`, a method, or the name of a local step,
+    /// task, child, signal or event. Default: any. This reads the journal of each saga.
+    pub step: Option<String>,
+    /// The code of the error with which the saga is held, is stuck, keeps failing or has failed. With a
+    /// [`step`](Self::step), it must be the error of that one. Default: any. This reads the journal of each saga.
+    pub error_code: Option<String>,
+    /// The earliest time at which the saga has ended, or else has become stuck, or else has started. Default: any.
+    pub since: Option<DateTime<Utc>>,
+    /// That time must be before this one. Default: any.
+    pub before: Option<DateTime<Utc>>,
+    /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
+    pub after: String,
+    /// Whether to begin with the sagas that have ended last, or started last if they are unfinished. Default: false.
+    ///
+    /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
+    /// A saga that ends between two pages can be missed.
+    /// With a [`prefix`](Self::prefix), or in a store without [indexes](crate::Store::search), a page can read all sagas.
+    pub newest_first: bool,
+    /// The maximum number of sagas.
+    pub max: usize,
+}
+
+impl SagaQuery {
+    /// Selects the first `max` sagas.
+    #[must_use]
+    pub const fn new(filter: SagaFilter, max: usize) -> Self {
+        Self {
+            filter,
+            prefix: String::new(),
+            name: None,
+            step: None,
+            error_code: None,
+            since: None,
+            before: None,
+            after: String::new(),
+            newest_first: false,
+            max,
+        }
+    }
+
+    /// Sets [`prefix`](Self::prefix).
+    #[must_use]
+    pub fn with_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets [`name`](Self::name).
+    #[must_use]
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets [`step`](Self::step).
+    #[must_use]
+    pub fn with_step(mut self, step: impl Into<String>) -> Self {
+        self.step = Some(step.into());
+        self
+    }
+
+    /// Sets [`error_code`](Self::error_code).
+    #[must_use]
+    pub fn with_error_code(mut self, code: impl Into<String>) -> Self {
+        self.error_code = Some(code.into());
+        self
+    }
+
+    /// Sets [`since`](Self::since).
+    #[must_use]
+    pub const fn with_since(mut self, time: DateTime<Utc>) -> Self {
+        self.since = Some(time);
+        self
+    }
+
+    /// Sets [`before`](Self::before).
+    #[must_use]
+    pub const fn with_before(mut self, time: DateTime<Utc>) -> Self {
+        self.before = Some(time);
+        self
+    }
+
+    /// Sets [`after`](Self::after).
+    #[must_use]
+    pub fn with_after(mut self, id: impl Into<String>) -> Self {
+        self.after = id.into();
+        self
+    }
+
+    /// Sets [`newest_first`](Self::newest_first).
+    #[must_use]
+    pub const fn with_newest_first(mut self) -> Self {
+        self.newest_first = true;
+        self
+    }
+
+    fn items(&self, kind: &str) -> ItemQuery {
+        // One more shows whether there is a next page.
+        let max = if self.name.is_some() { PAGE } else { self.max.saturating_add(1).min(PAGE) };
+        ItemQuery::new(kind, max).with_prefix(&*self.prefix).with_after(&*self.after)
+    }
+
+    fn selects_name(&self, name: &str) -> bool {
+        self.name.as_ref().is_none_or(|selected| selected == name)
+    }
+}
+
+/// Sagas in the order of their IDs, or the newest first.
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct SagaPage {
+    /// The sagas.
+    pub sagas: Vec<SagaInfo>,
+    /// The [`after`](SagaQuery::after) of the next page. `None` on the last one.
+    pub next: Option<String>,
+}
+
+/// Everything that is stored about a saga.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct SagaDetails {
+    /// The state.
+    pub info: SagaInfo,
+    /// The journal. Collect it into a [`Progress`](crate::saga::Progress) for the status of each step.
+    pub journal: Vec<JournalEntry>,
+    /// The failed attempts in the order of their steps, also of steps that have succeeded since.
+    pub attempts: Vec<FailedAttempts>,
+    /// The ID of its [restart](SagaClient::restart), if it has one.
+    pub restarted_as: Option<String>,
+}
+
+impl SagaClient {
+    /// Returns the selected sagas, with their [failing](SagaInfo::failing) steps. Cancellation safe.
+    ///
+    /// An undecodable state is reported as the saga's [problem](SagaInfo::problem).
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn page(&self, query: &SagaQuery) -> Result<SagaPage> {
+        // No ID has a NUL character, and PostgreSQL refuses to look for one.
+        if query.prefix.contains('\0') || query.after.contains('\0') {
+            return Ok(SagaPage::default());
+        }
+        let SagaPage { sagas, next } =
+            match query.newest_first && query.filter != SagaFilter::Failing {
+                true => self.newest(query).await?,
+                false => self.by_id(query).await?,
+            };
+        if self.store.items(&ItemQuery::new(FAILING_SAGA, 1)).await?.is_empty() {
+            return Ok(SagaPage { sagas, next });
+        }
+        let sagas = stream::iter(sagas).map(|info| self.with_failing(info));
+        Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
+    }
+
+    /// Whether a saga meets the conditions that the store has not checked.
+    async fn selects(&self, query: &SagaQuery, info: &SagaInfo) -> Result<bool> {
+        let time = info.ended_at.or(info.stuck_since).unwrap_or(info.started_at);
+        let is_candidate = info.id.starts_with(&query.prefix)
+            && query.selects_name(&info.name)
+            && (query.filter == query.filter.stored() || query.filter.admits(info))
+            && query.since.is_none_or(|since| time >= since)
+            && query.before.is_none_or(|before| time < before);
+        match (query.step.as_deref(), query.error_code.as_deref()) {
+            (None, None) => Ok(is_candidate),
+            (step, code) => {
+                Ok(is_candidate && Box::pin(self.has_failed_step(info, step, code)).await?)
+            }
+        }
+    }
+
+    /// Returns a saga if a query still selects it.
+    pub(crate) async fn selected(
+        &self,
+        query: &SagaQuery,
+        saga_id: &str,
+    ) -> Result<Option<SagaInfo>> {
+        let Some(mut info) = self.status(saga_id).await? else { return Ok(None) };
+        if query.filter == SagaFilter::Failing {
+            info = self.with_failing(info).await?;
+            if info.failing.is_none() {
+                return Ok(None);
+            }
+        }
+        Ok((query.filter.admits(&info) && self.selects(query, &info).await?).then_some(info))
+    }
+
+    async fn by_id(&self, query: &SagaQuery) -> Result<SagaPage> {
+        let mut sagas = match query.filter {
+            SagaFilter::Failing => self.find_failing(query).await?,
+            SagaFilter::Status(status) if status.is_final() => self.scan(FINISHED, query).await?,
+            SagaFilter::Status(_)
+            | SagaFilter::Unfinished
+            | SagaFilter::Held
+            | SagaFilter::Paused => self.scan(UNFINISHED, query).await?,
+            SagaFilter::All => {
+                // In this order, a saga that ends between the queries is found. The stable sort keeps its last state.
+                let unfinished = self.scan(UNFINISHED, query).await?;
+                let mut sagas = self.scan(FINISHED, query).await?;
+                sagas.extend(unfinished);
+                sagas.sort_by(|a, b| a.id.cmp(&b.id));
+                sagas.dedup_by(|a, b| a.id == b.id);
+                sagas
+            }
+        };
+        let has_more = sagas.len() > query.max;
+        sagas.truncate(query.max);
+        let next = sagas.last().filter(|_| has_more).map(|last| last.id.clone());
+        Ok(SagaPage { sagas, next })
+    }
+
+    async fn newest(&self, query: &SagaQuery) -> Result<SagaPage> {
+        let all = [SagaGroup::Forward, SagaGroup::Undone, SagaGroup::Stuck];
+        let (kinds, groups): (&[&'static str], _) = match query.filter.stored() {
+            SagaFilter::Status(status) if status.is_final() => (&[FINISHED], vec![status.group()]),
+            SagaFilter::Status(status) => (&[UNFINISHED], vec![status.group()]),
+            SagaFilter::All => (&[UNFINISHED, FINISHED], all.to_vec()),
+            _ => (&[UNFINISHED], all.to_vec()),
+        };
+        let mut selections = Vec::new();
+        for kind in kinds {
+            selections.extend(groups.iter().map(|it| (*kind, Selection::Newest(it.letter()))));
+        }
+        let [mut after] = read_cursor(&query.after)?;
+        let mut finder = Finder::new(selections, after.as_ref(), query.max.saturating_add(1));
+        let mut sagas = Vec::new();
+        // A saga that ends between two searches is found twice, first with its last state.
+        let mut listed = BTreeSet::new();
+        while !finder.has_ended() {
+            for (position, item) in finder.next(&*self.store).await? {
+                let mut info = SagaInfo::describe(&item, false);
+                // Its state does not show of which kind it is.
+                if info.is_unreadable() && self.store.item(UNFINISHED, &item.key).await?.is_none() {
+                    info = SagaInfo::describe(&item, true);
+                }
+                if self.selects(query, &info).await? && listed.insert(item.key) {
+                    if sagas.len() == query.max {
+                        return Ok(SagaPage { sagas, next: Some(write_cursor(&[after])) });
+                    }
+                    sagas.push(info);
+                }
+                after = Some(position);
+            }
+        }
+        Ok(SagaPage { sagas, next: None })
+    }
+
+    /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.
+    async fn scan(&self, kind: &str, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
+        let mut items = query.items(kind);
+        if let SagaFilter::Status(status) = query.filter.stored() {
+            items.saga_group = Some(status.group());
+        }
+        let mut sagas = Vec::new();
+        loop {
+            let page = self.store.items(&items).await?;
+            let in_group = page.iter().filter(|item| {
+                items.saga_group.is_none_or(|group| group == SagaGroup::of(&item.data))
+            });
+            let infos: Vec<_> =
+                in_group.map(|item| SagaInfo::describe(item, kind == FINISHED)).collect();
+            for info in infos {
+                if sagas.len() <= query.max && self.selects(query, &info).await? {
+                    sagas.push(info);
+                }
+            }
+            match page.last() {
+                Some(last) if page.len() == items.max && sagas.len() <= query.max => {
+                    // The store may ignore the group.
+                    (items.after, items.max) = (last.key.clone(), PAGE);
+                }
+                _ => return Ok(sagas),
+            }
+        }
+    }
+
+    /// As [`scan`](Self::scan), for the sagas with a mark.
+    async fn find_failing(&self, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
+        let (mut marks, mut sagas) = (query.items(FAILING_SAGA), Vec::new());
+        loop {
+            let page = self.store.items(&marks).await?;
+            let records: Vec<_> = page.iter().filter_map(FailureRecord::from_item).collect();
+            for record in records.into_iter().filter(|record| query.selects_name(&record.name)) {
+                if let Some(info) = record.failing_saga(&*self.store).await?
+                    && self.selects(query, &info).await?
+                {
+                    sagas.push(info);
+                }
+                if sagas.len() > query.max {
+                    return Ok(sagas);
+                }
+            }
+            match page.last() {
+                Some(last) if page.len() == marks.max => marks.after.clone_from(&last.key),
+                _ => return Ok(sagas),
+            }
+        }
+    }
+
+    pub(super) async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {
+        if info.failing.is_none()
+            && !info.has_outcome()
+            && let Some(mark) = self.store.item(FAILING_SAGA, &info.id).await?
+            && let Some(record) = FailureRecord::from_item(&mark)
+        {
+            info.failing = record.confirm(&*self.store, &info).await?;
+        }
+        Ok(info)
+    }
+
+    /// Returns the saga ID that equals `prefix`, or else the only one that begins with `prefix`. Cancellation safe.
+    ///
+    /// Use it for reading. A mistyped ID can be the beginning of another one, so do not change a saga that was found this way.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::NotFound`] if there is no such saga
+    /// - [`ErrorKind::Invalid`] with the first 10 IDs, if there are several
+    /// - the errors of the store
+    pub async fn resolve(&self, prefix: &str) -> Result<String> {
+        let query = SagaQuery::new(SagaFilter::All, MAX_CANDIDATES).with_prefix(prefix);
+        let SagaPage { sagas, next } = self.page(&query).await?;
+        let (kind, reason) = match sagas.as_slice() {
+            // An ID sorts before longer ones that begin with it.
+            [first, ..] if first.id == prefix => return Ok(first.id.clone()),
+            // An empty prefix is more likely an unset variable than a choice.
+            _ if prefix.is_empty() => (ErrorKind::NotFound, "the ID is empty".to_owned()),
+            [only] if abbreviates(prefix, &only.id) => return Ok(only.id.clone()),
+            [] | [_] => (ErrorKind::NotFound, format!("there is no saga '{prefix}'")),
+            _ => {
+                let ids: Vec<_> = sagas.iter().map(|info| format!("'{}'", info.id)).collect();
+                let (ids, more) = (ids.join(", "), if next.is_some() { " and more" } else { "" });
+                (ErrorKind::Invalid, format!("several IDs begin with '{prefix}': {ids}{more}"))
+            }
+        };
+        Err(Error::new(kind, "find", reason))
+    }
+
+    /// Returns the state, journal and failed attempts of a saga. `None` if there is no such saga. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn details(&self, saga_id: &str) -> Result<Option<SagaDetails>> {
+        let Some(info) = self.status(saga_id).await? else { return Ok(None) };
+        let (journal, attempts) =
+            tokio::try_join!(self.history(saga_id), read_attempts(&*self.store, &info))?;
+        let restarted_as = self.restarted_as(&info).await?;
+        Ok(Some(SagaDetails {
+            info: self.with_failing(info).await?,
+            journal,
+            attempts,
+            restarted_as,
+        }))
+    }
+}

@@ -1,0 +1,308 @@
+//! Brings signals into the state of their saga, in one order.
+
+use std::{borrow::Cow, collections::BTreeSet};
+
+use chrono::TimeDelta;
+use postrider_core::{Error, ErrorKind, Escaped, Result};
+use uuid::Uuid;
+
+use super::{SagaClient, open_saga::OpenSaga};
+use crate::{
+    message::derived_id,
+    saga::format::{
+        InboxMessage, Input, Receipt, SagaInfo, SignalMessage, inbox,
+        info::MAX_SIGNALS,
+        storage::{self, FINISHED, UNFINISHED},
+        unstarted,
+    },
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
+        kinds::{SAGA_MAIL, SAGA_RECEIPT},
+    },
+};
+
+/// The delay before the next attempt to deliver a signal, to a saga that has room and to one that has none.
+const SOON: TimeDelta = TimeDelta::milliseconds(50);
+const WHEN_FULL: TimeDelta = TimeDelta::seconds(1);
+
+/// Where signals go.
+enum Target {
+    Unfinished(OpenSaga),
+    Finished(Item, SagaInfo),
+    New(Tenant, SagaInfo),
+}
+
+#[derive(Default)]
+pub(crate) struct Delivered {
+    /// The keys of the committed signals that have left the inbox.
+    pub(crate) moved: Vec<String>,
+    /// That of the caller's own signal, if it has a key.
+    pub(crate) receipt: Option<Uuid>,
+    /// Whether committed signals remain, because the saga has no room.
+    pub(crate) has_more: bool,
+}
+
+impl Target {
+    fn info(&mut self) -> &mut SagaInfo {
+        match self {
+            Self::Unfinished(OpenSaga { info, .. })
+            | Self::Finished(_, info)
+            | Self::New(_, info) => info,
+        }
+    }
+}
+
+impl SignalMessage {
+    /// The start time distinguishes sagas that have had the same ID, unless the signal is meant for any of them.
+    pub(crate) fn receipt(&self, info: &SagaInfo) -> Option<Uuid> {
+        let started = if self.starts_again { 0 } else { info.started_at.timestamp_millis() };
+        let started = started.to_string();
+        Some(derived_id(
+            [&self.saga, &started, &self.name, self.key.as_ref()?].map(String::as_bytes),
+        ))
+    }
+
+    fn is_for(&self, info: &SagaInfo) -> bool {
+        self.function.as_ref().is_none_or(|name| *name == info.name)
+    }
+
+    /// `may_move` is whether the end of the saga may pass the signal on.
+    pub(crate) fn input(&self, info: &SagaInfo, may_move: bool) -> Input {
+        // Another function must not take it for a signal of its own.
+        let name = match self.function.as_ref().filter(|_| !self.is_for(info)) {
+            Some(function) => format!("{} (for a saga '{function}')", self.name),
+            None => self.name.clone(),
+        };
+        let (value, sent_at) = (self.value.clone(), self.sent_at);
+        let moves = may_move && self.starts_again && self.is_for(info) && info.parent.is_none();
+        let next_input =
+            self.start.as_ref().filter(|_| moves).map(|(_, it)| Box::new((it.clone(),)));
+        match self.receipt(info).or(self.earlier_receipt) {
+            Some(receipt) => Input::Request { name, value, sent_at, receipt, next_input },
+            None => Input::Signal { name, value, sent_at: Some(sent_at), next_input },
+        }
+    }
+}
+
+impl SagaClient {
+    /// Moves the committed signals of a saga into its state, and then adds `own`.
+    pub(crate) async fn deliver_signals(
+        &self,
+        saga_id: &str,
+        own: Option<&SignalMessage>,
+    ) -> Result<Delivered> {
+        loop {
+            match self.try_signals(saga_id, own).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                delivered => return delivered,
+            }
+        }
+    }
+
+    async fn try_signals(&self, saga_id: &str, own: Option<&SignalMessage>) -> Result<Delivered> {
+        // The state is read first, so that its version also guards the inbox.
+        let mut target = self.signal_target(saga_id).await?;
+        let messages = self.committed_signals(saga_id).await?;
+        if messages.is_empty() && own.is_none() {
+            return Ok(Delivered::default());
+        }
+        if let Some(Target::Finished(item, info)) = &target {
+            let all: Vec<_> = messages.iter().map(|(_, it)| it).chain(own).collect();
+            if self.starts_again(&all, info).await? {
+                Box::pin(self.set_aside(item, info)).await?;
+                target = None;
+            }
+        }
+        if target.is_none() {
+            let mut all = messages.iter().map(|(_, it)| it).chain(own);
+            let started = all.find_map(|message| self.started_by(message));
+            target = started.map(|(tenant, info)| Target::New(tenant, info));
+        }
+        let Some(mut target) = target else {
+            return match own {
+                Some(_) => Err(not_found(
+                    saga_id,
+                    "no saga has this ID; it has not started, or was deleted after its retention time",
+                )),
+                None => {
+                    self.drop_signals(
+                        saga_id,
+                        messages.into_iter().map(|(item, _)| item.key).collect(),
+                    )
+                    .await
+                }
+            };
+        };
+        let (mut delivered, mut changes, mut receipts) =
+            (Delivered::default(), Changes::new(), BTreeSet::new());
+        for (item, message) in messages {
+            let added = match delivered.moved.len() {
+                // More may follow, which `own` must not overtake.
+                MAX_SIGNALS => Err(Error::new(
+                    ErrorKind::Rejected,
+                    "signal",
+                    "earlier signals still wait for the saga; retry later",
+                )),
+                _ => self.add_signal(&mut target, &message, &mut receipts).await,
+            };
+            match added {
+                Err(error) if error.kind() == ErrorKind::Rejected && own.is_none() => {
+                    delivered.has_more = true;
+                    let due =
+                        self.now() + if delivered.moved.is_empty() { WHEN_FULL } else { SOON };
+                    let later = ItemChange::put(SAGA_MAIL, item.key, item.data).due_at(due);
+                    if delivered.moved.is_empty() {
+                        // A change of the state would only wake the saga.
+                        self.store
+                            .commit(
+                                Changes::new().item(later.expect(Expected::Version(item.version))),
+                            )
+                            .await?;
+                        return Ok(delivered);
+                    }
+                    changes = changes.item(later);
+                    break;
+                }
+                added => changes = changes.and(added?).item(inbox::deletion(&*item.key)),
+            }
+            delivered.moved.push(item.key);
+        }
+        if let Some(message) = own {
+            if let Some(name) = message.function.as_ref().filter(|_| !message.is_for(target.info()))
+            {
+                return Err(not_found(saga_id, other_function(target.info(), name)));
+            }
+            delivered.receipt = message.receipt(target.info());
+            let is_repeat = self.is_repeat(delivered.receipt, &receipts).await?;
+            if matches!(target, Target::Finished(..)) && !is_repeat {
+                return Err(not_found(saga_id, "the saga has ended"));
+            } else if is_repeat && delivered.moved.is_empty() {
+                return Ok(delivered);
+            }
+            changes = changes.and(self.add_signal(&mut target, message, &mut receipts).await?);
+        }
+        self.save_signals(target, changes).await?;
+        Ok(delivered)
+    }
+
+    async fn committed_signals(&self, saga_id: &str) -> Result<Vec<(Item, SignalMessage)>> {
+        let query =
+            ItemQuery::new(SAGA_MAIL, MAX_SIGNALS + 1).with_prefix(inbox::signal_prefix(saga_id));
+        let mut messages = Vec::new();
+        for item in self.store.items(&query).await? {
+            if let InboxMessage::Signal(message) = InboxMessage::from_item(&item)? {
+                messages.push((item, message));
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Whether one of these signals replaces a saga that has ended.
+    async fn starts_again(&self, messages: &[&SignalMessage], ended: &SagaInfo) -> Result<bool> {
+        for message in messages.iter().filter(|it| it.starts_again && it.is_for(ended)) {
+            if !self.is_repeat(message.receipt(ended), &BTreeSet::new()).await? {
+                return Ok(!self.may_be_undone(ended).await?);
+            }
+        }
+        Ok(false)
+    }
+
+    fn started_by(&self, message: &SignalMessage) -> Option<(Tenant, SagaInfo)> {
+        let ((tenant, input), name) = (message.start.clone()?, message.function.as_ref()?);
+        Some((tenant, unstarted::of_client(&message.saga, name, input, &self.env())))
+    }
+
+    /// Returns the saga that a committed signal is going to start, if no saga has the ID.
+    pub(super) async fn about_to_start(&self, saga_id: &str) -> Result<Option<SagaInfo>> {
+        let messages = self.committed_signals(saga_id).await?;
+        Ok(messages.iter().find_map(|(_, message)| Some(self.started_by(message)?.1)))
+    }
+
+    async fn signal_target(&self, saga_id: &str) -> Result<Option<Target>> {
+        if let Some(open) = self.open(saga_id).await? {
+            return Ok(Some(Target::Unfinished(open)));
+        }
+        let Some(item) = self.store.item(FINISHED, saga_id).await? else { return Ok(None) };
+        Ok(Some(SagaInfo::from_item(&item).map(|info| Target::Finished(item.clone(), info))?))
+    }
+
+    async fn is_repeat(&self, receipt: Option<Uuid>, new: &BTreeSet<Uuid>) -> Result<bool> {
+        let Some(id) = receipt else { return Ok(false) };
+        Ok(new.contains(&id) || self.store.item(SAGA_RECEIPT, &id.to_string()).await?.is_some())
+    }
+
+    /// Returns the change that stores its receipt. `receipts` are those of this commit.
+    async fn add_signal(
+        &self,
+        target: &mut Target,
+        message: &SignalMessage,
+        receipts: &mut BTreeSet<Uuid>,
+    ) -> Result<Changes> {
+        let is_finished = matches!(target, Target::Finished(..));
+        // The first signal stays, or a saga that never reads it would start again for ever.
+        let is_first = matches!(target, Target::New(_, info) if info.inputs().is_empty());
+        let info = target.info();
+        let (receipt, input) =
+            (message.receipt(info), message.input(info, !is_finished && !is_first));
+        if self.is_repeat(receipt, receipts).await? {
+            return Ok(Changes::new());
+        }
+        if is_finished {
+            tracing::warn!(saga = %Escaped(&message.saga), signal = %Escaped(&message.name), "signal arrived after the end of its saga");
+            info.keep_unread(input);
+        } else {
+            info.add_input(input)?;
+        }
+        receipts.extend(receipt);
+        let state = if is_finished { Receipt::unread() } else { Receipt::Waiting };
+        if let Some(id) = message.earlier_receipt {
+            return Ok(Changes::new().item(state.put(id, self.now())));
+        }
+        Ok(receipt
+            // A step may withdraw its signal at the same time.
+            .map(|id| state.put(id, self.now()).expect(Expected::Absent))
+            .into_iter()
+            .fold(Changes::new(), Changes::item))
+    }
+
+    async fn save_signals(&self, target: Target, changes: Changes) -> Result<()> {
+        let changes = match target {
+            // It does not solve the problem of a stuck saga.
+            Target::Unfinished(open) => return self.save(open, changes).await,
+            Target::Finished(item, info) => {
+                let put = ItemChange::put(FINISHED, item.key, info.encode())
+                    .expect(Expected::Version(item.version));
+                changes.item(ItemChange { due: item.due, ..put })
+            }
+            Target::New(tenant, info) => {
+                unstarted::changes(&info, &tenant, self.now()).and(changes)
+            }
+        };
+        storage::check(&changes)?;
+        self.store.commit(changes).await
+    }
+
+    /// The saga existed when the signals were prepared, so its retention has ended since.
+    async fn drop_signals(&self, saga_id: &str, moved: Vec<String>) -> Result<Delivered> {
+        let absent = [UNFINISHED, FINISHED]
+            .map(|kind| ItemChange::delete(kind, saga_id).expect(Expected::Absent));
+        self.store
+            .commit(
+                absent
+                    .into_iter()
+                    .chain(moved.iter().map(inbox::deletion))
+                    .fold(Changes::new(), Changes::item),
+            )
+            .await?;
+        tracing::error!(saga = %Escaped(&saga_id), signals = moved.len(), "signals dropped; their saga was deleted");
+        Ok(Delivered { moved, ..Delivered::default() })
+    }
+}
+
+pub(super) fn other_function(info: &SagaInfo, expected: &str) -> String {
+    format!("the saga with this ID has the function '{}', not '{expected}'", info.name)
+}
+
+pub(crate) fn not_found(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
+    Error::new(ErrorKind::NotFound, "signal", reason).with_context("saga", saga_id)
+}

@@ -1,0 +1,94 @@
+//! Counts the failed attempts of a saga, and decides whether it is marked as failing.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::Env;
+
+use crate::{
+    error::HandlerError,
+    saga::format::{
+        Effect, FailedAttempts, FailureRecord, Progress, SagaInfo, SagaStatus,
+        failing::{CHECK_ATTEMPTS_AFTER, is_indispensable},
+    },
+    store::{Changes, ItemChange, Lane, kinds::FAILING_SAGA},
+};
+
+/// The failed attempts of an active saga.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    attempts: BTreeMap<Effect, FailedAttempts>,
+    unstored: Vec<Effect>,
+    /// Whether the store marks the saga as failing, and for which attempts.
+    mark: Option<FailedAttempts>,
+    /// A wait that may not end without help.
+    stalled_wait: Option<FailedAttempts>,
+}
+
+impl Failures {
+    /// Continues the stored attempts of a saga, and its mark as failing.
+    pub(crate) fn stored(attempts: Vec<FailedAttempts>, mark: Option<FailedAttempts>) -> Self {
+        Self {
+            attempts: attempts.into_iter().map(|it| (it.effect(), it)).collect(),
+            mark: mark.filter(|it| !it.is_wait),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether another step than before has a stalled wait, or none.
+    pub(super) fn set_stalled_wait(&mut self, stalled_wait: Option<FailedAttempts>) -> bool {
+        let effect = |it: &Option<FailedAttempts>| it.as_ref().map(FailedAttempts::effect);
+        let is_new = effect(&stalled_wait) != effect(&self.stalled_wait);
+        if is_new {
+            self.stalled_wait = stalled_wait;
+        }
+        is_new
+    }
+
+    pub(crate) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
+        let attempts = FailedAttempts::after(self.attempts.get(&effect), effect, error, now);
+        self.attempts.insert(effect, attempts);
+        self.unstored.push(effect);
+    }
+
+    fn needed_mark(&self, status: SagaStatus, progress: &Progress) -> Option<&FailedAttempts> {
+        if status == SagaStatus::Stuck {
+            return None;
+        }
+        if self.attempts.is_empty() || self.stalled_wait.is_some() {
+            return self.stalled_wait.as_ref();
+        }
+        let effects = progress.effects().into_iter().filter(|it| is_indispensable(progress, *it));
+        effects.filter_map(|effect| self.attempts.get(&effect)).find(|it| it.is_lasting())
+    }
+
+    pub(crate) fn has_changes(&self, status: SagaStatus, progress: &Progress) -> bool {
+        !self.unstored.is_empty() || self.needed_mark(status, progress) != self.mark.as_ref()
+    }
+
+    /// `retention` is the time for which finished sagas are kept.
+    pub(crate) fn changes(
+        &self,
+        info: &SagaInfo,
+        progress: &Progress,
+        lane: Lane,
+        retention: Duration,
+        env: &Env,
+    ) -> Changes {
+        let mut changes = Changes::new();
+        for attempts in self.unstored.iter().filter_map(|effect| self.attempts.get(effect)) {
+            let due = env.timestamp_after(retention.min(CHECK_ATTEMPTS_AFTER));
+            changes = changes.item(FailureRecord::of(info, attempts).attempts(due));
+        }
+        match self.needed_mark(info.status, progress) {
+            mark if mark == self.mark.as_ref() => changes,
+            Some(attempts) => changes.item(FailureRecord::of(info, attempts).mark(lane, env)),
+            None => changes.item(ItemChange::delete(FAILING_SAGA, &info.id)),
+        }
+    }
+
+    pub(crate) fn set_stored(&mut self, status: SagaStatus, progress: &Progress) {
+        self.unstored.clear();
+        self.mark = self.needed_mark(status, progress).cloned();
+    }
+}

@@ -1,0 +1,535 @@
+//! Decides what a saga stores and does, without I/O.
+
+mod effects;
+mod execution;
+mod failures;
+mod holding;
+mod inputs;
+mod linked;
+pub(super) mod other_waits;
+mod races;
+mod stalled_waits;
+mod storing;
+
+use std::{collections::HashSet, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::{Env, Result};
+use serde_json::Value;
+use uuid::Uuid;
+
+pub use self::execution::Execution;
+pub(crate) use self::{
+    effects::Done,
+    failures::Failures,
+    other_waits::OtherWait,
+    races::{Awaited, CaughtUp},
+};
+use self::{holding::Holding, linked::mark_if_unsettled};
+use crate::{
+    error::{ErrorClass, HandlerError, codes},
+    saga::{
+        format::{
+            Action, Cause, Effect, JournalEntry, Progress, Receipt, SagaInfo, SagaStatus, StepId,
+            StepProgress, failing::is_indispensable, holds::next_attempt,
+        },
+        function::{SagaFunction, State, StuckReason},
+    },
+    store::{Changes, Lane},
+};
+
+/// The maximum number of turns in one commit.
+const MAX_UNSTORED_ENTRIES: usize = 190;
+
+/// A saga that this instance executes, without I/O.
+///
+/// [`changes`](Self::changes) returns everything that must be stored before effects are started.
+pub(crate) struct Engine {
+    info: SagaInfo,
+    /// The state in the store and its version. `None` before the start.
+    stored: Option<(SagaInfo, u64)>,
+    execution: Execution,
+    stored_entries: u64,
+    /// Entries that are not stored yet.
+    entries: Vec<JournalEntry>,
+    /// Set when this instance stops to execute the saga: the time at which any instance can claim it.
+    released_until: Option<DateTime<Utc>>,
+    /// The first step that was not started by an earlier owner.
+    first_own_step: StepId,
+    /// Steps that never reached a service, so that nothing has to be undone.
+    unsent: HashSet<StepId>,
+    /// Whether the next commit must fail if another instance has claimed the saga and may have sent its steps.
+    must_own: bool,
+    /// The latest deadline that an entry which is not stored yet has passed, if a signal could have come first.
+    passed_deadline: Option<DateTime<Utc>>,
+    /// What this instance has taken in of the inputs that were on their way.
+    caught_up: Option<CaughtUp>,
+    /// The receipts of the undecodable signals that are answered already.
+    reported_signals: HashSet<Uuid>,
+    /// The time of the last entry when the saga was loaded.
+    resumed_after: Option<DateTime<Utc>>,
+    /// The lane, while no instance can run the saga.
+    parked_in: Option<Lane>,
+    failures: Failures,
+    /// Whether the saga was loaded during a step whose failures must be continued or cleared.
+    may_have_failures: bool,
+    /// The steps whose recall is stored. It is committed with the entry that has made it necessary.
+    recalled: HashSet<StepId>,
+    /// The answers to signals that are not stored yet.
+    receipts: Vec<(Uuid, Receipt)>,
+    /// The length of the journal when it was last found that something other than a step may wake the function.
+    watched_at: Option<u64>,
+    holding: Holding,
+}
+
+/// Times and the owner for [`ActiveSaga::changes`].
+#[derive(Debug, Clone)]
+pub(crate) struct Terms {
+    pub(super) owner: Uuid,
+    pub(super) lane: Lane,
+    /// When other instances can claim the saga.
+    pub(super) leased_until: DateTime<Utc>,
+    /// When the saga is deleted, if it has finished.
+    pub(super) kept_until: DateTime<Utc>,
+}
+
+impl Engine {
+    /// Creates a saga, and runs its first turn. `check` refuses an entry. The error is the reason not to start.
+    ///
+    /// Returns `None` if that turn must be held. The saga then starts without it.
+    pub(super) fn start(
+        info: SagaInfo,
+        function: &SagaFunction,
+        input: Value,
+        hold_time: Duration,
+        now: DateTime<Utc>,
+        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+    ) -> Result<Option<Self>, String> {
+        let execution = Execution::new(function, &info.id, input);
+        let mut saga = Self::new(info, None, execution, hold_time);
+        match saga.turn(now, check) {
+            Err(StuckReason::Held { .. }) => return Ok(None),
+            turned => turned.map_err(|reason| reason.to_string())?,
+        };
+        match &saga.info.result {
+            Some(Err(error)) if saga.execution.has_invalid_input() => {
+                Err(error.message().to_owned())
+            }
+            _ => Ok(Some(saga)),
+        }
+    }
+
+    /// Restores a saga from the store. If this is not possible, the saga [is blocked](Self::is_blocked). Also returns the
+    /// name of a patch, if the reason is that the function does not know it.
+    pub(super) fn resume(
+        stored: SagaInfo,
+        version: u64,
+        function: Option<&SagaFunction>,
+        journal: &[JournalEntry],
+        hold_time: Duration,
+        now: DateTime<Utc>,
+    ) -> (Self, Option<String>) {
+        let (id, input) = (&stored.id, stored.start_input.clone().filter(|_| journal.is_empty()));
+        let (execution, problem) = match (function, input) {
+            (None, _) => (Execution::without_function(id, journal), Some(None)),
+            (Some(function), Some(input)) => {
+                (Execution::of_run(function, id, input, stored.earlier_runs), None)
+            }
+            (Some(function), None) => match Execution::resume(function, id, journal) {
+                Ok(execution) => (execution, None),
+                Err(reason) => (Execution::for_undos(function, id, journal), Some(Some(reason))),
+            },
+        };
+        let mut saga =
+            Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
+        saga.stored_entries = journal.len() as u64;
+        saga.first_own_step = saga.execution.progress().steps.len();
+        saga.resumed_after = journal.last().map(|entry| entry.at);
+        let progress = saga.execution.progress();
+        saga.may_have_failures = stored.holds.is_holding()
+            || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        // An earlier release may have ignored the recall of an unsettled step, so that is sent again.
+        saga.recalled =
+            progress.recalls().into_iter().filter(|it| !progress.is_unsettled(*it)).collect();
+        saga.unsent.extend(stored.holds.steps.iter().filter(|it| it.1.is_unsent).map(|it| *it.0));
+        for input in saga.info.take_inputs() {
+            saga.receive(input, now);
+        }
+        // A cancelled saga does not need its function.
+        let Some(reason) = problem.filter(|_| saga.execution.progress().end.is_none()) else {
+            return (saga, None);
+        };
+        let problem =
+            reason.as_ref().map_or_else(|| unknown_function(&stored.name), ToString::to_string);
+        saga.discard_entries();
+        saga.info = stored;
+        saga.set_stuck(problem, now);
+        match reason {
+            Some(StuckReason::UnknownPatch { name }) => (saga, Some(name)),
+            _ => (saga, None),
+        }
+    }
+
+    /// Whether this instance has found the saga to be stuck.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.info.status == SagaStatus::Stuck && self.is_at_rest()
+    }
+
+    /// Leaves a blocked saga in a lane whose instances can continue it at once.
+    pub(super) fn park(&mut self, lane: Lane) {
+        (self.parked_in, self.released_until) = (Some(lane), Some(DateTime::UNIX_EPOCH));
+    }
+
+    /// Moves the saga into the lane of its function, before any of its steps is sent.
+    pub(super) fn adopt(&mut self, was_parked: bool, now: DateTime<Utc>) {
+        self.must_own = true;
+        if was_parked && !self.is_at_rest() {
+            self.info.update(self.execution.progress(), now);
+        }
+    }
+
+    fn new(
+        info: SagaInfo,
+        stored: Option<(SagaInfo, u64)>,
+        execution: Execution,
+        hold_time: Duration,
+    ) -> Self {
+        Self {
+            info,
+            stored,
+            execution,
+            stored_entries: 0,
+            entries: Vec::new(),
+            released_until: None,
+            first_own_step: 0,
+            unsent: HashSet::new(),
+            must_own: false,
+            passed_deadline: None,
+            caught_up: None,
+            reported_signals: HashSet::new(),
+            resumed_after: None,
+            parked_in: None,
+            failures: Failures::default(),
+            may_have_failures: false,
+            recalled: HashSet::new(),
+            receipts: Vec::new(),
+            watched_at: None,
+            holding: Holding::new(hold_time),
+        }
+    }
+
+    pub(super) const fn info(&self) -> &SagaInfo {
+        &self.info
+    }
+
+    pub(super) const fn execution(&mut self) -> &mut Execution {
+        &mut self.execution
+    }
+
+    pub(super) const fn progress(&self) -> &Progress {
+        self.execution.progress()
+    }
+
+    /// Returns the input of the next run, if nothing remains of this one.
+    pub(super) fn next_input(&self) -> Option<&Value> {
+        self.progress().continues_with.as_ref().filter(|_| self.progress().is_finished())
+    }
+
+    pub(super) fn step(&self, step: StepId) -> &StepProgress {
+        &self.execution.progress().steps[step]
+    }
+
+    /// The work that must be in progress, in order.
+    pub(super) fn effects(&self) -> Vec<Effect> {
+        let mut effects = self.execution.progress().effects();
+        if self.info.has_inputs() || self.info.holds.is_holding() {
+            effects.retain(|effect| !self.is_resting(*effect));
+        }
+        effects
+    }
+
+    /// Whether this instance no longer has to execute the saga.
+    pub(super) const fn is_at_rest(&self) -> bool {
+        self.released_until.is_some() || self.info.status.is_final()
+    }
+
+    pub(super) const fn released_until(&self) -> Option<DateTime<Utc>> {
+        self.released_until
+    }
+
+    /// Runs the function until it waits for other results, or a race is [undecided](Self::undecided). `check` refuses an entry. Returns false if it has stopped earlier,
+    /// because it has enough entries for a commit.
+    pub(super) fn advance(
+        &mut self,
+        now: DateTime<Utc>,
+        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+    ) -> bool {
+        if self.info.is_paused() || self.is_at_rest() {
+            return true;
+        }
+        let has_holds = self.info.holds.is_holding();
+        if has_holds {
+            self.attempt_held_steps(now);
+        }
+        if has_holds || self.info.has_inputs() || self.has_open_inputs() {
+            self.end_sleeps(self.effects(), |deadline| deadline <= now);
+            self.info.forget_old_topics(now);
+        }
+        while !self.is_at_rest() && self.undecided(now).is_none() {
+            if self.entries.len() >= MAX_UNSTORED_ENTRIES {
+                return false;
+            }
+            let first_new = self.progress().steps.len();
+            match self.turn(now, &check) {
+                Ok(true) if self.info.has_inputs() => {
+                    let began = self.entries.last().map(|entry| entry.at);
+                    let new = (first_new..self.progress().steps.len()).map(Effect::Execute);
+                    self.end_sleeps(new, |deadline| Some(deadline) < began);
+                }
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(reason) => self.stop(&reason, now),
+            }
+        }
+        true
+    }
+
+    /// A signal must not overtake a deadline whose timer has not run yet.
+    fn end_sleeps(
+        &mut self,
+        effects: impl IntoIterator<Item = Effect>,
+        has_passed: impl Fn(DateTime<Utc>) -> bool,
+    ) {
+        for effect in effects {
+            if let Effect::Execute(step) = effect
+                && self.deadline(effect).is_some_and(&has_passed)
+            {
+                self.execution.reply(step, Ok(Value::Null));
+            }
+        }
+    }
+
+    /// Returns whether the function has received a result.
+    fn turn(
+        &mut self,
+        now: DateTime<Utc>,
+        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+    ) -> Result<bool, StuckReason> {
+        let check = |entry: &mut JournalEntry, progress: &Progress, state: &State| {
+            self.holding.check(entry, progress, state, &self.info)?;
+            mark_if_unsettled(entry, progress, &self.info);
+            check(entry)
+        };
+        let Some(entry) = self.execution.checked_turn(now, check)? else { return Ok(false) };
+        // A newer release may have stored it.
+        if let (Some(Err(error)), Some(_)) = (&entry.end, &self.info.start_input)
+            && self.execution.has_invalid_input()
+        {
+            return Err(StuckReason::InvalidInput { error: error.message().to_owned() });
+        }
+        self.add(entry);
+        Ok(true)
+    }
+
+    fn add(&mut self, entry: JournalEntry) {
+        let (failed_child, at) = (self.failed_child(&entry), entry.at);
+        self.outdate_catching_up(&entry);
+        // A cancellation that was accepted before must make the commit fail.
+        self.must_own |= entry.pivot || entry.end.is_some();
+        let progress = self.execution.progress();
+        if let Cause::Replied(step, outcome) = &entry.cause {
+            let action = &progress.steps[*step].request.action;
+            self.info.remove_received(*step, action, outcome);
+            let may_have_won = |it: &StepProgress| {
+                it.request.is_awaited() || matches!(it.request.action, Action::Signal(_))
+            };
+            // The store may have an earlier signal that this instance has not read yet.
+            if let Action::Sleep(deadline) = action
+                && progress.steps.iter().rev().any(may_have_won)
+            {
+                self.passed_deadline = self.passed_deadline.max(Some(*deadline));
+                self.must_own = true;
+            }
+        }
+        if !entry.dropped.is_empty() || entry.end.is_some() {
+            self.pass_on_events();
+        }
+        self.info.start_input = None;
+        self.end_holds();
+        self.tell(entry.end.is_some());
+        self.info.update(self.execution.progress(), entry.at);
+        self.entries.push(entry);
+        if let Some(step) = failed_child {
+            self.skip_undo(step, at);
+        }
+    }
+
+    /// Passes the end of an effect to the saga.
+    pub(super) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
+        match (done.effect, done.outcome) {
+            (Effect::Execute(step), outcome) => {
+                let is_first_sending = match self.is_held(step) {
+                    true => self.holding.unsent.remove(&step),
+                    false => step >= self.first_own_step,
+                };
+                if !done.was_sent && is_first_sending {
+                    self.unsent.insert(step);
+                }
+                if let Err(error) = &outcome
+                    && !done.was_cancelled
+                    && self.hold_attempt(step, error, now)
+                {
+                    return self.execution.state().return_closure(step, done.closure);
+                }
+                self.remember(step, &outcome, now);
+                if self.deadline(Effect::Execute(step)).is_none() && self.has_open_inputs() {
+                    self.execution.reply_at(step, outcome, now);
+                } else {
+                    self.execution.reply(step, outcome);
+                }
+            }
+            (Effect::Undo(step), Ok(_)) => {
+                self.must_own |= self.unsent.contains(&step);
+                if let Some(entry) = self.execution.undone(step, now) {
+                    self.add(entry);
+                }
+            }
+            // A later step must be undone first.
+            (Effect::Undo(_), Err(_)) if done.was_cancelled => {}
+            (Effect::Undo(step), Err(error)) => {
+                let undo = self.step(step).request.undo.as_ref();
+                let undo = undo.map_or_else(|| "its local undo".to_owned(), |call| call.name());
+                self.stop(&StuckReason::UndoFailed { step, undo, error }, now);
+            }
+        }
+    }
+
+    pub(super) const fn may_have_failures(&self) -> bool {
+        self.may_have_failures
+    }
+
+    pub(super) fn restore_failures(&mut self, failures: Failures) {
+        self.failures = failures;
+    }
+
+    pub(super) fn add_failure(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
+        self.failures.add(effect, error, now);
+    }
+
+    pub(super) fn has_failure_changes(&self) -> bool {
+        self.failures.has_changes(self.info.status, self.execution.progress())
+    }
+
+    /// Returns what must be stored about failed attempts, together with the [other changes](Self::changes).
+    pub(super) fn failure_changes(&self, lane: Lane, retention: Duration, env: &Env) -> Changes {
+        self.failures.changes(&self.info, self.execution.progress(), lane, retention, env)
+    }
+
+    pub(super) fn is_after_pivot(&self, step: StepId) -> bool {
+        self.execution.progress().is_after_pivot(step)
+    }
+
+    /// Returns the minimum time for which a step has been running, if it was started before the saga was loaded.
+    pub(super) fn resumed_step_age(&self, step: StepId, now: DateTime<Utc>) -> Option<Duration> {
+        (now - self.resumed_after.filter(|_| step < self.first_own_step)?).to_std().ok()
+    }
+
+    pub(super) fn is_unsent(&self, step: StepId) -> bool {
+        self.unsent.contains(&step)
+    }
+
+    pub(super) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
+        let refused = match reason {
+            StuckReason::Held { step, until, error } => {
+                return self.hold_turn(*step, error, *until, now);
+            }
+            StuckReason::UndoFailed { step, error, .. } if is_refusal(error) => Some(*step),
+            StuckReason::FailedAfterPivot { step: Some(step), error } => {
+                let is_call = matches!(self.step(*step).request.action, Action::Call(_));
+                // An external system may have done a part of its work after any other error.
+                let is_refused =
+                    if is_call { is_refusal(error) } else { error.class() == ErrorClass::Rejected };
+                is_refused.then_some(*step)
+            }
+            _ => None,
+        };
+        if let StuckReason::FailedAfterPivot { step, .. } = reason {
+            self.forget_kept_failures(*step);
+        }
+        self.set_stuck(reason.to_string(), now);
+        if let Some(step) = refused {
+            self.info.add_refusal(step);
+            // Only an operator can continue it.
+            self.released_until = Some(DateTime::<Utc>::MAX_UTC);
+        }
+    }
+
+    fn set_stuck(&mut self, problem: String, now: DateTime<Utc>) {
+        let since = self.info.set_stuck(problem, now);
+        self.released_until = Some(next_attempt(since, now));
+    }
+
+    /// Lets any instance claim the saga at a time or after a command.
+    pub(super) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
+        self.info.update(self.execution.progress(), now);
+        self.released_until = Some(time);
+    }
+
+    /// Releases a saga that evidently waits only for its steps. The task of any other one takes a closer look.
+    pub(super) fn release_waiting(&mut self, until: DateTime<Utc>, now: DateTime<Utc>) {
+        if self.other_wait(now) == Some(OtherWait::Absent) {
+            self.release(until, now);
+        }
+    }
+
+    /// Returns `None` if the saga has come to rest instead.
+    pub(super) fn other_wait(&mut self, now: DateTime<Utc>) -> Option<OtherWait> {
+        match self.execution.other_wait(now) {
+            Ok(OtherWait::Hidden) if self.is_watched() => Some(OtherWait::Present),
+            found => found.map_err(|reason| self.stop(&reason, now)).ok(),
+        }
+    }
+
+    /// Notes that the saga stays in memory, because something other than a step may wake its function.
+    pub(super) fn watch(&mut self) {
+        self.watched_at = Some(self.journal_length());
+    }
+
+    pub(super) fn is_watched(&self) -> bool {
+        self.watched_at == Some(self.journal_length())
+    }
+
+    fn journal_length(&self) -> u64 {
+        self.stored_entries + self.entries.len() as u64
+    }
+
+    /// Returns the end of a sleep.
+    pub(super) fn deadline(&self, effect: Effect) -> Option<DateTime<Utc>> {
+        let Effect::Execute(step) = effect else { return None };
+        match self.step(step).request.action {
+            Action::Sleep(until) => Some(until),
+            _ => None,
+        }
+    }
+
+    /// Returns the time at which the saga continues, if its effects are only sleeps. It is the maximum time if the saga
+    /// waits only for signals.
+    pub(super) fn sleeps_until(&self) -> Option<DateTime<Utc>> {
+        if self.next_input().is_some() {
+            return None;
+        }
+        let mut deadlines = self.effects().into_iter().map(|effect| self.deadline(effect));
+        deadlines.try_fold(DateTime::<Utc>::MAX_UTC, |first, until| Some(first.min(until?)))
+    }
+}
+
+fn unknown_function(name: &str) -> String {
+    format!(
+        "the program that claimed the saga has no saga function '{name}'. Add it with `Sagas::on`, or cancel the saga"
+    )
+}
+
+/// Whether a service has refused a request for good. It returns the same error to each request with the same key.
+fn is_refusal(error: &HandlerError) -> bool {
+    !error.class().is_retryable() && error.code() != codes::UNDECODABLE
+}

@@ -1,0 +1,348 @@
+//! Brings the [inbox messages](crate::saga::format::inbox) to the sagas. Any instance serves all sagas of the store,
+//! because that needs no function.
+//!
+//! A message is deleted by the commit that changes its saga. After any failure, it is due again when its lease ends.
+
+mod events;
+mod tasks;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use chrono::{DateTime, Utc};
+use futures_util::{StreamExt, future::BoxFuture, stream};
+use postrider_core::{ErrorKind, Escaped, Result};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::{
+    saga::{
+        client::SagaClient,
+        engine::Awaited,
+        format::{
+            End, InboxMessage, Input, Outcome, SagaInfo, SagaStatus, StepAddress, inbox,
+            inputs::id_taken,
+            storage::{FINISHED, UNFINISHED},
+        },
+    },
+    store::{BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, kinds::SAGA_MAIL},
+    work_queue::{Tasks, step_task},
+};
+
+/// A commit also has the state of the saga, and its receipts.
+pub(super) const ROUND: usize = BATCH - 10;
+const CONCURRENCY: usize = 32;
+
+/// For the signals behind one that finds no room. They follow as soon as that has moved.
+const QUEUED_SIGNAL_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// An event is kept longer, because a wait that has begun in time is committed a little later.
+const EVENT_MARGIN: Duration = Duration::from_secs(60);
+
+pub(super) struct InboxDelivery {
+    client: SagaClient,
+    tasks: Tasks,
+}
+
+/// The end of a step, and the messages that its delivery deletes.
+struct Arrival {
+    to: StepAddress,
+    end: End,
+    messages: Vec<String>,
+    /// A message that a cancellation can replace. The end then no longer counts.
+    replaceable: Option<Item>,
+}
+
+impl Arrival {
+    fn new(to: StepAddress, end: End, message: String) -> Self {
+        Self { to, end, messages: vec![message], replaceable: None }
+    }
+
+    fn deletions(&self) -> impl Iterator<Item = ItemChange> {
+        let unless_replaced =
+            |it: &Item| inbox::deletion(&*it.key).expect(Expected::Version(it.version));
+        self.messages
+            .iter()
+            .map(inbox::deletion)
+            .chain(self.replaceable.iter().map(unless_replaced))
+    }
+}
+
+type Job<'a> = BoxFuture<'a, Result<Vec<Arrival>>>;
+
+impl InboxDelivery {
+    pub(super) fn new(client: SagaClient) -> Self {
+        let tasks = Tasks::new(&client.store);
+        Self { client: SagaClient { delivers_inbox: true, ..client }, tasks }
+    }
+
+    /// Returns the first error, after it has tried all messages.
+    pub(super) async fn round(&self, duty: &Duty<'_>, items: Vec<Item>) -> Result<()> {
+        let (mut jobs, mut signals, mut events) =
+            (Vec::<Job<'_>>::new(), BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut topics = BTreeSet::new();
+        for item in items {
+            if step_task::of_notice(&item.key).is_some() {
+                jobs.push(Box::pin(self.notice(item.key)));
+                continue;
+            }
+            match InboxMessage::from_item(&item) {
+                Ok(InboxMessage::Signal(message)) => {
+                    signals.entry(message.saga).or_default().push(item)
+                }
+                Ok(InboxMessage::Ended(to, end)) => {
+                    jobs.push(Box::pin(async { Ok(vec![Arrival::new(to, end, item.key)]) }));
+                }
+                Ok(InboxMessage::CancelChild { child, by, .. }) => {
+                    jobs.push(Box::pin(self.cancel_child(item.key, child, by)));
+                }
+                Ok(InboxMessage::Watch(of, watch)) => {
+                    jobs.push(Box::pin(self.watch(item, of, watch)))
+                }
+                Ok(InboxMessage::Wait(wait)) => jobs.push(Box::pin(self.wait(item, wait))),
+                Ok(InboxMessage::Event(event)) => {
+                    if topics.insert(event.topic) {
+                        jobs.push(Box::pin(self.events(inbox::wait_prefix(event.topic))));
+                    }
+                    events.push((item, event.until));
+                }
+                Err(error) => duty.unreadable(&item.key, &error),
+            }
+        }
+        jobs.extend(
+            signals.into_iter().map(|(saga, items)| Box::pin(self.signals(saga, items)) as Job<'_>),
+        );
+        let mut result = self.deliver_all(jobs).await;
+        // Otherwise a wait would miss its event.
+        if result.is_ok() {
+            let keep = |(item, until)| Box::pin(self.keep_event(item, until)) as Job<'_>;
+            run(events.into_iter().map(keep).collect(), &mut result).await;
+        }
+        result
+    }
+
+    /// Brings a saga all that the store has for it, whether an instance has claimed that or not. Returns whether signals
+    /// remain, because it has no room.
+    pub(super) async fn collect(
+        &self,
+        saga_id: &str,
+        run_id: Uuid,
+        awaited: Awaited,
+    ) -> Result<bool> {
+        let children = awaited.children.then(|| inbox::end_prefix(run_id));
+        let tasks = awaited.tasks.then(|| step_task::notice_prefix(run_id));
+        for prefix in children.into_iter().chain(tasks) {
+            let mut query = ItemQuery::new(SAGA_MAIL, ROUND).with_prefix(prefix);
+            loop {
+                let page = self.client.store.items(&query).await?;
+                let next = page.get(ROUND - 1).map(|last| last.key.clone());
+                self.deliver_all(
+                    page.into_iter().map(|it| Box::pin(self.end(it)) as Job<'_>).collect(),
+                )
+                .await?;
+                let Some(next) = next else { break };
+                query.after = next;
+            }
+        }
+        let events =
+            |topic| Box::pin(self.events(inbox::own_wait_prefix(topic, run_id))) as Job<'_>;
+        self.deliver_all(awaited.topics.into_iter().map(events).collect()).await?;
+        Ok(self.client.deliver_signals(saga_id, None).await?.has_more)
+    }
+
+    async fn end(&self, item: Item) -> Result<Vec<Arrival>> {
+        if step_task::of_notice(&item.key).is_some() {
+            return self.notice(item.key).await;
+        }
+        Ok(match InboxMessage::from_item(&item)? {
+            InboxMessage::Ended(to, end) => vec![Arrival::new(to, end, item.key)],
+            _ => Vec::new(),
+        })
+    }
+
+    /// Returns the first error, after it has tried all jobs.
+    async fn deliver_all(&self, jobs: Vec<Job<'_>>) -> Result<()> {
+        let (mut by_saga, mut result) = (BTreeMap::<_, Vec<_>>::new(), Ok(()));
+        for arrival in run(jobs, &mut result).await {
+            by_saga.entry(arrival.to.saga.clone()).or_default().push(arrival);
+        }
+        let deliver = |all| Box::pin(self.deliver(all)) as Job<'_>;
+        run(by_saga.into_values().map(deliver).collect(), &mut result).await;
+        result
+    }
+
+    /// Adds ends to the state of their saga.
+    async fn deliver(&self, mut arrivals: Vec<Arrival>) -> Result<Vec<Arrival>> {
+        // A notice and its watch can both bring the same end, and a commit cannot expect the version of an item twice.
+        let mut replaceable = BTreeSet::new();
+        for arrival in &mut arrivals {
+            arrival.replaceable.take_if(|it| !replaceable.insert(it.key.clone()));
+        }
+        while !arrivals.is_empty() {
+            match self.try_deliver(&arrivals).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                delivered => return delivered.map(|()| Vec::new()),
+            }
+            arrivals = self.unless_replaced(arrivals).await?;
+        }
+        Ok(arrivals)
+    }
+
+    async fn unless_replaced(&self, arrivals: Vec<Arrival>) -> Result<Vec<Arrival>> {
+        let mut valid = Vec::new();
+        for mut arrival in arrivals {
+            if let Some(read) = arrival.replaceable.take() {
+                let current = self.client.store.item(SAGA_MAIL, &read.key).await?;
+                // Otherwise only a claim has changed its version.
+                let Some(current) = current.filter(|it| it.data == read.data) else { continue };
+                arrival.replaceable = Some(current);
+            }
+            valid.push(arrival);
+        }
+        Ok(valid)
+    }
+
+    async fn try_deliver(&self, arrivals: &[Arrival]) -> Result<()> {
+        let mut deletions = Changes::new();
+        let Some(mut open) = self.client.open(&arrivals[0].to.saga).await? else {
+            deletions.items.extend(arrivals.iter().flat_map(Arrival::deletions));
+            return self.client.store.commit(deletions).await;
+        };
+        let (run_id, before, mut topics) = (open.info.run_id(), open.info.clone(), BTreeSet::new());
+        for arrival @ Arrival { to, end, .. } in arrivals {
+            if to.run_id == run_id {
+                if let Some((topic, _)) = end.seen {
+                    topics.insert(topic);
+                    continue;
+                }
+                // The saga may be stuck because of the earlier end.
+                open.wakes_stuck |= open.info.add_end(to.step, end.clone());
+            }
+            deletions.items.extend(arrival.deletions());
+        }
+        let mut unserved = Vec::new();
+        for topic in topics {
+            unserved
+                .extend(self.assign_events(&mut open.info, topic, arrivals, &mut deletions).await?);
+        }
+        if open.info != before || !deletions.is_empty() {
+            self.client.save(open, deletions).await?;
+        }
+        for message in unserved {
+            self.again(message, None).await?;
+        }
+        Ok(())
+    }
+
+    async fn signals(&self, saga_id: String, mut claimed: Vec<Item>) -> Result<Vec<Arrival>> {
+        let moved = self.client.deliver_signals(&saga_id, None).await?.moved;
+        claimed.retain(|item| !moved.contains(&item.key));
+        // The first one that remains has another version now, so it keeps its own time.
+        for item in claimed {
+            self.again(item, Some(self.client.now() + QUEUED_SIGNAL_INTERVAL)).await?;
+        }
+        Ok(Vec::new())
+    }
+
+    /// Cancels a child, or lets it undo its steps. It sends its end when it has done so.
+    async fn cancel_child(
+        &self,
+        message: String,
+        child: String,
+        by: StepAddress,
+    ) -> Result<Vec<Arrival>> {
+        loop {
+            match self.try_cancel_child(&message, &child, &by).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                ended => {
+                    let arrival = |outcome| {
+                        Arrival::new(by, End::settled(outcome, self.client.now()), message)
+                    };
+                    return Ok(ended?.map(arrival).into_iter().collect());
+                }
+            }
+        }
+    }
+
+    /// Returns the outcome of the child if it has nothing to undo.
+    async fn try_cancel_child(
+        &self,
+        message: &str,
+        child: &str,
+        by: &StepAddress,
+    ) -> Result<Option<Outcome>> {
+        let (store, done) = (&self.client.store, Changes::new().item(inbox::deletion(message)));
+        if let Some(mut open) = self.client.open(child).await? {
+            if !open.info.is_child_of(by) {
+                return Ok(Some(Err(id_taken())));
+            }
+            let progress = self.client.progress_of(&open.info).await?;
+            open.info.add_input(Input::CancelByParent)?;
+            if progress.pivot.is_none() && progress.end.is_none() {
+                open.set_progressing(&progress);
+            }
+            return self.client.save(open, done).await.map(|()| None);
+        }
+        let Some(item) = store.item(FINISHED, child).await? else {
+            // Unless another instance has just reopened it.
+            store
+                .commit(
+                    Changes::new()
+                        .item(ItemChange::delete(UNFINISHED, child).expect(Expected::Absent)),
+                )
+                .await?;
+            tracing::error!(child = %Escaped(&child), "child not undone; an earlier release has deleted it");
+            return Ok(Some(Ok(Value::Null)));
+        };
+        let mut info = SagaInfo::from_item(&item)?;
+        if !info.is_child_of(by) {
+            return Ok(Some(Err(id_taken())));
+        }
+        if info.status == SagaStatus::Compensated
+            || self.client.progress_of(&info).await?.pivot.is_some()
+        {
+            return Ok(Some(info.result.unwrap_or(Ok(Value::Null))));
+        }
+        info.reopen();
+        let reopened = ItemChange::put(UNFINISHED, child, info.encode()).expect(Expected::Absent);
+        let reopened =
+            reopened.in_lane(store.lane(FINISHED, child).await?).due_at(DateTime::UNIX_EPOCH);
+        let finished = ItemChange::delete(FINISHED, child).expect(Expected::Version(item.version));
+        store.commit(done.item(reopened).item(finished)).await.map(|()| None)
+    }
+
+    async fn keep_event(&self, item: Item, until: DateTime<Utc>) -> Result<Vec<Arrival>> {
+        match until + EVENT_MARGIN {
+            end if end > self.client.now() => self.again(item, Some(end)).await?,
+            _ => self.client.store.commit(Changes::new().item(inbox::deletion(item.key))).await?,
+        }
+        Ok(Vec::new())
+    }
+
+    /// Sets when a message is due again, unless it has changed since it was read.
+    async fn again(&self, item: Item, due: Option<DateTime<Utc>>) -> Result<()> {
+        let put =
+            ItemChange::put(SAGA_MAIL, item.key, item.data).expect(Expected::Version(item.version));
+        match self.client.store.commit(Changes::new().item(ItemChange { due, ..put })).await {
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(()),
+            committed => committed,
+        }
+    }
+}
+
+/// Keeps an error in `result`.
+async fn run(jobs: Vec<Job<'_>>, result: &mut Result<()>) -> Vec<Arrival> {
+    let (mut jobs, mut arrivals) = (stream::iter(jobs).buffer_unordered(CONCURRENCY), Vec::new());
+    while let Some(done) = jobs.next().await {
+        match done {
+            Ok(found) => arrivals.extend(found),
+            Err(error) => {
+                tracing::debug!(error = %Escaped(&error), "inbox message of a saga not delivered");
+                *result = Err(error);
+            }
+        }
+    }
+    arrivals
+}

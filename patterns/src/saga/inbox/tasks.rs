@@ -1,0 +1,111 @@
+//! Finds the ends of the tasks that sagas wait for, and withdraws the tasks that they have cancelled.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use postrider_core::{ErrorKind, Result};
+
+use super::{Arrival, InboxDelivery};
+use crate::{
+    codec::{AnyEncoding, FiniteJson},
+    error::{ErrorClass, HandlerError, codes},
+    saga::format::{
+        End, InboxMessage, Outcome, StepAddress, Watch, inbox,
+        storage::{LEVELS_IN_STATE, storable},
+    },
+    store::{Changes, Item, Restore, kinds::SAGA_MAIL},
+    work_queue::{StoredStatus, TaskError, TaskInfo, step_task},
+};
+
+/// Between two looks at a task, in case its worker sends no notice, and at one that is being cancelled.
+const TASK_INTERVAL: Duration = Duration::from_secs(60);
+const CANCELLATION_INTERVAL: Duration = Duration::from_secs(5);
+
+impl InboxDelivery {
+    pub(super) async fn notice(&self, key: String) -> Result<Vec<Arrival>> {
+        let watch = step_task::watch_key(step_task::of_notice(&key).unwrap_or_default());
+        let mut arrivals = Vec::new();
+        if let Some(item) = self.client.store.item(SAGA_MAIL, &watch).await?
+            && let InboxMessage::Watch(of, watch) = InboxMessage::from_item(&item)?
+        {
+            arrivals = self.watch(item, of, watch).await?;
+        }
+        match arrivals.first_mut() {
+            Some(arrival) => arrival.messages.push(key),
+            None => self.client.store.commit(Changes::new().item(inbox::deletion(key))).await?,
+        }
+        Ok(arrivals)
+    }
+
+    pub(super) async fn watch(
+        &self,
+        item: Item,
+        to: StepAddress,
+        watch: Watch,
+    ) -> Result<Vec<Arrival>> {
+        let id = step_task::id(to.run_id, to.step);
+        if watch == Watch::Cancellation {
+            self.withdraw(&id).await?;
+        }
+        let (task, now) = (self.tasks.get(&id.into()).await?, self.client.now());
+        let may_be_redriven = task.as_ref().is_none_or(|it| it.status == StoredStatus::Failed);
+        let end = match &task {
+            Some(task) => task.finished_at.map(|at| End::settled(outcome_of(task), at)),
+            None => {
+                let why = "the record of the task was deleted before the saga has read its result";
+                Some(End::settled(
+                    Err(HandlerError::not_found(why).with_code(codes::TASK_NOT_STORED)),
+                    now,
+                ))
+            }
+        };
+        let held_until = match &task {
+            Some(task) if task.is_lost() => self.hold_after_restore(task).await?,
+            _ => None,
+        };
+        let end = end.map(|end| End { is_settled: !may_be_redriven, held_until, ..end });
+        let awaits_redrive = watch == Watch::Success
+            && may_be_redriven
+            && self.client.open(&to.saga).await?.is_some_and(|it| it.info.run_id() == to.run_id);
+        let mut arrival =
+            end.map(|end| Arrival { to, end, messages: Vec::new(), replaceable: None });
+        match arrival.as_mut().filter(|_| !awaits_redrive) {
+            Some(arrival) if may_be_redriven => arrival.replaceable = Some(item),
+            Some(arrival) => arrival.messages.push(item.key),
+            None if watch == Watch::Cancellation => {
+                self.again(item, Some(now + CANCELLATION_INTERVAL)).await?;
+            }
+            None => self.again(item, Some(now + TASK_INTERVAL)).await?,
+        }
+        Ok(arrival.into_iter().collect())
+    }
+
+    async fn hold_after_restore(&self, task: &TaskInfo) -> Result<Option<DateTime<Utc>>> {
+        let restore = Restore::latest(&*self.client.store).await?;
+        Ok(restore.filter(|it| task.submitted_at <= it.declared_at).map(|it| it.holds_until()))
+    }
+
+    async fn withdraw(&self, id: &str) -> Result<()> {
+        loop {
+            let changes = self.tasks.withdrawal(id).await?;
+            if changes.is_empty() {
+                return Ok(());
+            }
+            match self.client.store.commit(changes).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed,
+            }
+        }
+    }
+}
+
+fn outcome_of(task: &TaskInfo) -> Outcome {
+    let AnyEncoding(FiniteJson(result)) = task.result().map_err(|error| match error {
+        TaskError::Failed(error) | TaskError::ResultNotStored(error) => error,
+        TaskError::Cancelled | TaskError::Duplicate => {
+            HandlerError::new(ErrorClass::Cancelled, error.to_string())
+        }
+        other => HandlerError::invalid(other.to_string()).with_code(codes::UNDECODABLE),
+    })?;
+    storable(result, LEVELS_IN_STATE)
+}

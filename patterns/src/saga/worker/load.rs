@@ -1,0 +1,132 @@
+//! Restores a claimed saga, or leaves it to the instances that can run it.
+
+use std::time::Duration;
+
+use chrono::DateTime;
+use postrider_core::{ErrorKind, Escaped, Result};
+
+use super::{instance::Instance, steps::check_waits};
+use crate::{
+    background::Backoff,
+    saga::{
+        engine::{Engine, Failures},
+        format::{
+            FailureRecord, SagaInfo, SagaStatus,
+            failing::read_attempts,
+            lanes::{function_lane, is_parked, parked, patch_lane, unparked},
+            storage::{UNFINISHED, read_journal},
+        },
+    },
+    store::{Changes, Expected, Item, ItemChange, Lane, StoreFeature, kinds::FAILING_SAGA},
+};
+
+/// The delays between attempts to use the store.
+pub(super) const RETRIES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(5));
+
+/// The delay until an instance tries again to read a saga that was stored by a newer release.
+const UNREADABLE_RETRY: Duration = Duration::from_secs(60);
+
+impl Instance {
+    /// Returns `None` if the saga does not belong to this instance.
+    pub(super) async fn load(&self, saga_id: &str) -> Option<Engine> {
+        let mut backoff = RETRIES;
+        loop {
+            match self.try_load(saga_id).await {
+                Ok(saga) => return saga,
+                // A command has arrived.
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                Err(error) => tracing::warn!(
+                    saga = saga_id, error = %Escaped(&error),
+                    "saga not loaded; retrying"
+                ),
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn try_load(&self, saga_id: &str) -> Result<Option<Engine>> {
+        let Some(item) = self.find_own_item(saga_id).await? else { return Ok(None) };
+        let error = match self.read(&item).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => error,
+            saga => return saga,
+        };
+        tracing::error!(
+            saga = saga_id, error = %Escaped(&error),
+            "saga not loaded; another instance can claim it"
+        );
+        let change = unchanged(&item).due_at(self.env.timestamp_after(UNREADABLE_RETRY));
+        self.store.commit(Changes::new().item(change)).await?;
+        Ok(None)
+    }
+
+    pub(super) async fn find_own_item(&self, saga_id: &str) -> Result<Option<Item>> {
+        let item = self.store.item(UNFINISHED, saga_id).await?;
+        Ok(item.filter(|item| item.owner == Some(self.owner)))
+    }
+
+    async fn read(&self, item: &Item) -> Result<Option<Engine>> {
+        let info = SagaInfo::from_item(item)?;
+        let (store, id) = (&*self.store, &item.key);
+        let name = info.journal();
+        let (found_in, journal) =
+            tokio::try_join!(store.lane(UNFINISHED, id), read_journal(store, id, &name))?;
+        let (name, was_stuck) = (info.name.clone(), info.status == SagaStatus::Stuck);
+        let (function, now) = (self.functions.get(&name), self.env.timestamp());
+        let (mut saga, unknown_patch) =
+            Engine::resume(info, item.version, function, &journal, self.options.hold_time, now);
+        // Otherwise its deadline would pass, as if the event had not been published.
+        if function.is_some()
+            && !saga.is_at_rest()
+            && let Err(reason) = check_waits(self.steps.events(), saga.info(), saga.progress())
+        {
+            saga.stop(&reason, now);
+        }
+        if saga.may_have_failures() {
+            let (attempts, mark) =
+                tokio::try_join!(read_attempts(store, saga.info()), store.item(FAILING_SAGA, id))?;
+            let mark =
+                mark.as_ref().and_then(FailureRecord::from_item).map(|record| record.attempts);
+            saga.restore_failures(Failures::stored(attempts, mark));
+        }
+        if !store.supports(StoreFeature::Tenants) {
+            return Ok(Some(saga));
+        }
+        let lane_of_others = match unknown_patch {
+            Some(patch) => {
+                self.lanes.lack_patch(patch_lane(&name, &patch));
+                Some(self.lanes.own(patch_lane(&name, &patch)))
+            }
+            None if function.is_some() => None,
+            // A saga without a tenant may belong to another one.
+            None if found_in.name.is_empty() => {
+                Some(Lane::new(found_in.tenant.clone(), function_lane(&name)))
+            }
+            None => Some(unparked(&found_in)),
+        };
+        if let Some(lane) = lane_of_others {
+            let is_reported = was_stuck && found_in == parked(&lane);
+            if !is_reported && !self.is_abandoned(&lane).await? {
+                let change = unchanged(item).in_lane(lane).due_at(DateTime::UNIX_EPOCH);
+                store.commit(Changes::new().item(change)).await?;
+                return Ok(None);
+            }
+            // Otherwise only undos remain, which need no function.
+            if saga.is_blocked() {
+                saga.park(parked(&lane));
+                return Ok(Some(saga));
+            }
+        } else if !saga.is_blocked() {
+            self.learn_patches(&name, &journal);
+        }
+        if found_in != self.lanes.own(function_lane(&name)) {
+            saga.adopt(is_parked(&found_in), now);
+        }
+        Ok(Some(saga))
+    }
+}
+
+/// Releases an item.
+fn unchanged(item: &Item) -> ItemChange {
+    ItemChange::put(UNFINISHED, &item.key, item.data.clone())
+        .expect(Expected::Version(item.version))
+}

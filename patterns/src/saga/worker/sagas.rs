@@ -1,0 +1,387 @@
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use postrider_core::{Error, ErrorKind, Exchange, Result, Topology, Transport, watch};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::{Notify, OnceCell};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    instance::Instance,
+    intake::Intake,
+    requests,
+    running::RunningSagas,
+    sagas_handle::{self, SagasHandle},
+    samples::Samples,
+    steps::StepRunner,
+    verify::verify,
+};
+use crate::{
+    codec::Codec,
+    consumer::{ConsumerPlan, Counters, Settings},
+    error::HandlerError,
+    io::Need,
+    middleware::Defaults,
+    outbox::{Hold, OutboxRelay},
+    pubsub::{self, Event, EventBus, Subscription},
+    rpc::RpcClient,
+    saga::{
+        client::{InputKeys, SagaClient, within_step::CLIENT_NAME},
+        format::{Lanes, SagaInfo, lanes::function_of, payload::first_name},
+        function::{Saga, SagaFunction, SagaInput, step::MAX_HOLD_TIME},
+        steps::StepSaga,
+    },
+    store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
+};
+
+/// The saga functions of a program.
+///
+/// Several instances of a program can use the same store. Each saga runs in one of them. If it crashes, another one
+/// continues the saga when the [lease](Self::lease) has expired. An instance claims only the sagas of its [`Tenant`] whose
+/// functions it has, so other programs can use the store too.
+///
+/// Prefer `ServiceBuilder::saga_fn` to add a function. `ServiceBuilder::sagas` sets the options of this type.
+#[must_use = "call start"]
+pub struct Sagas {
+    transport: Arc<dyn Transport>,
+    store: Arc<dyn Store>,
+    functions: BTreeMap<String, SagaFunction>,
+    duplicate: Option<String>,
+    events: BTreeSet<&'static str>,
+    /// Those of the subscriptions that offer the events.
+    event_queues: Vec<String>,
+    options: Options,
+    outbox_grace: Duration,
+    /// Whether another part of its service publishes the outbox.
+    shares_relay: bool,
+    keys: InputKeys,
+    started: watch::Sender<Option<RunningSagas>>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Options {
+    pub(super) lease: Duration,
+    pub(super) max_active: usize,
+    pub(super) retention: Duration,
+    pub(super) hold_time: Duration,
+    pub(super) publishes_events: bool,
+    pub(super) accepts_requests: bool,
+}
+
+impl Sagas {
+    /// Creates a set of saga functions. It contains only the one for [`StepSaga`].
+    pub fn new(transport: &Arc<dyn Transport>, store: &Arc<dyn Store>) -> Self {
+        Self {
+            transport: Arc::clone(transport),
+            store: Arc::clone(store),
+            functions: BTreeMap::from([(
+                StepSaga::NAME.to_owned(),
+                SagaFunction::new(StepSaga::run),
+            )]),
+            duplicate: None,
+            events: BTreeSet::new(),
+            event_queues: Vec::new(),
+            outbox_grace: Duration::from_secs(10),
+            shares_relay: false,
+            keys: InputKeys::default(),
+            started: watch::Sender::default(),
+            options: Options {
+                lease: Duration::from_secs(10),
+                max_active: 1_000,
+                retention: Duration::from_secs(30 * 24 * 60 * 60),
+                hold_time: Duration::ZERO,
+                publishes_events: true,
+                accepts_requests: false,
+            },
+        }
+    }
+
+    /// As [`SagaClient::with_keyring`], for the starts by these sagas. `Postrider::service` sets it.
+    #[cfg(feature = "sealed")]
+    pub fn keyring(mut self, keyring: &crate::sealed::Keyring) -> Self {
+        self.keys = InputKeys(Some(keyring.clone()));
+        self
+    }
+
+    /// Adds a saga function. Its name is stored with each saga, so keep it while there are unfinished ones.
+    ///
+    /// Prefer `ServiceBuilder::saga_fn`, with an input that derives `Saga`.
+    pub fn on<I, T, F, Fut>(mut self, name: impl Into<String>, function: F) -> Self
+    where
+        I: DeserializeOwned + Send + 'static,
+        T: Serialize + 'static,
+        F: Fn(Saga, I) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
+    {
+        let name = name.into();
+        if self.functions.insert(name.clone(), SagaFunction::new(function)).is_some() {
+            self.duplicate = Some(name);
+        }
+        self
+    }
+
+    /// Adds the function of a typed saga, under the name of its input.
+    ///
+    /// Prefer `ServiceBuilder::saga_fn`, whose functions can also take the state and the client.
+    pub fn function<I, F, Fut>(self, function: F) -> Self
+    where
+        I: SagaInput,
+        F: Fn(Saga, I) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<I::Output, HandlerError>> + Send + 'static,
+    {
+        self.on(I::NAME, function)
+    }
+
+    /// States that a subscription [offers](crate::saga::SagaClient::offer_event) the events of this type. A saga that
+    /// [waits](Saga::event) for any other type is stuck, instead of waiting for ever.
+    pub fn expect_event<E: Event>(mut self) -> Self {
+        self.events.insert(first_name::<E>());
+        self
+    }
+
+    /// Names a durable subscription that [offers](crate::saga::SagaClient::offer_delivered_event) the events.
+    ///
+    /// Before a saga that waits for an event passes a deadline, the earlier events in the outbox and in this subscription
+    /// are taken in. It waits for that at most 15 minutes, or 90 seconds if the subscription makes no progress.
+    pub fn events_from(mut self, subscription: &Subscription) -> Self {
+        // An invalid subscription fails when it starts.
+        let plan = pubsub::plan(subscription, &self.transport);
+        self.event_queues.extend(plan.into_iter().flat_map(|it| it.queues));
+        self
+    }
+
+    /// Sets the time after a crash until other instances continue its sagas. Default: 10 seconds.
+    ///
+    /// A shorter lease needs more writes. If an instance cannot reach the store for half of this time, other instances may
+    /// repeat steps that it is executing, with the same idempotency keys.
+    pub const fn lease(mut self, lease: Duration) -> Self {
+        self.options.lease = lease;
+        self
+    }
+
+    /// Sets the maximum number of sagas that this instance executes at once. Others wait in the store. Sagas that only
+    /// sleep, or wait for a signal, child, task, event or a retry after their pivot, leave their room to others.
+    ///
+    /// Default: 1,000.
+    pub const fn max_active(mut self, sagas: usize) -> Self {
+        self.options.max_active = sagas;
+        self
+    }
+
+    /// Sets the time after which finished sagas are deleted. A new saga can then have the same ID. Default: 30 days.
+    ///
+    /// A child stays as long as its parent can undo it. More than 1,000 years, such as `Duration::MAX`, mean "never".
+    pub const fn retention(mut self, retention: Duration) -> Self {
+        self.options.retention = retention;
+        self
+    }
+
+    /// Sets how long a saga waits for a repair before a failure reaches its function, at most six days. Default: zero, so
+    /// that a bad deploy undoes the sagas that meet it.
+    ///
+    /// This applies to each error of a step except [`HandlerError::rejected`] and the error of a child, and to a panic of
+    /// the function. The saga is [stuck](crate::saga::SagaStatus::Stuck) meanwhile, but its sleeps, signals and other steps go on.
+    ///
+    /// Calls and local steps are repeated with growing delays of up to 10 minutes, and once more at the end. Their
+    /// [idempotency key](crate::Context::idempotency_key) stays the same. A failed task waits for its redrive.
+    pub const fn hold_failures(mut self, time: Duration) -> Self {
+        self.options.hold_time = time;
+        self
+    }
+
+    /// Sets whether the events [`SagaStarted`](crate::saga::SagaStarted), [`SagaCompleted`](crate::saga::SagaCompleted),
+    /// [`SagaCompensated`](crate::saga::SagaCompensated) and [`SagaStuck`](crate::saga::SagaStuck) are published. Default: true.
+    pub const fn publish_events(mut self, publish: bool) -> Self {
+        self.options.publishes_events = publish;
+        self
+    }
+
+    /// Sets whether clients in any language can start a [`StepSaga`] by a message. Their steps can call all services.
+    /// Default: false.
+    ///
+    /// The guide `docs/wire.md` describes the messages.
+    pub const fn accept_requests(mut self, accept: bool) -> Self {
+        self.options.accepts_requests = accept;
+        self
+    }
+
+    /// Sets how long the relay waits if the outbox has messages at the [start](Self::start), so that the program can declare
+    /// its subscriptions first. Default: 10 seconds.
+    ///
+    /// [`Service::sagas`](crate::Service::sagas) within this time makes the relay wait exactly until the service has
+    /// declared them. Without a service, a [stop](RunningSagas::stop) within this time publishes the messages.
+    pub const fn outbox_grace(mut self, grace: Duration) -> Self {
+        self.outbox_grace = grace;
+        self
+    }
+
+    /// Returns a handle for code that is set up before the sagas start, such as the handlers of their
+    /// [service](crate::Service::with_sagas). It keeps the sagas running like a clone of [`RunningSagas`].
+    #[must_use]
+    pub fn handle(&self) -> SagasHandle {
+        SagasHandle(self.started.subscribe())
+    }
+
+    pub(crate) fn relayed_outbox(&self) -> Option<(Arc<dyn Store>, Tenant)> {
+        let has_relay = self.options.publishes_events || self.options.accepts_requests;
+        has_relay.then(|| (Arc::clone(&self.store), Tenant::of(&self.transport)))
+    }
+
+    pub(crate) const fn share_relay(&mut self) {
+        self.shares_relay = true;
+    }
+
+    pub(crate) fn plan(&self) -> Result<ConsumerPlan> {
+        self.check()?;
+        let naming = Defaults::of(&self.transport).naming;
+        let mut topology = Topology::new().exchange(Exchange::topic(naming.event_exchange()));
+        let queues = Vec::from_iter(self.options.accepts_requests.then(|| naming.saga_queue()));
+        for queue in &queues {
+            topology = topology.and(requests::topology(&naming, queue));
+        }
+        let routes =
+            Vec::from_iter(self.options.accepts_requests.then(|| requests::route(&naming)));
+        let plan = ConsumerPlan::new(topology, queues, Settings::default());
+        Ok(plan.handling(routes).using([Arc::clone(&self.store)]))
+    }
+
+    /// Replays all unfinished sagas of this tenant with the functions of this program, without effects. Returns those that
+    /// would be stuck, with the [problem](SagaInfo::problem). Call this before a new release is deployed.
+    ///
+    /// It also checks what a saga will need later: the types of event that it waits for, the types of its unread signals, and
+    /// its local undos, including those of children that have succeeded. It logs the [warnings](crate::saga::Progress::warnings).
+    ///
+    /// The sagas of another running service are left out. An instance that shares a function with this program counts as
+    /// its earlier release, so the sagas of a removed function are returned.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn verify(&self) -> Result<Vec<SagaInfo>> {
+        verify(&self.transport, &self.store, &self.functions, &self.events).await
+    }
+
+    /// Starts to execute sagas, including those of instances that have crashed and of absent in-memory
+    /// [tenants](Tenant). Also starts an [`OutboxRelay`], unless
+    /// [no events](Self::publish_events) are published and no [requests](Self::accept_requests) are accepted. Tasks and
+    /// events of steps then need another relay.
+    ///
+    /// Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Invalid`] if two functions have the same name, or if an option is out of range
+    /// - the errors of [`RpcClient::new`] and [`EventBus::new`], and of [`Transport::declare`] if requests are accepted
+    pub async fn start(self) -> Result<RunningSagas> {
+        self.check()?;
+        let Self {
+            transport,
+            store,
+            functions,
+            options,
+            outbox_grace,
+            shares_relay,
+            started,
+            events,
+            event_queues,
+            keys,
+            ..
+        } = self;
+        Need::SAGAS.check(&*transport)?;
+        if options.accepts_requests {
+            Need::SAGA_REQUESTS.check(&*transport)?;
+        }
+        // Steps are stored as JSON. MessagePack would change some of their values.
+        let json = Defaults::of(&transport).codec(Codec::Json).on(&transport);
+        let client = RpcClient::builder(&json).name(CLIENT_NAME).connect().await?;
+        let bus = EventBus::new(&transport).await?;
+        let accepts_requests = options.accepts_requests;
+        let (mut tasks, hold) = (Vec::new(), Hold::new(outbox_grace));
+        let lanes = Lanes::new(Tenant::of(&transport), functions.keys());
+        let has_relay = options.publishes_events || accepts_requests;
+        // Before the relay, whose hold also covers the messages that are taken over.
+        let offer = Offer { has_relay, lease: options.lease, ..offer(&lanes) };
+        let membership = Membership::join(&store, Identity::of(&*transport), offer).await;
+        if has_relay && !shares_relay {
+            tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
+        }
+        let env = with_clock_of(&store, transport.env());
+        let abort = CancellationToken::new();
+        let counters = Arc::new(Counters::new("sagas"));
+        let steps =
+            StepRunner::new(client, SagaClient::new(&store).on(&transport), &counters, events);
+        let instance = Arc::new(Instance {
+            store,
+            owner: env.new_id(),
+            lanes,
+            membership,
+            samples: Samples::new(&functions),
+            functions,
+            options,
+            keys,
+            steps,
+            alarms: Alarms::new(&env),
+            env,
+            bus,
+            transport: json,
+            work_queue: OnceCell::new(),
+            slots: Arc::default(),
+            has_child: Notify::new(),
+            has_inbox_messages: Notify::new(),
+            intake: Intake::new(event_queues),
+            warnings: Mutex::default(),
+            outcomes: Arc::default(),
+            tasks: TaskTracker::new(),
+            counters,
+            stop: abort.child_token(),
+            abort,
+        });
+        if accepts_requests {
+            tasks.push(requests::consume(&instance, &transport).await?);
+        }
+        let running = RunningSagas::new(instance, tasks, hold);
+        sagas_handle::share(started, &running);
+        Ok(running)
+    }
+
+    fn check(&self) -> Result<()> {
+        let Options { lease, max_active, retention, .. } = &self.options;
+        let reason = if let Some(name) = &self.duplicate {
+            format!("two saga functions have the name '{name}'")
+        } else if lease.is_zero() || *max_active == 0 || retention.is_zero() {
+            "the lease, the maximum number of sagas and the retention must not be zero".to_owned()
+        } else if self.options.hold_time > MAX_HOLD_TIME {
+            "failures can be held for at most six days, because services forget keys after seven"
+                .to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Invalid, "start", reason))
+    }
+}
+
+fn offer(lanes: &Lanes) -> Offer {
+    let functions = lanes.functions.clone();
+    let runs = move |lane: &Lane| functions.contains(&function_of(lane));
+    let names = lanes.functions.iter().filter(|name| *name != StepSaga::NAME).cloned();
+    Offer::new(Work::Sagas(Box::new(runs)), names)
+}
+
+impl From<&Sagas> for SagasHandle {
+    fn from(sagas: &Sagas) -> Self {
+        sagas.handle()
+    }
+}
+
+impl fmt::Debug for Sagas {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sagas")
+            .field("functions", &self.functions.keys())
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}

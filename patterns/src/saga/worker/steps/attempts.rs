@@ -1,0 +1,312 @@
+//! Repeats the work of an effect until it succeeds, is cancelled or has no retry left.
+
+use std::{pin::pin, time::Duration};
+
+use postrider_core::{Error, ErrorKind, Escaped};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    FIRST_DELAY, MAX_DELAY, Retries, StepRunner,
+    work::{Withdrawn, Work},
+};
+use crate::{
+    background::Backoff,
+    codec::{AnyEncoding, FiniteJson},
+    consumer::outage_delay,
+    error::{ErrorClass, HandlerError, RpcError, codes},
+    rpc::CallOptions,
+    saga::{
+        engine::Done,
+        format::{
+            Call, Effect,
+            holds::is_answer,
+            storage::{LEVELS_IN_JOURNAL, storable},
+        },
+        function::StepClosure,
+        worker::step_commits::{Commits, run_function},
+    },
+};
+
+/// The minimum timeout for the withdrawal of a call. Its service then has time to report that the call is still being handled.
+const MIN_WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a step with the default retries waits for servers that have left their queue, before its retries count. They
+/// may be connected to a node that restarts.
+const WAIT_FOR_SERVERS: Duration = Duration::from_secs(60);
+
+/// Services keep the idempotency keys of requests for a week.
+const MIN_KEY_RETENTION: Duration = Duration::from_secs(6 * 24 * 60 * 60);
+
+pub(super) struct Attempts {
+    pub(crate) runner: StepRunner,
+    pub(crate) saga: String,
+    pub(crate) key: String,
+    /// The timeout of each attempt.
+    pub(crate) timeout: Duration,
+    pub(crate) max_retries: u32,
+    pub(super) waits_for_servers: bool,
+    pub(crate) may_hold: bool,
+    pub(super) first_delay: Duration,
+    pub(crate) retries: Retries,
+    pub(crate) cancellation: CancellationToken,
+    pub(crate) commits: Option<Box<Commits>>,
+}
+
+struct Failure {
+    error: HandlerError,
+    was_sent: bool,
+}
+
+impl Attempts {
+    pub(crate) async fn run(self, effect: Effect, mut work: Work) -> Done {
+        let mut backoff = Backoff::new(self.first_delay, MAX_DELAY);
+        let (mut retries, mut was_sent) = (0, false);
+        let started = self.runner.env.now();
+        loop {
+            let attempted = self.runner.env.now();
+            let failure = match self.attempt(effect, &mut work).await {
+                Ok(value) => {
+                    let outcome = Ok(value);
+                    return Done {
+                        effect,
+                        outcome,
+                        was_sent: true,
+                        was_cancelled: false,
+                        closure: None,
+                    };
+                }
+                Err(failure) => failure,
+            };
+            was_sent |= failure.was_sent;
+            let error = failure.error;
+            if self.waits_for_servers
+                && !failure.was_sent
+                && self.runner.env.now() < started + WAIT_FOR_SERVERS
+                && matches!(&work, Work::Call(call) if self.runner.client.awaits_servers(&call.service))
+                && self.wait(effect, FIRST_DELAY).await
+            {
+                continue;
+            }
+            if error.class() != ErrorClass::Rejected && !self.cancellation.is_cancelled() {
+                let failure = format_args!("a step of saga '{}' failed: {error}", self.saga);
+                self.runner.last_failure.set(self.runner.env.timestamp(), failure);
+            }
+            if error.is_outage() && !self.cancellation.is_cancelled() {
+                let took = self.runner.env.now() - attempted;
+                let lasted = self.runner.obstacles.report_outage(&error, took);
+                if self.wait_for_outage(effect, outage_delay(lasted)).await {
+                    continue;
+                }
+            }
+            let delay = backoff.next_delay().max(error.retry_after().unwrap_or_default());
+            let is_last = retries >= self.max_retries || !error.class().is_retryable();
+            retries = retries.saturating_add(1);
+            // The journal has the only failure of a step before the pivot.
+            let is_in_journal = is_last
+                && retries == 1
+                && !self.is_endless()
+                && (!self.may_hold || is_answer(&error))
+                && matches!(effect, Effect::Execute(_));
+            if !is_in_journal && !self.cancellation.is_cancelled() {
+                self.retries.send_modify(|state| state.failures.push((effect, error.clone())));
+            }
+            if !is_last && !self.cancellation.is_cancelled() {
+                tracing::warn!(
+                    saga = self.saga, ?effect, retries, error = %Escaped(&error),
+                    "saga step failed; retrying"
+                );
+            }
+            if is_last || !self.wait(effect, delay).await {
+                let was_cancelled = self.cancellation.is_cancelled();
+                let closure = match work {
+                    Work::Run(closure) => Some(closure),
+                    _ => None,
+                };
+                return Done { effect, outcome: Err(error), was_sent, was_cancelled, closure };
+            }
+        }
+    }
+
+    const fn is_endless(&self) -> bool {
+        self.max_retries == u32::MAX
+    }
+
+    /// Waits for the next attempt. Returns false after a cancellation.
+    async fn wait(&self, effect: Effect, delay: Duration) -> bool {
+        if self.is_endless() {
+            let time = self.runner.env.timestamp_after(delay);
+            self.retries.send_modify(|state| _ = state.next.insert(effect, time));
+        }
+        let has_waited = self.rest(effect, delay).await;
+        if self.is_endless() {
+            self.retries.send_modify(|state| _ = state.next.remove(&effect));
+        }
+        has_waited
+    }
+
+    /// Returns false after a cancellation. The saga stays in memory, because its store may be the one that has failed.
+    async fn wait_for_outage(&self, effect: Effect, delay: Duration) -> bool {
+        self.retries.send_modify(|state| _ = state.in_outage.insert(effect));
+        let has_waited = self.rest(effect, delay).await;
+        self.retries.send_modify(|state| _ = state.in_outage.remove(&effect));
+        has_waited
+    }
+
+    /// Also waits while the saga is paused. Returns false after a cancellation.
+    async fn rest(&self, effect: Effect, delay: Duration) -> bool {
+        self.retries.send_modify(|state| _ = state.between_attempts.insert(effect));
+        let resting = async {
+            sleep(delay).await;
+            let _open = self.retries.subscribe().wait_for(|state| !state.is_paused).await.is_ok();
+        };
+        let has_waited = Box::pin(self.cancellation.run_until_cancelled(resting)).await.is_some();
+        self.retries.send_modify(|state| _ = state.between_attempts.remove(&effect));
+        has_waited
+    }
+
+    async fn attempt(&self, effect: Effect, work: &mut Work) -> Result<Value, Failure> {
+        let kept = |result| {
+            storable(result, LEVELS_IN_JOURNAL).map_err(|error| Failure { error, was_sent: true })
+        };
+        match work {
+            Work::Call(call) if call.addressee.is_some() => self.signal(call, false).await,
+            Work::Call(call) => self.call(call).await.and_then(|FiniteJson(reply)| kept(reply)),
+            Work::Run(work) => self.run_closure(effect, work).await.and_then(kept),
+            Work::LocalUndo(undo, withdrawn) => {
+                if let Some(call) = withdrawn {
+                    self.withdraw(call).await?;
+                    *withdrawn = None;
+                }
+                self.run_closure(effect, undo).await
+            }
+            Work::Sleep(until) => {
+                self.cancellation.run_until_cancelled(self.runner.sleep_until(*until)).await;
+                Ok(Value::Null)
+            }
+            Work::Undo(undo, withdrawn) => {
+                if let Some(commits) = &self.commits {
+                    Box::pin(commits.close_step()).await?;
+                }
+                if let Some(call) = withdrawn
+                    && !self.withdraw(call).await?
+                {
+                    return Ok(Value::Null);
+                }
+                match undo.addressee {
+                    Some(_) => self.signal(undo, true).await,
+                    None => self.call(undo).await,
+                }
+            }
+            Work::Done(value) => Ok(value.clone()),
+            Work::Nothing => Ok(Value::Null),
+        }
+    }
+
+    async fn run_closure(
+        &self,
+        effect: Effect,
+        closure: &mut StepClosure,
+    ) -> Result<Value, Failure> {
+        // The closure is not `Sync`, so it must stay borrowed mutably.
+        let mut function = move || (closure as &mut StepClosure)(self.key.clone());
+        match &self.commits {
+            Some(commits) => Box::pin(commits.attempt(effect, function, self.timeout)).await,
+            None => run_function(function(), self.timeout).await,
+        }
+        .map_err(|error| Failure { error, was_sent: true })
+    }
+
+    fn options(&self) -> CallOptions {
+        CallOptions::default().idempotent(true).with_timeout(self.timeout)
+    }
+
+    async fn call<R: DeserializeOwned>(&self, call: &Call) -> Result<R, Failure> {
+        let options = self.options().with_idempotency_key(self.key.clone());
+        let options = options.with_version(call.version.unwrap_or(1));
+        // Pinned, because this large future would be stored twice and copied.
+        let sending = pin!(self.runner.send(call, options));
+        let reply = self.cancellation.run_until_cancelled(sending).await;
+        reply
+            .unwrap_or(Err(RpcError::Cancelled))
+            .map(|AnyEncoding(reply)| reply)
+            .map_err(Failure::from)
+    }
+
+    async fn signal(&self, call: &Call, is_undo: bool) -> Result<Value, Failure> {
+        let sagas = &self.runner.sagas;
+        match Box::pin(sagas.send_step_signal(call, &self.key)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                if is_undo && sagas.is_addressee_undone(call).await? {
+                    return Ok(Value::Null);
+                }
+                let error =
+                    HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
+                Err(Failure { error, was_sent: true })
+            }
+            sent => Ok(sent.map(|()| Value::Null)?),
+        }
+    }
+
+    /// Returns whether the call may have been handled.
+    async fn withdraw(
+        &self,
+        Withdrawn { call, key, started_at, was_refused }: &Withdrawn,
+    ) -> Result<bool, Failure> {
+        let age = (self.runner.env.timestamp() - *started_at).to_std().unwrap_or_default();
+        let may_be_forgotten = age >= MIN_KEY_RETENTION;
+        if call.addressee.is_some() {
+            let withdrawing = Box::pin(self.runner.sagas.withdraw_step_signal(call, key));
+            return Ok(withdrawing.await? || may_be_forgotten);
+        }
+        let options = self.options().with_timeout(self.timeout.max(MIN_WITHDRAW_TIMEOUT));
+        let (client, age_ms) = (&self.runner.client, age.as_millis().try_into().ok());
+        let withdrawn = match call.as_command() {
+            None => client.withdraw_aged(&call.service, &call.method, key, age_ms, options).await,
+            Some(_) => {
+                self.runner.declare_commands().await?;
+                client.withdraw_command(&call.method, key, age_ms, options).await
+            }
+        };
+        match withdrawn {
+            // The servers have no common store.
+            Err(error) if !error.class().is_retryable() => Ok(true),
+            Ok(was_handled) => Ok(was_handled || *was_refused || may_be_forgotten),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self { error: error.into(), was_sent: true }
+    }
+}
+
+impl From<RpcError> for Failure {
+    fn from(error: RpcError) -> Self {
+        let was_sent = !matches!(
+            error,
+            RpcError::Unavailable { sent: false, .. }
+                | RpcError::Throttled { .. }
+                | RpcError::TooLarge { .. }
+                | RpcError::Transport(_)
+        );
+        let error = match error {
+            // Without the prefixes that `RpcError` adds to the text of the service.
+            RpcError::Rejected { code, message, .. } => HandlerError::rejected(code, message),
+            RpcError::Failed { class, code, message, retry_after } => {
+                let error = HandlerError::of_reply(class, code, message);
+                match retry_after {
+                    Some(time) => error.with_retry_after(time),
+                    None => error,
+                }
+            }
+            RpcError::Codec(_) => HandlerError::from(error).with_code(codes::UNDECODABLE),
+            _ => HandlerError::from(error),
+        };
+        Self { error, was_sent }
+    }
+}

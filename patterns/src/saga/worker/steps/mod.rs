@@ -1,0 +1,260 @@
+//! Starts the effects of a saga, and checks that its steps can run here.
+
+mod attempts;
+mod work;
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use chrono::{DateTime, Utc};
+use futures_util::future::BoxFuture;
+use postrider_core::Env;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::{
+    sync::{OnceCell, watch},
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
+
+use self::{attempts::Attempts, work::Work};
+use super::step_commits::Commits;
+use crate::{
+    codec::Either,
+    consumer::{Counters, LastFailure, Obstacles},
+    error::{HandlerError, RpcError},
+    message::format_time,
+    rpc::{Bus, CallOptions, CommandBody, RpcClient},
+    saga::{
+        client::SagaClient,
+        engine::{Done, Engine},
+        format::{Action, Call, Effect, JournalEntry, Progress, SagaInfo, SagaStatus},
+        function::StuckReason,
+    },
+};
+
+/// The defaults of [`Step`](crate::saga::Step).
+const TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const MAX_RETRIES: u32 = 3;
+
+/// The saga is stuck after about four minutes.
+const MAX_UNDO_RETRIES: u32 = 9;
+
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// The clock can be adjusted while a saga sleeps.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+
+/// Executes steps, and undoes them.
+#[derive(Debug, Clone)]
+pub(super) struct StepRunner {
+    client: RpcClient,
+    /// Sends signals.
+    sagas: SagaClient,
+    env: Env,
+    last_failure: LastFailure,
+    obstacles: Obstacles,
+    /// Set when the exchange of commands is declared. Programs without commands may lack the permission.
+    command_exchange: Arc<OnceCell<()>>,
+    /// The types of event that reach the sagas.
+    events: Arc<BTreeSet<&'static str>>,
+}
+
+/// What the effects of a saga report before they end.
+#[derive(Debug, Default)]
+pub(super) struct RetryState {
+    /// The times of the next attempts of steps that are retried without end. Only they can wait in the store, because it
+    /// does not count retries.
+    pub(crate) next: HashMap<Effect, DateTime<Utc>>,
+    /// The effects that wait for the end of an outage. They hold up no stop.
+    pub(super) in_outage: HashSet<Effect>,
+    /// The effects that wait for their next attempt, for any reason.
+    pub(super) between_attempts: HashSet<Effect>,
+    /// Set by the saga. No further attempt begins.
+    pub(crate) is_paused: bool,
+    /// Failed attempts that the saga has not received yet.
+    pub(crate) failures: Vec<(Effect, HandlerError)>,
+}
+
+pub(super) type Retries = watch::Sender<RetryState>;
+
+impl StepRunner {
+    pub(crate) fn new(
+        client: RpcClient,
+        sagas: SagaClient,
+        counters: &Counters,
+        events: BTreeSet<&'static str>,
+    ) -> Self {
+        let (last_failure, obstacles) = (counters.last_failure.clone(), counters.obstacles.clone());
+        Self {
+            client,
+            env: sagas.env(),
+            sagas,
+            last_failure,
+            obstacles,
+            command_exchange: Arc::default(),
+            events: Arc::new(events),
+        }
+    }
+
+    /// Checks that the calls and undos of a new entry can be sent.
+    pub(super) fn check_entry(&self, entry: &JournalEntry) -> Result<(), StuckReason> {
+        entry.steps.iter().try_for_each(|step| {
+            if let Action::Call(call) = &step.action {
+                self.check(call)?;
+            }
+            check_event(&self.events, &step.action)?;
+            step.undo.iter().try_for_each(|undo| self.check(undo))
+        })
+    }
+
+    pub(crate) fn events(&self) -> &BTreeSet<&'static str> {
+        &self.events
+    }
+
+    pub(crate) fn check(&self, call: &Call) -> Result<(), StuckReason> {
+        let checked = match call.as_command() {
+            _ if call.addressee.is_some() => Ok(()),
+            Some((aggregate_id, data)) => {
+                // As long as the key of a step can be.
+                let (id, timestamp) = ("0".repeat(64), format_time(self.env.timestamp()));
+                let body = command_body(call, aggregate_id, data, id, timestamp);
+                self.client.check_bus_call(Bus::Commands, &call.method, &body)
+            }
+            None => {
+                self.client.check_call(&call.service, &call.method, &Either::of_json(&call.params))
+            }
+        };
+        checked.map_err(|error| StuckReason::Unsendable {
+            call: call.name(),
+            reason: HandlerError::from(error).message().to_owned(),
+        })
+    }
+
+    /// Starts an effect. After a cancellation, [other work](crate::saga::Saga::run) finishes its current attempt.
+    pub(crate) fn start(
+        &self,
+        saga: &mut Engine,
+        effect: Effect,
+        cancellation: CancellationToken,
+        retries: Retries,
+    ) -> BoxFuture<'static, Done> {
+        let (step, is_undo) = match effect {
+            Effect::Execute(step) => (step, false),
+            Effect::Undo(step) => (step, true),
+        };
+        let is_local_undo = is_undo && saga.step(step).request.has_local_undo;
+        let work = match is_undo {
+            true if is_local_undo => Work::local_undo(saga, step),
+            true => Work::undo(saga, step),
+            false => Work::of(saga, step),
+        };
+        let commits = Commits::of(&self.sagas, saga, effect).map(Box::new);
+        let request = &saga.step(step).request;
+        let max_retries = match effect {
+            // A stuck saga waits for its retries in the store, where it hinders no other.
+            Effect::Undo(_) if saga.info().status == SagaStatus::Stuck => 0,
+            Effect::Undo(_) => MAX_UNDO_RETRIES,
+            Effect::Execute(_) if saga.is_after_pivot(step) => u32::MAX,
+            Effect::Execute(_) if saga.is_held(step) => 0,
+            Effect::Execute(_) => request.retries.unwrap_or(MAX_RETRIES),
+        };
+        let timeout = request.timeout.unwrap_or(TIMEOUT);
+        // The journal keeps the timeout of the step, so no deploy could help an undo that needs longer.
+        let is_stuck = is_local_undo && saga.info().status == SagaStatus::Stuck;
+        let is_endless = max_retries == u32::MAX;
+        // The delays of a step that has waited in the store continue to grow.
+        let age = saga.resumed_step_age(step, self.env.timestamp()).filter(|_| is_endless);
+        let attempts = Attempts {
+            runner: self.clone(),
+            saga: saga.info().id.clone(),
+            key: saga.info().idempotency_key(effect),
+            timeout: if is_stuck { timeout.max(TIMEOUT) } else { timeout },
+            max_retries,
+            may_hold: !is_undo && saga.may_hold(step),
+            waits_for_servers: !is_undo
+                && !is_endless
+                && !saga.is_held(step)
+                && request.retries.is_none(),
+            first_delay: age.unwrap_or_default().clamp(FIRST_DELAY, MAX_DELAY),
+            retries,
+            cancellation,
+            commits,
+        };
+        Box::pin(attempts.run(effect, work))
+    }
+}
+
+/// Refuses a wait for a type of event that does not reach the sagas.
+fn check_event(expected: &BTreeSet<&str>, action: &Action) -> Result<(), StuckReason> {
+    match action {
+        Action::Event { name, .. } if !expected.contains(&**name) => {
+            Err(StuckReason::UnexpectedEvent { name: name.clone() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// As [`check_event`], for the running steps that have no result yet.
+pub(super) fn check_waits(
+    expected: &BTreeSet<&str>,
+    info: &SagaInfo,
+    progress: &Progress,
+) -> Result<(), StuckReason> {
+    progress.awaited().try_for_each(|(step, action)| {
+        check_event(expected, action).or_else(|reason| info.result_of(step).map(drop).ok_or(reason))
+    })
+}
+
+fn command_body<'a>(
+    call: &'a Call,
+    aggregate_id: &'a str,
+    data: &'a Value,
+    command_id: String,
+    timestamp: String,
+) -> CommandBody<'a, Value, ()> {
+    CommandBody {
+        command_id,
+        command_type: &call.method,
+        aggregate_id,
+        data,
+        timestamp,
+        metadata: &(),
+    }
+}
+
+impl StepRunner {
+    async fn send<R: DeserializeOwned>(
+        &self,
+        call: &Call,
+        options: CallOptions,
+    ) -> Result<R, RpcError> {
+        let Some((aggregate_id, data)) = call.as_command() else {
+            return self
+                .client
+                .call_named(&call.service, &call.method, &Either::of_json(&call.params), options)
+                .await;
+        };
+        self.declare_commands().await?;
+        let body = |id, timestamp| command_body(call, aggregate_id, data, id, timestamp);
+        // Boxed, so that the futures of calls stay small.
+        Box::pin(self.client.call_bus(Bus::Commands, &call.method, options, body)).await
+    }
+
+    async fn declare_commands(&self) -> Result<(), RpcError> {
+        self.command_exchange.get_or_try_init(|| self.client.declare_bus(Bus::Commands)).await?;
+        Ok(())
+    }
+
+    async fn sleep_until(&self, time: DateTime<Utc>) {
+        while let Ok(rest) = (time - self.env.timestamp()).to_std()
+            && !rest.is_zero()
+        {
+            sleep(rest.min(MAX_SLEEP)).await;
+        }
+    }
+}
