@@ -16,8 +16,8 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         format::{
-            Action, Cause, Effect, End, Hold, Input, JournalEntry, Outcome, Progress, Route,
-            SagaInfo, StepId,
+            Action, Cause, Effect, End, Hold, Input, JournalEntry, Outcome, Progress, SagaInfo,
+            StepId,
             holds::{is_answer, is_recorded},
             storage::{LEVELS_IN_STATE, storable},
         },
@@ -36,24 +36,11 @@ pub(crate) struct Holding {
     pub(super) unsent: BTreeSet<StepId>,
     /// Steps whose effect has ended, and must start again.
     repeated: Vec<StepId>,
-    /// Tasks whose watch the next commit renews or deletes.
-    pub(super) watches: BTreeSet<StepId>,
-    /// Failed tasks that the next commit submits again.
-    pub(super) reruns: BTreeMap<StepId, Route>,
 }
 
 impl Holding {
     pub(crate) fn new(time: Duration) -> Self {
         Self { time, ..Self::default() }
-    }
-
-    pub(crate) fn has_changes(&self) -> bool {
-        !self.watches.is_empty()
-    }
-
-    pub(super) fn clear_changes(&mut self) {
-        self.watches.clear();
-        self.reruns.clear();
     }
 
     /// Refuses a new entry in which the function has panicked, or could not decode a result.
@@ -194,7 +181,7 @@ impl Engine {
             if let Some(hold) = self.hold(step, error, end.held_until, now) {
                 // Only a redrive repeats a task.
                 hold.next = Some(hold.until);
-                self.holding.watches.extend(earlier.is_none().then_some(step));
+                self.pending.watches.extend(earlier.is_none().then_some(step));
                 return self.info.set_progressing(self.execution.progress());
             }
             // A deadline before the end of the hold wins, also after a downtime.
@@ -298,7 +285,7 @@ impl Engine {
         self.info.holds.function = None;
         self.info.holds.steps.retain(|step, _| {
             let is_task = matches!(progress.steps[*step].request.action, Action::Task(_));
-            holding.watches.extend((is_task && !progress.is_running(*step)).then_some(*step));
+            self.pending.watches.extend((is_task && !progress.is_running(*step)).then_some(*step));
             progress.is_running(*step)
         });
     }
@@ -306,17 +293,8 @@ impl Engine {
     pub(crate) fn rerun(&mut self, step: StepId) {
         let route = self.execution.state().route(step);
         if let Some(route) = route {
-            self.holding.reruns.insert(step, route);
-            self.holding.watches.insert(step);
+            self.pending.reruns.insert(step, route);
+            self.pending.watches.insert(step);
         }
-    }
-
-    pub(crate) fn unstored_watches(&self) -> impl Iterator<Item = StepId> {
-        self.holding.watches.iter().copied()
-    }
-
-    pub(crate) fn unstored_reruns(&self) -> impl Iterator<Item = (StepId, &Route)> {
-        let reruns = self.holding.reruns.iter().map(|(step, route)| (*step, route));
-        reruns.filter(|(step, _)| self.progress().is_running(*step))
     }
 }

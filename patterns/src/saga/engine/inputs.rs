@@ -25,7 +25,7 @@ impl Engine {
         let is_pausing = info.is_paused() && !stored.is_paused();
         let has_orders = self.info.holds.follow(&stored.holds, &info.holds);
         let has_inputs = !inputs.is_empty() || has_orders;
-        if is_pausing && self.entries.iter().any(|it| it.end.is_some()) {
+        if is_pausing && self.pending.entries.iter().any(|it| it.end.is_some()) {
             return false;
         }
         if (has_inputs && self.is_blocked()) || inputs.iter().any(|it| self.is_overtaken(it)) {
@@ -55,9 +55,9 @@ impl Engine {
     fn is_overtaken(&self, input: &Input) -> bool {
         let is_final = |it: &JournalEntry| it.pivot || matches!(it.end, Some(Ok(_)));
         match input {
-            Input::Cancel(_) | Input::CancelByParent => self.entries.iter().any(is_final),
-            Input::Answer(..) => !self.entries.is_empty(),
-            _ => input.time().is_some_and(|at| Some(at) < self.passed_deadline),
+            Input::Cancel(_) | Input::CancelByParent => self.pending.entries.iter().any(is_final),
+            Input::Answer(..) => !self.pending.entries.is_empty(),
+            _ => input.time().is_some_and(|at| Some(at) < self.pending.passed_deadline),
         }
     }
 
@@ -69,10 +69,10 @@ impl Engine {
         }
         for (step, reply) in told.replies {
             let receipt = reply.map_or(Receipt::Read, Receipt::Answered);
-            self.receipts.extend(info.open_receipts.remove(&step).map(|id| (id, receipt)));
+            self.pending.receipts.extend(info.open_receipts.remove(&step).map(|id| (id, receipt)));
         }
         if has_ended {
-            self.receipts.extend(
+            self.pending.receipts.extend(
                 mem::take(&mut info.open_receipts).into_values().map(|id| (id, Receipt::Read)),
             );
         }

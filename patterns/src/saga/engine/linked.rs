@@ -52,7 +52,7 @@ impl Engine {
             && self.progress().is_running(to.step)
             && self.info.result_of(to.step).is_none();
         if waits {
-            (self.released_until, self.must_own) = (None, true);
+            (self.released_until, self.pending.must_own) = (None, true);
             self.receive(Input::Ended(to.step, Box::new(end)), now);
         }
         waits

@@ -7,14 +7,15 @@ mod holding;
 mod inputs;
 mod linked;
 pub(super) mod other_waits;
+mod pending;
 mod races;
+mod sending;
 mod stalled_waits;
-mod storing;
 
 use std::{collections::HashSet, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, Result};
+use postrider_core::Result;
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -23,19 +24,20 @@ pub(crate) use self::{
     effects::Done,
     failures::Failures,
     other_waits::OtherWait,
+    pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
 };
-use self::{holding::Holding, linked::mark_if_unsettled};
+use self::{holding::Holding, linked::mark_if_unsettled, pending::Pending};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         format::{
-            Action, Cause, Effect, JournalEntry, Progress, Receipt, SagaInfo, SagaStatus, StepId,
+            Action, Cause, Effect, JournalEntry, Progress, SagaInfo, SagaStatus, StepId,
             StepProgress, failing::is_indispensable, holds::next_attempt,
         },
         function::{SagaFunction, State, StuckReason},
     },
-    store::{Changes, Lane},
+    store::Lane,
 };
 
 /// The maximum number of turns in one commit.
@@ -50,18 +52,13 @@ pub(crate) struct Engine {
     stored: Option<(SagaInfo, u64)>,
     execution: Execution,
     stored_entries: u64,
-    /// Entries that are not stored yet.
-    entries: Vec<JournalEntry>,
+    pending: Pending,
     /// Set when this instance stops to execute the saga: the time at which any instance can claim it.
     released_until: Option<DateTime<Utc>>,
     /// The first step that was not started by an earlier owner.
     first_own_step: StepId,
     /// Steps that never reached a service, so that nothing has to be undone.
     unsent: HashSet<StepId>,
-    /// Whether the next commit must fail if another instance has claimed the saga and may have sent its steps.
-    must_own: bool,
-    /// The latest deadline that an entry which is not stored yet has passed, if a signal could have come first.
-    passed_deadline: Option<DateTime<Utc>>,
     /// What this instance has taken in of the inputs that were on their way.
     caught_up: Option<CaughtUp>,
     /// The receipts of the undecodable signals that are answered already.
@@ -75,22 +72,9 @@ pub(crate) struct Engine {
     may_have_failures: bool,
     /// The steps whose recall is stored. It is committed with the entry that has made it necessary.
     recalled: HashSet<StepId>,
-    /// The answers to signals that are not stored yet.
-    receipts: Vec<(Uuid, Receipt)>,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
     holding: Holding,
-}
-
-/// Times and the owner for [`ActiveSaga::changes`].
-#[derive(Debug, Clone)]
-pub(crate) struct Terms {
-    pub(super) owner: Uuid,
-    pub(super) lane: Lane,
-    /// When other instances can claim the saga.
-    pub(super) leased_until: DateTime<Utc>,
-    /// When the saga is deleted, if it has finished.
-    pub(super) kept_until: DateTime<Utc>,
 }
 
 impl Engine {
@@ -161,9 +145,7 @@ impl Engine {
         };
         let problem =
             reason.as_ref().map_or_else(|| unknown_function(&stored.name), ToString::to_string);
-        saga.discard_entries();
-        saga.info = stored;
-        saga.set_stuck(problem, now);
+        saga.discard_changes(problem, now);
         match reason {
             Some(StuckReason::UnknownPatch { name }) => (saga, Some(name)),
             _ => (saga, None),
@@ -182,7 +164,7 @@ impl Engine {
 
     /// Moves the saga into the lane of its function, before any of its steps is sent.
     pub(super) fn adopt(&mut self, was_parked: bool, now: DateTime<Utc>) {
-        self.must_own = true;
+        self.pending.must_own = true;
         if was_parked && !self.is_at_rest() {
             self.info.update(self.execution.progress(), now);
         }
@@ -199,12 +181,10 @@ impl Engine {
             stored,
             execution,
             stored_entries: 0,
-            entries: Vec::new(),
+            pending: Pending::default(),
             released_until: None,
             first_own_step: 0,
             unsent: HashSet::new(),
-            must_own: false,
-            passed_deadline: None,
             caught_up: None,
             reported_signals: HashSet::new(),
             resumed_after: None,
@@ -212,7 +192,6 @@ impl Engine {
             failures: Failures::default(),
             may_have_failures: false,
             recalled: HashSet::new(),
-            receipts: Vec::new(),
             watched_at: None,
             holding: Holding::new(hold_time),
         }
@@ -220,6 +199,21 @@ impl Engine {
 
     pub(super) const fn info(&self) -> &SagaInfo {
         &self.info
+    }
+
+    pub(super) fn stored_version(&self) -> Option<u64> {
+        self.stored.as_ref().map(|(_, version)| *version)
+    }
+
+    pub(super) const fn stored_entries(&self) -> u64 {
+        self.stored_entries
+    }
+
+    /// Stops the saga because the store does not accept its new entries, for example because they are too large.
+    pub(super) fn reject_changes(&mut self, error: &postrider_core::Error, now: DateTime<Utc>) {
+        if self.stored.is_some() && !self.pending.entries.is_empty() {
+            self.discard_changes(format!("cannot store the next step: {error}"), now);
+        }
     }
 
     pub(super) const fn execution(&mut self) -> &mut Execution {
@@ -276,13 +270,13 @@ impl Engine {
             self.info.forget_old_topics(now);
         }
         while !self.is_at_rest() && self.undecided(now).is_none() {
-            if self.entries.len() >= MAX_UNSTORED_ENTRIES {
+            if self.pending.entries.len() >= MAX_UNSTORED_ENTRIES {
                 return false;
             }
             let first_new = self.progress().steps.len();
             match self.turn(now, &check) {
                 Ok(true) if self.info.has_inputs() => {
-                    let began = self.entries.last().map(|entry| entry.at);
+                    let began = self.pending.entries.last().map(|entry| entry.at);
                     let new = (first_new..self.progress().steps.len()).map(Effect::Execute);
                     self.end_sleeps(new, |deadline| Some(deadline) < began);
                 }
@@ -335,7 +329,7 @@ impl Engine {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
         self.outdate_catching_up(&entry);
         // A cancellation that was accepted before must make the commit fail.
-        self.must_own |= entry.pivot || entry.end.is_some();
+        self.pending.must_own |= entry.pivot || entry.end.is_some();
         let progress = self.execution.progress();
         if let Cause::Replied(step, outcome) = &entry.cause {
             let action = &progress.steps[*step].request.action;
@@ -347,8 +341,8 @@ impl Engine {
             if let Action::Sleep(deadline) = action
                 && progress.steps.iter().rev().any(may_have_won)
             {
-                self.passed_deadline = self.passed_deadline.max(Some(*deadline));
-                self.must_own = true;
+                self.pending.passed_deadline = self.pending.passed_deadline.max(Some(*deadline));
+                self.pending.must_own = true;
             }
         }
         if !entry.dropped.is_empty() || entry.end.is_some() {
@@ -358,7 +352,7 @@ impl Engine {
         self.end_holds();
         self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);
-        self.entries.push(entry);
+        self.pending.entries.push(entry);
         if let Some(step) = failed_child {
             self.skip_undo(step, at);
         }
@@ -389,7 +383,7 @@ impl Engine {
                 }
             }
             (Effect::Undo(step), Ok(_)) => {
-                self.must_own |= self.unsent.contains(&step);
+                self.pending.must_own |= self.unsent.contains(&step);
                 if let Some(entry) = self.execution.undone(step, now) {
                     self.add(entry);
                 }
@@ -414,15 +408,6 @@ impl Engine {
 
     pub(super) fn add_failure(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
         self.failures.add(effect, error, now);
-    }
-
-    pub(super) fn has_failure_changes(&self) -> bool {
-        self.failures.has_changes(self.info.status, self.execution.progress())
-    }
-
-    /// Returns what must be stored about failed attempts, together with the [other changes](Self::changes).
-    pub(super) fn failure_changes(&self, lane: Lane, retention: Duration, env: &Env) -> Changes {
-        self.failures.changes(&self.info, self.execution.progress(), lane, retention, env)
     }
 
     pub(super) fn is_after_pivot(&self, step: StepId) -> bool {
@@ -500,7 +485,7 @@ impl Engine {
     }
 
     fn journal_length(&self) -> u64 {
-        self.stored_entries + self.entries.len() as u64
+        self.stored_entries + self.pending.entries.len() as u64
     }
 
     /// Returns the end of a sleep.

@@ -54,7 +54,9 @@ impl Engine {
             if let Some(Input::Request { receipt, .. }) = signals.get(signal.position)
                 && self.reported_signals.insert(*receipt)
             {
-                self.receipts.push((*receipt, Receipt::undecodable(signal.problem.clone())));
+                self.pending
+                    .receipts
+                    .push((*receipt, Receipt::undecodable(signal.problem.clone())));
             }
         }
         Some(FailedAttempts::waiting(Effect::Execute(first.step), &first.problem, now))

@@ -27,7 +27,7 @@ struct Child {
 
 impl ChosenIds {
     pub(super) fn of(saga: &Engine) -> Self {
-        let children = saga.unstored_steps().filter_map(|(step, progress)| {
+        let children = saga.new_steps().filter_map(|(step, progress)| {
             let (payload, is_detached) =
                 (progress.request.action.payload()?, progress.request.is_detached);
             Some(Child { step, id: payload.id.clone()?, payload: payload.clone(), is_detached })

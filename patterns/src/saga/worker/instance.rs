@@ -32,11 +32,9 @@ use crate::{
     pubsub::EventBus,
     saga::{
         client::{InputKeys, Outcomes},
-        engine::{Engine, Terms},
+        engine::Engine,
         format::{
-            JournalEntry, Lanes, SagaInfo, StepId, Trace,
-            lanes::function_lane,
-            patches, status_events,
+            JournalEntry, Lanes, SagaInfo, Trace, patches, status_events,
             storage::{PAGE, UNFINISHED, journal_name, read_journal},
         },
         function::SagaFunction,
@@ -166,10 +164,9 @@ impl Instance {
         family: &mut Family,
     ) -> Result<()> {
         let statuses: Vec<_> = saga.new_statuses().collect();
-        let taken = self.prepare(saga).await?;
-        let mut changes = self.changes(saga, &taken)?;
+        let mut changes = self.changes(saga).await?;
         if saga.info().status.is_final() && !saga.info().replies().is_empty() {
-            let new_entries = saga.unstored_entries().to_vec();
+            let new_entries = saga.new_entries().to_vec();
             let report = self.report(saga.info().id.clone(), new_entries).await?.encode();
             for to in saga.info().replies() {
                 changes =
@@ -177,7 +174,7 @@ impl Instance {
             }
         }
         self.commit_in_family(saga, family, changes).await?;
-        self.learn_patches(&saga.info().name, saga.unstored_entries());
+        self.learn_patches(&saga.info().name, saga.new_entries());
         self.warn_of_repeats(saga);
         saga.set_stored();
         statuses.into_iter().for_each(|status| status_events::record(status, saga.info()));
@@ -193,7 +190,7 @@ impl Instance {
     /// Logs each warning once.
     fn warn_of_repeats(&self, saga: &Engine) {
         let (progress, function) = (saga.progress(), &saga.info().name);
-        let first_new = saga.unstored_steps().next().map_or(usize::MAX, |(step, _)| step);
+        let first_new = saga.new_steps().next().map_or(usize::MAX, |(step, _)| step);
         for step in progress.repeats.iter().rev().take_while(|step| **step >= first_new) {
             let warning = progress.repeat_warning(*step);
             let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -201,34 +198,6 @@ impl Instance {
                 log_warning(function, &warning);
             }
         }
-    }
-
-    /// Returns the changes of a saga, with its events. `taken` is the result of [`prepare`](Self::prepare).
-    pub(super) fn changes(&self, saga: &Engine, taken: &BTreeSet<StepId>) -> Result<Changes> {
-        let info = saga.info();
-        let mut changes = saga.changes(Terms {
-            owner: self.owner,
-            lane: self.lanes.own(function_lane(&info.name)),
-            leased_until: self.env.timestamp_after(self.options.lease),
-            kept_until: self.env.timestamp_after(self.options.retention),
-        });
-        if saga.stored_entries() == 0
-            && !info.status.is_final()
-            && let Some(trace) = Trace::current(info)
-        {
-            changes = changes.item(trace.change(&info.id, self.env.timestamp()));
-        }
-        if saga.has_failure_changes() {
-            let lane = self.lanes.own(function_lane(&info.name));
-            changes = changes.and(saga.failure_changes(lane, self.options.retention, &self.env));
-        }
-        changes = changes.and(self.sent_changes(saga, taken)?);
-        if self.options.publishes_events {
-            for status in saga.new_statuses() {
-                changes = changes.and(status_events::publish(&self.bus, status, info)?);
-            }
-        }
-        Ok(changes.for_tenant(&self.lanes.tenant))
     }
 
     /// Replaces a run that has ended by the next one, unless that has happened already.

@@ -65,8 +65,7 @@ impl Instance {
         if !saga.is_at_rest() {
             saga.release(now, now);
         }
-        let taken = self.prepare(&mut saga).await?;
-        let changes = self.changes(&saga, &taken)?;
+        let changes = self.changes(&mut saga).await?;
         storage::check(&changes)?;
         changes.check()?;
         Ok(changes)

@@ -296,7 +296,7 @@ impl Task<'_> {
             let name = self.saga.info().journal();
             journal = read_journal(&**store, &self.slot.saga_id, &name).await?;
         }
-        journal.extend_from_slice(self.saga.unstored_entries());
+        journal.extend_from_slice(self.saga.new_entries());
         Ok(has_timer(function, &self.slot.saga_id, &journal))
     }
 
