@@ -87,11 +87,10 @@ impl SagaClient {
         let mut failed_steps = failed_steps(info, &journal, &progress);
         if !info.status.is_final() {
             let attempts = read_attempts(&*self.store, info).await?;
-            failed_steps.extend(attempts.iter().filter(|it| it.is_current(&progress)).map(|it| {
-                FailedStep {
-                    effect: Some(it.effect()),
-                    code: it.error.split_once(": ").map(|(code, _)| code.to_owned()),
-                }
+            let current = attempts.iter().filter(|attempts| attempts.is_current(&progress));
+            failed_steps.extend(current.map(|attempts| FailedStep {
+                effect: Some(attempts.effect()),
+                code: code.filter(|code| attempts.has_code(code)).map(str::to_owned),
             }));
         }
         Ok(failed_steps.iter().any(|failed| {

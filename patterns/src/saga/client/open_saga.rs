@@ -6,7 +6,7 @@ use postrider_core::Result;
 use super::SagaClient;
 use crate::{
     saga::format::{
-        Progress, SagaInfo, SagaStatus,
+        Condition, Progress, SagaInfo, SagaStatus,
         lanes::{check_tenant, function_lane},
         storage::{self, UNFINISHED},
     },
@@ -26,8 +26,8 @@ pub(crate) struct OpenSaga {
 impl OpenSaga {
     /// Continues the saga, also if it is stuck.
     pub(crate) fn set_progressing(&mut self, progress: &Progress) {
-        if self.info.status == SagaStatus::Stuck {
-            self.info.set_progressing(progress);
+        if self.info.condition() != Condition::Normal {
+            self.info.reassess(progress);
         }
         // Instances that lack the function or a patch can still cancel the saga.
         let usual = function_lane(&self.info.name);

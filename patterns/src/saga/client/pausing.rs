@@ -18,7 +18,7 @@ impl SagaClient {
         let now = whole_millis(self.now());
         self.change(saga_id, |open, progress| {
             open.info.holds.paused_at.get_or_insert(now);
-            open.info.set_progressing(progress);
+            open.info.reassess(progress);
             open.wakes_stuck = false;
             Ok(Changes::new())
         })

@@ -11,7 +11,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 
-use super::Engine;
+use super::{Engine, custody::Custody};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
@@ -156,7 +156,7 @@ impl Engine {
             *self.info.holds.refusals.entry(step).or_default() += 1;
         }
         self.holding.repeated.push(step);
-        self.info.set_progressing(self.execution.progress());
+        self.info.reassess(self.execution.progress());
         true
     }
 
@@ -182,7 +182,7 @@ impl Engine {
                 // Only a redrive repeats a task.
                 hold.next = Some(hold.until);
                 self.pending.watches.extend(earlier.is_none().then_some(step));
-                return self.info.set_progressing(self.execution.progress());
+                return self.info.reassess(self.execution.progress());
             }
             // A deadline before the end of the hold wins, also after a downtime.
             at = earlier.map_or(at, |hold| at.max(hold.until.min(now)));
@@ -203,7 +203,7 @@ impl Engine {
             due.push(*step);
         }
         if !due.is_empty() {
-            self.info.set_progressing(self.execution.progress());
+            self.info.reassess(self.execution.progress());
         }
         for step in due {
             if let Some(result) = self.info.result_of(step).cloned() {
@@ -269,13 +269,13 @@ impl Engine {
             let hold = Hold::after(holds.steps.get(&step), error, until, now);
             holds.steps.insert(step, Hold { has_result: true, ..hold });
             // The other steps go on after the next load.
-            self.released_until = Some(now);
+            self.custody = Custody::Reload { at: Some(now) };
         } else {
             let hold = Hold::after(holds.function.as_deref(), error, until, now);
-            self.released_until = hold.next;
+            self.custody = Custody::Reload { at: hold.next };
             holds.function = Some(Box::new(hold));
         }
-        self.info.set_progressing(self.execution.progress());
+        self.info.reassess(self.execution.progress());
     }
 
     /// Ends the holds that a new entry has made obsolete.

@@ -4,7 +4,7 @@ use std::mem;
 
 use chrono::{DateTime, Utc};
 
-use super::Engine;
+use super::{Engine, custody::Custody};
 use crate::{
     error::{ErrorClass, HandlerError},
     saga::format::{Cause, Input, JournalEntry, Receipt, SagaInfo, StepId},
@@ -28,7 +28,9 @@ impl Engine {
         if is_pausing && self.pending.entries.iter().any(|it| it.end.is_some()) {
             return false;
         }
-        if (has_inputs && self.is_blocked()) || inputs.iter().any(|it| self.is_overtaken(it)) {
+        if (has_inputs && self.custody.needs_reload())
+            || inputs.iter().any(|it| self.is_overtaken(it))
+        {
             return false;
         }
         if version - stored_version > has_inputs.into() {
@@ -40,10 +42,10 @@ impl Engine {
         self.info.update_replies(&info);
         self.stored = Some((info, version));
         if has_inputs {
-            self.released_until = None;
+            self.custody = Custody::Owned;
         }
         if has_orders {
-            self.info.set_progressing(self.execution.progress());
+            self.info.reassess(self.execution.progress());
         }
         for input in inputs {
             self.receive(input, now);

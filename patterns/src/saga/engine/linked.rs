@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use super::Engine;
+use super::{Engine, custody::Custody};
 use crate::{
     error::ErrorClass,
     saga::format::{
@@ -45,14 +45,14 @@ impl Engine {
     /// false if a signal or a deadline may compete with the end. The order of the inbox messages in the store decides that race.
     pub(crate) fn take_end(&mut self, to: &StepAddress, end: End, now: DateTime<Utc>) -> bool {
         let waits = self.info.status == SagaStatus::Running
-            && !self.info.is_paused()
             && self.sleeps_until().is_some_and(|deadline| deadline > now + DEADLINE_MARGIN)
             && !self.execution.state().waits_for_signal()
             && *to == self.info.address(to.step)
             && self.progress().is_running(to.step)
             && self.info.result_of(to.step).is_none();
         if waits {
-            (self.released_until, self.pending.must_own) = (None, true);
+            self.custody = Custody::Owned;
+            self.pending.must_own = true;
             self.receive(Input::Ended(to.step, Box::new(end)), now);
         }
         waits

@@ -1,5 +1,6 @@
 //! Decides what a saga stores and does, without I/O.
 
+mod custody;
 mod effects;
 mod execution;
 mod failures;
@@ -20,6 +21,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 pub use self::execution::Execution;
+use self::{custody::Custody, holding::Holding, linked::mark_if_unsettled, pending::Pending};
 pub(crate) use self::{
     effects::Done,
     failures::Failures,
@@ -27,17 +29,15 @@ pub(crate) use self::{
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
 };
-use self::{holding::Holding, linked::mark_if_unsettled, pending::Pending};
 use crate::{
-    error::{ErrorClass, HandlerError, codes},
+    error::HandlerError,
     saga::{
         format::{
-            Action, Cause, Effect, JournalEntry, Progress, SagaInfo, SagaStatus, StepId,
-            StepProgress, failing::is_indispensable, holds::next_attempt,
+            Action, Cause, Effect, JournalEntry, Progress, SagaInfo, StepId, StepProgress,
+            failing::is_indispensable,
         },
         function::{SagaFunction, State, StuckReason},
     },
-    store::Lane,
 };
 
 /// The maximum number of turns in one commit.
@@ -53,8 +53,7 @@ pub(crate) struct Engine {
     execution: Execution,
     stored_entries: u64,
     pending: Pending,
-    /// Set when this instance stops to execute the saga: the time at which any instance can claim it.
-    released_until: Option<DateTime<Utc>>,
+    custody: Custody,
     /// The first step that was not started by an earlier owner.
     first_own_step: StepId,
     /// Steps that never reached a service, so that nothing has to be undone.
@@ -65,8 +64,6 @@ pub(crate) struct Engine {
     reported_signals: HashSet<Uuid>,
     /// The time of the last entry when the saga was loaded.
     resumed_after: Option<DateTime<Utc>>,
-    /// The lane, while no instance can run the saga.
-    parked_in: Option<Lane>,
     failures: Failures,
     /// Whether the saga was loaded during a step whose failures must be continued or cleared.
     may_have_failures: bool,
@@ -103,7 +100,7 @@ impl Engine {
         }
     }
 
-    /// Restores a saga from the store. If this is not possible, the saga [is blocked](Self::is_blocked). Also returns the
+    /// Restores a saga from the store. If this is not possible, the saga [needs a reload](Custody::needs_reload). Also returns the
     /// name of a patch, if the reason is that the function does not know it.
     pub(super) fn resume(
         stored: SagaInfo,
@@ -152,24 +149,6 @@ impl Engine {
         }
     }
 
-    /// Whether this instance has found the saga to be stuck.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.info.status == SagaStatus::Stuck && self.is_at_rest()
-    }
-
-    /// Leaves a blocked saga in a lane whose instances can continue it at once.
-    pub(super) fn park(&mut self, lane: Lane) {
-        (self.parked_in, self.released_until) = (Some(lane), Some(DateTime::UNIX_EPOCH));
-    }
-
-    /// Moves the saga into the lane of its function, before any of its steps is sent.
-    pub(super) fn adopt(&mut self, was_parked: bool, now: DateTime<Utc>) {
-        self.pending.must_own = true;
-        if was_parked && !self.is_at_rest() {
-            self.info.update(self.execution.progress(), now);
-        }
-    }
-
     fn new(
         info: SagaInfo,
         stored: Option<(SagaInfo, u64)>,
@@ -182,13 +161,12 @@ impl Engine {
             execution,
             stored_entries: 0,
             pending: Pending::default(),
-            released_until: None,
+            custody: Custody::Owned,
             first_own_step: 0,
             unsent: HashSet::new(),
             caught_up: None,
             reported_signals: HashSet::new(),
             resumed_after: None,
-            parked_in: None,
             failures: Failures::default(),
             may_have_failures: false,
             recalled: HashSet::new(),
@@ -240,15 +218,6 @@ impl Engine {
             effects.retain(|effect| !self.is_resting(*effect));
         }
         effects
-    }
-
-    /// Whether this instance no longer has to execute the saga.
-    pub(super) const fn is_at_rest(&self) -> bool {
-        self.released_until.is_some() || self.info.status.is_final()
-    }
-
-    pub(super) const fn released_until(&self) -> Option<DateTime<Utc>> {
-        self.released_until
     }
 
     /// Runs the function until it waits for other results, or a race is [undecided](Self::undecided). `check` refuses an entry. Returns false if it has stopped earlier,
@@ -423,43 +392,6 @@ impl Engine {
         self.unsent.contains(&step)
     }
 
-    pub(super) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
-        let refused = match reason {
-            StuckReason::Held { step, until, error } => {
-                return self.hold_turn(*step, error, *until, now);
-            }
-            StuckReason::UndoFailed { step, error, .. } if is_refusal(error) => Some(*step),
-            StuckReason::FailedAfterPivot { step: Some(step), error } => {
-                let is_call = matches!(self.step(*step).request.action, Action::Call(_));
-                // An external system may have done a part of its work after any other error.
-                let is_refused =
-                    if is_call { is_refusal(error) } else { error.class() == ErrorClass::Rejected };
-                is_refused.then_some(*step)
-            }
-            _ => None,
-        };
-        if let StuckReason::FailedAfterPivot { step, .. } = reason {
-            self.forget_kept_failures(*step);
-        }
-        self.set_stuck(reason.to_string(), now);
-        if let Some(step) = refused {
-            self.info.add_refusal(step);
-            // Only an operator can continue it.
-            self.released_until = Some(DateTime::<Utc>::MAX_UTC);
-        }
-    }
-
-    fn set_stuck(&mut self, problem: String, now: DateTime<Utc>) {
-        let since = self.info.set_stuck(problem, now);
-        self.released_until = Some(next_attempt(since, now));
-    }
-
-    /// Lets any instance claim the saga at a time or after a command.
-    pub(super) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
-        self.info.update(self.execution.progress(), now);
-        self.released_until = Some(time);
-    }
-
     /// Releases a saga that evidently waits only for its steps. The task of any other one takes a closer look.
     pub(super) fn release_waiting(&mut self, until: DateTime<Utc>, now: DateTime<Utc>) {
         if self.other_wait(now) == Some(OtherWait::Absent) {
@@ -512,9 +444,4 @@ fn unknown_function(name: &str) -> String {
     format!(
         "the program that claimed the saga has no saga function '{name}'. Add it with `Sagas::on`, or cancel the saga"
     )
-}
-
-/// Whether a service has refused a request for good. It returns the same error to each request with the same key.
-fn is_refusal(error: &HandlerError) -> bool {
-    !error.class().is_retryable() && error.code() != codes::UNDECODABLE
 }

@@ -21,12 +21,12 @@ use std::{
     time::Duration,
 };
 
-use chrono::{DateTime, Datelike, Utc};
+use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::Engine;
+use super::{Engine, custody::Custody};
 use crate::{
     saga::format::{
         JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId, StepProgress, Trace,
@@ -35,9 +35,6 @@ use crate::{
     },
     store::{Changes, Expected, ItemChange, Lane, Tenant},
 };
-
-/// Not every store can represent later times.
-const LAST_YEAR: i32 = 9_999;
 
 /// The decisions since the last commit. They are stored or discarded together.
 #[derive(Default)]
@@ -88,7 +85,7 @@ impl Engine {
 
     fn is_state_changed(&self) -> bool {
         let is_stored = self.stored.as_ref().is_some_and(|(stored, _)| *stored == self.info);
-        !is_stored || self.pending.must_own || self.released_until.is_some()
+        !is_stored || self.pending.must_own || self.custody != Custody::Owned
     }
 
     /// Returns the next commit.
@@ -134,11 +131,17 @@ impl Engine {
             return changes.item(finished.due_at(terms.env.timestamp_after(terms.retention)));
         }
         let item = ItemChange::put(UNFINISHED, id, self.info.encode()).expect(expected);
-        let item = item.in_lane(self.parked_in.clone().unwrap_or(lane));
-        changes.item(match self.released_until {
-            None => item.owned_by(terms.owner).due_at(terms.env.timestamp_after(terms.lease)),
-            Some(time) if time.year() > LAST_YEAR => item,
-            Some(time) => item.due_at(time),
+        changes.item(match &self.custody {
+            Custody::Owned => item
+                .in_lane(lane)
+                .owned_by(terms.owner)
+                .due_at(terms.env.timestamp_after(terms.lease)),
+            Custody::Released { .. } | Custody::Reload { .. } => {
+                ItemChange { due: self.custody.due(), ..item.in_lane(lane) }
+            }
+            Custody::Parked(parked) => {
+                ItemChange { due: self.custody.due(), ..item.in_lane(parked.clone()) }
+            }
         })
     }
 
@@ -188,7 +191,7 @@ impl Engine {
             self.info.clone_from(stored);
         }
         self.clear_pending();
-        self.set_stuck(problem, now);
+        self.set_broken(problem, now);
     }
 
     fn clear_pending(&mut self) {

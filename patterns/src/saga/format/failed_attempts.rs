@@ -11,6 +11,9 @@ use crate::error::{ErrorClass, HandlerError, truncate};
 
 const MAX_ERROR_BYTES: usize = 2_000;
 
+/// Follows the code in the stored error.
+const AFTER_CODE: &str = ": ";
+
 /// A step that must wait this long for its second attempt is reported after the first.
 const LONG_DELAY: Duration = Duration::from_secs(5);
 
@@ -56,7 +59,11 @@ impl FailedAttempts {
             step,
             is_undo: matches!(effect, Effect::Undo(_)),
             count: earlier.map_or(1, |earlier| earlier.count + 1),
-            error: truncate(&error.to_string(), MAX_ERROR_BYTES).into_owned(),
+            error: truncate(
+                &format!("{}{AFTER_CODE}{}", error.code(), error.message()),
+                MAX_ERROR_BYTES,
+            )
+            .into_owned(),
             since: earlier.map_or(now, |earlier| earlier.since),
             last_at: now,
             is_slow: error.class() == ErrorClass::DeadlineExceeded
@@ -79,6 +86,12 @@ impl FailedAttempts {
             Effect::Undo(step) if self.is_wait => progress.awaits_cancellation(step),
             undo @ Effect::Undo(_) => progress.effects().contains(&undo),
         }
+    }
+
+    /// Whether the last error has this code. A wait has none.
+    pub(crate) fn has_code(&self, code: &str) -> bool {
+        !self.is_wait
+            && self.error.strip_prefix(code).is_some_and(|rest| rest.starts_with(AFTER_CODE))
     }
 
     pub(crate) const fn effect(&self) -> Effect {

@@ -105,21 +105,6 @@ impl Hold {
         self.next = self.next.map(|_| DateTime::UNIX_EPOCH);
         self.is_retried = true;
     }
-
-    fn describe(&self, step: Option<StepId>) -> String {
-        let subject = step.map_or_else(|| "the function".to_owned(), |it| format!("step {it}"));
-        let advice = match self.error.code() {
-            codes::MESSAGE_LOST => "Answer the step if the task has run, and rerun it otherwise",
-            _ if self.is_retried => "It is tried again as soon as an instance of this release runs",
-            _ if self.has_result => "Deploy a function that decodes the result, or answer the step",
-            _ if self.next == Some(self.until) => {
-                "Correct the cause. If the step has a task, redrive or rerun it"
-            }
-            _ => "Correct the cause, and the saga continues",
-        };
-        let until = self.until.format("%F %T");
-        format!("held until {until} UTC, because {subject} has failed: {}. {advice}", self.error)
-    }
 }
 
 impl Holds {
@@ -135,25 +120,6 @@ impl Holds {
     pub(crate) fn all(&self) -> impl Iterator<Item = (Option<StepId>, &Hold)> {
         let steps = self.steps.iter().map(|(step, hold)| (Some(*step), hold));
         self.function.iter().map(|hold| (None, &**hold)).chain(steps)
-    }
-
-    /// Returns why the saga is stuck, and since when.
-    pub(crate) fn problem(&self) -> Option<(String, DateTime<Utc>)> {
-        if let Some(since) = self.paused_at {
-            return Some((
-                "paused by an operator. Resume the saga, or cancel it".to_owned(),
-                since,
-            ));
-        }
-        let (step, hold) = self.all().find(|(_, hold)| !hold.is_retried || hold.next.is_some())?;
-        Some((hold.describe(step), hold.since))
-    }
-
-    /// Whether `problem` is only that no instance has begun the attempts which an operator has asked for.
-    pub(super) fn awaits_instance(&self, problem: Option<&str>) -> bool {
-        self.paused_at.is_none()
-            && self.all().all(|(_, hold)| hold.is_retried)
-            && self.problem().is_some_and(|(own, _)| Some(&*own) == problem)
     }
 
     /// Makes the next attempt of each hold due.

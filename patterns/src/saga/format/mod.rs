@@ -11,6 +11,7 @@
 //! | the mark of an unsettled result | a retired [patch](patches) |
 //! | the position and the arrival of an event, the progress of a subscription, a restart | a receipt; see [`inbox`] |
 
+mod condition;
 mod display;
 mod encoded;
 mod failed_attempts;
@@ -32,6 +33,7 @@ pub(super) mod trace;
 pub(super) mod unstarted;
 
 pub(crate) use self::{
+    condition::Condition,
     encoded::Encoded,
     failing::FailureRecord,
     holds::Hold,

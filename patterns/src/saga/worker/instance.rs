@@ -178,7 +178,7 @@ impl Instance {
         self.warn_of_repeats(saga);
         saga.set_stored();
         statuses.into_iter().for_each(|status| status_events::record(status, saga.info()));
-        if let Some(time) = saga.released_until() {
+        if let Some(time) = saga.custody().due() {
             self.alarms.set(time);
         }
         if saga.is_at_rest() && saga.info().has_outcome() {

@@ -111,11 +111,11 @@ impl Instance {
                 return Ok(None);
             }
             // Otherwise only undos remain, which need no function.
-            if saga.is_blocked() {
+            if saga.custody().needs_reload() {
                 saga.park(parked(&lane));
                 return Ok(Some(saga));
             }
-        } else if !saga.is_blocked() {
+        } else if !saga.custody().needs_reload() {
             self.learn_patches(&name, &journal);
         }
         if found_in != self.lanes.own(function_lane(&name)) {

@@ -153,7 +153,7 @@ impl Task<'_> {
                 self.saga.release(DateTime::<Utc>::MAX_UTC, now);
             }
             if self.saga.has_changes() {
-                if self.saga.is_at_rest() && self.saga.info().status == SagaStatus::Stuck {
+                if self.saga.custody().needs_reload() {
                     // After a repair, any instance can run their undos.
                     Box::pin(self.effects.end_closures()).await;
                 }

@@ -150,7 +150,7 @@ impl SagaStatus {
         }
     }
 
-    fn of(progress: &Progress) -> Self {
+    pub(crate) fn of(progress: &Progress) -> Self {
         match &progress.end {
             Some(Ok(_)) if progress.is_finished() && progress.continues_with.is_none() => {
                 Self::Completed
@@ -358,7 +358,7 @@ impl SagaInfo {
     }
 
     pub(crate) fn update(&mut self, progress: &Progress, now: DateTime<Utc>) {
-        self.set_progressing(progress);
+        self.reassess(progress);
         if self.status.is_final() {
             self.ended_at = Some(now);
             self.result.clone_from(&progress.end);
@@ -368,32 +368,6 @@ impl SagaInfo {
         } else {
             (self.ended_at, self.result) = (None, None);
         }
-    }
-
-    /// Ends the state of a stuck saga that continues, unless it is held or paused.
-    pub(crate) fn set_progressing(&mut self, progress: &Progress) {
-        self.status = SagaStatus::of(progress);
-        (self.problem, self.stuck_since) =
-            self.holds.problem().filter(|_| !self.status.is_final()).unzip();
-        if self.problem.is_some() {
-            self.status = SagaStatus::Stuck;
-        }
-    }
-
-    /// Returns since when the saga is stuck.
-    pub(crate) fn set_stuck(&mut self, problem: String, now: DateTime<Utc>) -> DateTime<Utc> {
-        self.status = SagaStatus::Stuck;
-        self.problem = Some(problem);
-        *self.stuck_since.get_or_insert(now)
-    }
-
-    /// Whether callers do not have to wait for the saga any longer.
-    pub(crate) fn has_outcome(&self) -> bool {
-        self.status.is_final() || self.needs_help()
-    }
-
-    pub(crate) fn needs_help(&self) -> bool {
-        self.status == SagaStatus::Stuck && !self.holds.awaits_instance(self.problem.as_deref())
     }
 
     /// Gives the next request of an effect a new idempotency key, because the service would repeat its refusal.
