@@ -3,15 +3,11 @@
 //! A held step stays running, so sleeps, signals and other steps go on. A panic or an undecodable result shows only in a
 //! turn. That turn is dropped, the results are kept in the state, and the saga is loaded again.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    time::Duration,
-};
+use std::{collections::BTreeSet, mem, time::Duration};
 
 use chrono::{DateTime, Utc};
 
-use super::{Engine, custody::Custody};
+use super::{Engine, custody::Custody, step_records::StepRecords};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
@@ -25,75 +21,48 @@ use crate::{
     },
 };
 
-/// What the task of a saga knows about holds, beside its stored state.
-#[derive(Debug, Default)]
-pub(crate) struct Holding {
-    /// The option of the instance.
-    pub(crate) time: Duration,
-    /// The results of calls and local steps that the function has not received. Only a saga that can be held has them.
-    results: BTreeMap<StepId, End>,
-    /// Held steps in an attempt, of which no earlier one was sent.
-    pub(super) unsent: BTreeSet<StepId>,
-    /// Steps whose effect has ended, and must start again.
-    repeated: Vec<StepId>,
-}
-
-impl Holding {
-    pub(crate) fn new(time: Duration) -> Self {
-        Self { time, ..Self::default() }
+/// Refuses a new entry in which the function has panicked, or could not decode a result. `usual` is the option of the instance.
+pub(super) fn check_holds(
+    entry: &JournalEntry,
+    progress: &Progress,
+    state: &State,
+    info: &SagaInfo,
+    steps: &StepRecords,
+    usual: Duration,
+) -> Result<(), StuckReason> {
+    let held = |step, earlier, time, error: &HandlerError| {
+        let until = Hold::end(earlier, time, entry.at);
+        until.map_or(Ok(()), |until| Err(StuckReason::Held { step, until, error: error.clone() }))
+    };
+    let has_succeeded = |step| match info.result_of(step) {
+        Some(Input::Ended(_, end)) => end.outcome.is_ok(),
+        answer => answer.is_some() || steps.result(step).is_some_and(|end| end.outcome.is_ok()),
+    };
+    if let Cause::Replied(step, Err(error)) = &entry.cause
+        && error.code() == codes::UNDECODABLE
+        && !progress.is_after_pivot(*step)
+        && has_succeeded(*step)
+    {
+        // An event is decoded before it is kept, so only a change of its type makes it undecodable.
+        let fails_by_event = matches!(&entry.end, Some(Err(end)) if end.code() == codes::UNDECODABLE)
+            && progress
+                .awaited()
+                .any(|(id, action)| id == *step && matches!(action, Action::Event { .. }));
+        let time =
+            state.hold_time_of_cause.unwrap_or(if fails_by_event { MAX_HOLD_TIME } else { usual });
+        held(Some(*step), info.holds.steps.get(step), time, error)?;
     }
-
-    /// Refuses a new entry in which the function has panicked, or could not decode a result.
-    pub(crate) fn check(
-        &self,
-        entry: &JournalEntry,
-        progress: &Progress,
-        state: &State,
-        info: &SagaInfo,
-    ) -> Result<(), StuckReason> {
-        let held = |step, earlier, time, error: &HandlerError| {
-            let until = Hold::end(earlier, time, entry.at);
-            until.map_or(Ok(()), |until| {
-                Err(StuckReason::Held { step, until, error: error.clone() })
-            })
-        };
-        if let Cause::Replied(step, Err(error)) = &entry.cause
-            && error.code() == codes::UNDECODABLE
-            && !progress.is_after_pivot(*step)
-            && self.has_succeeded(*step, info)
-        {
-            // An event is decoded before it is kept, so only a change of its type makes it undecodable.
-            let fails_by_event =
-                entry.end.as_ref().is_some_and(|end| {
-                    end.as_ref().is_err_and(|end| end.code() == codes::UNDECODABLE)
-                }) && progress
-                    .awaited()
-                    .any(|(id, action)| id == *step && matches!(action, Action::Event { .. }));
-            let usual = if fails_by_event { MAX_HOLD_TIME } else { self.time };
-            let time = state.hold_time_of_cause.unwrap_or(usual);
-            held(Some(*step), info.holds.steps.get(step), time, error)?;
+    match &entry.end {
+        Some(Err(error)) if !state.has_returned_error && !state.has_invalid_input => {
+            held(None, info.holds.function.as_deref(), usual, error)
         }
-        match &entry.end {
-            Some(Err(error)) if !state.has_returned_error && !state.has_invalid_input => {
-                held(None, info.holds.function.as_deref(), self.time, error)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn has_succeeded(&self, step: StepId, info: &SagaInfo) -> bool {
-        match info.result_of(step) {
-            Some(Input::Ended(_, end)) => end.outcome.is_ok(),
-            answer => {
-                answer.is_some() || self.results.get(&step).is_some_and(|it| it.outcome.is_ok())
-            }
-        }
+        _ => Ok(()),
     }
 }
 
 impl Engine {
     fn hold_time(&self, step: StepId) -> Duration {
-        self.execution.state().hold_time(step).unwrap_or(self.holding.time)
+        self.execution.state().hold_time(step).unwrap_or(self.hold_time)
     }
 
     pub(crate) fn is_held(&self, step: StepId) -> bool {
@@ -119,7 +88,7 @@ impl Engine {
     }
 
     pub(crate) fn take_repeated(&mut self) -> Vec<StepId> {
-        mem::take(&mut self.holding.repeated)
+        mem::take(&mut self.repeated)
     }
 
     /// Returns the hold of a failed step, unless the function must receive the error. An operator may have `declared` an end.
@@ -155,7 +124,7 @@ impl Engine {
         if matches!(action, Action::Call(call) if call.addressee.is_none()) && is_recorded(error) {
             *self.info.holds.refusals.entry(step).or_default() += 1;
         }
-        self.holding.repeated.push(step);
+        self.repeated.push(step);
         self.info.reassess(self.execution.progress());
         true
     }
@@ -197,8 +166,8 @@ impl Engine {
         for (step, hold) in self.info.holds.steps.iter_mut().filter(is_due) {
             hold.next = None;
             // The commit before the attempt records that, in case of a crash.
-            if mem::take(&mut hold.is_unsent) && self.unsent.remove(step) {
-                self.holding.unsent.insert(*step);
+            if mem::take(&mut hold.is_unsent) {
+                self.steps.begin_held_attempt(*step);
             }
             due.push(*step);
         }
@@ -214,14 +183,13 @@ impl Engine {
 
     /// Keeps the result of a call or a local step, if the saga may be loaded again before the function has received it.
     pub(super) fn remember(&mut self, step: StepId, outcome: &Outcome, now: DateTime<Utc>) {
-        let is_wanted =
-            self.info.is_paused() || !self.holding.time.is_zero() || self.may_hold(step);
+        let is_wanted = self.info.is_paused() || !self.hold_time.is_zero() || self.may_hold(step);
         if is_wanted
             && self.progress().is_running(step)
             && matches!(self.step(step).request.action, Action::Call(_) | Action::Run(_))
         {
             let outcome = outcome.clone().map_err(HandlerError::within_limit);
-            self.holding.results.insert(step, End::settled(outcome, now));
+            self.steps.set_result(step, End::settled(outcome, now));
         }
         if self.info.is_paused() {
             self.keep_results();
@@ -230,7 +198,7 @@ impl Engine {
 
     /// Moves the remembered results into the state, so that their steps are not repeated.
     fn keep_results(&mut self) {
-        for (step, end) in mem::take(&mut self.holding.results) {
+        for (step, end) in self.steps.take_results() {
             let fits = end.outcome.iter().all(|it| storable(it.clone(), LEVELS_IN_STATE).is_ok());
             if fits && self.info.result_of(step).is_none() {
                 self.info.keep_input(Input::Ended(step, Box::new(end)));
@@ -255,7 +223,7 @@ impl Engine {
         self.info.remove_results(|of| failed.contains(&of));
     }
 
-    /// Stops the saga after a turn that [`Holding::check`] has refused.
+    /// Stops the saga after a turn that [`check_holds`] has refused.
     pub(super) fn hold_turn(
         &mut self,
         step: Option<StepId>,
@@ -280,8 +248,7 @@ impl Engine {
 
     /// Ends the holds that a new entry has made obsolete.
     pub(super) fn end_holds(&mut self) {
-        let (progress, holding) = (self.execution.progress(), &mut self.holding);
-        holding.results.retain(|step, _| progress.is_running(*step));
+        let progress = self.execution.progress();
         self.info.holds.function = None;
         self.info.holds.steps.retain(|step, _| {
             let is_task = matches!(progress.steps[*step].request.action, Action::Task(_));

@@ -35,9 +35,7 @@ impl Engine {
         }
         if version - stored_version > has_inputs.into() {
             // Another instance may have claimed the saga for a while, and sent its steps.
-            self.unsent.clear();
-            self.holding.unsent.clear();
-            self.first_own_step = self.execution.progress().steps.len();
+            self.steps.share_steps(self.execution.progress());
         }
         self.info.update_replies(&info);
         self.stored = Some((info, version));

@@ -12,6 +12,7 @@ mod pending;
 mod races;
 mod sending;
 mod stalled_waits;
+mod step_records;
 
 use std::{collections::HashSet, time::Duration};
 
@@ -21,7 +22,10 @@ use serde_json::Value;
 use uuid::Uuid;
 
 pub use self::execution::Execution;
-use self::{custody::Custody, holding::Holding, linked::mark_if_unsettled, pending::Pending};
+use self::{
+    custody::Custody, holding::check_holds, linked::mark_if_unsettled, pending::Pending,
+    step_records::StepRecords,
+};
 pub(crate) use self::{
     effects::Done,
     failures::Failures,
@@ -54,10 +58,7 @@ pub(crate) struct Engine {
     stored_entries: u64,
     pending: Pending,
     custody: Custody,
-    /// The first step that was not started by an earlier owner.
-    first_own_step: StepId,
-    /// Steps that never reached a service, so that nothing has to be undone.
-    unsent: HashSet<StepId>,
+    steps: StepRecords,
     /// What this instance has taken in of the inputs that were on their way.
     caught_up: Option<CaughtUp>,
     /// The receipts of the undecodable signals that are answered already.
@@ -67,11 +68,12 @@ pub(crate) struct Engine {
     failures: Failures,
     /// Whether the saga was loaded during a step whose failures must be continued or cleared.
     may_have_failures: bool,
-    /// The steps whose recall is stored. It is committed with the entry that has made it necessary.
-    recalled: HashSet<StepId>,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
-    holding: Holding,
+    /// The option of the instance.
+    hold_time: Duration,
+    /// Steps whose effect has ended, and must start again.
+    repeated: Vec<StepId>,
 }
 
 impl Engine {
@@ -124,15 +126,16 @@ impl Engine {
         let mut saga =
             Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
         saga.stored_entries = journal.len() as u64;
-        saga.first_own_step = saga.execution.progress().steps.len();
+        saga.steps.share_steps(saga.execution.progress());
         saga.resumed_after = journal.last().map(|entry| entry.at);
         let progress = saga.execution.progress();
         saga.may_have_failures = stored.holds.is_holding()
             || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
-        // An earlier release may have ignored the recall of an unsettled step, so that is sent again.
-        saga.recalled =
-            progress.recalls().into_iter().filter(|it| !progress.is_unsettled(*it)).collect();
-        saga.unsent.extend(stored.holds.steps.iter().filter(|it| it.1.is_unsent).map(|it| *it.0));
+        // An earlier release may have ignored the cancellation of an unsettled step, so that is sent again.
+        let cancelled = progress.recalls().into_iter().filter(|step| !progress.is_unsettled(*step));
+        saga.steps.set_stored_cancellations(cancelled);
+        let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);
+        unsent.for_each(|(step, _)| saga.steps.set_unsent(*step));
         for input in saga.info.take_inputs() {
             saga.receive(input, now);
         }
@@ -162,16 +165,15 @@ impl Engine {
             stored_entries: 0,
             pending: Pending::default(),
             custody: Custody::Owned,
-            first_own_step: 0,
-            unsent: HashSet::new(),
+            steps: StepRecords::default(),
             caught_up: None,
             reported_signals: HashSet::new(),
             resumed_after: None,
             failures: Failures::default(),
             may_have_failures: false,
-            recalled: HashSet::new(),
             watched_at: None,
-            holding: Holding::new(hold_time),
+            hold_time,
+            repeated: Vec::new(),
         }
     }
 
@@ -279,7 +281,7 @@ impl Engine {
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
     ) -> Result<bool, StuckReason> {
         let check = |entry: &mut JournalEntry, progress: &Progress, state: &State| {
-            self.holding.check(entry, progress, state, &self.info)?;
+            check_holds(entry, progress, state, &self.info, &self.steps, self.hold_time)?;
             mark_if_unsettled(entry, progress, &self.info);
             check(entry)
         };
@@ -318,6 +320,7 @@ impl Engine {
             self.pass_on_events();
         }
         self.info.start_input = None;
+        self.steps.drop_results(&entry);
         self.end_holds();
         self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);
@@ -331,13 +334,7 @@ impl Engine {
     pub(super) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
         match (done.effect, done.outcome) {
             (Effect::Execute(step), outcome) => {
-                let is_first_sending = match self.is_held(step) {
-                    true => self.holding.unsent.remove(&step),
-                    false => step >= self.first_own_step,
-                };
-                if !done.was_sent && is_first_sending {
-                    self.unsent.insert(step);
-                }
+                self.steps.end_attempts(step, self.is_held(step), done.was_sent);
                 if let Err(error) = &outcome
                     && !done.was_cancelled
                     && self.hold_attempt(step, error, now)
@@ -352,7 +349,7 @@ impl Engine {
                 }
             }
             (Effect::Undo(step), Ok(_)) => {
-                self.pending.must_own |= self.unsent.contains(&step);
+                self.pending.must_own |= self.steps.is_unsent(step);
                 if let Some(entry) = self.execution.undone(step, now) {
                     self.add(entry);
                 }
@@ -385,11 +382,11 @@ impl Engine {
 
     /// Returns the minimum time for which a step has been running, if it was started before the saga was loaded.
     pub(super) fn resumed_step_age(&self, step: StepId, now: DateTime<Utc>) -> Option<Duration> {
-        (now - self.resumed_after.filter(|_| step < self.first_own_step)?).to_std().ok()
+        (now - self.resumed_after.filter(|_| !self.steps.is_own(step))?).to_std().ok()
     }
 
     pub(super) fn is_unsent(&self, step: StepId) -> bool {
-        self.unsent.contains(&step)
+        self.steps.is_unsent(step)
     }
 
     /// Releases a saga that evidently waits only for its steps. The task of any other one takes a closer look.

@@ -158,7 +158,10 @@ impl Engine {
 
     /// They follow from the progress, so they are not in [`Pending`].
     fn new_cancellations(&self) -> impl Iterator<Item = StepId> {
-        self.progress().recalls().into_iter().filter(|step| !self.recalled.contains(step))
+        self.progress()
+            .recalls()
+            .into_iter()
+            .filter(|step| !self.steps.is_cancellation_stored(*step))
     }
 
     /// Returns the changes of the status that others must learn about.
@@ -196,6 +199,6 @@ impl Engine {
 
     fn clear_pending(&mut self) {
         self.pending = Pending::default();
-        self.recalled = self.progress().recalls().into_iter().collect();
+        self.steps.set_stored_cancellations(self.execution.progress().recalls());
     }
 }

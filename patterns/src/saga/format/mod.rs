@@ -28,6 +28,7 @@ mod progress;
 mod reply_address;
 pub(super) mod shape;
 pub(super) mod status_events;
+mod step_state;
 pub(super) mod storage;
 pub(super) mod trace;
 pub(super) mod unstarted;

@@ -1,4 +1,7 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+};
 
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
@@ -8,6 +11,7 @@ use super::{
     journal::{Action, Cause, JournalEntry, NUMBER_MARK, Outcome, StepId, StepRequest},
     patches::UNSETTLED,
     shape::hash,
+    step_state::{StepState, Transition},
 };
 use crate::error::ErrorClass;
 
@@ -38,18 +42,12 @@ pub struct Progress {
     pub end: Option<Outcome>,
     /// The input of the next run, if the function has asked for one.
     pub continues_with: Option<Value>,
+    // Indexes of the steps by their states. Only `change` updates them.
     running: BTreeSet<StepId>,
     /// The running steps that wait for a child, a task or an event. They are not in `running`, because they can be many.
     awaited: BTreeSet<StepId>,
     compensating: BTreeSet<StepId>,
-    /// The compensating children and tasks that have not ended yet, with the times of their recalls.
-    stopping: BTreeMap<StepId, DateTime<Utc>>,
-    /// The compensating children that had succeeded, and have not undone their own steps yet.
-    revoking: BTreeSet<StepId>,
-    /// Steps with a result that does not show what their task or child has done, or may still do after a redrive.
-    unsettled: BTreeSet<StepId>,
-    /// The time of the last entry.
-    at: DateTime<Utc>,
+    being_cancelled: BTreeSet<StepId>,
     /// By the hashes of their names, whether local steps without a key were repeated.
     local_steps: BTreeMap<u64, bool>,
     /// The first repeat of each.
@@ -66,6 +64,7 @@ pub struct StepProgress {
     pub status: StepStatus,
     /// Whether the step has returned a result, so that it was certainly done.
     pub has_succeeded: bool,
+    state: StepState,
     /// The number of the entry that has started it.
     turn: u64,
     pub(crate) started_at: DateTime<Utc>,
@@ -105,25 +104,25 @@ impl Progress {
     /// Adds the next entry of the journal.
     pub fn apply(&mut self, entry: &JournalEntry) {
         self.entries += 1;
-        self.at = entry.at;
-        match &entry.cause {
-            Cause::Replied(step, Ok(_)) => self.set_status(*step, StepStatus::Completed),
-            Cause::Replied(step, Err(error)) => {
-                let is_done_maybe = error.class() != ErrorClass::Rejected;
-                self.stop(*step, is_done_maybe, StepStatus::Failed);
-                self.steps
-                    .get_mut(*step)
-                    .into_iter()
-                    .for_each(|it| it.was_rejected = !is_done_maybe);
+        let at = entry.at;
+        match entry.cause {
+            Cause::Replied(step, ref outcome) => {
+                let transition = match outcome {
+                    Ok(_) => Transition::Succeeded,
+                    Err(error) => {
+                        Transition::Failed { is_rejected: error.class() == ErrorClass::Rejected }
+                    }
+                };
+                self.change(step, transition, at);
+                if entry.patches.contains(UNSETTLED) {
+                    self.change(step, Transition::Unsettled, at);
+                }
             }
-            Cause::Undone(step) => self.set_status(*step, StepStatus::Compensated),
-            Cause::Stopped(step, is_undone) => self.set_stopped(*step, *is_undone),
+            Cause::Undone(step) => self.change(step, Transition::Undone, at),
+            Cause::Stopped(step, is_undone) => {
+                self.change(step, Transition::Stopped { is_undone }, at)
+            }
             Cause::Started(_) | Cause::Cancelled => {}
-        }
-        if let Cause::Replied(step, _) = entry.cause
-            && entry.patches.contains(UNSETTLED)
-        {
-            self.unsettle(step);
         }
         if entry.pivot {
             self.pivot = Some(self.steps.len());
@@ -136,14 +135,17 @@ impl Progress {
                 request: request.clone(),
                 status: StepStatus::Running,
                 has_succeeded: false,
+                state: StepState::Running,
                 turn: self.entries,
                 started_at: entry.at,
                 was_rejected: false,
             });
         }
-        entry.dropped.iter().for_each(|step| self.discard(*step));
+        entry.dropped.iter().for_each(|step| self.change(*step, Transition::Dropped, at));
         if let Some(end) = &entry.end {
-            self.finish(end);
+            let transition = if end.is_ok() { Transition::Outlived } else { Transition::Dropped };
+            (0..self.steps.len()).for_each(|step| self.change(step, transition, at));
+            self.end = Some(end.clone());
             self.continues_with.clone_from(&entry.continues_with);
         }
     }
@@ -153,7 +155,7 @@ impl Progress {
             && request.key.as_ref().is_none_or(|key| key.starts_with(NUMBER_MARK))
         {
             let known = self.local_steps.entry(hash(name)).and_modify(|is_repeated| {
-                if !std::mem::replace(is_repeated, true) {
+                if !mem::replace(is_repeated, true) {
                     self.repeats.push(self.steps.len());
                 }
             });
@@ -161,82 +163,28 @@ impl Progress {
         }
     }
 
-    /// A child undoes its steps at once. A task is recalled before its undo, or when the step is discarded.
-    fn unsettle(&mut self, step: StepId) {
-        let Some(StepProgress { request, status, .. }) = self.steps.get(step) else { return };
-        if matches!(request.action, Action::Child(_)) {
-            self.set_status(step, StepStatus::Compensating);
-            self.revoking.insert(step);
-        } else if *status == StepStatus::Compensating {
-            self.stopping.insert(step, self.at);
-        }
-        self.unsettled.insert(step);
-    }
-
-    fn finish(&mut self, end: &Outcome) {
-        for step in 0..self.steps.len() {
-            if end.is_err() || self.steps[step].status == StepStatus::Running {
-                self.discard(step);
-            }
-        }
-        self.end = Some(end.clone());
-    }
-
-    fn discard(&mut self, step: StepId) {
-        let Some(StepProgress { request, status, .. }) = self.steps.get(step) else { return };
-        let is_child = request.is_awaited() && matches!(request.action, Action::Child(_));
-        let is_task = request.is_awaited() && matches!(request.action, Action::Task(_));
-        let may_act = match status {
-            StepStatus::Running => is_child || is_task,
-            StepStatus::Completed | StepStatus::Failed => self.unsettled.contains(&step),
-            _ => false,
-        };
-        match status {
-            _ if may_act => {
-                self.set_status(step, StepStatus::Compensating);
-                self.stopping.insert(step, self.at);
-            }
-            StepStatus::Completed if is_child && !request.has_undo() => {
-                self.set_status(step, StepStatus::Compensating);
-                self.revoking.insert(step);
-            }
-            StepStatus::Running | StepStatus::Completed => {
-                self.stop(step, true, StepStatus::Discarded);
-            }
-            _ => {}
-        }
-    }
-
-    fn set_stopped(&mut self, step: StepId, is_undone: bool) {
-        let has_failed = self.unsettled.remove(&step) && self.stopping.contains_key(&step);
-        let status = match is_undone {
-            true if has_failed => StepStatus::Failed,
-            true => StepStatus::Compensated,
-            false => StepStatus::Discarded,
-        };
-        self.stop(step, true, status);
-    }
-
-    /// Undoes the step if it may have been done and has an undo. Otherwise sets its final status.
-    fn stop(&mut self, step: StepId, is_done_maybe: bool, otherwise: StepStatus) {
-        let has_undo = self.steps.get(step).is_some_and(|step| step.request.has_undo());
-        let status = if is_done_maybe && has_undo { StepStatus::Compensating } else { otherwise };
-        self.set_status(step, status);
-    }
-
-    fn set_status(&mut self, id: StepId, status: StepStatus) {
+    fn change(&mut self, id: StepId, transition: Transition, at: DateTime<Utc>) {
         let Some(step) = self.steps.get_mut(id) else { return };
-        step.status = status;
-        step.has_succeeded |= status == StepStatus::Completed;
-        for steps in [&mut self.running, &mut self.awaited, &mut self.revoking] {
-            steps.remove(&id);
+        if let Transition::Failed { is_rejected } = transition {
+            step.was_rejected = is_rejected;
         }
-        self.stopping.remove(&id);
-        if status == StepStatus::Compensating {
-            self.compensating.insert(id);
-        } else {
-            self.compensating.remove(&id);
+        let state = step.state.after(transition, &step.request, at);
+        if mem::replace(&mut step.state, state) == state {
+            return;
         }
+        step.status = state.status();
+        step.has_succeeded |= step.status == StepStatus::Completed;
+        for index in [
+            &mut self.running,
+            &mut self.awaited,
+            &mut self.compensating,
+            &mut self.being_cancelled,
+        ] {
+            index.remove(&id);
+        }
+        self.compensating.extend((step.status == StepStatus::Compensating).then_some(id));
+        self.being_cancelled
+            .extend(matches!(state, StepState::BeingCancelled { .. }).then_some(id));
     }
 
     /// Returns the work that must be in progress now: all running steps except signals and [awaited](StepRequest::is_awaited)
@@ -265,30 +213,37 @@ impl Progress {
         let latest = latest.take_while(|step| {
             Some(self.steps[**step].turn) == turn && self.awaits_cancellation(**step)
         });
-        self.stopping
-            .keys()
-            .chain(latest.filter(|step| self.revoking.contains(step)))
-            .copied()
-            .collect()
+        let children = latest.filter(|step| !self.being_cancelled.contains(step));
+        self.being_cancelled.iter().chain(children).copied().collect()
     }
 
+    /// Whether the step is undone by cancelling its child or task, and that has not ended.
     pub(crate) fn awaits_cancellation(&self, step: StepId) -> bool {
-        self.stopping.contains_key(&step) || self.revoking.contains(&step)
+        let state = self.steps.get(step).map(|step| step.state);
+        matches!(state, Some(StepState::BeingCancelled { .. } | StepState::UndoingOwnSteps { .. }))
     }
 
+    /// Whether a step awaits its cancellation because its result was not settled.
     pub(crate) fn is_unsettled(&self, step: StepId) -> bool {
-        self.unsettled.contains(&step)
+        matches!(
+            self.steps[step].state,
+            StepState::BeingCancelled { has_result: true, .. }
+                | StepState::UndoingOwnSteps { is_settled: false }
+        )
     }
 
     pub(crate) fn is_running(&self, step: StepId) -> bool {
         self.steps.get(step).is_some_and(|it| it.status == StepStatus::Running)
     }
 
-    /// Returns the task that has been recalled for the longest time, and since when.
+    /// Returns the task that has been cancelled for the longest time, and since when.
     pub(crate) fn oldest_cancelled_task(&self) -> Option<(StepId, DateTime<Utc>)> {
-        let is_task = |step: StepId| matches!(self.steps[step].request.action, Action::Task(_));
-        let tasks = self.stopping.iter().filter(|(step, _)| is_task(**step));
-        tasks.map(|(step, since)| (*step, *since)).min_by_key(|(_, since)| *since)
+        let task =
+            |step: &StepId| match (&self.steps[*step].request.action, self.steps[*step].state) {
+                (Action::Task(_), StepState::BeingCancelled { since, .. }) => Some((*step, since)),
+                _ => None,
+            };
+        self.being_cancelled.iter().filter_map(task).min_by_key(|(_, since)| *since)
     }
 
     /// Returns the running steps that wait for a child, a task or an event.
