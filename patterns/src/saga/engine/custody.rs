@@ -1,8 +1,10 @@
 //! Who may execute a saga, and the ways in which an instance gives it up.
 
+use std::time::Duration;
+
 use chrono::{DateTime, Datelike, Utc};
 
-use super::Engine;
+use super::{Engine, other_waits::OtherWait};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
@@ -14,6 +16,25 @@ use crate::{
 
 /// Not every store can represent later times.
 const LAST_YEAR: i32 = 9_999;
+
+/// A saga stays in memory during a wait of this length, and during the longer one if half of the places are free.
+const MIN_RELEASE: Duration = Duration::from_millis(100);
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// With this number of entries, a replay for each signal or sleep would cost more than a free place is worth.
+const LONG_JOURNAL: u64 = 32;
+
+/// A parent with so many steps stays in memory between the ends of its children, also if these need all places.
+const MANY_STEPS: usize = 256;
+
+/// The places for active sagas in an instance.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    pub(crate) max: usize,
+    pub(crate) used: usize,
+    /// Those of sagas that wait for others. They do not count as used.
+    pub(crate) lent: usize,
+}
 
 /// Whether this instance executes the saga. This is apart from its [condition](Condition), because a held saga still runs its
 /// other steps.
@@ -70,6 +91,52 @@ impl Engine {
                 Custody::Reload { at: time }
             }
         };
+    }
+
+    /// Whether a saga that has nothing to do before `until` stays in memory, because that is cheaper and hinders no other saga.
+    pub(super) fn stays_in_memory(
+        &self,
+        until: DateTime<Utc>,
+        room: Room,
+        now: DateTime<Utc>,
+    ) -> bool {
+        let progress = self.progress();
+        let has_room = room.used <= room.max / 2;
+        until <= now + if has_room { SHORT_WAIT } else { MIN_RELEASE }
+            || (has_room && self.stored_entries >= LONG_JOURNAL)
+            || (progress.has_awaited_steps()
+                && progress.steps.len() >= MANY_STEPS
+                && room.lent <= room.max / 10)
+    }
+
+    /// Releases a new saga that evidently only waits, unless it stays in an instance with this `room`.
+    pub(crate) fn release_if_waiting(&mut self, room: Option<Room>, now: DateTime<Utc>) {
+        let mut deadlines = self.needed_effects().into_iter().map(|effect| self.deadline(effect));
+        let until =
+            deadlines.try_fold(DateTime::<Utc>::MAX_UTC, |first, until| Some(first.min(until?)));
+        if let Some(until) = until.filter(|_| self.next_input().is_none() && !self.is_at_rest())
+            && !room.is_some_and(|room| self.stays_in_memory(until, room, now))
+            && self.other_wait(now) == Some(OtherWait::Absent)
+        {
+            self.release(until, now);
+        }
+    }
+
+    /// Returns `None` if the saga is stuck instead.
+    pub(super) fn other_wait(&mut self, now: DateTime<Utc>) -> Option<OtherWait> {
+        match self.execution.other_wait(now) {
+            Ok(OtherWait::Hidden) if self.is_watched() => Some(OtherWait::Present),
+            found => found.map_err(|reason| self.stop(&reason, now)).ok(),
+        }
+    }
+
+    /// Notes that the saga stays in memory, because something other than a step may wake its function.
+    pub(crate) const fn watch(&mut self) {
+        self.watched_at = Some(self.progress().entries);
+    }
+
+    pub(super) fn is_watched(&self) -> bool {
+        self.watched_at == Some(self.progress().entries)
     }
 
     /// Makes the saga stuck. It is tried again later, unless that could only repeat a refusal.

@@ -244,7 +244,7 @@ impl Execution {
     }
 
     /// Returns whether the function also waits for something other than its steps.
-    pub(crate) fn other_wait(&mut self, at: DateTime<Utc>) -> Result<OtherWait, StuckReason> {
+    pub(super) fn other_wait(&mut self, at: DateTime<Utc>) -> Result<OtherWait, StuckReason> {
         if self.function.is_none() || self.shared.state().has_results() {
             return Ok(OtherWait::Absent);
         }

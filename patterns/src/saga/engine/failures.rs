@@ -1,6 +1,6 @@
 //! Counts the failed attempts of a saga, and decides whether it is marked as failing.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::Env;
@@ -23,6 +23,7 @@ pub(crate) struct Failures {
     mark: Option<FailedAttempts>,
     /// A wait that may not end without help.
     stalled_wait: Option<FailedAttempts>,
+    has_news: bool,
 }
 
 impl Failures {
@@ -35,20 +36,25 @@ impl Failures {
         }
     }
 
-    /// Returns whether another step than before has a stalled wait, or none.
-    pub(super) fn set_stalled_wait(&mut self, stalled_wait: Option<FailedAttempts>) -> bool {
-        let effect = |it: &Option<FailedAttempts>| it.as_ref().map(FailedAttempts::effect);
-        let is_new = effect(&stalled_wait) != effect(&self.stalled_wait);
-        if is_new {
-            self.stalled_wait = stalled_wait;
+    /// Keeps the earlier description if it is about the same step.
+    pub(super) fn set_stalled_wait(&mut self, wait: Option<FailedAttempts>) {
+        let effect = |wait: &Option<FailedAttempts>| wait.as_ref().map(FailedAttempts::effect);
+        if effect(&wait) != effect(&self.stalled_wait) {
+            self.stalled_wait = wait;
+            self.has_news = true;
         }
-        is_new
+    }
+
+    /// Returns whether an attempt has failed or the stalled wait has changed since the last call.
+    pub(super) fn take_news(&mut self) -> bool {
+        mem::take(&mut self.has_news)
     }
 
     pub(crate) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
         let attempts = FailedAttempts::after(self.attempts.get(&effect), effect, error, now);
         self.attempts.insert(effect, attempts);
         self.unstored.push(effect);
+        self.has_news = true;
     }
 
     fn needed_mark(&self, status: SagaStatus, progress: &Progress) -> Option<&FailedAttempts> {
@@ -62,7 +68,7 @@ impl Failures {
         effects.filter_map(|effect| self.attempts.get(&effect)).find(|it| it.is_lasting())
     }
 
-    pub(crate) fn has_changes(&self, status: SagaStatus, progress: &Progress) -> bool {
+    pub(super) fn has_changes(&self, status: SagaStatus, progress: &Progress) -> bool {
         !self.unstored.is_empty() || self.needed_mark(status, progress) != self.mark.as_ref()
     }
 
@@ -87,7 +93,7 @@ impl Failures {
         }
     }
 
-    pub(crate) fn set_stored(&mut self, status: SagaStatus, progress: &Progress) {
+    pub(super) fn set_stored(&mut self, status: SagaStatus, progress: &Progress) {
         self.unstored.clear();
         self.mark = self.needed_mark(status, progress).cloned();
     }

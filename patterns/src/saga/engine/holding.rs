@@ -81,16 +81,6 @@ impl Engine {
             || self.info.result_of(step).is_some()
     }
 
-    /// Returns the time of the next attempt of a held step.
-    pub(crate) fn next_held_attempt(&self) -> Option<DateTime<Utc>> {
-        let holds = &self.info.holds;
-        holds.steps.values().filter_map(|it| it.next).min().filter(|_| holds.paused_at.is_none())
-    }
-
-    pub(crate) fn take_repeated(&mut self) -> Vec<StepId> {
-        mem::take(&mut self.repeated)
-    }
-
     /// Returns the hold of a failed step, unless the function must receive the error. An operator may have `declared` an end.
     fn hold(
         &mut self,
@@ -99,7 +89,10 @@ impl Engine {
         declared: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Option<&mut Hold> {
-        if is_answer(error) || !self.progress().is_running(step) || self.is_after_pivot(step) {
+        if is_answer(error)
+            || !self.progress().is_running(step)
+            || self.progress().is_after_pivot(step)
+        {
             return None;
         }
         let earlier = self.info.holds.steps.get(&step);
@@ -117,14 +110,13 @@ impl Engine {
         error: &HandlerError,
         now: DateTime<Utc>,
     ) -> bool {
-        let is_unsent = self.is_unsent(step);
+        let is_unsent = self.steps.is_unsent(step);
         let Some(hold) = self.hold(step, error, None, now) else { return false };
         hold.is_unsent = is_unsent;
         let action = &self.step(step).request.action;
         if matches!(action, Action::Call(call) if call.addressee.is_none()) && is_recorded(error) {
             *self.info.holds.refusals.entry(step).or_default() += 1;
         }
-        self.repeated.push(step);
         self.info.reassess(self.execution.progress());
         true
     }

@@ -1,23 +1,31 @@
-//! Passes the commands of clients to a saga, and its answers back.
+//! Passes the inputs in the state of a saga to its function, and its answers back.
 
 use std::mem;
 
 use chrono::{DateTime, Utc};
 
-use super::{Engine, custody::Custody};
+use super::{Engine, custody::Custody, next::Phase};
 use crate::{
     error::{ErrorClass, HandlerError},
     saga::format::{Cause, Input, JournalEntry, Receipt, SagaInfo, StepId},
 };
 
 impl Engine {
-    /// Takes over the commands and the version of the stored state. Returns false if another instance has changed it, so
-    /// that the saga must be loaded again.
-    pub(crate) fn update(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) -> bool {
-        let Some((stored, stored_version)) = &self.stored else { return false };
-        if version <= *stored_version {
-            return true;
+    pub(crate) fn take_over(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) {
+        if self.stored_version() >= Some(version) {
+            return;
         }
+        if !self.take_inputs(info, version, now) {
+            self.phase = Phase::Outdated;
+        } else if matches!(self.phase, Phase::CommitFailed) {
+            // A sender was faster. A pause would only let it fill the inbox.
+            self.phase = Phase::Committing;
+        }
+    }
+
+    /// Takes over the inputs and the version of a newer state. Returns false if the saga must be loaded again instead.
+    fn take_inputs(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) -> bool {
+        let Some((stored, stored_version)) = &self.stored else { return false };
         if info.run_id() != stored.run_id() {
             return false;
         }
@@ -51,7 +59,7 @@ impl Engine {
         true
     }
 
-    /// Whether turns that are not stored yet have ignored a command that came before them.
+    /// Whether turns that are not stored yet have ignored an input that came before them.
     fn is_overtaken(&self, input: &Input) -> bool {
         let is_final = |it: &JournalEntry| it.pivot || matches!(it.end, Some(Ok(_)));
         match input {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use super::{Engine, custody::Custody};
+use super::{Engine, custody::Custody, next::Phase};
 use crate::{
     error::ErrorClass,
     saga::format::{
@@ -41,21 +41,27 @@ impl Engine {
     /// Takes the end of a child before that is stored, and continues the saga if it was released. The next commit fails if anyone
     /// has changed the saga since the last one.
     ///
-    /// Returns false unless the saga only waits, because other work would have to be repeated after such a failure. Also returns
-    /// false if a signal or a deadline may compete with the end. The order of the inbox messages in the store decides that race.
-    pub(crate) fn take_end(&mut self, to: &StepAddress, end: End, now: DateTime<Utc>) -> bool {
+    /// It does nothing unless the saga only waits, because other work would have to be repeated after such a failure. Nor does it
+    /// if a signal or a deadline may compete with the end. The order of the inbox messages decides that race.
+    pub(super) fn take_end(&mut self, to: &StepAddress, end: End, now: DateTime<Utc>) {
+        let is_far = |effect| self.deadline(effect).is_some_and(|it| it > now + DEADLINE_MARGIN);
         let waits = self.info.status == SagaStatus::Running
-            && self.sleeps_until().is_some_and(|deadline| deadline > now + DEADLINE_MARGIN)
+            && self.needed_effects().into_iter().all(is_far)
             && !self.execution.state().waits_for_signal()
             && *to == self.info.address(to.step)
             && self.progress().is_running(to.step)
             && self.info.result_of(to.step).is_none();
         if waits {
+            self.phase = Phase::Ready;
             self.custody = Custody::Owned;
             self.pending.must_own = true;
+            self.pending.carries_child = true;
             self.receive(Input::Ended(to.step, Box::new(end)), now);
         }
-        waits
+    }
+
+    pub(crate) const fn carries_child(&self) -> bool {
+        self.pending.carries_child
     }
 
     /// Returns the step, if a new entry has received the error of a child. That child has undone its own steps.

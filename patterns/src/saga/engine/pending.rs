@@ -5,7 +5,7 @@
 //! | entries of the journal | the function has had a turn, or an undo or a cancellation has ended |
 //! | the state, with its owner and due time | it has changed, the saga is released, or the commit must prove the ownership |
 //! | the trace of the start | it is the first commit of a run |
-//! | failed attempts, and the mark as failing | they have changed. For them alone, the saga tries a commit only once |
+//! | failed attempts, and the mark as failing | they have changed. Alone, they only need a [report](super::Need::ReportFailures) |
 //! | receipts | the function has read or answered a signal, or cannot decode one |
 //! | cancellations of children and tasks | the entries have made them necessary |
 //! | reruns and watches of tasks | an operator has rerun a task, or its hold has begun or ended |
@@ -50,6 +50,8 @@ pub(crate) struct Pending {
     pub(super) must_own: bool,
     /// The latest deadline that the entries have passed, if a signal could have come first.
     pub(super) passed_deadline: Option<DateTime<Utc>>,
+    /// Whether the saga has the end of a child that only this commit makes true.
+    pub(crate) carries_child: bool,
 }
 
 /// What a commit needs to know about its instance.
@@ -76,7 +78,7 @@ pub(crate) trait Encoder {
 
 impl Engine {
     /// Whether the saga must commit before it goes on.
-    pub(crate) fn has_changes(&self) -> bool {
+    pub(super) fn has_changes(&self) -> bool {
         let Pending { entries, receipts, watches, .. } = &self.pending;
         !(entries.is_empty() && receipts.is_empty() && watches.is_empty())
             || self.is_state_changed()
@@ -179,7 +181,7 @@ impl Engine {
     }
 
     /// Records that the [changes](Self::changes) are stored.
-    pub(crate) fn set_stored(&mut self) {
+    pub(super) fn set_stored(&mut self) {
         if self.is_state_changed() {
             self.stored = Some((self.info.clone(), self.stored_version().unwrap_or(0) + 1));
         }

@@ -45,11 +45,11 @@ impl Engine {
     }
 
     /// Returns the time up to which the saga must catch up before its next turn.
-    pub(crate) fn undecided(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        if self.info.is_paused() || !self.has_open_inputs() {
+    pub(super) fn undecided(&self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
+        if !self.has_open_inputs() {
             return None;
         }
-        let deadlines = self.effects().into_iter().filter_map(|it| self.deadline(it));
+        let deadlines = self.needed_effects().into_iter().filter_map(|it| self.deadline(it));
         // Signals keep their order among each other.
         let first =
             self.progress().has_awaited_steps().then(|| self.execution.state().first_result_at());
@@ -68,10 +68,6 @@ impl Engine {
             }
         }
         awaited
-    }
-
-    pub(crate) const fn set_caught_up(&mut self, caught_up: CaughtUp) {
-        self.caught_up = Some(caught_up);
     }
 
     /// After some turns, the store can have earlier inputs that the last look has not taken in.

@@ -8,16 +8,9 @@ use crate::saga::format::{Effect, FailedAttempts, Input, Receipt, holds};
 /// A handler that has not ended this long after its cancellation ignores that. A dead worker is noticed earlier.
 const CANCELLATION_TIME: TimeDelta = TimeDelta::seconds(45);
 
-#[derive(Default)]
-pub(crate) struct StalledWaits {
-    /// Whether the report has changed.
-    pub(crate) are_new: bool,
-    /// When to look again, even if nothing happens.
-    pub(crate) next_check: Option<DateTime<Utc>>,
-}
-
 impl Engine {
-    pub(crate) fn check_stalled_waits(&mut self, now: DateTime<Utc>) -> StalledWaits {
+    /// Returns when to look again, even if nothing happens.
+    pub(super) fn check_stalled_waits(&mut self, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let (mut found, mut next_check) = (None, None);
         if let Some((step, since)) = self.progress().oldest_cancelled_task() {
             let due = since + CANCELLATION_TIME;
@@ -38,7 +31,8 @@ impl Engine {
             next_check = next_check.or(Some(now + holds::MAX_DELAY));
             found = found.or(Some(signal));
         }
-        StalledWaits { are_new: self.failures.set_stalled_wait(found), next_check }
+        self.failures.set_stalled_wait(found);
+        next_check
     }
 
     /// Answers their senders, and returns the first.

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     background::boxed,
     saga::{
-        engine::Engine,
+        engine::{Engine, Trigger},
         format::{
             Action, End, InboxMessage, SagaInfo, StepAddress, inbox,
             storage::{UNFINISHED, commit, decode},
@@ -91,12 +91,8 @@ impl Family {
         saga: &mut Engine,
         now: DateTime<Utc>,
     ) -> bool {
-        self.carried = saga.take_end(&last.to, last.end, now).then_some(last.carried);
-        self.is_carrying()
-    }
-
-    /// Whether the saga has an end that only its next commit makes true. If that fails, it must be loaded again.
-    pub(super) const fn is_carrying(&self) -> bool {
+        saga.handle(Trigger::ChildEnded(&last.to, last.end), now);
+        self.carried = saga.carries_child().then_some(last.carried);
         self.carried.is_some()
     }
 

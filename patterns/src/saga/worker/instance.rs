@@ -5,7 +5,6 @@ use std::{
     time::Duration,
 };
 
-use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
 use postrider_core::{Env, ErrorKind, Result, Transport};
 use serde_json::Value;
@@ -32,7 +31,7 @@ use crate::{
     pubsub::EventBus,
     saga::{
         client::{InputKeys, Outcomes},
-        engine::Engine,
+        engine::{Engine, Room, Trigger},
         format::{
             JournalEntry, Lanes, SagaInfo, Trace, patches, status_events,
             storage::{PAGE, UNFINISHED, journal_name, read_journal},
@@ -52,16 +51,6 @@ use crate::{
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 const MAX_CLAIMS: usize = 100;
-
-/// A saga stays in memory during a wait of this length, and during the longer one if half of the slots are free.
-const MIN_RELEASE: Duration = Duration::from_millis(100);
-const SHORT_WAIT: Duration = Duration::from_secs(1);
-
-/// With this number of entries, a replay for each signal or sleep would cost more than a free slot is worth.
-const LONG_JOURNAL: u64 = 32;
-
-/// A parent with so many steps stays in memory between the ends of its children, also if these need all places.
-const MANY_STEPS: usize = 256;
 
 /// The names of steps can come from data.
 const MAX_WARNINGS: usize = 100;
@@ -147,14 +136,9 @@ impl Instance {
         }
     }
 
-    /// Whether a saga that has nothing to do before `until` stays in memory, because that is cheaper and hinders no other saga.
-    pub(super) fn keeps(&self, saga: &Engine, until: DateTime<Utc>, now: DateTime<Utc>) -> bool {
-        let has_room = self.slots.count() <= self.options.max_active / 2;
-        until <= now + if has_room { SHORT_WAIT } else { MIN_RELEASE }
-            || (has_room && saga.stored_entries() >= LONG_JOURNAL)
-            || (saga.progress().has_awaited_steps()
-                && saga.progress().steps.len() >= MANY_STEPS
-                && self.slots.all().lent <= self.options.max_active / 10)
+    pub(super) fn room(&self) -> Room {
+        let count = self.slots.all();
+        Room { max: self.options.max_active, used: count.used(), lent: count.lent }
     }
 
     /// Stores the changes of a saga, and the events about its status.
@@ -176,7 +160,7 @@ impl Instance {
         self.commit_in_family(saga, family, changes).await?;
         self.learn_patches(&saga.info().name, saga.new_entries());
         self.warn_of_repeats(saga);
-        saga.set_stored();
+        saga.handle(Trigger::Stored, self.env.timestamp());
         statuses.into_iter().for_each(|status| status_events::record(status, saga.info()));
         if let Some(time) = saga.custody().due() {
             self.alarms.set(time);
@@ -262,7 +246,8 @@ impl Instance {
         let round = || async {
             // A stop waits for this token. If it dropped the future, the database could still complete the claim after the handover.
             let _claiming = self.tasks.token();
-            let (lanes, max) = (Arc::clone(&seen().0.borrow_and_update().claimed), self.room());
+            let (lanes, max) =
+                (Arc::clone(&seen().0.borrow_and_update().claimed), self.claimable());
             seen().1 = max == 0;
             if max == 0 {
                 return Ok(Next::Idle);
@@ -292,7 +277,7 @@ impl Instance {
     }
 
     /// Returns how many sagas the next claim may take.
-    fn room(&self) -> usize {
+    fn claimable(&self) -> usize {
         self.options.max_active.saturating_sub(self.slots.count()).min(MAX_CLAIMS)
     }
 

@@ -7,9 +7,8 @@ use postrider_core::{ErrorKind, Escaped, Result};
 
 use super::{instance::Instance, steps::check_waits};
 use crate::{
-    background::Backoff,
     saga::{
-        engine::{Engine, Failures},
+        engine::{Engine, Failures, next::STORE_RETRIES},
         format::{
             FailureRecord, SagaInfo, SagaStatus,
             failing::read_attempts,
@@ -20,16 +19,13 @@ use crate::{
     store::{Changes, Expected, Item, ItemChange, Lane, StoreFeature, kinds::FAILING_SAGA},
 };
 
-/// The delays between attempts to use the store.
-pub(super) const RETRIES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(5));
-
 /// The delay until an instance tries again to read a saga that was stored by a newer release.
 const UNREADABLE_RETRY: Duration = Duration::from_secs(60);
 
 impl Instance {
     /// Returns `None` if the saga does not belong to this instance.
     pub(super) async fn load(&self, saga_id: &str) -> Option<Engine> {
-        let mut backoff = RETRIES;
+        let mut backoff = STORE_RETRIES;
         loop {
             match self.try_load(saga_id).await {
                 Ok(saga) => return saga,

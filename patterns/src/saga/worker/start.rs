@@ -59,9 +59,7 @@ impl Instance {
             return self.client().prepare_pending(start).await;
         };
         let now = self.env.timestamp();
-        if let Some(until) = saga.sleeps_until().filter(|_| !saga.is_at_rest()) {
-            saga.release_waiting(until, now);
-        }
+        saga.release_if_waiting(None, now);
         if !saga.is_at_rest() {
             saga.release(now, now);
         }
@@ -82,12 +80,7 @@ impl Instance {
         };
         let Some(mut slot) = self.slots.reserve(start.saga_id) else { return Ok(false) };
         let now = self.env.timestamp();
-        if let Some(until) = saga.sleeps_until()
-            && !saga.is_at_rest()
-            && !self.keeps(&saga, until, now)
-        {
-            saga.release_waiting(until, now);
-        }
+        saga.release_if_waiting(Some(self.room()), now);
         // A stop must wait for the commit, or it could not hand the saga over.
         let mut starting = Some(self.tasks.token());
         if !saga.is_at_rest() && !self.activate(&mut slot) {

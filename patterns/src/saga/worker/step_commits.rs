@@ -26,7 +26,7 @@ use crate::{
     idempotency::Joins,
     saga::{
         client::{SagaClient, within_step::within_step},
-        engine::Engine,
+        engine::MarkKeys,
         format::{
             Effect, Outcome, SagaInfo,
             holds::is_answer,
@@ -129,44 +129,22 @@ impl StepCommit {
     }
 }
 
-/// The marks that concern one effect.
+/// The marks that concern one effect. [`MarkKeys`] describes the fields.
 pub(super) struct Commits {
-    /// Set if the function of the effect can commit.
     own: Option<Mark>,
-    /// For an undo, that of its step, if that can commit and the journal does not have its success.
     step: Option<Mark>,
-    /// Whether an undo will read the mark. A step that succeeds without a commit then needs a mark too.
     is_asked: bool,
 }
 
 impl Commits {
-    pub(super) fn of(client: &SagaClient, saga: &mut Engine, effect: Effect) -> Option<Self> {
-        let (Effect::Execute(step) | Effect::Undo(step)) = effect;
-        let [step_commits, undo_commits] = [Effect::Execute(step), Effect::Undo(step)]
-            .map(|it| saga.execution().state().committing.contains(&it));
-        if !step_commits && !undo_commits {
-            return None;
-        }
-        let info = saga.info();
+    pub(super) fn new(client: &SagaClient, saga: &SagaInfo, keys: MarkKeys) -> Self {
         let mark = |key| Mark {
             client: client.clone(),
-            saga: info.id.clone(),
-            run_id: info.run_id(),
+            saga: saga.id.clone(),
+            run_id: saga.run_id(),
             key,
         };
-        Some(match effect {
-            Effect::Execute(_) => Self {
-                own: step_commits.then(|| mark(info.idempotency_key(effect))),
-                step: None,
-                is_asked: undo_commits,
-            },
-            Effect::Undo(_) => Self {
-                own: undo_commits.then(|| mark(format!("{}/undo", info.call_key(step)))),
-                step: (step_commits && !saga.step(step).has_succeeded)
-                    .then(|| mark(info.call_key(step))),
-                is_asked: false,
-            },
-        })
+        Self { own: keys.own.map(mark), step: keys.step.map(mark), is_asked: keys.is_asked }
     }
 
     /// Keeps the step of an undo from committing later. Returns whether it is known to have committed nothing.

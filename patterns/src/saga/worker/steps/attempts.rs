@@ -8,10 +8,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    FIRST_DELAY, MAX_DELAY, Retries, StepRunner,
-    work::{Withdrawn, Work},
-};
+use super::{FIRST_DELAY, MAX_DELAY, Retries, StepRunner};
 use crate::{
     background::Backoff,
     codec::{AnyEncoding, FiniteJson},
@@ -19,7 +16,7 @@ use crate::{
     error::{ErrorClass, HandlerError, RpcError, codes},
     rpc::CallOptions,
     saga::{
-        engine::Done,
+        engine::{AttemptWait, Done, Policy, Withdrawn, Work},
         format::{
             Call, Effect,
             holds::is_answer,
@@ -43,13 +40,7 @@ const MIN_KEY_RETENTION: Duration = Duration::from_secs(6 * 24 * 60 * 60);
 pub(super) struct Attempts {
     pub(crate) runner: StepRunner,
     pub(crate) saga: String,
-    pub(crate) key: String,
-    /// The timeout of each attempt.
-    pub(crate) timeout: Duration,
-    pub(crate) max_retries: u32,
-    pub(super) waits_for_servers: bool,
-    pub(crate) may_hold: bool,
-    pub(super) first_delay: Duration,
+    pub(crate) policy: Policy,
     pub(crate) retries: Retries,
     pub(crate) cancellation: CancellationToken,
     pub(crate) commits: Option<Box<Commits>>,
@@ -62,7 +53,7 @@ struct Failure {
 
 impl Attempts {
     pub(crate) async fn run(self, effect: Effect, mut work: Work) -> Done {
-        let mut backoff = Backoff::new(self.first_delay, MAX_DELAY);
+        let mut backoff = Backoff::new(self.policy.age.clamp(FIRST_DELAY, MAX_DELAY), MAX_DELAY);
         let (mut retries, mut was_sent) = (0, false);
         let started = self.runner.env.now();
         loop {
@@ -82,7 +73,7 @@ impl Attempts {
             };
             was_sent |= failure.was_sent;
             let error = failure.error;
-            if self.waits_for_servers
+            if self.policy.waits_for_servers
                 && !failure.was_sent
                 && self.runner.env.now() < started + WAIT_FOR_SERVERS
                 && matches!(&work, Work::Call(call) if self.runner.client.awaits_servers(&call.service))
@@ -97,18 +88,19 @@ impl Attempts {
             if error.is_outage() && !self.cancellation.is_cancelled() {
                 let took = self.runner.env.now() - attempted;
                 let lasted = self.runner.obstacles.report_outage(&error, took);
-                if self.wait_for_outage(effect, outage_delay(lasted)).await {
+                // The saga stays in memory, because its store may be the one that has failed.
+                if self.rest(effect, AttemptWait::Outage, outage_delay(lasted)).await {
                     continue;
                 }
             }
             let delay = backoff.next_delay().max(error.retry_after().unwrap_or_default());
-            let is_last = retries >= self.max_retries || !error.class().is_retryable();
+            let is_last = retries >= self.policy.max_retries || !error.class().is_retryable();
             retries = retries.saturating_add(1);
             // The journal has the only failure of a step before the pivot.
             let is_in_journal = is_last
                 && retries == 1
                 && !self.is_endless()
-                && (!self.may_hold || is_answer(&error))
+                && (!self.policy.may_hold || is_answer(&error))
                 && matches!(effect, Effect::Execute(_));
             if !is_in_journal && !self.cancellation.is_cancelled() {
                 self.retries.send_modify(|state| state.failures.push((effect, error.clone())));
@@ -131,39 +123,28 @@ impl Attempts {
     }
 
     const fn is_endless(&self) -> bool {
-        self.max_retries == u32::MAX
+        self.policy.max_retries == u32::MAX
     }
 
     /// Waits for the next attempt. Returns false after a cancellation.
     async fn wait(&self, effect: Effect, delay: Duration) -> bool {
-        if self.is_endless() {
-            let time = self.runner.env.timestamp_after(delay);
-            self.retries.send_modify(|state| _ = state.next.insert(effect, time));
-        }
-        let has_waited = self.rest(effect, delay).await;
-        if self.is_endless() {
-            self.retries.send_modify(|state| _ = state.next.remove(&effect));
-        }
-        has_waited
+        let wait = match self.is_endless() {
+            true => AttemptWait::EndlessRetry { at: self.runner.env.timestamp_after(delay) },
+            false => AttemptWait::Retry,
+        };
+        self.rest(effect, wait, delay).await
     }
 
-    /// Returns false after a cancellation. The saga stays in memory, because its store may be the one that has failed.
-    async fn wait_for_outage(&self, effect: Effect, delay: Duration) -> bool {
-        self.retries.send_modify(|state| _ = state.in_outage.insert(effect));
-        let has_waited = self.rest(effect, delay).await;
-        self.retries.send_modify(|state| _ = state.in_outage.remove(&effect));
-        has_waited
-    }
-
-    /// Also waits while the saga is paused. Returns false after a cancellation.
-    async fn rest(&self, effect: Effect, delay: Duration) -> bool {
-        self.retries.send_modify(|state| _ = state.between_attempts.insert(effect));
+    /// Also waits while the saga holds retries back. Returns false after a cancellation.
+    async fn rest(&self, effect: Effect, wait: AttemptWait, delay: Duration) -> bool {
+        self.retries.send_modify(|state| _ = state.waits.insert(effect, wait));
         let resting = async {
             sleep(delay).await;
-            let _open = self.retries.subscribe().wait_for(|state| !state.is_paused).await.is_ok();
+            let _open =
+                self.retries.subscribe().wait_for(|state| !state.are_held_back).await.is_ok();
         };
         let has_waited = Box::pin(self.cancellation.run_until_cancelled(resting)).await.is_some();
-        self.retries.send_modify(|state| _ = state.between_attempts.remove(&effect));
+        self.retries.send_modify(|state| _ = state.waits.remove(&effect));
         has_waited
     }
 
@@ -211,20 +192,20 @@ impl Attempts {
         closure: &mut StepClosure,
     ) -> Result<Value, Failure> {
         // The closure is not `Sync`, so it must stay borrowed mutably.
-        let mut function = move || (closure as &mut StepClosure)(self.key.clone());
+        let mut function = move || (closure as &mut StepClosure)(self.policy.key.clone());
         match &self.commits {
-            Some(commits) => Box::pin(commits.attempt(effect, function, self.timeout)).await,
-            None => run_function(function(), self.timeout).await,
+            Some(commits) => Box::pin(commits.attempt(effect, function, self.policy.timeout)).await,
+            None => run_function(function(), self.policy.timeout).await,
         }
         .map_err(|error| Failure { error, was_sent: true })
     }
 
     fn options(&self) -> CallOptions {
-        CallOptions::default().idempotent(true).with_timeout(self.timeout)
+        CallOptions::default().idempotent(true).with_timeout(self.policy.timeout)
     }
 
     async fn call<R: DeserializeOwned>(&self, call: &Call) -> Result<R, Failure> {
-        let options = self.options().with_idempotency_key(self.key.clone());
+        let options = self.options().with_idempotency_key(self.policy.key.clone());
         let options = options.with_version(call.version.unwrap_or(1));
         // Pinned, because this large future would be stored twice and copied.
         let sending = pin!(self.runner.send(call, options));
@@ -237,7 +218,7 @@ impl Attempts {
 
     async fn signal(&self, call: &Call, is_undo: bool) -> Result<Value, Failure> {
         let sagas = &self.runner.sagas;
-        match Box::pin(sagas.send_step_signal(call, &self.key)).await {
+        match Box::pin(sagas.send_step_signal(call, &self.policy.key)).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 if is_undo && sagas.is_addressee_undone(call).await? {
                     return Ok(Value::Null);
@@ -261,7 +242,7 @@ impl Attempts {
             let withdrawing = Box::pin(self.runner.sagas.withdraw_step_signal(call, key));
             return Ok(withdrawing.await? || may_be_forgotten);
         }
-        let options = self.options().with_timeout(self.timeout.max(MIN_WITHDRAW_TIMEOUT));
+        let options = self.options().with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
         let (client, age_ms) = (&self.runner.client, age.as_millis().try_into().ok());
         let withdrawn = match call.as_command() {
             None => client.withdraw_aged(&call.service, &call.method, key, age_ms, options).await,

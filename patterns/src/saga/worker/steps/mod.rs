@@ -1,13 +1,8 @@
 //! Starts the effects of a saga, and checks that its steps can run here.
 
 mod attempts;
-mod work;
 
-use std::{
-    collections::{BTreeSet, HashMap, HashSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
@@ -20,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::{attempts::Attempts, work::Work};
+use self::attempts::Attempts;
 use super::step_commits::Commits;
 use crate::{
     codec::Either,
@@ -30,18 +25,11 @@ use crate::{
     rpc::{Bus, CallOptions, CommandBody, RpcClient},
     saga::{
         client::SagaClient,
-        engine::{Done, Engine},
-        format::{Action, Call, Effect, JournalEntry, Progress, SagaInfo, SagaStatus},
+        engine::{Assignment, AttemptWaits, Done},
+        format::{Action, Call, Effect, JournalEntry, Progress, SagaInfo},
         function::StuckReason,
     },
 };
-
-/// The defaults of [`Step`](crate::saga::Step).
-const TIMEOUT: Duration = Duration::from_secs(5 * 60);
-const MAX_RETRIES: u32 = 3;
-
-/// The saga is stuck after about four minutes.
-const MAX_UNDO_RETRIES: u32 = 9;
 
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(60);
@@ -67,15 +55,9 @@ pub(super) struct StepRunner {
 /// What the effects of a saga report before they end.
 #[derive(Debug, Default)]
 pub(super) struct RetryState {
-    /// The times of the next attempts of steps that are retried without end. Only they can wait in the store, because it
-    /// does not count retries.
-    pub(crate) next: HashMap<Effect, DateTime<Utc>>,
-    /// The effects that wait for the end of an outage. They hold up no stop.
-    pub(super) in_outage: HashSet<Effect>,
-    /// The effects that wait for their next attempt, for any reason.
-    pub(super) between_attempts: HashSet<Effect>,
+    pub(crate) waits: AttemptWaits,
     /// Set by the saga. No further attempt begins.
-    pub(crate) is_paused: bool,
+    pub(super) are_held_back: bool,
     /// Failed attempts that the saga has not received yet.
     pub(crate) failures: Vec<(Effect, HandlerError)>,
 }
@@ -138,49 +120,16 @@ impl StepRunner {
     /// Starts an effect. After a cancellation, [other work](crate::saga::Saga::run) finishes its current attempt.
     pub(crate) fn start(
         &self,
-        saga: &mut Engine,
-        effect: Effect,
+        saga: &SagaInfo,
+        Assignment { effect, work, policy, marks }: Assignment,
         cancellation: CancellationToken,
         retries: Retries,
     ) -> BoxFuture<'static, Done> {
-        let (step, is_undo) = match effect {
-            Effect::Execute(step) => (step, false),
-            Effect::Undo(step) => (step, true),
-        };
-        let is_local_undo = is_undo && saga.step(step).request.has_local_undo;
-        let work = match is_undo {
-            true if is_local_undo => Work::local_undo(saga, step),
-            true => Work::undo(saga, step),
-            false => Work::of(saga, step),
-        };
-        let commits = Commits::of(&self.sagas, saga, effect).map(Box::new);
-        let request = &saga.step(step).request;
-        let max_retries = match effect {
-            // A stuck saga waits for its retries in the store, where it hinders no other.
-            Effect::Undo(_) if saga.info().status == SagaStatus::Stuck => 0,
-            Effect::Undo(_) => MAX_UNDO_RETRIES,
-            Effect::Execute(_) if saga.is_after_pivot(step) => u32::MAX,
-            Effect::Execute(_) if saga.is_held(step) => 0,
-            Effect::Execute(_) => request.retries.unwrap_or(MAX_RETRIES),
-        };
-        let timeout = request.timeout.unwrap_or(TIMEOUT);
-        // The journal keeps the timeout of the step, so no deploy could help an undo that needs longer.
-        let is_stuck = is_local_undo && saga.info().status == SagaStatus::Stuck;
-        let is_endless = max_retries == u32::MAX;
-        // The delays of a step that has waited in the store continue to grow.
-        let age = saga.resumed_step_age(step, self.env.timestamp()).filter(|_| is_endless);
+        let commits = marks.map(|keys| Box::new(Commits::new(&self.sagas, saga, keys)));
         let attempts = Attempts {
             runner: self.clone(),
-            saga: saga.info().id.clone(),
-            key: saga.info().idempotency_key(effect),
-            timeout: if is_stuck { timeout.max(TIMEOUT) } else { timeout },
-            max_retries,
-            may_hold: !is_undo && saga.may_hold(step),
-            waits_for_servers: !is_undo
-                && !is_endless
-                && !saga.is_held(step)
-                && request.retries.is_none(),
-            first_delay: age.unwrap_or_default().clamp(FIRST_DELAY, MAX_DELAY),
+            saga: saga.id.clone(),
+            policy,
             retries,
             cancellation,
             commits,

@@ -1,0 +1,286 @@
+//! What a saga needs next.
+//!
+//! In each round, it runs its function and makes a [`Plan`]. It then needs the first of these that applies:
+//!
+//! 1. to commit, which begins a new round or leaves it at rest
+//! 2. to begin its next run
+//! 3. to report failed attempts
+//! 4. to catch up with the inputs that are on their way
+//! 5. to leave, if its instance is stopping
+//! 6. to run its effects until something happens
+//!
+//! # A pause
+//!
+//! A paused saga runs no turn, so no deadline passes, and its function receives no result or signal. It starts no step, undo,
+//! retry, attempt of a held step or next run. Attempts in progress go on, and their results are kept in the state. Its
+//! children and tasks go on too, and its inbox still fills. When no attempt is left, it rests until an operator acts.
+
+use std::{collections::BTreeSet, mem, time::Duration};
+
+use chrono::{DateTime, Utc};
+use postrider_core::ErrorKind;
+use serde_json::Value;
+
+use super::{
+    Engine,
+    custody::Room,
+    effects::{AttemptWaits, Effects},
+    other_waits::OtherWait,
+    races::Awaited,
+    work::Assignment,
+};
+use crate::{
+    background::Backoff,
+    error::{ErrorClass, class_of},
+    saga::{
+        format::{Effect, JournalEntry},
+        function::StuckReason,
+    },
+};
+
+/// The delays between attempts to use the store.
+pub(crate) const STORE_RETRIES: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_secs(5));
+
+/// A saga that was kept although it only waits leaves the memory after this time, unless it continues soon after.
+pub(crate) const MAX_IDLE: Duration = Duration::from_secs(5);
+
+/// What the engine must know about its instance.
+pub(crate) struct Surroundings<'a> {
+    pub(crate) now: DateTime<Utc>,
+    pub(crate) room: Room,
+    pub(crate) is_stopping: bool,
+    pub(crate) waits: &'a AttemptWaits,
+    /// Refuses a new entry with a step that the instance cannot send.
+    pub(crate) check: &'a dyn Fn(&JournalEntry) -> Result<(), StuckReason>,
+}
+
+/// What the worker must do for a saga. Each variant names the [triggers](super::Trigger) that answer it.
+pub(crate) enum Need {
+    /// Store the [changes](Engine::changes): `Stored` or `NotStored`.
+    Commit { after: Option<Duration> },
+    /// Find the cause of a conflict: `StateRead`, `Outdated` or `Lost`. No answer if the store fails.
+    ReadState,
+    /// Try once, and briefly, to store the changes, which only have failed attempts: `Stored`, or no answer.
+    ReportFailures,
+    /// Cancel all effects, and wait for these. Their results are dropped.
+    EndClosures(BTreeSet<Effect>),
+    /// Find out what a combinator in the function waits for: `OtherWaitSearched`.
+    SearchOtherWait,
+    /// Bring the inputs from before this time into the state: `CaughtUp` and `StateRead`, or `NotCaughtUp`.
+    CatchUp(DateTime<Utc>, Awaited),
+    /// Answered by whatever happens first.
+    Run(Run),
+    /// Replace the run by one with this input: `Outdated`, or `Lost`.
+    BeginNextRun(Value),
+    /// As `EndClosures`. Then drop this copy, and load the saga again.
+    Reload(BTreeSet<Effect>),
+    /// Drop this copy.
+    Leave,
+    /// Nothing. The saga has ended, or waits in the store.
+    Rest,
+}
+
+/// The changes of the effects, and how to wait for them.
+#[derive(Default)]
+pub(crate) struct Run {
+    pub(crate) cancel: Vec<Effect>,
+    pub(crate) start: Vec<Assignment>,
+    /// Whether effects that wait for a retry must go on waiting.
+    pub(crate) holds_back_retries: bool,
+    /// When to ask again, even if nothing happens.
+    pub(crate) alarm: Option<DateTime<Utc>>,
+    /// The time for `Idle`, if nothing happens for [`MAX_IDLE`].
+    pub(crate) idle_until: Option<DateTime<Utc>>,
+    /// Whether the saga only waits for others, which may need its place.
+    pub(crate) lends_place: bool,
+    /// Whether to ask again when the instance begins to stop.
+    pub(crate) heeds_stop: bool,
+}
+
+/// How far the saga is in its round.
+pub(super) enum Phase {
+    Ready,
+    /// It only waits, and is released unless its function has another wait. Otherwise it follows the plan, or begins a round.
+    Searching {
+        until: DateTime<Utc>,
+        since: DateTime<Utc>,
+        plan: Option<Plan>,
+    },
+    Planned(Plan),
+    Committing,
+    Conflicted,
+    CommitFailed,
+    AtRest,
+    Outdated,
+    Lost,
+}
+
+/// The conclusions at the beginning of a round.
+#[derive(Default)]
+pub(super) struct Plan {
+    is_paused: bool,
+    effects: Vec<Effect>,
+    /// Set if it only waits, for a time or for others.
+    continues_at: Option<DateTime<Utc>>,
+    alarm: Option<DateTime<Utc>>,
+    has_report: bool,
+    catch_up: Option<DateTime<Utc>>,
+}
+
+impl Engine {
+    pub(crate) fn next(&mut self, around: &Surroundings<'_>) -> Need {
+        loop {
+            let (phase, need) = match mem::replace(&mut self.phase, Phase::Ready) {
+                Phase::Ready if self.info.is_paused() => (self.plan_pause(around), None),
+                Phase::Ready => (self.plan(around), None),
+                searching @ Phase::Searching { .. } => (searching, Some(Need::SearchOtherWait)),
+                Phase::Planned(plan) => self.follow(plan, around),
+                // The state that has caused a conflict may have all of them.
+                Phase::Committing if !self.has_changes() => (Phase::Ready, None),
+                Phase::Committing => (Phase::Committing, Some(Need::Commit { after: None })),
+                Phase::Conflicted => (Phase::CommitFailed, Some(Need::ReadState)),
+                Phase::CommitFailed => (
+                    Phase::Committing,
+                    Some(Need::Commit { after: Some(self.commit_delays.next_delay()) }),
+                ),
+                Phase::AtRest => (Phase::AtRest, Some(Need::Rest)),
+                Phase::Outdated => (Phase::Outdated, Some(Need::Reload(self.effects.abandon()))),
+                Phase::Lost => (Phase::Lost, Some(Need::Leave)),
+            };
+            self.phase = phase;
+            if let Some(need) = need {
+                return need;
+            }
+        }
+    }
+
+    fn plan(&mut self, around: &Surroundings<'_>) -> Phase {
+        let now = around.now;
+        let is_waiting = self.advance(now, around.check) && self.next_input().is_none();
+        let effects = self.needed_effects();
+        let undecided = self.undecided(now);
+        let reports = self.plan_reports(now);
+        let next_look = undecided.map(|_| self.next_catch_up.max(now));
+        let next_attempt = self.info.holds.steps.values().filter_map(|hold| hold.next).min();
+        let alarm = [next_look, reports.alarm, next_attempt].into_iter().flatten().min();
+        let continues_at = self.idle_until(&effects, around.waits).filter(|_| is_waiting);
+        let continues_at = continues_at.map(|time| alarm.map_or(time, |alarm| alarm.min(time)));
+        let catch_up = undecided.filter(|_| self.next_catch_up <= now);
+        let plan = Plan { effects, continues_at, alarm, catch_up, ..reports };
+        match continues_at {
+            Some(until) if !self.is_at_rest() && !self.stays_in_memory(until, around.room, now) => {
+                self.try_release(until, now, Some(plan))
+            }
+            _ => Phase::Planned(plan),
+        }
+    }
+
+    fn plan_pause(&mut self, around: &Surroundings<'_>) -> Phase {
+        let plan = Plan { is_paused: true, ..self.plan_reports(around.now) };
+        if !self.is_at_rest() && !self.has_attempts(around.waits) {
+            self.release(DateTime::<Utc>::MAX_UTC, around.now);
+        }
+        Phase::Planned(plan)
+    }
+
+    fn plan_reports(&mut self, now: DateTime<Utc>) -> Plan {
+        let alarm = self.check_stalled_waits(now);
+        Plan { alarm, has_report: self.failures.take_news(), ..Plan::default() }
+    }
+
+    fn follow(&mut self, mut plan: Plan, around: &Surroundings<'_>) -> (Phase, Option<Need>) {
+        if self.has_changes() {
+            self.commit_delays = STORE_RETRIES;
+            // After a repair, any instance can run the undos of a stuck saga.
+            let is_stuck = self.custody.needs_reload();
+            return (
+                Phase::Committing,
+                is_stuck.then(|| Need::EndClosures(self.effects.abandon())),
+            );
+        }
+        let has_closure = || self.effects.has_running_closure(around.waits);
+        if let Some(input) = self.next_input().filter(|_| !plan.is_paused && !has_closure()) {
+            return (Phase::Ready, Some(Need::BeginNextRun(input.clone())));
+        }
+        if mem::take(&mut plan.has_report) {
+            return (Phase::Planned(plan), Some(Need::ReportFailures));
+        }
+        if let Some(until) = plan.catch_up {
+            return (Phase::Ready, Some(Need::CatchUp(until, self.awaited())));
+        }
+        if around.is_stopping && !has_closure() {
+            return (Phase::Lost, None);
+        }
+        let waits_for_others = self.progress().has_awaited_steps() || self.is_watched();
+        let mut run = Run {
+            holds_back_retries: plan.is_paused,
+            alarm: plan.alarm,
+            idle_until: plan.continues_at.filter(|time| *time > around.now + 2 * MAX_IDLE),
+            lends_place: plan.continues_at.is_some() && waits_for_others,
+            heeds_stop: !around.is_stopping,
+            ..Run::default()
+        };
+        if !around.is_stopping && !plan.is_paused {
+            run.cancel = self.effects.retain(&plan.effects);
+            run.start = self.start_effects(&plan.effects, around.now);
+        }
+        (Phase::Ready, Some(Need::Run(run)))
+    }
+
+    /// Releases a saga that only waits, unless something other than a step may wake it.
+    pub(super) fn try_release(
+        &mut self,
+        until: DateTime<Utc>,
+        now: DateTime<Utc>,
+        plan: Option<Plan>,
+    ) -> Phase {
+        match self.other_wait(now) {
+            Some(OtherWait::Hidden) => return Phase::Searching { until, since: now, plan },
+            Some(OtherWait::Absent) => self.release(until, now),
+            Some(OtherWait::Present) => self.watch(),
+            None => {}
+        }
+        plan.map_or(Phase::Ready, Phase::Planned)
+    }
+
+    pub(super) fn end_search(&mut self, is_found: Option<bool>) {
+        let Phase::Searching { until, since, plan } = mem::replace(&mut self.phase, Phase::Ready)
+        else {
+            return;
+        };
+        match is_found {
+            Some(true) => self.watch(),
+            Some(false) => self.release(until, since),
+            // The next round tries again.
+            None => {}
+        }
+        self.phase = plan.map_or(Phase::Ready, Phase::Planned);
+    }
+
+    pub(super) fn end_commit(&mut self) {
+        self.set_stored();
+        if self.is_at_rest() {
+            self.phase = Phase::AtRest;
+            // The worker drops them. The end of a child can still continue this copy.
+            self.effects = Effects::default();
+            self.next_catch_up = DateTime::UNIX_EPOCH;
+        } else if !matches!(self.phase, Phase::Planned(_)) {
+            self.phase = Phase::Ready;
+        }
+    }
+
+    pub(super) fn fail_commit(&mut self, error: &postrider_core::Error, now: DateTime<Utc>) {
+        self.phase = if self.pending.carries_child {
+            // The child stores its end itself now, so this copy is ahead of the store.
+            Phase::Outdated
+        } else if error.kind() == ErrorKind::Conflict {
+            Phase::Conflicted
+        } else {
+            if class_of(error) == ErrorClass::Invalid && !self.pending.entries.is_empty() {
+                self.discard_changes(format!("cannot store the next step: {error}"), now);
+            }
+            Phase::CommitFailed
+        };
+    }
+}

@@ -1,0 +1,141 @@
+//! Creates the engine of a new saga, or restores that of a stored one.
+
+use std::{collections::HashSet, time::Duration};
+
+use chrono::{DateTime, Utc};
+use serde_json::Value;
+
+use super::{
+    Engine,
+    custody::Custody,
+    effects::Effects,
+    execution::Execution,
+    failures::Failures,
+    next::{Phase, STORE_RETRIES},
+    pending::Pending,
+    step_records::StepRecords,
+};
+use crate::saga::{
+    format::{JournalEntry, SagaInfo, failing::is_indispensable},
+    function::{SagaFunction, StuckReason},
+};
+
+impl Engine {
+    /// Creates a saga, and runs its first turn. `check` refuses an entry. The error is the reason not to start.
+    ///
+    /// Returns `None` if that turn must be held. The saga then starts without it.
+    pub(crate) fn start(
+        info: SagaInfo,
+        function: &SagaFunction,
+        input: Value,
+        hold_time: Duration,
+        now: DateTime<Utc>,
+        check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
+    ) -> Result<Option<Self>, String> {
+        let execution = Execution::new(function, &info.id, input);
+        let mut saga = Self::new(info, None, execution, hold_time);
+        match saga.turn(now, check) {
+            Err(StuckReason::Held { .. }) => return Ok(None),
+            turned => turned.map_err(|reason| reason.to_string())?,
+        };
+        match &saga.info.result {
+            Some(Err(error)) if saga.execution.has_invalid_input() => {
+                Err(error.message().to_owned())
+            }
+            _ => Ok(Some(saga)),
+        }
+    }
+
+    /// Restores a saga from the store. If this is not possible, the saga [needs a reload](Custody::needs_reload).
+    /// Also returns the name of a patch, if the reason is that the function does not know it.
+    pub(crate) fn resume(
+        stored: SagaInfo,
+        version: u64,
+        function: Option<&SagaFunction>,
+        journal: &[JournalEntry],
+        hold_time: Duration,
+        now: DateTime<Utc>,
+    ) -> (Self, Option<String>) {
+        let (id, input) = (&stored.id, stored.start_input.clone().filter(|_| journal.is_empty()));
+        let (execution, problem) = match (function, input) {
+            (None, _) => (Execution::without_function(id, journal), Some(None)),
+            (Some(function), Some(input)) => {
+                (Execution::of_run(function, id, input, stored.earlier_runs), None)
+            }
+            (Some(function), None) => match Execution::resume(function, id, journal) {
+                Ok(execution) => (execution, None),
+                Err(reason) => (Execution::for_undos(function, id, journal), Some(Some(reason))),
+            },
+        };
+        let mut saga =
+            Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
+        saga.stored_entries = journal.len() as u64;
+        saga.steps.share_steps(saga.execution.progress());
+        saga.resumed_after = journal.last().map(|entry| entry.at);
+        let progress = saga.execution.progress();
+        saga.may_have_failures = stored.holds.is_holding()
+            || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        // An earlier release may have ignored the cancellation of an unsettled step, so that is sent again.
+        let cancelled = progress.recalls().into_iter().filter(|step| !progress.is_unsettled(*step));
+        saga.steps.set_stored_cancellations(cancelled);
+        let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);
+        unsent.for_each(|(step, _)| saga.steps.set_unsent(*step));
+        for input in saga.info.take_inputs() {
+            saga.receive(input, now);
+        }
+        // A cancelled saga does not need its function.
+        let Some(reason) = problem.filter(|_| saga.execution.progress().end.is_none()) else {
+            return (saga, None);
+        };
+        let problem =
+            reason.as_ref().map_or_else(|| unknown_function(&stored.name), ToString::to_string);
+        saga.discard_changes(problem, now);
+        match reason {
+            Some(StuckReason::UnknownPatch { name }) => (saga, Some(name)),
+            _ => (saga, None),
+        }
+    }
+
+    fn new(
+        info: SagaInfo,
+        stored: Option<(SagaInfo, u64)>,
+        execution: Execution,
+        hold_time: Duration,
+    ) -> Self {
+        Self {
+            info,
+            stored,
+            execution,
+            stored_entries: 0,
+            pending: Pending::default(),
+            custody: Custody::Owned,
+            steps: StepRecords::default(),
+            caught_up: None,
+            reported_signals: HashSet::new(),
+            resumed_after: None,
+            failures: Failures::default(),
+            may_have_failures: false,
+            watched_at: None,
+            hold_time,
+            phase: Phase::Ready,
+            effects: Effects::default(),
+            commit_delays: STORE_RETRIES,
+            next_catch_up: DateTime::UNIX_EPOCH,
+        }
+    }
+
+    /// Whether the saga was loaded during a step with failed attempts that must be continued or cleared.
+    pub(crate) const fn may_have_failures(&self) -> bool {
+        self.may_have_failures
+    }
+
+    pub(crate) fn restore_failures(&mut self, failures: Failures) {
+        self.failures = failures;
+    }
+}
+
+fn unknown_function(name: &str) -> String {
+    format!(
+        "the program that claimed the saga has no saga function '{name}'. Add it with `Sagas::on`, or cancel the saga"
+    )
+}

@@ -1,0 +1,193 @@
+//! What an effect of a saga has to do, and under which rules.
+
+use std::{future::ready, time::Duration};
+
+use chrono::{DateTime, Utc};
+use serde_json::Value;
+
+use super::Engine;
+use crate::{
+    error::HandlerError,
+    saga::{
+        format::{Action, Call, Condition, Effect, StepId, StepProgress},
+        function::StepClosure,
+    },
+};
+
+/// The defaults of [`Step`](crate::saga::Step).
+const TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const MAX_RETRIES: u32 = 3;
+
+/// The saga is stuck after about four minutes.
+const MAX_UNDO_RETRIES: u32 = 9;
+
+/// An effect that the worker must start.
+pub(crate) struct Assignment {
+    pub(crate) effect: Effect,
+    pub(crate) work: Work,
+    pub(crate) policy: Policy,
+    pub(crate) marks: Option<MarkKeys>,
+}
+
+pub(crate) enum Work {
+    Call(Call),
+    Run(StepClosure),
+    Sleep(DateTime<Utc>),
+    Undo(Call, Option<Box<Withdrawn>>),
+    /// It runs whether the call was handled or not, but only after that call.
+    LocalUndo(StepClosure, Option<Box<Withdrawn>>),
+    /// The commit of its turn has done it.
+    Done(Value),
+    Nothing,
+}
+
+/// A call that failed, but may be handled later.
+pub(crate) struct Withdrawn {
+    pub(crate) call: Call,
+    pub(crate) key: String,
+    pub(crate) started_at: DateTime<Utc>,
+    /// Whether a handler has failed under an earlier key, and may have had an effect.
+    pub(crate) was_refused: bool,
+}
+
+/// The rules for the attempts of an effect.
+pub(crate) struct Policy {
+    /// The idempotency key.
+    pub(crate) key: String,
+    /// The timeout of each attempt.
+    pub(crate) timeout: Duration,
+    /// `u32::MAX`: without end.
+    pub(crate) max_retries: u32,
+    /// Whether attempts that find no server do not count at first.
+    pub(crate) waits_for_servers: bool,
+    /// Whether a failure would not reach the journal at once.
+    pub(crate) may_hold: bool,
+    /// The minimum time for which a step with endless retries has waited in the store. Its delays continue to grow.
+    pub(crate) age: Duration,
+}
+
+/// The keys under which a local step or undo [commits](crate::saga::StepCommit) its result.
+pub(crate) struct MarkKeys {
+    /// Set if the function of the effect can commit.
+    pub(crate) own: Option<String>,
+    /// For an undo, that of its step, if that can commit and the journal does not have its success.
+    pub(crate) step: Option<String>,
+    /// Whether an undo will read the mark. A step that succeeds without a commit then needs a mark too.
+    pub(crate) is_asked: bool,
+}
+
+impl Engine {
+    pub(crate) fn assignment(&mut self, effect: Effect, now: DateTime<Utc>) -> Assignment {
+        let (work, policy) = match effect {
+            Effect::Execute(step) => (self.work(step), self.policy(step, now)),
+            Effect::Undo(step) => (self.undo(step), self.undo_policy(step)),
+        };
+        Assignment { effect, work, policy, marks: self.mark_keys(effect) }
+    }
+
+    fn work(&mut self, step: StepId) -> Work {
+        match &self.step(step).request.action {
+            Action::Call(call) => Work::Call(call.clone()),
+            Action::Sleep(until) => Work::Sleep(*until),
+            Action::Run(_) => {
+                Work::Run(self.execution.take_closure(step).expect("each step is started once"))
+            }
+            action @ (Action::Child(_) | Action::Task(_)) => {
+                Work::Done(self.info.started_id(step, action).into())
+            }
+            Action::Signal(_) | Action::Publish(_) | Action::Event { .. } => Work::Nothing,
+        }
+    }
+
+    fn undo(&self, step: StepId) -> Work {
+        let request = &self.step(step).request;
+        if !request.has_local_undo {
+            let undo = request.undo.clone().filter(|_| !self.steps.is_unsent(step));
+            return undo.map_or(Work::Nothing, |undo| Work::Undo(undo, self.withdrawn(step)));
+        }
+        let key = self.info.call_key(step);
+        let undo = self.execution.undo_closure(step);
+        let closure: StepClosure = Box::new(move |_key_of_undo| match &undo {
+            Some(undo) => undo(key.clone()),
+            None => {
+                let why = "the function of the saga is missing or has changed, and so does not create the undo";
+                Box::pin(ready(Err(HandlerError::internal(why))))
+            }
+        });
+        Work::LocalUndo(closure, self.withdrawn(step))
+    }
+
+    fn withdrawn(&self, step: StepId) -> Option<Box<Withdrawn>> {
+        let StepProgress { request, has_succeeded, started_at, .. } = self.step(step);
+        let Action::Call(call) = &request.action else { return None };
+        (!has_succeeded && !self.steps.is_unsent(step)).then(|| {
+            Box::new(Withdrawn {
+                call: call.clone(),
+                key: self.info.last_call_key(step),
+                started_at: *started_at,
+                was_refused: self.info.holds.refusals.contains_key(&step),
+            })
+        })
+    }
+
+    fn policy(&self, step: StepId, now: DateTime<Utc>) -> Policy {
+        let request = &self.step(step).request;
+        let retries = if self.progress().is_after_pivot(step) {
+            Some(u32::MAX)
+        } else if self.is_held(step) {
+            Some(0)
+        } else {
+            request.retries
+        };
+        let since =
+            self.resumed_after.filter(|_| retries == Some(u32::MAX) && !self.steps.is_own(step));
+        Policy {
+            key: self.info.idempotency_key(Effect::Execute(step)),
+            timeout: request.timeout.unwrap_or(TIMEOUT),
+            max_retries: retries.unwrap_or(MAX_RETRIES),
+            waits_for_servers: retries.is_none(),
+            may_hold: self.may_hold(step),
+            age: since.and_then(|since| (now - since).to_std().ok()).unwrap_or_default(),
+        }
+    }
+
+    fn undo_policy(&self, step: StepId) -> Policy {
+        let request = &self.step(step).request;
+        let is_stuck = self.info.condition() != Condition::Normal;
+        let timeout = request.timeout.unwrap_or(TIMEOUT);
+        Policy {
+            key: self.info.idempotency_key(Effect::Undo(step)),
+            // The journal keeps the timeout of the step, so no deploy could help an undo that needs longer.
+            timeout: if is_stuck && request.has_local_undo {
+                timeout.max(TIMEOUT)
+            } else {
+                timeout
+            },
+            // A stuck saga waits for its retries in the store, where it hinders no other.
+            max_retries: if is_stuck { 0 } else { MAX_UNDO_RETRIES },
+            waits_for_servers: false,
+            may_hold: false,
+            age: Duration::ZERO,
+        }
+    }
+
+    fn mark_keys(&self, effect: Effect) -> Option<MarkKeys> {
+        let (Effect::Execute(step) | Effect::Undo(step)) = effect;
+        let commits = |effect| self.execution.state().committing.contains(&effect);
+        let step_commits = commits(Effect::Execute(step));
+        let undo_commits = commits(Effect::Undo(step));
+        (step_commits || undo_commits).then(|| match effect {
+            Effect::Execute(_) => MarkKeys {
+                own: step_commits.then(|| self.info.idempotency_key(effect)),
+                step: None,
+                is_asked: undo_commits,
+            },
+            Effect::Undo(_) => MarkKeys {
+                own: undo_commits.then(|| format!("{}/undo", self.info.call_key(step))),
+                step: (step_commits && !self.step(step).has_succeeded)
+                    .then(|| self.info.call_key(step)),
+                is_asked: false,
+            },
+        })
+    }
+}
