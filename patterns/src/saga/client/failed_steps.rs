@@ -1,15 +1,11 @@
 //! The steps at which a saga stands or has failed, for the filters of a search.
 
-use chrono::{DateTime, Utc};
 use postrider_core::{ErrorKind, Result};
 
 use super::SagaClient;
-use crate::{
-    saga::format::{
-        Action, Call, Cause, Effect, Input, JournalEntry, Progress, SagaInfo, SagaStatus, StepId,
-        StepStatus, failing::read_attempts, storage::read_journal,
-    },
-    work_queue::step_task,
+use crate::saga::format::{
+    Action, Call, Cause, Effect, Input, JournalEntry, Progress, SagaInfo, SagaStatus, StepId,
+    StepStatus, failing::read_attempts, storage::read_journal,
 };
 
 /// A step or undo, and the code of its error. A saga can have either without the other.
@@ -41,30 +37,6 @@ impl Progress {
             }
             (other, ..) => other.payload().is_some_and(|it| it.name == name),
         }
-    }
-}
-
-impl SagaInfo {
-    /// Whether the saga waits for a task that has failed or is lost, and so can be [rerun](SagaClient::rerun).
-    #[must_use]
-    pub fn has_failed_task(&self) -> bool {
-        self.failed_tasks().next().is_some()
-    }
-
-    /// Returns the steps that wait for a failed task, with the ID of that and the time of its failure.
-    pub(crate) fn failed_tasks(&self) -> impl Iterator<Item = (StepId, String, DateTime<Utc>)> {
-        self.inputs().iter().filter_map(|input| match input {
-            Input::Ended(step, end) if !end.is_settled && end.outcome.is_err() => {
-                Some((*step, step_task::id(self.run_id(), *step), end.at))
-            }
-            _ => None,
-        })
-    }
-
-    /// Whether each hold waits for a failed task, which no retry repeats.
-    pub(super) fn holds_only_tasks(&self) -> bool {
-        let is_task = |step| self.failed_tasks().any(|(of, ..)| Some(of) == step);
-        self.holds.is_holding() && self.holds.all().all(|(step, _)| is_task(step))
     }
 }
 

@@ -2,8 +2,11 @@
 
 use postrider_core::Result;
 
-use super::{SagaClient, repairs::refused};
-use crate::{saga::format::journal::whole_millis, store::Changes};
+use super::SagaClient;
+use crate::{
+    saga::{engine::Command, format::journal::whole_millis},
+    store::Changes,
+};
 
 impl SagaClient {
     /// Pauses a saga until it is [resumed](Self::resume) or cancelled. Does nothing if it is paused already.
@@ -16,7 +19,7 @@ impl SagaClient {
     /// See [`SagaClient`].
     pub async fn pause(&self, saga_id: &str) -> Result<()> {
         let now = whole_millis(self.now());
-        self.change(saga_id, |open, progress| {
+        self.change(saga_id, Command::Pause, |open, progress| {
             open.info.holds.paused_at.get_or_insert(now);
             open.info.reassess(progress);
             open.wakes_stuck = false;
@@ -31,12 +34,8 @@ impl SagaClient {
     ///
     /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid) if the saga is not paused. Otherwise see [`SagaClient`].
     pub async fn resume(&self, saga_id: &str) -> Result<()> {
-        self.change(saga_id, |open, progress| {
-            open.info
-                .holds
-                .paused_at
-                .take()
-                .ok_or_else(|| refused(saga_id, "the saga is not paused"))?;
+        self.change(saga_id, Command::Resume, |open, progress| {
+            open.info.holds.paused_at = None;
             open.set_progressing(progress);
             open.wakes_stuck = true;
             Ok(Changes::new())

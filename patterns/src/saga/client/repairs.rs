@@ -8,8 +8,9 @@ use serde::Serialize;
 use super::{SagaClient, open_saga::OpenSaga, to_value};
 use crate::{
     error::{ErrorClass, HandlerError},
-    saga::format::{
-        Action, Input, Progress, ReplyAddress, SagaInfo, SagaStatus, StepId, StepStatus, inbox,
+    saga::{
+        engine::{Command, Ruling, judge::judge},
+        format::{Action, Input, Progress, ReplyAddress, SagaInfo, StepId, inbox},
     },
     store::Changes,
     work_queue::{StoredStatus, Tasks, step_task},
@@ -25,26 +26,21 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaClient`].
     pub async fn cancel(&self, saga_id: &str, reason: &str) -> Result<()> {
         let reason = HandlerError::new(ErrorClass::Cancelled, reason.to_owned());
-        self.command(saga_id, Some(Input::Cancel(reason))).await
+        self.command(saga_id, Command::Cancel, Some(Input::Cancel(reason))).await
     }
 
-    /// Continues a [stuck](SagaStatus::Stuck) saga at once, after the cause of its problem was removed.
+    /// Continues a [stuck](crate::saga::SagaStatus::Stuck) saga at once, after the cause of its problem was removed.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the saga is not stuck, is paused, or is held only for a failed task. Otherwise see [`SagaClient`].
     pub async fn retry(&self, saga_id: &str) -> Result<()> {
         let info = self.status(saga_id).await?;
-        if info.as_ref().is_some_and(|info| info.status != SagaStatus::Stuck) {
-            return Err(refused(saga_id, "the saga is not stuck"));
+        if let Ruling::Needless(reason) = judge(Command::Retry, info.as_ref(), &Progress::default())
+        {
+            return Err(refused(saga_id, reason));
         }
-        if info.is_some_and(|info| info.holds_only_tasks() && !info.is_paused()) {
-            return Err(refused(
-                saga_id,
-                "the saga waits for a failed task; redrive that, or rerun it",
-            ));
-        }
-        self.command(saga_id, None).await
+        self.command(saga_id, Command::Retry, None).await
     }
 
     /// Submits the tasks again that a stuck saga waits for, and that have failed or are [lost](crate::codes::MESSAGE_LOST).
@@ -63,13 +59,10 @@ impl SagaClient {
                 return Err(refused(saga_id, "the task has been redriven"));
             }
         }
-        self.change(saga_id, |open, progress| {
+        self.change(saga_id, Command::Rerun, |open, progress| {
             let failed = open.info.failed_tasks().filter(|(step, ..)| progress.is_running(*step));
-            let (failed, mut changes) = (failed.collect::<Vec<_>>(), Changes::new());
-            if failed.is_empty() {
-                return Err(refused(saga_id, "the saga waits for no failed task"));
-            }
-            for (step, task, _) in failed {
+            let mut changes = Changes::new();
+            for (step, task, _) in failed.collect::<Vec<_>>() {
                 open.info.remove_results(|of| of == step);
                 open.info.holds.steps.remove(&step);
                 open.info.add_input(Input::Rerun(step))?;
@@ -86,11 +79,13 @@ impl SagaClient {
     pub(crate) async fn change(
         &self,
         saga_id: &str,
+        command: Command,
         change: impl Fn(&mut OpenSaga, &Progress) -> Result<Changes> + Sync,
     ) -> Result<()> {
         loop {
             let mut open = self.open_or_start(saga_id).await?.ok_or_else(|| has_ended(saga_id))?;
             let progress = self.progress_of(&open.info).await?;
+            check(saga_id, command, Some(&open.info), &progress)?;
             let changes = change(&mut open, &progress)?;
             match self.save(open, changes).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
@@ -118,20 +113,18 @@ impl SagaClient {
         // Before the journal, so that a skip that the saga receives in between is not missed.
         let info = self.status(saga_id).await?;
         let progress = self.progress(saga_id).await?;
-        let needs_undo = |step: &StepId| {
-            progress.steps.get(*step).is_some_and(|step| step.status == StepStatus::Compensating)
-        };
-        if !needs_undo(&step) {
-            return Err(refused(saga_id, "the step does not have to be undone"));
+        match judge(Command::Skip(step), info.as_ref(), &progress) {
+            Ruling::Needless(reason) | Ruling::Refused(reason) => Err(refused(saga_id, reason)),
+            Ruling::Premature(first) => {
+                let reason = format!(
+                    "the undo of step {step} has not begun; the saga first undoes step {first}"
+                );
+                Err(refused(saga_id, reason))
+            }
+            Ruling::Accepted | Ruling::Deferred => {
+                self.command(saga_id, Command::Skip(step), Some(Input::Skip(step))).await
+            }
         }
-        let mut later = (step + 1..progress.steps.len()).filter(needs_undo);
-        if let Some(first) = later.rfind(|later| !info.iter().any(|it| it.will_skip(*later))) {
-            let reason = format!(
-                "the undo of step {step} has not begun; the saga first undoes step {first}"
-            );
-            return Err(refused(saga_id, reason));
-        }
-        self.command(saga_id, Some(Input::Skip(step))).await
     }
 
     /// Supplies the result of a running step by hand. A call or a task is cancelled, and no redrive runs that task. A
@@ -142,17 +135,18 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the step is not running, waits for a signal, or has a child that is running after its pivot.
     /// Otherwise see [`SagaClient`].
     pub async fn answer(&self, saga_id: &str, step: StepId, result: &impl Serialize) -> Result<()> {
-        self.command(saga_id, Some(Input::Answer(step, to_value(result)?))).await
+        self.command(saga_id, Command::Answer(step), Some(Input::Answer(step, to_value(result)?)))
+            .await
     }
 
     async fn progress(&self, saga_id: &str) -> Result<Progress> {
         Ok(self.history(saga_id).await?.iter().collect())
     }
 
-    /// Stores a command, and continues the saga, also if it is stuck. Without a command, it only continues.
-    async fn command(&self, saga_id: &str, command: Option<Input>) -> Result<()> {
+    /// Stores the input of a command, if it has one. Continues the saga, also if it is stuck.
+    async fn command(&self, saga_id: &str, command: Command, input: Option<Input>) -> Result<()> {
         loop {
-            match self.try_command(saga_id, command.as_ref()).await {
+            match self.try_command(saga_id, command, input.clone()).await {
                 // The saga or another process has changed the item.
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 changed => return changed,
@@ -160,29 +154,29 @@ impl SagaClient {
         }
     }
 
-    async fn try_command(&self, saga_id: &str, command: Option<&Input>) -> Result<()> {
+    async fn try_command(
+        &self,
+        saga_id: &str,
+        command: Command,
+        input: Option<Input>,
+    ) -> Result<()> {
         let Some(mut open) = self.open_or_start(saga_id).await? else {
-            check(saga_id, command, &self.progress(saga_id).await?)?;
+            check(saga_id, command, None, &self.progress(saga_id).await?)?;
             return Err(has_ended(saga_id));
         };
         // Read after the state. If the saga passes its pivot or ends in between, the commit below conflicts.
         let progress = self.progress_of(&open.info).await?;
-        check(saga_id, command, &progress)?;
-        let changes = match command {
-            Some(Input::Answer(step, _)) => {
-                Box::pin(self.stopping(&open.info, &progress, *step)).await?
-            }
-            _ => Changes::new(),
-        };
+        check(saga_id, command, Some(&open.info), &progress)?;
+        let mut changes = Changes::new();
         match command {
-            None if open.info.is_paused() => {
-                return Err(refused(saga_id, "the saga is paused; resume it"));
+            Command::Answer(step) => {
+                changes = Box::pin(self.stopping(&open.info, &progress, step)).await?
             }
-            Some(Input::Cancel(_)) => open.info.holds.paused_at = None,
+            Command::Cancel => open.info.holds.paused_at = None,
             _ => {}
         }
-        command.into_iter().try_for_each(|it| open.info.add_input(it.clone()))?;
-        if !matches!(command, Some(Input::Skip(_))) {
+        input.into_iter().try_for_each(|input| open.info.add_input(input))?;
+        if !matches!(command, Command::Skip(_)) {
             open.info.holds.retry();
         }
         open.set_progressing(&progress);
@@ -207,11 +201,13 @@ impl SagaClient {
         let child = self.open(&id).await?.filter(|it| it.info.is_child_of(&info.address(step)));
         let Some(mut child) = child else { return Ok(Changes::new()) };
         let progress = self.progress_of(&child.info).await?;
-        if progress.pivot.is_some() {
-            let reason = format!(
-                "the child '{id}' has passed its pivot, and will do its work; repair that saga instead"
-            );
-            return Err(refused(&info.id, reason));
+        if let Ruling::Refused(reason) =
+            judge(Command::CancelForAnswer, Some(&child.info), &progress)
+        {
+            return Err(refused(
+                &info.id,
+                format!("the child '{id}' {reason}; repair that saga instead"),
+            ));
         }
         child.info.add_input(Input::CancelByParent)?;
         child.set_progressing(&progress);
@@ -231,22 +227,17 @@ impl SagaClient {
     }
 }
 
-fn check(saga_id: &str, command: Option<&Input>, progress: &Progress) -> Result<()> {
-    let is_final = progress.pivot.is_some() || matches!(progress.end, Some(Ok(_)));
-    let can_be_answered = |step: StepId| {
-        progress.is_running(step)
-            && !matches!(progress.steps[step].request.action, Action::Signal(_))
-    };
-    let reason = match command {
-        Some(Input::Cancel(_)) if is_final && progress.continues_with.is_none() => {
-            "the saga has succeeded or passed its pivot, so it cannot be undone"
-        }
-        Some(Input::Answer(step, _)) if !can_be_answered(*step) => {
-            "the step is not running, or waits for a signal"
-        }
-        _ => return Ok(()),
-    };
-    Err(refused(saga_id, reason))
+/// A command that has only become needless since the caller's first look is stored anyway.
+fn check(
+    saga_id: &str,
+    command: Command,
+    info: Option<&SagaInfo>,
+    progress: &Progress,
+) -> Result<()> {
+    match judge(command, info, progress) {
+        Ruling::Refused(reason) => Err(refused(saga_id, reason)),
+        Ruling::Accepted | Ruling::Deferred | Ruling::Needless(_) | Ruling::Premature(_) => Ok(()),
+    }
 }
 
 fn has_ended(saga_id: &str) -> Error {

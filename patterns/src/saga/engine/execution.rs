@@ -8,7 +8,10 @@ use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use super::other_waits::OtherWait;
+use super::{
+    judge::{Command, Ruling, judge},
+    other_waits::OtherWait,
+};
 use crate::{
     background::turn::without_effects,
     error::{ErrorClass, HandlerError},
@@ -354,23 +357,9 @@ impl Execution {
     /// Ends the saga with an error, so that its steps are undone. Returns the entry to append to the journal, or `None`
     /// if the saga has not started, has ended, or has passed its pivot.
     pub fn cancel(&mut self, reason: HandlerError, at: DateTime<Utc>) -> Option<JournalEntry> {
-        let progress = &self.progress;
-        if progress.entries == 0 || progress.pivot.is_some() || progress.end.is_some() {
-            return None;
-        }
-        Some(self.end_with(JournalEntry::new(at, Cause::Cancelled), reason))
-    }
-
-    /// As [`cancel`](Self::cancel), also after the saga has succeeded.
-    pub(super) fn revoke(
-        &mut self,
-        reason: HandlerError,
-        at: DateTime<Utc>,
-    ) -> Option<JournalEntry> {
-        let Progress { pivot, end, continues_with, .. } = &self.progress;
-        let is_possible =
-            pivot.is_none() && continues_with.is_none() && !matches!(end, Some(Err(_)));
-        is_possible.then(|| self.end_with(JournalEntry::new(at, Cause::Cancelled), reason))
+        let is_accepted = judge(Command::Cancel, None, &self.progress) == Ruling::Accepted;
+        let entry = JournalEntry::new(at, Cause::Cancelled);
+        (is_accepted && self.progress.entries > 0).then(|| self.end_with(entry, reason))
     }
 
     /// Adds an entry that ends the saga with an error.

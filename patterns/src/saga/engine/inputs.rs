@@ -4,10 +4,15 @@ use std::mem;
 
 use chrono::{DateTime, Utc};
 
-use super::{Engine, custody::Custody, next::Phase};
+use super::{
+    Engine,
+    custody::Custody,
+    judge::{Command, Ruling, judge, prevents_cancellation},
+    next::Phase,
+};
 use crate::{
     error::{ErrorClass, HandlerError},
-    saga::format::{Cause, Input, JournalEntry, Receipt, SagaInfo, StepId},
+    saga::format::{Cause, Input, JournalEntry, Receipt, SagaInfo},
 };
 
 impl Engine {
@@ -61,11 +66,15 @@ impl Engine {
 
     /// Whether turns that are not stored yet have ignored an input that came before them.
     fn is_overtaken(&self, input: &Input) -> bool {
-        let is_final = |it: &JournalEntry| it.pivot || matches!(it.end, Some(Ok(_)));
         match input {
-            Input::Cancel(_) | Input::CancelByParent => self.pending.entries.iter().any(is_final),
+            Input::Cancel(_) | Input::CancelByParent => {
+                self.pending.entries.iter().any(prevents_cancellation)
+            }
             Input::Answer(..) => !self.pending.entries.is_empty(),
-            _ => input.time().is_some_and(|at| Some(at) < self.pending.passed_deadline),
+            Input::Signal { .. } | Input::Request { .. } | Input::Ended(..) => {
+                input.time().is_some_and(|at| Some(at) < self.pending.passed_deadline)
+            }
+            Input::Skip(_) | Input::Rerun(_) => false,
         }
     }
 
@@ -87,56 +96,57 @@ impl Engine {
     }
 
     pub(crate) fn receive(&mut self, input: Input, now: DateTime<Utc>) {
-        let is_running = |step: &StepId| self.progress().is_running(*step);
-        let entry = match &input {
+        let judge = |command| judge(command, Some(&self.info), self.progress());
+        match &input {
             Input::Signal { name, value, .. } | Input::Request { name, value, .. } => {
                 match input.time() {
                     Some(time) => self.execution.signal_at(name, value.clone(), time),
                     None => self.execution.signal(name, value.clone()),
                 }
-                return self.info.keep_input(input);
-            }
-            Input::Answer(step, _) | Input::Ended(step, _) if is_running(step) => {
-                self.offer(&input, now);
-                return self.info.keep_input(input);
-            }
-            Input::Rerun(step) => return self.rerun(*step),
-            Input::Ended(_, end) if end.seen.is_some() => {
                 self.info.keep_input(input);
-                return self.pass_on_events();
             }
-            Input::Ended(step, end) if end.is_settled => {
-                return self.end_cancellation(*step, end, now);
+            Input::Answer(step, _) if judge(Command::Answer(*step)) != Ruling::Accepted => {}
+            Input::Ended(step, end) if !self.progress().is_running(*step) => {
+                if end.seen.is_some() {
+                    self.info.keep_input(input);
+                    self.pass_on_events();
+                } else if end.is_settled {
+                    self.end_cancellation(*step, end, now);
+                }
             }
-            Input::Answer(..) | Input::Ended(..) => None,
-            Input::Skip(step) => self.execution.undone(*step, now),
-            Input::Cancel(_) | Input::CancelByParent => self.cancel(input, now),
-        };
-        if let Some(entry) = entry {
-            self.add(entry);
+            Input::Answer(..) | Input::Ended(..) => {
+                self.offer(&input, now);
+                self.info.keep_input(input);
+            }
+            Input::Rerun(step) => self.rerun(*step),
+            Input::Skip(step) => match judge(Command::Skip(*step)) {
+                // The later undo was not due when the client judged the skip.
+                Ruling::Accepted | Ruling::Premature(_) => self.skip_undo(*step, now),
+                Ruling::Deferred | Ruling::Needless(_) | Ruling::Refused(_) => {}
+            },
+            // Its journal is missing, so it would end as if nothing had to be undone.
+            Input::Cancel(_) if self.progress().entries == 0 && self.info.start_input.is_none() => {
+            }
+            Input::Cancel(reason) => {
+                self.cancel(judge(Command::Cancel), reason.clone(), input, now)
+            }
+            Input::CancelByParent => {
+                let reason = HandlerError::new(ErrorClass::Cancelled, "cancelled by its parent");
+                self.cancel(judge(Command::CancelByParent), reason, input, now);
+            }
         }
     }
 
-    fn cancel(&mut self, input: Input, now: DateTime<Utc>) -> Option<JournalEntry> {
-        let reason = match &input {
-            Input::Cancel(reason) => reason.clone(),
-            _ => HandlerError::new(ErrorClass::Cancelled, "cancelled by its parent"),
-        };
-        let is_by_parent = input == Input::CancelByParent;
-        let entry = match self.info.start_input.clone().filter(|_| self.progress().entries == 0) {
-            Some(input) => {
-                Some(self.execution.end_with(JournalEntry::new(now, Cause::Started(input)), reason))
+    fn cancel(&mut self, ruling: Ruling, reason: HandlerError, input: Input, now: DateTime<Utc>) {
+        match ruling {
+            Ruling::Accepted => {
+                let start = self.info.start_input.clone().filter(|_| self.progress().entries == 0);
+                let entry = JournalEntry::new(now, start.map_or(Cause::Cancelled, Cause::Started));
+                let entry = self.execution.end_with(entry, reason);
+                self.add(entry);
             }
-            None if is_by_parent => self.execution.revoke(reason, now),
-            None => self.execution.cancel(reason, now),
-        };
-        // The next run begins before its pivot.
-        if entry.is_none()
-            && (is_by_parent || self.progress().continues_with.is_some())
-            && !self.info.status.is_final()
-        {
-            self.info.keep_input(input);
+            Ruling::Deferred if !self.info.status.is_final() => self.info.keep_input(input),
+            Ruling::Deferred | Ruling::Needless(_) | Ruling::Premature(_) | Ruling::Refused(_) => {}
         }
-        entry
     }
 }

@@ -5,6 +5,7 @@
 //! | question | module |
 //! |---|---|
 //! | in which order a saga does what, and what a pause stops | [`next`] |
+//! | whether it can still be undone, and which commands it accepts | [`judge`] |
 //! | what its next commit holds | [`pending`] |
 //! | when it leaves the memory, and when it is stuck | [`custody`] |
 //! | which failures wait for a repair | [`holding`] |
@@ -16,6 +17,7 @@ mod execution;
 mod failures;
 mod holding;
 mod inputs;
+pub(super) mod judge;
 mod linked;
 pub(super) mod next;
 pub(super) mod other_waits;
@@ -43,6 +45,7 @@ pub(crate) use self::{
     custody::Room,
     effects::{AttemptWait, AttemptWaits, Done},
     failures::Failures,
+    judge::{Command, Ruling},
     next::{Need, Run, Surroundings},
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},

@@ -5,11 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use chrono::{DateTime, Utc};
 use postrider_core::Result;
 
-use super::{Engine, pending::Terms};
+use super::{Engine, judge::can_be_undone, pending::Terms};
 use crate::{
     saga::format::{
-        Action, Cause, End, InboxMessage, Receipt, Route, SagaInfo, SagaStatus, StepId,
-        StepProgress, StepStatus, Wait, Watch, inbox, inputs::id_taken, unstarted,
+        Action, Cause, End, InboxMessage, Receipt, Route, SagaInfo, StepId, StepProgress,
+        StepStatus, Wait, Watch, inbox, inputs::id_taken, unstarted,
     },
     store::{Changes, Expected, ItemChange},
     work_queue::step_task,
@@ -127,8 +127,7 @@ impl Engine {
 
     fn end_for_parent(&self, now: DateTime<Utc>) -> Option<ItemChange> {
         let parent = self.info.parent.as_deref().filter(|_| !self.info.is_detached)?;
-        let is_settled =
-            self.info.status == SagaStatus::Compensated || self.progress().pivot.is_some();
+        let is_settled = !can_be_undone(&self.info, self.progress());
         let end = End { at: now, is_settled, ..End::settled(self.info.result.clone()?, now) };
         Some(InboxMessage::post_end(parent.clone(), end))
     }

@@ -20,7 +20,10 @@ use uuid::Uuid;
 use crate::{
     saga::{
         client::SagaClient,
-        engine::Awaited,
+        engine::{
+            Awaited, Command, Ruling,
+            judge::{can_be_undone, judge},
+        },
         format::{
             End, InboxMessage, Input, Outcome, SagaInfo, SagaStatus, StepAddress, inbox,
             inputs::id_taken,
@@ -280,7 +283,9 @@ impl InboxDelivery {
             }
             let progress = self.client.progress_of(&open.info).await?;
             open.info.add_input(Input::CancelByParent)?;
-            if progress.pivot.is_none() && progress.end.is_none() {
+            let ruling = judge(Command::CancelByParent, Some(&open.info), &progress);
+            // Undoing needs no function, so the problem of a running one no longer matters.
+            if ruling == Ruling::Accepted && progress.end.is_none() {
                 open.set_progressing(&progress);
             }
             return self.client.save(open, done).await.map(|()| None);
@@ -301,7 +306,7 @@ impl InboxDelivery {
             return Ok(Some(Err(id_taken())));
         }
         if info.status == SagaStatus::Compensated
-            || self.client.progress_of(&info).await?.pivot.is_some()
+            || !can_be_undone(&info, &self.client.progress_of(&info).await?)
         {
             return Ok(Some(info.result.unwrap_or(Ok(Value::Null))));
         }

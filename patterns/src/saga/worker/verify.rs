@@ -11,7 +11,7 @@ use super::steps::check_waits;
 use crate::{
     saga::{
         client::{Attendance, SagaClient},
-        engine::Execution,
+        engine::{Execution, judge::can_be_undone},
         format::{
             Action, JournalEntry, Lanes, Progress, SagaInfo, SagaStatus, StepProgress, StepStatus,
             lanes::function_lane,
@@ -168,12 +168,9 @@ impl Verifier<'_> {
 }
 
 fn may_be_undone(info: &SagaInfo, progress: &Progress, step: &StepProgress) -> bool {
-    let can_fail = progress.pivot.is_none()
-        && progress.continues_with.is_none()
-        && (progress.end.is_none() || (info.parent.is_some() && !info.is_detached));
     match step.status {
         StepStatus::Compensating => true,
-        StepStatus::Running | StepStatus::Completed => can_fail,
+        StepStatus::Running | StepStatus::Completed => can_be_undone(info, progress),
         _ => false,
     }
 }

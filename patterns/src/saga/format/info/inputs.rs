@@ -7,11 +7,14 @@ use postrider_core::{Error, ErrorKind, Result};
 use uuid::Uuid;
 
 use super::{MAX_SIGNALS, SagaInfo};
-use crate::saga::format::{
-    inputs::{End, Input, Seen},
-    journal::{Action, Outcome, StepId},
-    progress::Progress,
-    storage::encode,
+use crate::{
+    saga::format::{
+        inputs::{End, Input, Seen},
+        journal::{Action, Outcome, StepId},
+        progress::Progress,
+        storage::encode,
+    },
+    work_queue::step_task,
 };
 
 const MAX_SIGNAL_BYTES: usize = 256 * 1024;
@@ -186,6 +189,28 @@ impl SagaInfo {
             }
             _ => {}
         }
+    }
+
+    /// Whether the saga waits for a task that has failed or is lost, and so can be [rerun](crate::saga::SagaClient::rerun).
+    #[must_use]
+    pub fn has_failed_task(&self) -> bool {
+        self.failed_tasks().next().is_some()
+    }
+
+    /// Returns the steps that wait for a failed task, with the ID of that and the time of its failure.
+    pub(crate) fn failed_tasks(&self) -> impl Iterator<Item = (StepId, String, DateTime<Utc>)> {
+        self.inputs().iter().filter_map(|input| match input {
+            Input::Ended(step, end) if !end.is_settled && end.outcome.is_err() => {
+                Some((*step, step_task::id(self.run_id(), *step), end.at))
+            }
+            _ => None,
+        })
+    }
+
+    /// Whether each hold waits for a failed task, which no retry repeats.
+    pub(crate) fn holds_only_tasks(&self) -> bool {
+        let is_task = |step| self.failed_tasks().any(|(of, ..)| Some(of) == step);
+        self.holds.is_holding() && self.holds.all().all(|(step, _)| is_task(step))
     }
 }
 
