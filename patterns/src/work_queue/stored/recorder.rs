@@ -16,14 +16,14 @@ use super::{
     records::{Records, Versioned},
     republisher::{Republisher, republish},
     run::{Run, Shared, give_up, patiently},
-    step_task,
+    starting::{Delivery, Ending, Start},
     unique_key::{self, Verdict},
 };
 use crate::{
     background::{self, Failures},
     codec::Codec,
     consumer::{Counters, Disposition, Obstacles, Received, StoreWait},
-    error::{ErrorClass, HandlerError, codes},
+    error::HandlerError,
     message::{headers, status_queue},
     store::{Store, Tenant},
     work_queue::{cancellation::CancelledTasks, report::Skipped, unique::wait_for_twin},
@@ -131,112 +131,82 @@ impl Recorder {
         let assumed = (is_first && !is_cancelled && received.stored.is_none())
             .then(|| Versioned { record: fresh.clone(), version: 1 });
         let run = Run::new(&self.shared, id, received, codec, wait.clone(), assumed);
-        // The handler of an earlier delivery may still run, and a saga undoes its task as soon as that has ended. If the
-        // worker has vanished, the saga ends the task.
-        let is_stopping = |it: &Record| {
-            step_task::is_step(id)
-                && it.status == StoredStatus::Running
-                && it.holder.is_some()
-                && it.has_cancellation
+        let delivery = Delivery {
+            id,
+            message: &received.envelope.message,
+            fresh: &fresh,
+            holder: run.holder(),
+            attempt: info.attempt,
+            failures: received.info.failures,
+            is_redelivered: info.redelivered,
+            is_suspect: received.stored.is_some_and(|stored| stored.is_suspect),
+            is_cancelled,
         };
-        let is_replaced = |it: &Record| !it.status.is_final() && it.is_outdated(message);
-        let needs_successor = |it: &Record| failures_of_successor(it, received).is_some();
-        let start = |record: Option<&Record>, now| {
-            // The record of a failed task may have been deleted before its redrive. Any other delivery may be that of a
-            // task that has ended.
-            let Some(record) = record else {
-                return (fresh.redrives > 0 && !info.redelivered && !is_cancelled)
-                    .then(|| fresh.running(info.attempt, Some(run.holder()), now));
-            };
-            if is_stopping(record) || is_replaced(record) {
-                return None;
-            }
-            if record.status.is_final() || record.has_cancellation || is_cancelled {
-                return record.end(StoredStatus::Cancelled, now);
-            }
-            let is_dead =
-                record.status == StoredStatus::Failed && record.redrives == fresh.redrives;
-            if (is_dead && info.redelivered && !record.is_lost()) || needs_successor(record) {
-                return None;
-            }
-            let running = record.running(info.attempt, Some(run.holder()), now);
-            let Record { tenant, queue, redrives, excerpt, generation, .. } = fresh.clone();
-            let checkpoint = record.checkpoint_for(&received.envelope.message);
-            Some(Record { tenant, queue, redrives, excerpt, generation, checkpoint, ..running })
-        };
-        let mut has_to_wait = false;
-        let mut replacement = None;
         let started = async {
-            let Some(record) = run.update(&mut wait, start).await? else { return Ok(None) };
-            if is_replaced(&record) {
-                replacement = Some(Disposition::Ack);
-                return Ok(None);
-            }
-            if needs_successor(&record) {
-                let replace = || self.replace_message(&run, id, received);
-                replacement = Some(Box::pin(patiently(&mut wait, replace)).await?);
-                return Ok(None);
-            }
-            run.continue_from(&record);
-            if is_stopping(&record) && record.holder != Some(run.holder()) {
-                has_to_wait = true;
-                return Ok(Some(record));
-            }
-            let key = message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
-            let may_run = || async {
-                match key {
-                    _ if record.status != StoredStatus::Running => Ok(Verdict::Run),
-                    Some(key) => unique_key::take(&self.shared, key, id, &record, expires).await,
-                    None => debounce::take_turn(&self.shared.records, message, id, &record).await,
+            match run.decide(&mut wait, |record, now| delivery.start(record, now)).await? {
+                (Some(record), Start::Run) => {
+                    run.continue_from(&record);
+                    let key =
+                        message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
+                    let may_run = || async {
+                        match key {
+                            Some(key) => {
+                                unique_key::take(&self.shared, key, id, &record, expires).await
+                            }
+                            None => {
+                                debounce::take_turn(&self.shared.records, message, id, &record)
+                                    .await
+                            }
+                        }
+                    };
+                    Ok(match patiently(&mut wait, may_run).await? {
+                        Verdict::Run => Start::Run,
+                        Verdict::Wait => Start::Wait,
+                        Verdict::Skip => {
+                            let skip = |record: Option<&Record>, now| {
+                                record?.end(StoredStatus::Duplicate, now)
+                            };
+                            Start::End(delivery.ending(run.update(&mut wait, skip).await?.as_ref()))
+                        }
+                    })
                 }
-            };
-            let verdict = patiently(&mut wait, may_run).await?;
-            has_to_wait = verdict == Verdict::Wait;
-            if verdict != Verdict::Skip {
-                return Ok(Some(record));
+                (_, start) => Ok(start),
             }
-            run.update(&mut wait, |record, now| record?.end(StoredStatus::Duplicate, now)).await
         };
-        let started = started.await;
-        if let Some(disposition) = replacement {
-            run.set_settled();
-            return Begun::Settle(disposition);
-        }
-        if has_to_wait {
-            let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
-            return Begun::Settle(run.settle(wait_for_twin(age)).await);
-        }
-        let begun = match started.map(|it| it.map(|record| (record.status, record.error))) {
+        let begun = match started.await {
             Err(error) => return Begun::Settle(give_up(error)),
-            Ok(Some((StoredStatus::Running, _))) => return Begun::Run(run),
-            Ok(Some((StoredStatus::Done, _))) => Begun::Skip(Skipped::Done(run.report())),
-            Ok(Some((StoredStatus::Duplicate, _))) => Begun::Skip(Skipped::Duplicate),
-            // Not acknowledged, because this may be the only copy: one that an earlier release has redriven.
-            Ok(Some((_, Some(error)))) => Begun::Settle(Disposition::DeadLetter(error)),
-            // It has ended long ago. As a dead letter, it could be redriven after its undo.
-            Ok(None) if step_task::is_step(id) && info.redelivered && fresh.redrives == 0 => {
-                Begun::Skip(Skipped::Duplicate)
+            Ok(Start::Run) => return Begun::Run(run),
+            Ok(Start::Wait) => {
+                let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
+                return Begun::Settle(run.settle(wait_for_twin(age)).await);
             }
-            Ok(None) if !is_cancelled => Begun::Settle(Disposition::DeadLetter(not_stored())),
-            Ok(_) => Begun::Skip(Skipped::Cancelled),
+            Ok(Start::Outdated) => Begun::Settle(Disposition::Ack),
+            Ok(Start::Replace) => {
+                let replace = || self.replace_message(&run, &delivery);
+                match Box::pin(patiently(&mut wait, replace)).await {
+                    Ok(disposition) => Begun::Settle(disposition),
+                    Err(error) => return Begun::Settle(give_up(error)),
+                }
+            }
+            Ok(Start::End(Ending::Done)) => Begun::Skip(Skipped::Done(run.report())),
+            Ok(Start::End(Ending::Duplicate)) => Begun::Skip(Skipped::Duplicate),
+            Ok(Start::End(Ending::Cancelled)) => Begun::Skip(Skipped::Cancelled),
+            Ok(Start::End(Ending::DeadLetter(error))) => {
+                Begun::Settle(Disposition::DeadLetter(error))
+            }
         };
         run.set_settled();
         begun
     }
 
     /// Publishes the successor of a delivered message, and returns how to settle that.
-    async fn replace_message(
-        &self,
-        run: &Run,
-        id: &str,
-        received: &Received<'_>,
-    ) -> Result<Disposition> {
+    async fn replace_message(&self, run: &Run, delivery: &Delivery<'_>) -> Result<Disposition> {
         let Shared { records, republisher, .. } = &*self.shared;
-        while let Some(Versioned { record, version }) = records.read(id).await? {
-            if record.is_outdated(&received.envelope.message) {
+        while let Some(Versioned { record, version }) = records.read(delivery.id).await? {
+            if record.is_outdated(delivery.message) {
                 return Ok(Disposition::Ack);
             }
-            let Some(failures) = failures_of_successor(&record, received) else { break };
+            let Some(failures) = delivery.failures_of_successor(&record) else { break };
             let mut edit = record.edit.clone().unwrap_or_default();
             let now = records.now();
             edit.run_at.get_or_insert(now);
@@ -244,11 +214,8 @@ impl Recorder {
             task.message.ttl.take_if(|_| record.started_at.is_some());
             let (next, task) = record.with_generation(task, &edit, now);
             // The store may have been moved to this tenant.
-            let next = Record {
-                tenant: self.tenant.clone(),
-                queue: received.info.queue.to_string(),
-                ..next
-            };
+            let next =
+                Record { tenant: self.tenant.clone(), queue: delivery.fresh.queue.clone(), ..next };
             match republish(records, Some(republisher), (&next, version), task).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 published => return published.map(|()| Disposition::Ack),
@@ -278,18 +245,6 @@ impl Recorder {
     }
 }
 
-/// Returns the failures of the message that must take the place of the delivered one, if any.
-///
-/// An edit may wait for it. Or a crash was counted although its attempt has moved the checkpoint, and only a new message has a
-/// new count.
-fn failures_of_successor(record: &Record, received: &Received<'_>) -> Option<u32> {
-    let failures = received.info.failures;
-    let is_suspect = received.stored.is_some_and(|it| it.is_suspect);
-    let forgiven = record.failures_before_progress().filter(|it| *it < failures || is_suspect);
-    let failures = forgiven.or(record.edit.as_ref().map(|_| failures));
-    failures.filter(|_| !record.has_cancellation)
-}
-
 /// Runs a keeper from the `demand` on. `role` is known if the status queue was declared at the start.
 async fn keep(
     (transport, records, queue): (Arc<dyn Transport>, Records, String),
@@ -307,10 +262,4 @@ async fn keep(
     }
     let _keeper = role.map(|role| Keeper::start(&transport, &records, &queue, role, obstacles));
     pending::<()>().await;
-}
-
-fn not_stored() -> HandlerError {
-    let why = "the store of the worker has no record of this task: the task has ended and its retention is over, the \
-               submitter has another store, or the store has lost data; redrive the task to run it anyway";
-    HandlerError::new(ErrorClass::Rejected, why).with_code(codes::TASK_NOT_STORED)
 }

@@ -21,13 +21,14 @@ use super::{
     record::{Holder, Outcome, Output, Record},
     records::{Records, Versioned},
     republisher::Republisher,
+    settling::{Attempt, Settled, after_outage},
 };
 use crate::{
     background::boxed,
     codec::{Body, Codec, CodecError, Limits},
     consumer::{
-        CompleteKey, Context, Disposition, DurableKey, MAX_OUTAGE_DELAY, ProgressCallback,
-        Received, StoreWait, StoredRun, TaskResult,
+        CompleteKey, Context, Disposition, DurableKey, ProgressCallback, Received, StoreWait,
+        StoredRun, TaskResult,
     },
     error::{ErrorClass, HandlerError, class_of, codes},
     message::headers,
@@ -148,6 +149,23 @@ impl Run {
         self.0.update(wait, change).await
     }
 
+    /// As [`update`](Self::update), and also returns the decision that goes with the record.
+    pub(super) async fn decide<T: Send>(
+        &self,
+        wait: &mut StoreWait,
+        decide: impl Fn(Option<&Record>, DateTime<Utc>) -> (Option<Record>, T) + Sync,
+    ) -> Result<(Option<Record>, T), HandlerError> {
+        let last = Mutex::new(None);
+        let change = |record: Option<&Record>, now| {
+            let (new, decision) = decide(record, now);
+            *lock(&last) = Some(decision);
+            new
+        };
+        let record = self.update(wait, change).await?;
+        let decision = lock(&last).take().expect("an update calls its change");
+        Ok((record, decision))
+    }
+
     /// Gives the handler the checkpoint of a record.
     pub(super) fn continue_from(&self, record: &Record) {
         *lock(&self.0.checkpoint) = record.checkpoint.as_ref().map(|it| it.data.clone());
@@ -161,15 +179,11 @@ impl Run {
         envelope.message.republished_to_queue(queue, &envelope.address, headers, broker)
     }
 
-    /// Adds the copy with which the delay can be changed.
-    fn delayed(&self, record: Record, delay: Duration, failures: u32) -> Record {
-        let copy = (!delay.is_zero()).then(|| {
-            let mut task = self.successor(failures);
-            // The task has started in time.
-            task.message.ttl = None;
-            copy_of(&task)
-        });
-        Record { copy: copy.flatten(), ..record.expected_after(delay) }
+    fn copy(&self, failures: u32) -> Option<Bytes> {
+        let mut task = self.successor(failures);
+        // The task has started in time.
+        task.message.ttl = None;
+        copy_of(&task)
     }
 
     pub(super) fn set_settled(&self) {
@@ -228,78 +242,40 @@ impl Run {
         Ok(())
     }
 
-    /// Records how the message is going to be settled, and corrects that if the task has ended otherwise. Dead letters are
-    /// recorded after they are stored.
+    /// Records how the message is going to be settled, and corrects that if the task has ended otherwise.
     pub(in crate::work_queue) async fn settle(&self, disposition: Disposition) -> Disposition {
         if self.0.is_settled.load(Ordering::Relaxed) {
             return Disposition::Ack;
         }
-        let Inner { shared, id, holder, .. } = &*self.0;
-        let has_failed = matches!(disposition, Disposition::Retry(_) | Disposition::DeadLetter(_));
-        let change = |record: Option<&Record>, now| {
-            let record = record?;
-            let is_cancelled = record.has_cancellation || shared.cancelled.contains(id);
-            match disposition {
-                Disposition::Ack if self.0.is_duplicate.load(Ordering::Relaxed) => {
-                    record.end(StoredStatus::Duplicate, now)
-                }
-                Disposition::Ack => record.complete(&Ok(None), now),
-                _ if has_failed && is_cancelled => record.end(StoredStatus::Cancelled, now),
-                Disposition::DeadLetter(_) => None,
-                _ if record.holder != Some(*holder) => None,
-                Disposition::Retry(delay) => {
-                    let retrying = record.waiting(StoredStatus::Retrying, now).without_progress();
-                    let retrying = lock(&self.0.error).iter().fold(retrying, Record::with_failure);
-                    Some(self.delayed(retrying, delay, self.0.failures.saturating_add(1)))
-                }
-                Disposition::Postpone(delay) => {
-                    let queued = record.waiting(StoredStatus::Queued, now);
-                    // No handler has asked for this wait, so an operator needs its cause.
-                    let error = lock(&self.0.error);
-                    let causes =
-                        error.iter().filter(|error| error.code() == codes::UNREADABLE_ENTITY);
-                    Some(self.delayed(
-                        causes.fold(queued, Record::with_failure),
-                        delay,
-                        self.0.failures,
-                    ))
-                }
-                Disposition::Outage(_) => {
-                    Some(record.waiting(StoredStatus::Queued, now).expected_after(MAX_OUTAGE_DELAY))
-                }
-                _ if self.0.is_withdrawn.load(Ordering::Relaxed) => Some(Record {
-                    attempt: 0,
-                    started_at: None,
-                    ..record.waiting(StoredStatus::Queued, now)
-                }),
-                _ => Some(record.waiting(StoredStatus::Queued, now)),
-            }
+        let run = &*self.0;
+        let settle = |record: Option<&Record>, now| {
+            let error = lock(&run.error).clone();
+            let attempt = Attempt {
+                disposition: &disposition,
+                holder: run.holder,
+                failures: run.failures,
+                error,
+                is_duplicate: run.is_duplicate.load(Ordering::Relaxed),
+                is_withdrawn: run.is_withdrawn.load(Ordering::Relaxed),
+                is_cancelled: run.shared.cancelled.contains(&run.id),
+                copy: &|failures| self.copy(failures),
+            };
+            attempt.settle(record, now)
         };
-        let mut wait = self.0.wait.clone();
-        let status = match self.update(&mut wait, change).await {
-            Ok(record) => record.map(|record| record.status),
+        let mut wait = run.wait.clone();
+        let settled = match self.decide(&mut wait, settle).await {
+            Ok((_, settled)) => settled,
             Err(error) => return give_up(error),
         };
         self.set_settled();
-        match (status, disposition) {
-            // The handler has failed after its commit, or another worker was faster.
-            (Some(StoredStatus::Done | StoredStatus::Duplicate), _) => Disposition::Ack,
-            (Some(StoredStatus::Cancelled), disposition) => {
-                shared.cancelled.add(id);
+        match settled {
+            Settled::Completed => Disposition::Ack,
+            Settled::Cancelled => {
+                run.shared.cancelled.add(&run.id);
                 disposition
             }
-            // The outage is over. Some brokers would count a release.
-            (_, Disposition::Outage(_)) if wait.has_waited() => {
-                Disposition::Postpone(Duration::ZERO)
-            }
-            // The outage is the likely cause of the failure.
-            (_, Disposition::Retry(_)) if wait.has_waited() => Disposition::Release,
-            (_, Disposition::DeadLetter(error))
-                if wait.has_waited() && error.class().is_retryable() =>
-            {
-                Disposition::Release
-            }
-            (_, disposition) => disposition,
+            Settled::Open if wait.has_waited() => after_outage(disposition),
+            Settled::Open => disposition,
         }
     }
 
