@@ -74,6 +74,7 @@ use uuid::Uuid;
 // For the test that breaks each kind.
 #[doc(hidden)]
 pub use self::duty::claimed_kinds;
+pub(crate) use self::duty::{TaskPlace, task_places};
 // For the command `backlog`.
 #[doc(hidden)]
 pub use self::kinds::{LINED_COMMAND, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};

@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 pub use self::table::claimed_kinds;
+pub(crate) use self::table::{TaskPlace, task_places};
 pub(crate) use self::{
     alarms::Alarms,
     board::Board,

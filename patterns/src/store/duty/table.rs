@@ -1,4 +1,4 @@
-//! Gives each kind of item its duty and its end.
+//! Gives each kind of item its duty and its end, and says whether it holds the messages of tasks.
 
 use self::{
     End::{Completed, Expires, Kept, With},
@@ -29,67 +29,88 @@ enum End {
     Kept,
 }
 
-const TABLE: &[(&str, Runner, End)] = &[
-    (SAGA, Duty("sagas not claimed"), Completed),
-    (SAGA_MAIL, Duty("mail of sagas not delivered"), Completed),
-    (FINISHED_SAGA, Duty("finished sagas not deleted"), Expires),
-    (SAGA_RECEIPT, Duty("receipts of sagas not deleted"), Expires),
-    (SAGA_TRACE, Duty("traces of sagas not deleted"), Expires),
-    (FAILED_ATTEMPTS, Duty("failed attempts of sagas not deleted"), Expires),
-    (FAILING_SAGA, Duty("marks of failing sagas not deleted"), Expires),
-    (STEP_RESULT, Duty("results of local steps not deleted"), Expires),
-    (IDEMPOTENCY_KEY, Duty("old idempotency keys not deleted"), Expires),
-    (TASK, Duty("finished tasks not deleted"), Expires),
-    (TASK_DISPATCH, Duty("debounced, changed or interrupted tasks not published"), Completed),
-    (TASK_MERGE, Duty("keys of committed tasks not checked"), Completed),
-    (LINE_CHECK, Duty("kept commands of entities not published"), Completed),
-    (LINE_HEAD, Nothing, With(LINE_CHECK)),
-    (LINED_COMMAND, Nothing, With(LINE_HEAD)),
-    (TASK_KEY, Duty("old keys of tasks not deleted"), Expires),
-    (TASK_KEY_END, Duty("unused keys of tasks not deleted"), Expires),
-    (TASK_WORKER, Duty("records of stopped workers not deleted"), Expires),
-    (TASK_ANSWER, Duty("answers of workers not deleted"), Expires),
-    (TASK_QUEUE, Nothing, Kept),
-    (TASK_SEARCH, Nothing, Completed),
-    (TASK_HANDLERS, Nothing, Kept),
-    (TALLY, Nothing, Kept),
-    (LIMIT_LINE, Duty("parked tasks not resumed"), Completed),
-    (RESUMED_TASK, Duty("tasks of crashed workers not parked again"), Completed),
-    (LIMIT_BUCKET, Duty("unused keys of limits not deleted"), Expires),
-    (LIMIT_GUARD, Nothing, With(LIMIT_BUCKET)),
-    (PARKED_TASK, Nothing, With(RESUMED_TASK)),
-    (RUN_TIME_SCHEDULE, Duty("run-time schedules not run"), Kept),
-    (SCHEDULE, Nothing, Kept),
-    (SCHEDULE_SERVICES, Nothing, With(SCHEDULE)),
-    (SCHEDULER, Nothing, With(SCHEDULER)),
-    (OUTBOX_RELAY, Lease, Kept),
-    (TENANT_RELAY, Lease, Kept),
-    (UNPUBLISHED_MESSAGE, Nothing, Kept),
-    (PROJECTION, Nothing, Kept),
-    (PROJECTION_FAILURE, Nothing, With(PROJECTION)),
-    (PROJECTION_PAUSE, Nothing, Completed),
-    (PROJECTION_INSTANCE, Nothing, With(PROJECTION_INSTANCE)),
-    (PROJECTION_HISTORY, Nothing, With(PROJECTION)),
-    (PROJECTION_DEFINITION, Nothing, With(PROJECTION)),
-    (ERASURE_NOTICE, Nothing, With(PROJECTION)),
-    (CONTRIBUTION, Nothing, With(ERASURE_NOTICE)),
-    (EVENT_ORIGIN, Nothing, Kept),
-    (REBUILD, Nothing, Completed),
-    (LAST_REBUILD, Nothing, Kept),
-    (VIEW, Nothing, Kept),
-    (SNAPSHOT, Nothing, Kept),
-    (PRESENCE, Nothing, Kept),
-    (MEMBER, Nothing, With(MEMBER)),
-    (SUCCESSOR, Nothing, Kept),
-    (PROBE, Nothing, Kept),
-    (RESTORE, Nothing, Kept),
-    (SUBJECT_KEY, Nothing, Kept),
-    (CHANGE, Duty("old records of changes not deleted"), Expires),
+/// An item in which the message of a stored task waits. The search for lost tasks reads these in this order, and takes a task
+/// for lost if its message is in any other item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum TaskPlace {
+    Dispatch,
+    Parked,
+    Resumed,
+    Merge,
+    Line,
+}
+
+const TABLE: &[(&str, Runner, End, Option<TaskPlace>)] = &[
+    (SAGA, Duty("sagas not claimed"), Completed, None),
+    (SAGA_MAIL, Duty("mail of sagas not delivered"), Completed, None),
+    (FINISHED_SAGA, Duty("finished sagas not deleted"), Expires, None),
+    (SAGA_RECEIPT, Duty("receipts of sagas not deleted"), Expires, None),
+    (SAGA_TRACE, Duty("traces of sagas not deleted"), Expires, None),
+    (FAILED_ATTEMPTS, Duty("failed attempts of sagas not deleted"), Expires, None),
+    (FAILING_SAGA, Duty("marks of failing sagas not deleted"), Expires, None),
+    (STEP_RESULT, Duty("results of local steps not deleted"), Expires, None),
+    (IDEMPOTENCY_KEY, Duty("old idempotency keys not deleted"), Expires, None),
+    (TASK, Duty("finished tasks not deleted"), Expires, None),
+    (
+        TASK_DISPATCH,
+        Duty("debounced, changed or interrupted tasks not published"),
+        Completed,
+        Some(TaskPlace::Dispatch),
+    ),
+    (TASK_MERGE, Duty("keys of committed tasks not checked"), Completed, Some(TaskPlace::Merge)),
+    (LINE_CHECK, Duty("kept commands of entities not published"), Completed, None),
+    (LINE_HEAD, Nothing, With(LINE_CHECK), None),
+    (LINED_COMMAND, Nothing, With(LINE_HEAD), Some(TaskPlace::Line)),
+    (TASK_KEY, Duty("old keys of tasks not deleted"), Expires, None),
+    (TASK_KEY_END, Duty("unused keys of tasks not deleted"), Expires, None),
+    (TASK_WORKER, Duty("records of stopped workers not deleted"), Expires, None),
+    (TASK_ANSWER, Duty("answers of workers not deleted"), Expires, None),
+    (TASK_QUEUE, Nothing, Kept, None),
+    (TASK_SEARCH, Nothing, Completed, None),
+    (TASK_HANDLERS, Nothing, Kept, None),
+    (TALLY, Nothing, Kept, None),
+    (LIMIT_LINE, Duty("parked tasks not resumed"), Completed, None),
+    (
+        RESUMED_TASK,
+        Duty("tasks of crashed workers not parked again"),
+        Completed,
+        Some(TaskPlace::Resumed),
+    ),
+    (LIMIT_BUCKET, Duty("unused keys of limits not deleted"), Expires, None),
+    (LIMIT_GUARD, Nothing, With(LIMIT_BUCKET), None),
+    (PARKED_TASK, Nothing, With(RESUMED_TASK), Some(TaskPlace::Parked)),
+    (RUN_TIME_SCHEDULE, Duty("run-time schedules not run"), Kept, None),
+    (SCHEDULE, Nothing, Kept, None),
+    (SCHEDULE_SERVICES, Nothing, With(SCHEDULE), None),
+    (SCHEDULER, Nothing, With(SCHEDULER), None),
+    (OUTBOX_RELAY, Lease, Kept, None),
+    (TENANT_RELAY, Lease, Kept, None),
+    (UNPUBLISHED_MESSAGE, Nothing, Kept, None),
+    (PROJECTION, Nothing, Kept, None),
+    (PROJECTION_FAILURE, Nothing, With(PROJECTION), None),
+    (PROJECTION_PAUSE, Nothing, Completed, None),
+    (PROJECTION_INSTANCE, Nothing, With(PROJECTION_INSTANCE), None),
+    (PROJECTION_HISTORY, Nothing, With(PROJECTION), None),
+    (PROJECTION_DEFINITION, Nothing, With(PROJECTION), None),
+    (ERASURE_NOTICE, Nothing, With(PROJECTION), None),
+    (CONTRIBUTION, Nothing, With(ERASURE_NOTICE), None),
+    (EVENT_ORIGIN, Nothing, Kept, None),
+    (REBUILD, Nothing, Completed, None),
+    (LAST_REBUILD, Nothing, Kept, None),
+    (VIEW, Nothing, Kept, None),
+    (SNAPSHOT, Nothing, Kept, None),
+    (PRESENCE, Nothing, Kept, None),
+    (MEMBER, Nothing, With(MEMBER), None),
+    (SUCCESSOR, Nothing, Kept, None),
+    (PROBE, Nothing, Kept, None),
+    (RESTORE, Nothing, Kept, None),
+    (SUBJECT_KEY, Nothing, Kept, None),
+    (CHANGE, Duty("old records of changes not deleted"), Expires, None),
 ];
 
 pub(super) fn failure(kind: &str) -> &'static str {
     match TABLE.iter().find(|row| row.0 == kind) {
-        Some((_, Duty(failure), _)) => failure,
+        Some((_, Duty(failure), ..)) => failure,
         _ => unreachable!("the table gives '{kind}' no duty"),
     }
 }
@@ -97,6 +118,13 @@ pub(super) fn failure(kind: &str) -> &'static str {
 /// Returns the kinds that have a duty or are a lease. Some are only the beginning of a kind.
 pub fn claimed_kinds() -> impl Iterator<Item = &'static str> {
     TABLE.iter().filter(|row| !matches!(row.1, Nothing)).map(|row| row.0)
+}
+
+/// Returns the places of tasks in their order, each with its kind.
+pub(crate) fn task_places() -> Vec<(TaskPlace, &'static str)> {
+    let mut places: Vec<_> = TABLE.iter().filter_map(|row| Some((row.3?, row.0))).collect();
+    places.sort_unstable();
+    places
 }
 
 #[cfg(test)]
@@ -112,7 +140,7 @@ mod tests {
         kinds.sort_unstable();
         rows.sort_unstable();
         assert_eq!(rows, kinds);
-        for (kind, runner, end) in TABLE {
+        for (kind, runner, end, _) in TABLE {
             match end {
                 Expires => assert!(matches!(runner, Duty(_)), "nothing deletes '{kind}'"),
                 With(other) => assert!(rows.contains(other), "{kind}"),

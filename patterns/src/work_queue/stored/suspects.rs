@@ -21,8 +21,9 @@ use crate::{
     consumer::RetryPolicy,
     store::{
         Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Reporter,
-        Selection, Tenant, decode, is_ahead,
-        kinds::{LINED_COMMAND, PARKED_TASK, RESUMED_TASK, TASK, TASK_DISPATCH, TASK_MERGE},
+        Selection, TaskPlace, Tenant, decode, is_ahead,
+        kinds::{TASK, TASK_DISPATCH},
+        task_places,
     },
     work_queue::limit::parked_envelope,
 };
@@ -150,18 +151,18 @@ impl Suspects {
             let Some(last) = page.get(PAGE - 1) else { break };
             outbox.after = last.message.id;
         }
-        for kind in [TASK_DISPATCH, PARKED_TASK, RESUMED_TASK, TASK_MERGE, LINED_COMMAND] {
+        for (place, kind) in task_places() {
             let mut query = ItemQuery::new(kind, PAGE);
             while !self.is_empty() {
                 let page = records.store.items(&query).await?;
                 let mut cleared = Vec::new();
                 for item in &page {
-                    for envelope in envelopes(records, kind, item).await? {
+                    for envelope in envelopes(records, place, item).await? {
                         let id = envelope.message.message_id.as_deref().unwrap_or("");
                         cleared.extend(self.versions.remove_entry(id));
                     }
                 }
-                if kind == PARKED_TASK && marks_parked {
+                if place == TaskPlace::Parked && marks_parked {
                     waiting::while_parked(&*records.store, cleared, records.now()).await?;
                 }
                 let Some(last) = page.get(PAGE - 1) else { break };
@@ -200,19 +201,22 @@ async fn is_running(
 }
 
 /// Returns the readable messages of an item.
-async fn envelopes(records: &Records, kind: &str, item: &Item) -> Result<Vec<Envelope>> {
-    if kind == TASK_MERGE {
-        return Ok(super::merger::unmerged_envelope(item).into_iter().collect());
-    } else if kind == LINED_COMMAND {
-        return Ok(super::lined_envelope(item).into_iter().collect());
-    } else if kind != TASK_DISPATCH {
-        return Ok(parked_envelope(item).into_iter().collect());
-    }
+async fn envelopes(records: &Records, place: TaskPlace, item: &Item) -> Result<Vec<Envelope>> {
+    let envelope = match place {
+        TaskPlace::Dispatch => return dispatched_envelopes(records, item).await,
+        TaskPlace::Parked | TaskPlace::Resumed => parked_envelope(item),
+        TaskPlace::Merge => super::merger::unmerged_envelope(item),
+        TaskPlace::Line => super::lined_envelope(item),
+    };
+    Ok(envelope.into_iter().collect())
+}
+
+async fn dispatched_envelopes(records: &Records, item: &Item) -> Result<Vec<Envelope>> {
     let Ok(messages) = decode::<Messages>(&item.data) else { return Ok(Vec::new()) };
     let now = records.now();
     // A clock that was ahead has set its due time, so no process would publish it until then.
     if item.owner.is_none() && item.due > Some(now) && is_ahead(messages.time, now) {
-        let put = ItemChange::put(kind, &*item.key, item.data.clone()).due_at(now);
+        let put = ItemChange::put(TASK_DISPATCH, &*item.key, item.data.clone()).due_at(now);
         records
             .store
             .commit(Changes::new().item(put.expect(Expected::Version(item.version))))
