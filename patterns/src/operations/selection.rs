@@ -8,7 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::{ChangeLog, ChangeRecord};
-use crate::store::Store;
+use crate::{error::HandlerError, store::Store};
 
 /// Bounds the memory of a selection.
 const MAX_MEMBERS: usize = 1_000_000;
@@ -173,5 +173,5 @@ pub(super) async fn apply<F: Future<Output = Result<Step>>>(
 fn is_about_member(error: &Error) -> bool {
     use ErrorKind::{Invalid, Mismatch, NotFound, Rejected, Unsupported};
     matches!(error.kind(), Invalid | Mismatch | NotFound | Rejected | Unsupported)
-        && error.operation() != "commit"
+        && !HandlerError::from(error.clone()).is_outage()
 }
