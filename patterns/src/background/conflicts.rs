@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use postrider_core::Env;
+use postrider_core::{Env, ErrorKind, Result};
 use tokio::time::Instant;
 
 use super::Backoff;
@@ -34,5 +34,18 @@ impl Conflicts {
         let delay = self.backoff.next_delay().mul_f64(env.random_unit());
         let end = *self.end.get_or_insert_with(|| env.deadline(MAX_RETRY_TIME));
         (env.deadline(delay) <= end).then_some(delay)
+    }
+}
+
+/// Repeats an attempt at once, for as long as it fails with a conflict.
+pub(crate) async fn repeat_on_conflict<T, F>(mut attempt: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    loop {
+        match attempt().await {
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            result => return result,
+        }
     }
 }

@@ -23,7 +23,11 @@ use postrider_core::Escaped;
 use tokio::{task::JoinHandle, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) use self::{backoff::Backoff, commit_count::CommitCount, conflicts::Conflicts};
+pub(crate) use self::{
+    backoff::Backoff,
+    commit_count::CommitCount,
+    conflicts::{Conflicts, repeat_on_conflict},
+};
 
 /// A search can read all that waits. The pause after it is at least this multiple of its time, to leave room for other work.
 pub(crate) const SEARCH_PAUSE_FACTOR: u32 = 10;

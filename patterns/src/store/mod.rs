@@ -98,7 +98,7 @@ pub(crate) use self::{
     finder::{Finder, read_cursor, write_cursor},
     lease::Lease,
     outbox_backlog::outbox_backlog,
-    pages::{Pages, visit_items},
+    pages::{Pages, Scan, visit_items},
     stall::{lease_holds_until, leases_end},
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},

@@ -64,6 +64,30 @@ impl Pages {
     }
 }
 
+/// Reads the pages of a query for a caller that waits, without pauses.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    /// `None` after the last page.
+    query: Option<ItemQuery>,
+    later_max: usize,
+}
+
+impl Scan {
+    /// The first page has the maximum of the query, and later ones have `later_max` items.
+    pub(crate) const fn new(query: ItemQuery, later_max: usize) -> Self {
+        Self { query: Some(query), later_max }
+    }
+
+    pub(crate) async fn next(&mut self, store: &dyn Store) -> Result<Option<Vec<Item>>> {
+        let Some(query) = self.query.take() else { return Ok(None) };
+        let page = store.items(&query).await?;
+        let last = page.last().filter(|_| page.len() >= query.max);
+        self.query =
+            last.map(|last| ItemQuery { after: last.key.clone(), max: self.later_max, ..query });
+        Ok(Some(page))
+    }
+}
+
 /// Visits all items of a query without pauses. It ignores the maximum of `query`.
 pub(crate) async fn visit_items(
     store: &dyn Store,

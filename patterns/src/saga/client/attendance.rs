@@ -4,7 +4,7 @@ use postrider_core::{Env, Result};
 
 use crate::{
     saga::{
-        format::{Lanes, storage::UNFINISHED},
+        format::{Lanes, UNFINISHED},
         steps::StepSaga,
     },
     store::{Lane, Tenant, Tenants},

@@ -9,9 +9,9 @@ use super::{
     repairs::{missing, refused},
 };
 use crate::{
+    background::repeat_on_conflict,
     saga::format::{
-        Cause, SagaInfo, SagaStatus,
-        storage::{FINISHED, UNFINISHED, encode, journal_name, read_journal},
+        Cause, FINISHED, SagaInfo, SagaStatus, UNFINISHED, encode, journal_name, read_journal,
         unstarted,
     },
     store::{Changes, Expected, Item, ItemChange, kinds::SAGA_RECEIPT},
@@ -104,18 +104,16 @@ impl SagaClient {
     ///
     /// [`ErrorKind::Invalid`] if the saga has not ended, or if its parent can still undo it. Otherwise see [`SagaClient`].
     pub async fn delete(&self, saga_id: &str) -> Result<()> {
-        loop {
+        repeat_on_conflict(|| async {
             let (item, _) = self.finished(saga_id).await?;
             let deletion =
                 ItemChange::delete(FINISHED, saga_id).expect(Expected::Version(item.version));
             let Some(changes) = self.deletion(item).await? else {
                 return Err(refused(saga_id, "its parent has not ended, and may have to undo it"));
             };
-            match self.store.commit(changes.item(deletion)).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed,
-            }
-        }
+            self.store.commit(changes.item(deletion)).await
+        })
+        .await
     }
 
     async fn finished(&self, saga_id: &str) -> Result<(Item, SagaInfo)> {

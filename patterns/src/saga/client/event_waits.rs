@@ -12,17 +12,16 @@ use uuid::Uuid;
 
 use super::{SagaClient, to_value};
 use crate::{
+    background::repeat_on_conflict,
     consumer::Context,
     message::derived_id,
     pubsub::Event,
     saga::format::{
-        End, InboxMessage, KeptEvent, Receipt, SagaInfo, Seen, Wait, inbox,
-        journal::whole_millis,
-        payload::first_name,
-        storage::{self, PAGE, UNFINISHED, decode, encode},
+        End, InboxMessage, KeptEvent, PAGE, Receipt, SagaInfo, Seen, UNFINISHED, Wait, decode,
+        encode, first_name, inbox, storage,
     },
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, Tenant, Tenants,
+        Changes, Expected, Item, ItemChange, ItemQuery, Scan, Tenant, Tenants,
         kinds::{SAGA_MAIL, SAGA_RECEIPT},
     },
 };
@@ -96,7 +95,7 @@ impl SagaClient {
         };
         let (topic, data) = (inbox::topic(first_name::<E>(), &key), to_value(event)?);
         let mark = message_id.map(|id| derived_id([topic.as_bytes().as_slice(), id.as_bytes()]));
-        loop {
+        repeat_on_conflict(|| async {
             if let Some(mark) = mark
                 && self.store.item(SAGA_RECEIPT, &mark.to_string()).await?.is_some()
             {
@@ -136,27 +135,21 @@ impl SagaClient {
                 let intake = ItemChange::put(SAGA_RECEIPT, key, encode(&published_at));
                 changes.items.push(intake.due_at(now + POSITION_TIME));
             }
-            match storage::commit(&*self.store, changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed,
-            }
-        }
+            storage::commit(&*self.store, changes).await
+        })
+        .await
     }
 
     /// Returns the waits with this prefix. Those of one run are together, in the order of their steps.
     pub(crate) async fn waits(&self, prefix: String) -> Result<Vec<(Item, Wait)>> {
-        let (mut query, mut waits) =
-            (ItemQuery::new(SAGA_MAIL, PAGE).with_prefix(prefix), Vec::new());
-        loop {
-            let page = self.store.items(&query).await?;
-            let next = page.get(PAGE - 1).map(|last| last.key.clone());
+        let mut pages = Scan::new(ItemQuery::new(SAGA_MAIL, PAGE).with_prefix(prefix), PAGE);
+        let mut waits = Vec::new();
+        while let Some(page) = pages.next(&*self.store).await? {
             for item in page {
                 if let InboxMessage::Wait(wait) = InboxMessage::from_item(&item)? {
                     waits.push((item, wait));
                 }
             }
-            let Some(next) = next else { break };
-            query.after = next;
         }
         waits.sort_by_key(|(_, wait)| (wait.of.run_id, wait.of.step));
         Ok(waits)
@@ -166,9 +159,8 @@ impl SagaClient {
     pub(crate) async fn next_event(&self, wait: &Wait) -> Result<Option<End>> {
         let query =
             ItemQuery::new(SAGA_MAIL, EVENT_PAGE).with_prefix(inbox::event_prefix(wait.topic));
-        let mut query = query.with_after(inbox::event_key(wait.topic, wait.after));
-        loop {
-            let page = self.store.items(&query).await?;
+        let mut pages = Scan::new(query.with_after(inbox::event_key(wait.topic, wait.after)), PAGE);
+        while let Some(page) = pages.next(&*self.store).await? {
             for item in &page {
                 if let InboxMessage::Event(KeptEvent { topic, position, until, tenant, data }) =
                     InboxMessage::from_item(item)?
@@ -180,20 +172,12 @@ impl SagaClient {
                         Some(item) => decode::<Arrived>(&key, &item.data)?.published_at,
                         None => DateTime::from_timestamp_micros(position).unwrap_or(wait.since),
                     };
-                    let at = whole_millis(at);
                     let seen = Some((topic, Seen { position, until }));
-                    return Ok(Some(End {
-                        outcome: Ok(data),
-                        at,
-                        is_settled: false,
-                        seen,
-                        held_until: None,
-                    }));
+                    return Ok(Some(End { is_settled: false, seen, ..End::settled(Ok(data), at) }));
                 }
             }
-            let Some(last) = page.get(query.max - 1) else { return Ok(None) };
-            (query.after, query.max) = (last.key.clone(), PAGE);
         }
+        Ok(None)
     }
 
     /// Returns an event that has arrived after the start of a saga, but has expired before the saga began to wait.

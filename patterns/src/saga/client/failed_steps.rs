@@ -5,7 +5,7 @@ use postrider_core::{ErrorKind, Result};
 use super::SagaClient;
 use crate::saga::format::{
     Action, Call, Cause, Effect, Input, JournalEntry, Progress, SagaInfo, SagaStatus, StepId,
-    StepStatus, failing::read_attempts, storage::read_journal,
+    StepStatus, read_attempts, read_journal,
 };
 
 /// A step or undo, and the code of its error. A saga can have either without the other.

@@ -7,7 +7,7 @@ use postrider_core::Result;
 use tokio_util::sync::CancellationToken;
 
 use super::{open_saga::OpenSaga, outcomes::Outcomes, start::Start};
-use crate::store::{Changes, ItemChange, Lane, Store};
+use crate::store::{Changes, Lane, Store};
 
 /// Lets sagas start and receive inputs at once. Without it, they wait for the next claim of any instance.
 #[async_trait]
@@ -34,12 +34,11 @@ pub(crate) trait LocalInstance: fmt::Debug + Send + Sync {
     /// Returns the changes that start a saga for any instance. They are empty if it was started before.
     async fn start_on_commit(self: Arc<Self>, start: &Start<'_>) -> Result<Changes>;
 
-    /// Commits the `change` of a saga with `others`. Continues the saga here if the change wakes it.
+    /// Commits the change of a saga with `others`. Continues the saga here if the change wakes it.
     async fn save(
         self: Arc<Self>,
         store: &dyn Store,
         open: OpenSaga,
-        change: ItemChange,
         others: Changes,
     ) -> Result<()>;
 }

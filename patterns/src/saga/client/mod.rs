@@ -1,13 +1,12 @@
 //! Starts, signals, searches and repairs sagas through their store, from any process.
 
-pub(super) mod attendance;
+mod attendance;
 mod ended;
 mod event_waits;
 mod failed_steps;
 mod local;
 mod open_saga;
 mod outcomes;
-mod pausing;
 mod reference;
 mod repairs;
 mod sealed_inputs;
@@ -17,8 +16,8 @@ mod signals;
 mod start;
 mod trouble;
 mod undelivered;
-pub(super) mod waiting;
-pub(super) mod within_step;
+mod waiting;
+mod within_step;
 
 use std::sync::{
     Arc, Weak,
@@ -31,8 +30,15 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub(crate) use self::{
-    attendance::Attendance, local::LocalInstance, open_saga::OpenSaga, outcomes::Outcomes,
-    sealed_inputs::InputKeys, start::Start, trouble::Survey,
+    attendance::{Attendance, PROGRAM},
+    local::LocalInstance,
+    open_saga::OpenSaga,
+    outcomes::Outcomes,
+    sealed_inputs::InputKeys,
+    start::Start,
+    trouble::Survey,
+    waiting::result_of,
+    within_step::{CLIENT_NAME, within_step},
 };
 pub use self::{
     reference::SagaRef,
@@ -44,13 +50,12 @@ use crate::{
     codec::to_json_value,
     saga::{
         format::{
-            JournalEntry, Progress, SagaInfo, SagaStatus, SignalMessage,
-            journal::whole_millis,
-            storage::{FINISHED, PAGE, UNFINISHED, journal_name, read_journal},
+            FINISHED, JournalEntry, PAGE, Progress, SagaInfo, SagaStatus, SignalMessage,
+            UNFINISHED, journal_name, read_journal, whole_millis,
         },
         steps::{self, Report, Status, StepSaga},
     },
-    store::{Item, ItemQuery, Lane, Origin, Store, Tenant, with_clock_of},
+    store::{Item, ItemQuery, Lane, Origin, Scan, Store, Tenant, with_clock_of},
 };
 
 /// Observes and controls sagas through their store, from any process.
@@ -229,10 +234,9 @@ impl SagaClient {
         max: usize,
     ) -> Result<Vec<SagaInfo>> {
         let kind = if status.is_some_and(SagaStatus::is_final) { FINISHED } else { UNFINISHED };
-        let mut query = ItemQuery::new(kind, PAGE).with_after(after);
+        let mut pages = Scan::new(ItemQuery::new(kind, PAGE).with_after(after), PAGE);
         let mut sagas = Vec::new();
-        loop {
-            let items = self.store.items(&query).await?;
+        while let Some(items) = pages.next(&*self.store).await? {
             for item in &items {
                 let info = SagaInfo::describe(item, kind == FINISHED);
                 if status.is_none_or(|status| info.status == status) {
@@ -242,11 +246,8 @@ impl SagaClient {
                     return Ok(sagas);
                 }
             }
-            match items.last() {
-                Some(last) if items.len() == PAGE => query.after.clone_from(&last.key),
-                _ => return Ok(sagas),
-            }
         }
+        Ok(sagas)
     }
 
     /// Sends a signal, which [`Saga::signal`](crate::saga::Saga::signal) receives. It waits until the saga asks for it.

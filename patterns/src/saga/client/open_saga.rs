@@ -6,9 +6,7 @@ use postrider_core::Result;
 use super::SagaClient;
 use crate::{
     saga::format::{
-        Condition, Progress, SagaInfo, SagaStatus,
-        lanes::{check_tenant, function_lane},
-        storage::{self, UNFINISHED},
+        Condition, Progress, SagaInfo, SagaStatus, UNFINISHED, check_tenant, function_lane, storage,
     },
     store::{Changes, Expected, Item, ItemChange, Lane},
 };
@@ -88,13 +86,12 @@ impl SagaClient {
 
     /// Stores the state together with `changes`, and wakes the saga.
     pub(crate) async fn save(&self, open: OpenSaga, changes: Changes) -> Result<()> {
-        let put = open.change();
         if !self.delivers_inbox {
-            storage::check(&Changes::new().item(put.clone()))?;
+            storage::check(&Changes::new().item(open.change()))?;
         }
         match self.local() {
-            Some(instance) => instance.save(&*self.store, open, put, changes).await,
-            None => self.store.commit(Changes::new().item(put).and(changes)).await,
+            Some(instance) => instance.save(&*self.store, open, changes).await,
+            None => self.store.commit(Changes::new().item(open.change()).and(changes)).await,
         }
     }
 }

@@ -1,9 +1,9 @@
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
-use postrider_core::watch;
+use postrider_core::{sync::lock, watch};
 
 use crate::saga::format::SagaInfo;
 
@@ -19,17 +19,13 @@ pub(crate) struct OutcomeReceiver {
 }
 
 impl Outcomes {
-    fn senders(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Option<SagaInfo>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn subscribe(self: &Arc<Self>, saga_id: &str) -> OutcomeReceiver {
-        let receiver = self.senders().entry(saga_id.to_owned()).or_default().subscribe();
+        let receiver = lock(&self.0).entry(saga_id.to_owned()).or_default().subscribe();
         OutcomeReceiver { outcomes: Arc::clone(self), saga_id: saga_id.to_owned(), receiver }
     }
 
     pub(crate) fn publish(&self, info: &SagaInfo) {
-        if let Some(sender) = self.senders().get(&info.id) {
+        if let Some(sender) = lock(&self.0).get(&info.id) {
             sender.send_replace(Some(info.clone()));
         }
     }
@@ -45,7 +41,7 @@ impl OutcomeReceiver {
 
 impl Drop for OutcomeReceiver {
     fn drop(&mut self) {
-        let mut senders = self.outcomes.senders();
+        let mut senders = lock(&self.outcomes.0);
         // This receiver still counts.
         if senders.get(&self.saga_id).is_some_and(|sender| sender.receiver_count() <= 1) {
             senders.remove(&self.saga_id);

@@ -22,7 +22,7 @@ use crate::{
     error::SagaError,
     saga::{
         format::{InboxMessage, SagaInfo, SignalMessage, inbox, storage},
-        function::{SagaId, SagaInput, SagaWithStatus, Signal, typed::assert_signal},
+        function::{SagaId, SagaInput, SagaWithStatus, Signal, assert_signal},
     },
     store::Changes,
 };
@@ -246,11 +246,8 @@ impl<I: SagaInput> SagaRef<I> {
     /// See [`SagaRef`].
     pub async fn signal<S: Signal>(&self, signal: &S) -> Result<()> {
         let message = self.message(signal)?;
-        self.client()?
-            .deliver_signals(self.id.as_str(), Some(&message))
-            .await
-            .map(drop)
-            .map_err(taken_id)
+        let delivered = self.client()?.deliver_signals(self.id.as_str(), Some(&message)).await;
+        delivered.map(drop).map_err(taken_id)
     }
 
     /// Sends a signal, and waits without a time limit until the saga has read and answered it.
@@ -288,10 +285,8 @@ impl<I: SagaInput> SagaRef<I> {
             }
             None if message.start.is_some() || client.status(id).await?.is_some() => {}
             None => {
-                return Err(not_found(
-                    id,
-                    "no saga has this ID; to start it with the signal, add `or_start`",
-                ));
+                let why = "no saga has this ID; to start it with the signal, add `or_start`";
+                return Err(not_found(id, why));
             }
         }
         // It would block the later ones if it did not fit into an empty inbox.

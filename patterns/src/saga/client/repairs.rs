@@ -1,4 +1,4 @@
-//! The commands of operators and clients: cancel, retry, rerun, skip and answer.
+//! The commands of operators and clients: cancel, retry, rerun, pause, resume, skip and answer.
 
 use std::borrow::Cow;
 
@@ -7,10 +7,11 @@ use serde::Serialize;
 
 use super::{SagaClient, open_saga::OpenSaga, to_value};
 use crate::{
+    background::repeat_on_conflict,
     error::{ErrorClass, HandlerError},
     saga::{
-        engine::{Command, Ruling, judge::judge},
-        format::{Action, Input, Progress, ReplyAddress, SagaInfo, StepId, inbox},
+        engine::{Command, Ruling, judge},
+        format::{Action, Input, Progress, ReplyAddress, SagaInfo, StepId, inbox, whole_millis},
     },
     store::Changes,
     work_queue::{StoredStatus, Tasks, step_task},
@@ -75,23 +76,55 @@ impl SagaClient {
         .await
     }
 
+    /// Pauses a saga until it is [resumed](Self::resume) or cancelled. Does nothing if it is paused already.
+    ///
+    /// Within a second, it begins no further step, attempt or undo. Attempts in progress end, and their results are stored.
+    /// Its tasks and children go on, and the time of its sleeps passes. Its status is `Stuck`. This needs no running instance.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn pause(&self, saga_id: &str) -> Result<()> {
+        let now = whole_millis(self.now());
+        self.change(saga_id, Command::Pause, |open, progress| {
+            open.info.holds.paused_at.get_or_insert(now);
+            open.info.reassess(progress);
+            open.wakes_stuck = false;
+            Ok(Changes::new())
+        })
+        .await
+    }
+
+    /// Continues a [paused](Self::pause) saga.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the saga is not paused. Otherwise see [`SagaClient`].
+    pub async fn resume(&self, saga_id: &str) -> Result<()> {
+        self.change(saga_id, Command::Resume, |open, progress| {
+            open.info.holds.paused_at = None;
+            open.set_progressing(progress);
+            open.wakes_stuck = true;
+            Ok(Changes::new())
+        })
+        .await
+    }
+
     /// Changes the state of an unfinished saga, together with the changes that `change` returns.
-    pub(crate) async fn change(
+    async fn change(
         &self,
         saga_id: &str,
         command: Command,
         change: impl Fn(&mut OpenSaga, &Progress) -> Result<Changes> + Sync,
     ) -> Result<()> {
-        loop {
+        repeat_on_conflict(|| async {
             let mut open = self.open_or_start(saga_id).await?.ok_or_else(|| has_ended(saga_id))?;
             let progress = self.progress_of(&open.info).await?;
             check(saga_id, command, Some(&open.info), &progress)?;
             let changes = change(&mut open, &progress)?;
-            match self.save(open, changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                saved => return saved,
-            }
-        }
+            self.save(open, changes).await
+        })
+        .await
     }
 
     async fn open_or_start(&self, saga_id: &str) -> Result<Option<OpenSaga>> {
@@ -145,13 +178,7 @@ impl SagaClient {
 
     /// Stores the input of a command, if it has one. Continues the saga, also if it is stuck.
     async fn command(&self, saga_id: &str, command: Command, input: Option<Input>) -> Result<()> {
-        loop {
-            match self.try_command(saga_id, command, input.clone()).await {
-                // The saga or another process has changed the item.
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                changed => return changed,
-            }
-        }
+        repeat_on_conflict(|| self.try_command(saga_id, command, input.clone())).await
     }
 
     async fn try_command(
@@ -216,14 +243,12 @@ impl SagaClient {
 
     /// Sends a report to this address when the saga ends.
     pub(crate) async fn add_reply(&self, saga_id: &str, reply: &ReplyAddress) -> Result<()> {
-        loop {
+        repeat_on_conflict(|| async {
             let mut open = self.open(saga_id).await?.ok_or_else(|| has_ended(saga_id))?;
             open.info.add_reply(reply.clone());
-            match self.save(open, Changes::new()).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                saved => return saved,
-            }
-        }
+            self.save(open, Changes::new()).await
+        })
+        .await
     }
 }
 

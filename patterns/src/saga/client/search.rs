@@ -10,12 +10,12 @@ use super::SagaClient;
 use crate::{
     message::abbreviates,
     saga::format::{
-        FailedAttempts, FailureRecord, JournalEntry, SagaInfo, SagaStatus,
-        failing::read_attempts,
-        storage::{FINISHED, PAGE, UNFINISHED},
+        FINISHED, FailedAttempts, FailureRecord, JournalEntry, PAGE, SagaInfo, SagaStatus,
+        UNFINISHED, read_attempts,
     },
     store::{
-        Finder, ItemQuery, SagaGroup, Selection, kinds::FAILING_SAGA, read_cursor, write_cursor,
+        Finder, ItemQuery, SagaGroup, Scan, Selection, kinds::FAILING_SAGA, read_cursor,
+        write_cursor,
     },
 };
 
@@ -357,38 +357,32 @@ impl SagaClient {
 
     /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.
     async fn scan(&self, kind: &str, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
-        let mut items = query.items(kind);
-        if let SagaFilter::Status(status) = query.filter.stored() {
-            items.saga_group = Some(status.group());
-        }
+        let group = match query.filter.stored() {
+            SagaFilter::Status(status) => Some(status.group()),
+            _ => None,
+        };
+        let mut pages = Scan::new(ItemQuery { saga_group: group, ..query.items(kind) }, PAGE);
         let mut sagas = Vec::new();
-        loop {
-            let page = self.store.items(&items).await?;
-            let in_group = page.iter().filter(|item| {
-                items.saga_group.is_none_or(|group| group == SagaGroup::of(&item.data))
-            });
-            let infos: Vec<_> =
-                in_group.map(|item| SagaInfo::describe(item, kind == FINISHED)).collect();
-            for info in infos {
+        while sagas.len() <= query.max
+            && let Some(mut page) = pages.next(&*self.store).await?
+        {
+            // The store may ignore the group.
+            page.retain(|item| group.is_none_or(|group| group == SagaGroup::of(&item.data)));
+            for item in page {
+                let info = SagaInfo::describe(&item, kind == FINISHED);
                 if sagas.len() <= query.max && self.selects(query, &info).await? {
                     sagas.push(info);
                 }
             }
-            match page.last() {
-                Some(last) if page.len() == items.max && sagas.len() <= query.max => {
-                    // The store may ignore the group.
-                    (items.after, items.max) = (last.key.clone(), PAGE);
-                }
-                _ => return Ok(sagas),
-            }
         }
+        Ok(sagas)
     }
 
     /// As [`scan`](Self::scan), for the sagas with a mark.
     async fn find_failing(&self, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
-        let (mut marks, mut sagas) = (query.items(FAILING_SAGA), Vec::new());
-        loop {
-            let page = self.store.items(&marks).await?;
+        let mut marks = Scan::new(query.items(FAILING_SAGA), PAGE);
+        let mut sagas = Vec::new();
+        while let Some(page) = marks.next(&*self.store).await? {
             let records: Vec<_> = page.iter().filter_map(FailureRecord::from_item).collect();
             for record in records.into_iter().filter(|record| query.selects_name(&record.name)) {
                 if let Some(info) = record.failing_saga(&*self.store).await?
@@ -400,11 +394,8 @@ impl SagaClient {
                     return Ok(sagas);
                 }
             }
-            match page.last() {
-                Some(last) if page.len() == marks.max => marks.after.clone_from(&last.key),
-                _ => return Ok(sagas),
-            }
         }
+        Ok(sagas)
     }
 
     pub(super) async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {

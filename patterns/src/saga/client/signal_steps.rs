@@ -1,9 +1,10 @@
 //! Sends the signal of a step to another saga, and withdraws it. The key of the step is that of the signal.
 
-use postrider_core::{ErrorKind, Result};
+use postrider_core::Result;
 
 use super::{SagaClient, start::Start};
 use crate::{
+    background::repeat_on_conflict,
     saga::format::{Call, Receipt, SagaStatus, SignalMessage},
     store::{Changes, Expected, kinds::SAGA_RECEIPT},
 };
@@ -40,15 +41,13 @@ impl SagaClient {
         };
         let withdrawn = Receipt::withdrawn();
         let put = withdrawn.put(id, self.now());
-        loop {
+        repeat_on_conflict(|| async {
             if let Some(item) = self.store.item(SAGA_RECEIPT, &put.key).await? {
                 return Ok(Some(item.data) != put.data);
             }
-            match self.store.commit(Changes::new().item(put.clone().expect(Expected::Absent))).await
-            {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed.map(|()| false),
-            }
-        }
+            let changes = Changes::new().item(put.clone().expect(Expected::Absent));
+            self.store.commit(changes).await.map(|()| false)
+        })
+        .await
     }
 }

@@ -8,12 +8,11 @@ use uuid::Uuid;
 
 use super::{SagaClient, open_saga::OpenSaga};
 use crate::{
+    background::repeat_on_conflict,
     message::derived_id,
     saga::format::{
-        InboxMessage, Input, Receipt, SagaInfo, SignalMessage, inbox,
-        info::MAX_SIGNALS,
-        storage::{self, FINISHED, UNFINISHED},
-        unstarted,
+        FINISHED, InboxMessage, Input, MAX_SIGNALS, Receipt, SagaInfo, SignalMessage, UNFINISHED,
+        inbox, storage, unstarted,
     },
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
@@ -24,6 +23,8 @@ use crate::{
 /// The delay before the next attempt to deliver a signal, to a saga that has room and to one that has none.
 const SOON: TimeDelta = TimeDelta::milliseconds(50);
 const WHEN_FULL: TimeDelta = TimeDelta::seconds(1);
+
+const BEHIND_OTHERS: &str = "earlier signals still wait for the saga; retry later";
 
 /// Where signals go.
 enum Target {
@@ -91,12 +92,7 @@ impl SagaClient {
         saga_id: &str,
         own: Option<&SignalMessage>,
     ) -> Result<Delivered> {
-        loop {
-            match self.try_signals(saga_id, own).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                delivered => return delivered,
-            }
-        }
+        repeat_on_conflict(|| self.try_signals(saga_id, own)).await
     }
 
     async fn try_signals(&self, saga_id: &str, own: Option<&SignalMessage>) -> Result<Delivered> {
@@ -119,30 +115,19 @@ impl SagaClient {
             target = started.map(|(tenant, info)| Target::New(tenant, info));
         }
         let Some(mut target) = target else {
-            return match own {
-                Some(_) => Err(not_found(
-                    saga_id,
-                    "no saga has this ID; it has not started, or was deleted after its retention time",
-                )),
-                None => {
-                    self.drop_signals(
-                        saga_id,
-                        messages.into_iter().map(|(item, _)| item.key).collect(),
-                    )
-                    .await
-                }
-            };
+            if own.is_some() {
+                let why = "no saga has this ID; it has not started, or was deleted after its retention time";
+                return Err(not_found(saga_id, why));
+            }
+            let keys = messages.into_iter().map(|(item, _)| item.key);
+            return self.drop_signals(saga_id, keys.collect()).await;
         };
         let (mut delivered, mut changes, mut receipts) =
             (Delivered::default(), Changes::new(), BTreeSet::new());
         for (item, message) in messages {
             let added = match delivered.moved.len() {
                 // More may follow, which `own` must not overtake.
-                MAX_SIGNALS => Err(Error::new(
-                    ErrorKind::Rejected,
-                    "signal",
-                    "earlier signals still wait for the saga; retry later",
-                )),
+                MAX_SIGNALS => Err(Error::new(ErrorKind::Rejected, "signal", BEHIND_OTHERS)),
                 _ => self.add_signal(&mut target, &message, &mut receipts).await,
             };
             match added {
@@ -153,11 +138,8 @@ impl SagaClient {
                     let later = ItemChange::put(SAGA_MAIL, item.key, item.data).due_at(due);
                     if delivered.moved.is_empty() {
                         // A change of the state would only wake the saga.
-                        self.store
-                            .commit(
-                                Changes::new().item(later.expect(Expected::Version(item.version))),
-                            )
-                            .await?;
+                        let later = later.expect(Expected::Version(item.version));
+                        self.store.commit(Changes::new().item(later)).await?;
                         return Ok(delivered);
                     }
                     changes = changes.item(later);
@@ -286,14 +268,8 @@ impl SagaClient {
     async fn drop_signals(&self, saga_id: &str, moved: Vec<String>) -> Result<Delivered> {
         let absent = [UNFINISHED, FINISHED]
             .map(|kind| ItemChange::delete(kind, saga_id).expect(Expected::Absent));
-        self.store
-            .commit(
-                absent
-                    .into_iter()
-                    .chain(moved.iter().map(inbox::deletion))
-                    .fold(Changes::new(), Changes::item),
-            )
-            .await?;
+        let deletions = absent.into_iter().chain(moved.iter().map(inbox::deletion));
+        self.store.commit(deletions.fold(Changes::new(), Changes::item)).await?;
         tracing::error!(saga = %Escaped(&saga_id), signals = moved.len(), "signals dropped; their saga was deleted");
         Ok(Delivered { moved, ..Delivered::default() })
     }

@@ -8,11 +8,11 @@ use serde_json::Value;
 
 use super::{SagaClient, sealed_inputs::InputKeys, to_value};
 use crate::{
+    background::repeat_on_conflict,
     codec::sealed::subjects_only,
     saga::{
         format::{
-            Cause, JournalEntry, SagaInfo, Shape,
-            storage::{self, MAX_ID_BYTES, decode, journal_name},
+            Cause, JournalEntry, MAX_ID_BYTES, SagaInfo, Shape, decode, journal_name, storage,
             unstarted,
         },
         function::SagaFunction,
@@ -77,16 +77,14 @@ impl SagaClient {
 
     /// Starts a saga without its function. Returns whether it is new.
     pub(crate) async fn start_pending(&self, start: &Start<'_>) -> Result<bool> {
-        loop {
+        repeat_on_conflict(|| async {
             let changes = self.prepare_pending(start).await?;
             if changes.is_empty() {
                 return Ok(false);
             }
-            match self.store.commit(changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed.map(|()| true),
-            }
-        }
+            self.store.commit(changes).await.map(|()| true)
+        })
+        .await
     }
 
     pub(crate) async fn is_started(

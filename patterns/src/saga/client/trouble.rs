@@ -5,11 +5,7 @@ use serde::Serialize;
 
 use super::SagaClient;
 use crate::{
-    saga::format::{
-        FailureRecord, Lanes, SagaInfo,
-        lanes::is_parked,
-        storage::{FINISHED, PAGE, UNFINISHED},
-    },
+    saga::format::{FINISHED, FailureRecord, Lanes, PAGE, SagaInfo, UNFINISHED, is_parked},
     store::{
         Backlog, Counting, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature,
         kinds::FAILING_SAGA, sagas_up_to_many,
@@ -87,21 +83,17 @@ impl SagaClient {
     pub async fn counts_up_to_many(&self) -> Result<SagaCounts> {
         let store = &*self.store;
         let count = |kind, group| sagas_up_to_many(store, kind, group);
-        let (
-            Some(running),
-            Some(compensating),
-            Some(stuck),
-            Some(completed),
-            Some(damaged),
-            Some(compensated),
-        ) = tokio::try_join!(
+        let counts = tokio::try_join!(
             count(UNFINISHED, SagaGroup::Forward),
             count(UNFINISHED, SagaGroup::Undone),
             count(UNFINISHED, SagaGroup::Stuck),
             count(FINISHED, SagaGroup::Forward),
             count(FINISHED, SagaGroup::Stuck),
             count(FINISHED, SagaGroup::Undone),
-        )?
+        )?;
+        let counts: Option<Vec<u64>> = <[_; 6]>::from(counts).into_iter().collect();
+        let Some(&[running, compensating, stuck, completed, damaged, compensated]) =
+            counts.as_deref()
         else {
             return self.counts().await;
         };

@@ -5,10 +5,7 @@ use postrider_core::Result;
 
 use super::{SagaClient, attendance::Attendance};
 use crate::{
-    saga::format::{
-        InboxMessage, SagaInfo, SagaStatus, SignalMessage, inbox,
-        storage::{PAGE, UNFINISHED},
-    },
+    saga::format::{InboxMessage, PAGE, SagaInfo, SagaStatus, SignalMessage, UNFINISHED, inbox},
     store::{ABSENT_AFTER, ItemQuery, Tenants, kinds::SAGA_MAIL},
 };
 

@@ -14,7 +14,7 @@ use crate::{
     background::Backoff,
     codec::from_json_value,
     error::{HandlerError, SagaError, codes},
-    saga::format::{Receipt, SagaInfo, storage::decode},
+    saga::format::{Receipt, SagaInfo, decode},
     store::kinds::SAGA_RECEIPT,
 };
 

@@ -8,7 +8,7 @@ use super::{Engine, other_waits::OtherWait};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
-        format::{Action, Condition, holds::next_attempt},
+        format::{Action, Condition, next_attempt},
         function::StuckReason,
     },
     store::Lane,

@@ -6,6 +6,7 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
+use serde_json::Value;
 
 use super::{Engine, work::Assignment};
 use crate::saga::{
@@ -23,6 +24,12 @@ pub(crate) struct Done {
     pub(crate) was_cancelled: bool,
     /// That of a failed local step, which a hold needs again.
     pub(crate) closure: Option<StepClosure>,
+}
+
+impl Done {
+    pub(crate) const fn succeeded(effect: Effect, result: Value) -> Self {
+        Self { effect, outcome: Ok(result), was_sent: true, was_cancelled: false, closure: None }
+    }
 }
 
 /// Why an effect is between two attempts.

@@ -22,8 +22,7 @@ use crate::{
         },
         function::{
             Relay, Saga, SagaFunction, Shapes, Shared, State, StepClosure, StuckReason, Told, Turn,
-            UndoClosure,
-            comparison::{match_turns, number_equal_steps},
+            UndoClosure, match_turns, number_equal_steps,
         },
     },
 };

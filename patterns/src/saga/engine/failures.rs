@@ -1,17 +1,17 @@
 //! Counts the failed attempts of a saga, and decides whether it is marked as failing.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{collections::BTreeMap, mem};
 
 use chrono::{DateTime, Utc};
-use postrider_core::Env;
 
+use super::pending::Terms;
 use crate::{
     error::HandlerError,
     saga::format::{
-        Effect, FailedAttempts, FailureRecord, Progress, SagaInfo, SagaStatus,
-        failing::{CHECK_ATTEMPTS_AFTER, is_indispensable},
+        CHECK_ATTEMPTS_AFTER, Effect, FailedAttempts, FailureRecord, Progress, SagaInfo,
+        SagaStatus, is_indispensable,
     },
-    store::{Changes, ItemChange, Lane, kinds::FAILING_SAGA},
+    store::{Changes, ItemChange, kinds::FAILING_SAGA},
 };
 
 /// The failed attempts of an active saga.
@@ -72,15 +72,13 @@ impl Failures {
         !self.unstored.is_empty() || self.needed_mark(status, progress) != self.mark.as_ref()
     }
 
-    /// `retention` is the time for which finished sagas are kept.
     pub(crate) fn changes(
         &self,
         info: &SagaInfo,
         progress: &Progress,
-        lane: Lane,
-        retention: Duration,
-        env: &Env,
+        terms: &Terms<'_>,
     ) -> Changes {
+        let Terms { env, retention, .. } = *terms;
         let mut changes = Changes::new();
         for attempts in self.unstored.iter().filter_map(|effect| self.attempts.get(effect)) {
             let due = env.timestamp_after(retention.min(CHECK_ATTEMPTS_AFTER));
@@ -88,7 +86,9 @@ impl Failures {
         }
         match self.needed_mark(info.status, progress) {
             mark if mark == self.mark.as_ref() => changes,
-            Some(attempts) => changes.item(FailureRecord::of(info, attempts).mark(lane, env)),
+            Some(attempts) => {
+                changes.item(FailureRecord::of(info, attempts).mark(terms.lane(info), env))
+            }
             None => changes.item(ItemChange::delete(FAILING_SAGA, &info.id)),
         }
     }

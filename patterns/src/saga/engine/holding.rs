@@ -7,17 +7,19 @@ use std::{collections::BTreeSet, mem, time::Duration};
 
 use chrono::{DateTime, Utc};
 
-use super::{Engine, custody::Custody, step_records::StepRecords};
+use super::{
+    Engine,
+    custody::Custody,
+    step_records::{Sending, StepRecords},
+};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
         format::{
-            Action, Cause, Effect, End, Hold, Input, JournalEntry, Outcome, Progress, SagaInfo,
-            StepId,
-            holds::{is_answer, is_recorded},
-            storage::{LEVELS_IN_STATE, storable},
+            Action, Cause, Effect, End, Hold, Input, JournalEntry, LEVELS_IN_STATE, Outcome,
+            Progress, SagaInfo, StepId, is_answer, is_recorded, storable,
         },
-        function::{State, StuckReason, step::MAX_HOLD_TIME},
+        function::{MAX_HOLD_TIME, State, StuckReason},
     },
 };
 
@@ -36,7 +38,7 @@ pub(super) fn check_holds(
     };
     let has_succeeded = |step| match info.result_of(step) {
         Some(Input::Ended(_, end)) => end.outcome.is_ok(),
-        answer => answer.is_some() || steps.result(step).is_some_and(|end| end.outcome.is_ok()),
+        answer => answer.is_some() || steps.get(step).result.iter().any(|end| end.outcome.is_ok()),
     };
     if let Cause::Replied(step, Err(error)) = &entry.cause
         && error.code() == codes::UNDECODABLE
@@ -89,10 +91,8 @@ impl Engine {
         declared: Option<DateTime<Utc>>,
         now: DateTime<Utc>,
     ) -> Option<&mut Hold> {
-        if is_answer(error)
-            || !self.progress().is_running(step)
-            || self.progress().is_after_pivot(step)
-        {
+        let progress = self.progress();
+        if is_answer(error) || !progress.is_running(step) || progress.is_after_pivot(step) {
             return None;
         }
         let earlier = self.info.holds.steps.get(&step);
@@ -158,8 +158,8 @@ impl Engine {
         for (step, hold) in self.info.holds.steps.iter_mut().filter(is_due) {
             hold.next = None;
             // The commit before the attempt records that, in case of a crash.
-            if mem::take(&mut hold.is_unsent) {
-                self.steps.begin_held_attempt(*step);
+            if mem::take(&mut hold.is_unsent) && self.steps.is_unsent(*step) {
+                self.steps.get_mut(*step).sending = Sending::InThisAttempt;
             }
             due.push(*step);
         }
@@ -181,7 +181,7 @@ impl Engine {
             && matches!(self.step(step).request.action, Action::Call(_) | Action::Run(_))
         {
             let outcome = outcome.clone().map_err(HandlerError::within_limit);
-            self.steps.set_result(step, End::settled(outcome, now));
+            self.steps.get_mut(step).result = Some(End::settled(outcome, now));
         }
         if self.info.is_paused() {
             self.keep_results();
@@ -190,7 +190,7 @@ impl Engine {
 
     /// Moves the remembered results into the state, so that their steps are not repeated.
     fn keep_results(&mut self) {
-        for (step, end) in self.steps.take_results() {
+        for (step, end) in self.steps.take_results(self.execution.progress()) {
             let fits = end.outcome.iter().all(|it| storable(it.clone(), LEVELS_IN_STATE).is_ok());
             if fits && self.info.result_of(step).is_none() {
                 self.info.keep_input(Input::Ended(step, Box::new(end)));

@@ -9,7 +9,7 @@ use crate::{
     error::ErrorClass,
     saga::format::{
         Action, Cause, End, Input, JournalEntry, Progress, SagaInfo, SagaStatus, StepAddress,
-        StepId, patches::UNSETTLED,
+        StepId, UNSETTLED,
     },
 };
 

@@ -17,10 +17,10 @@ mod execution;
 mod failures;
 mod holding;
 mod inputs;
-pub(super) mod judge;
+mod judge;
 mod linked;
-pub(super) mod next;
-pub(super) mod other_waits;
+mod next;
+mod other_waits;
 mod pending;
 mod races;
 mod restore;
@@ -45,10 +45,12 @@ pub(crate) use self::{
     custody::Room,
     effects::{AttemptWait, AttemptWaits, Done},
     failures::Failures,
-    judge::{Command, Ruling},
-    next::{Need, Run, Surroundings},
+    judge::{Command, Ruling, can_be_undone, judge},
+    next::{MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings},
+    other_waits::has_timer,
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
+    restore::Resumed,
     work::{Assignment, MarkKeys, Policy, Withdrawn, Work},
 };
 use crate::{

@@ -29,9 +29,8 @@ use uuid::Uuid;
 use super::{Engine, custody::Custody};
 use crate::{
     saga::format::{
-        JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId, StepProgress, Trace,
-        lanes::function_lane,
-        storage::{FINISHED, UNFINISHED, encode},
+        FINISHED, JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId, StepProgress, Trace,
+        UNFINISHED, encode, function_lane,
     },
     store::{Changes, Expected, ItemChange, Lane, Tenant},
 };
@@ -68,6 +67,12 @@ pub(crate) struct Terms<'a> {
     pub(crate) encoder: &'a dyn Encoder,
 }
 
+impl Terms<'_> {
+    pub(crate) fn lane(&self, info: &SagaInfo) -> Lane {
+        Lane::new(self.tenant.clone(), function_lane(&info.name))
+    }
+}
+
 /// Turns what a saga sends into messages for the outbox.
 pub(crate) trait Encoder {
     /// Submits a task under this ID, or publishes an event.
@@ -94,21 +99,18 @@ impl Engine {
     pub(crate) fn changes(&self, terms: &Terms<'_>) -> Result<Changes> {
         let Self { info, pending, failures, .. } = self;
         let now = terms.env.timestamp();
-        let lane = || Lane::new(terms.tenant.clone(), function_lane(&info.name));
         let mut changes = Changes::new();
         for (number, entry) in (self.stored_entries + 1..).zip(&pending.entries) {
             changes = changes.append(info.journal(), number, encode(entry));
         }
         if self.is_state_changed() {
-            changes = self.with_state(changes, lane(), terms);
+            changes = self.with_state(changes, terms);
         }
         if self.stored_entries == 0 && !info.status.is_final() {
             changes.items.extend(Trace::current(info).map(|trace| trace.change(&info.id, now)));
         }
         if failures.has_changes(info.status, self.progress()) {
-            let attempts =
-                failures.changes(info, self.progress(), lane(), terms.retention, terms.env);
-            changes = changes.and(attempts);
+            changes = changes.and(failures.changes(info, self.progress(), terms));
         }
         changes.items.extend(pending.receipts.iter().map(|(id, receipt)| receipt.put(*id, now)));
         changes.items.extend(self.new_cancellations().map(|step| self.cancellation(step)));
@@ -122,8 +124,9 @@ impl Engine {
         Ok(changes.for_tenant(terms.tenant))
     }
 
-    fn with_state(&self, changes: Changes, lane: Lane, terms: &Terms<'_>) -> Changes {
+    fn with_state(&self, changes: Changes, terms: &Terms<'_>) -> Changes {
         let id = &self.info.id;
+        let lane = terms.lane(&self.info);
         let version = self.stored_version();
         let expected = version.map_or(Expected::Absent, Expected::Version);
         if self.info.status.is_final() {
@@ -133,17 +136,12 @@ impl Engine {
             return changes.item(finished.due_at(terms.env.timestamp_after(terms.retention)));
         }
         let item = ItemChange::put(UNFINISHED, id, self.info.encode()).expect(expected);
+        let item = ItemChange { due: self.custody.due(), ..item.in_lane(lane) };
+        let leased_until = terms.env.timestamp_after(terms.lease);
         changes.item(match &self.custody {
-            Custody::Owned => item
-                .in_lane(lane)
-                .owned_by(terms.owner)
-                .due_at(terms.env.timestamp_after(terms.lease)),
-            Custody::Released { .. } | Custody::Reload { .. } => {
-                ItemChange { due: self.custody.due(), ..item.in_lane(lane) }
-            }
-            Custody::Parked(parked) => {
-                ItemChange { due: self.custody.due(), ..item.in_lane(parked.clone()) }
-            }
+            Custody::Owned => item.owned_by(terms.owner).due_at(leased_until),
+            Custody::Released { .. } | Custody::Reload { .. } => item,
+            Custody::Parked(lane) => item.in_lane(lane.clone()),
         })
     }
 
@@ -163,7 +161,7 @@ impl Engine {
         self.progress()
             .recalls()
             .into_iter()
-            .filter(|step| !self.steps.is_cancellation_stored(*step))
+            .filter(|step| !self.steps.get(*step).is_cancellation_stored)
     }
 
     /// Returns the changes of the status that others must learn about.
@@ -201,6 +199,7 @@ impl Engine {
 
     fn clear_pending(&mut self) {
         self.pending = Pending::default();
-        self.steps.set_stored_cancellations(self.execution.progress().recalls());
+        let progress = self.execution.progress();
+        self.steps.set_stored(progress, progress.recalls());
     }
 }

@@ -13,12 +13,15 @@ use super::{
     failures::Failures,
     next::{Phase, STORE_RETRIES},
     pending::Pending,
-    step_records::StepRecords,
+    step_records::{Sending, StepRecords},
 };
 use crate::saga::{
-    format::{JournalEntry, SagaInfo, failing::is_indispensable},
+    format::{JournalEntry, SagaInfo, is_indispensable},
     function::{SagaFunction, StuckReason},
 };
+
+/// A restored saga, and the name of a patch if it is stuck because its function does not know that.
+pub(crate) type Resumed = (Engine, Option<String>);
 
 impl Engine {
     /// Creates a saga, and runs its first turn. `check` refuses an entry. The error is the reason not to start.
@@ -47,7 +50,6 @@ impl Engine {
     }
 
     /// Restores a saga from the store. If this is not possible, the saga [needs a reload](Custody::needs_reload).
-    /// Also returns the name of a patch, if the reason is that the function does not know it.
     pub(crate) fn resume(
         stored: SagaInfo,
         version: u64,
@@ -55,7 +57,7 @@ impl Engine {
         journal: &[JournalEntry],
         hold_time: Duration,
         now: DateTime<Utc>,
-    ) -> (Self, Option<String>) {
+    ) -> Resumed {
         let (id, input) = (&stored.id, stored.start_input.clone().filter(|_| journal.is_empty()));
         let (execution, problem) = match (function, input) {
             (None, _) => (Execution::without_function(id, journal), Some(None)),
@@ -77,9 +79,9 @@ impl Engine {
             || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
         // An earlier release may have ignored the cancellation of an unsettled step, so that is sent again.
         let cancelled = progress.recalls().into_iter().filter(|step| !progress.is_unsettled(*step));
-        saga.steps.set_stored_cancellations(cancelled);
+        saga.steps.set_stored(progress, cancelled.collect());
         let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);
-        unsent.for_each(|(step, _)| saga.steps.set_unsent(*step));
+        unsent.for_each(|(step, _)| saga.steps.get_mut(*step).sending = Sending::Never);
         for input in saga.info.take_inputs() {
             saga.receive(input, now);
         }

@@ -9,7 +9,7 @@ use super::{Engine, judge::can_be_undone, pending::Terms};
 use crate::{
     saga::format::{
         Action, Cause, End, InboxMessage, Receipt, Route, SagaInfo, StepId, StepProgress,
-        StepStatus, Wait, Watch, inbox, inputs::id_taken, unstarted,
+        StepStatus, Wait, Watch, id_taken, inbox, unstarted,
     },
     store::{Changes, Expected, ItemChange},
     work_queue::step_task,

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::saga::format::{Cause, End, JournalEntry, Progress, StepId};
+use crate::saga::format::{End, Progress, StepId};
 
 /// Whether a service may have received a step. If none has, nothing has to be undone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Sending {
+pub(super) enum Sending {
     /// Only the first attempt of a step that this instance has started can prove otherwise.
     #[default]
     Possible,
@@ -16,109 +16,72 @@ enum Sending {
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct StepRecord {
-    sending: Sending,
+pub(super) struct StepRecord {
+    pub(crate) sending: Sending,
     /// That of a call or a local step, until the function receives it. Only a saga that can be held or is paused keeps it.
-    result: Option<End>,
-    is_cancellation_stored: bool,
+    pub(crate) result: Option<End>,
+    pub(super) is_cancellation_stored: bool,
 }
 
-/// Most steps have the default record, which is not kept.
 #[derive(Debug, Default)]
 pub(super) struct StepRecords {
+    /// A missing record is the default. Each commit removes those that have become it again.
     records: BTreeMap<StepId, StepRecord>,
     /// An earlier owner may have sent the steps before this one.
     first_own: StepId,
 }
 
 impl StepRecords {
-    fn change<T>(&mut self, step: StepId, change: impl FnOnce(&mut StepRecord) -> T) -> T {
-        let mut record = self.records.remove(&step).unwrap_or_default();
-        let output = change(&mut record);
-        if record != StepRecord::default() {
-            self.records.insert(step, record);
-        }
-        output
-    }
-
-    fn change_all(&mut self, mut change: impl FnMut(StepId, &mut StepRecord)) {
-        self.records.retain(|step, record| {
-            change(*step, record);
-            *record != StepRecord::default()
-        });
-    }
-
     /// Notes that another instance may have sent all steps so far.
     pub(super) fn share_steps(&mut self, progress: &Progress) {
         self.first_own = progress.steps.len();
-        self.change_all(|_, record| record.sending = Sending::Possible);
+        self.records.values_mut().for_each(|record| record.sending = Sending::Possible);
     }
 
     pub(crate) const fn is_own(&self, step: StepId) -> bool {
         step >= self.first_own
     }
 
+    pub(crate) fn get(&self, step: StepId) -> &StepRecord {
+        const DEFAULT: &StepRecord =
+            &StepRecord { sending: Sending::Possible, result: None, is_cancellation_stored: false };
+        self.records.get(&step).unwrap_or(DEFAULT)
+    }
+
+    pub(crate) fn get_mut(&mut self, step: StepId) -> &mut StepRecord {
+        self.records.entry(step).or_default()
+    }
+
     pub(crate) fn is_unsent(&self, step: StepId) -> bool {
-        self.records.get(&step).is_some_and(|record| record.sending == Sending::Never)
-    }
-
-    pub(super) fn set_unsent(&mut self, step: StepId) {
-        self.change(step, |record| record.sending = Sending::Never);
-    }
-
-    pub(super) fn begin_held_attempt(&mut self, step: StepId) {
-        if self.is_unsent(step) {
-            self.change(step, |record| record.sending = Sending::InThisAttempt);
-        }
+        self.get(step).sending == Sending::Never
     }
 
     pub(super) fn end_attempts(&mut self, step: StepId, is_held: bool, was_sent: bool) {
         let is_own = self.is_own(step);
-        self.change(step, |record| {
-            record.sending = match record.sending {
-                Sending::Never => Sending::Never,
-                Sending::InThisAttempt if !was_sent && (is_held || is_own) => Sending::Never,
-                Sending::Possible if !was_sent && !is_held && is_own => Sending::Never,
-                Sending::InThisAttempt | Sending::Possible => Sending::Possible,
-            };
+        let sending = match self.get(step).sending {
+            Sending::Never => Sending::Never,
+            Sending::InThisAttempt if !was_sent && (is_held || is_own) => Sending::Never,
+            Sending::Possible if !was_sent && !is_held && is_own => Sending::Never,
+            Sending::InThisAttempt => Sending::Possible,
+            Sending::Possible => return,
+        };
+        self.get_mut(step).sending = sending;
+    }
+
+    /// Returns the kept results of the steps that are still running, and drops the others.
+    pub(super) fn take_results(&mut self, progress: &Progress) -> Vec<(StepId, End)> {
+        let results =
+            self.records.iter_mut().filter_map(|(step, it)| Some((*step, it.result.take()?)));
+        results.filter(|(step, _)| progress.is_running(*step)).collect()
+    }
+
+    /// Notes that the cancellations of exactly these steps are stored, and drops what is no longer needed.
+    pub(super) fn set_stored(&mut self, progress: &Progress, cancelled: Vec<StepId>) {
+        self.records.retain(|step, record| {
+            record.is_cancellation_stored = false;
+            record.result.take_if(|_| !progress.is_running(*step));
+            *record != StepRecord::default()
         });
-    }
-
-    pub(crate) fn result(&self, step: StepId) -> Option<&End> {
-        self.records.get(&step)?.result.as_ref()
-    }
-
-    pub(super) fn set_result(&mut self, step: StepId, result: End) {
-        self.change(step, |record| record.result = Some(result));
-    }
-
-    pub(super) fn take_results(&mut self) -> Vec<(StepId, End)> {
-        let mut results = Vec::new();
-        self.change_all(|step, record| results.extend(record.result.take().map(|end| (step, end))));
-        results
-    }
-
-    /// Drops the results of the steps that an entry has ended.
-    pub(super) fn drop_results(&mut self, entry: &JournalEntry) {
-        if entry.end.is_some() {
-            return self.change_all(|_, record| record.result = None);
-        }
-        let replied = if let Cause::Replied(step, _) = &entry.cause { Some(step) } else { None };
-        for step in entry.dropped.iter().chain(replied) {
-            self.change(*step, |record| record.result = None);
-        }
-    }
-
-    pub(super) fn is_cancellation_stored(&self, step: StepId) -> bool {
-        self.records.get(&step).is_some_and(|record| record.is_cancellation_stored)
-    }
-
-    /// Notes that the cancellations of exactly these steps are stored.
-    pub(super) fn set_stored_cancellations(&mut self, steps: impl IntoIterator<Item = StepId>) {
-        self.records.values_mut().for_each(|record| record.is_cancellation_stored = false);
-        for step in steps {
-            self.records.entry(step).or_default().is_cancellation_stored = true;
-        }
-        self.change_all(|_, _| {});
+        cancelled.into_iter().for_each(|step| self.get_mut(step).is_cancellation_stored = true);
     }
 }

@@ -112,7 +112,6 @@ impl Engine {
             self.pass_on_events();
         }
         self.info.start_input = None;
-        self.steps.drop_results(&entry);
         self.end_holds();
         self.tell(entry.end.is_some());
         self.info.update(self.execution.progress(), entry.at);

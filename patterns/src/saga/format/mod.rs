@@ -18,15 +18,15 @@ mod failed_attempts;
 pub(super) mod failing;
 pub(super) mod holds;
 pub(super) mod inbox;
-pub(super) mod info;
-pub(super) mod inputs;
-pub(super) mod journal;
-pub(super) mod lanes;
+mod info;
+mod inputs;
+mod journal;
+mod lanes;
 pub(super) mod patches;
-pub(super) mod payload;
+mod payload;
 mod progress;
 mod reply_address;
-pub(super) mod shape;
+mod shape;
 pub(super) mod status_events;
 mod step_state;
 pub(super) mod storage;
@@ -36,16 +36,24 @@ pub(super) mod unstarted;
 pub(crate) use self::{
     condition::Condition,
     encoded::Encoded,
-    failing::FailureRecord,
-    holds::Hold,
+    failing::{CHECK_ATTEMPTS_AFTER, FailureRecord, is_indispensable, read_attempts},
+    holds::{Hold, is_answer, is_recorded, next_attempt},
     inbox::{InboxMessage, KeptEvent, Receipt, SignalMessage, Wait, Watch},
-    inputs::{End, Input, Seen, StepAddress},
-    journal::{Addressee, CommandParams, Method},
-    lanes::Lanes,
-    patches::Patches,
-    payload::Route,
+    info::MAX_SIGNALS,
+    inputs::{End, Input, Seen, StepAddress, id_taken},
+    journal::{Addressee, CommandParams, Method, NUMBER_MARK, whole_millis},
+    lanes::{
+        Lanes, check_tenant, function_lane, function_of, is_parked, parked, patch_lane,
+        patched_function, unparked,
+    },
+    patches::{Patches, UNSETTLED},
+    payload::{Route, first_name},
     reply_address::ReplyAddress,
-    shape::{Match, Shape},
+    shape::{Match, Shape, fingerprint, hash},
+    storage::{
+        FINISHED, LEVELS_IN_JOURNAL, LEVELS_IN_STATE, MAX_ID_BYTES, PAGE, UNFINISHED, commit,
+        decode, encode, journal_name, read_journal, storable,
+    },
     trace::Trace,
 };
 pub use self::{

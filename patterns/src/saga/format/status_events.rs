@@ -58,37 +58,22 @@ pub struct SagaStuck {
     pub problem: String,
 }
 
-impl Event for SagaStarted {
-    const TYPE: &'static str = "saga.started";
+macro_rules! keyed_by_saga {
+    ($event:ty, $name:literal) => {
+        impl Event for $event {
+            const TYPE: &'static str = $name;
 
-    fn aggregate_id(&self) -> Option<Cow<'_, str>> {
-        Some(Cow::Borrowed(&self.saga_id))
-    }
+            fn aggregate_id(&self) -> Option<Cow<'_, str>> {
+                Some(Cow::Borrowed(&self.saga_id))
+            }
+        }
+    };
 }
 
-impl Event for SagaCompleted {
-    const TYPE: &'static str = "saga.completed";
-
-    fn aggregate_id(&self) -> Option<Cow<'_, str>> {
-        Some(Cow::Borrowed(&self.saga_id))
-    }
-}
-
-impl Event for SagaCompensated {
-    const TYPE: &'static str = "saga.compensated";
-
-    fn aggregate_id(&self) -> Option<Cow<'_, str>> {
-        Some(Cow::Borrowed(&self.saga_id))
-    }
-}
-
-impl Event for SagaStuck {
-    const TYPE: &'static str = "saga.stuck";
-
-    fn aggregate_id(&self) -> Option<Cow<'_, str>> {
-        Some(Cow::Borrowed(&self.saga_id))
-    }
-}
+keyed_by_saga!(SagaStarted, "saga.started");
+keyed_by_saga!(SagaCompleted, "saga.completed");
+keyed_by_saga!(SagaCompensated, "saga.compensated");
+keyed_by_saga!(SagaStuck, "saga.stuck");
 
 /// Publishes the event of a new status.
 pub(crate) fn publish(bus: &EventBus, status: SagaStatus, info: &SagaInfo) -> Result<Changes> {

@@ -3,9 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::saga::format::{
-    Action, JournalEntry, Match, Shape, StepRequest,
-    journal::NUMBER_MARK,
-    shape::{fingerprint, hash},
+    Action, JournalEntry, Match, NUMBER_MARK, Shape, StepRequest, fingerprint, hash,
 };
 
 /// The shapes of the values in a turn that has just run.

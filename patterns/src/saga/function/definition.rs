@@ -1,9 +1,10 @@
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use futures_util::future::BoxFuture;
+use postrider_core::sync::lock;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
@@ -28,7 +29,7 @@ impl UndoClosure {
     }
 
     pub(crate) fn into_closure(self) -> StepClosure {
-        Box::new(move |key| self.0.lock().unwrap_or_else(PoisonError::into_inner)(key))
+        Box::new(move |key| lock(&self.0)(key))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     error::HandlerError,
     message::derived_id,
     rpc::Request,
-    saga::format::{Action, Call, CommandParams, Method, journal::whole_millis},
+    saga::format::{Action, Call, CommandParams, Method, whole_millis},
 };
 
 /// The handle of a saga function, which creates its steps.

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     error::HandlerError,
     pubsub::Event,
-    saga::format::{Action, Payload, Route, payload::first_name},
+    saga::format::{Action, Payload, Route, first_name},
     work_queue::SubmitOptions,
 };
 

@@ -1,17 +1,17 @@
 //! What a saga function sees: its handle, its steps, and the state that they share with its execution.
 
 mod attempt;
-pub(super) mod comparison;
-pub(super) mod definition;
+mod comparison;
+mod definition;
 mod forward;
 mod handle;
 mod linked;
 mod signalling;
 mod signals;
 mod state;
-pub(super) mod step;
+mod step;
 mod stuck;
-pub(super) mod typed;
+mod typed;
 mod typed_handle;
 mod waker;
 
@@ -27,8 +27,10 @@ pub use self::{
     typed_handle::SagaOf,
 };
 pub(crate) use self::{
-    comparison::Shapes,
-    definition::UndoClosure,
+    comparison::{Shapes, match_turns, number_equal_steps},
+    definition::{UndoClosure, encode_step_result},
     state::{Shared, State, Told, Turn},
+    step::MAX_HOLD_TIME,
+    typed::assert_signal,
     waker::Relay,
 };

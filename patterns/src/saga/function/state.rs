@@ -3,7 +3,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::Waker,
@@ -11,6 +11,7 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
+use postrider_core::sync::lock;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::saga::format::{
     Action, Cause, Effect, JournalEntry, Outcome, Patches, Route, Shape, StepId, StepRequest,
-    journal::whole_millis,
+    whole_millis,
 };
 
 /// The maximum number of wakers called at once. Each woken step is polled, but only one of them receives its result.
@@ -57,7 +58,7 @@ impl Shared {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Wakes steps that can receive a result, unless a step has received one in this turn.

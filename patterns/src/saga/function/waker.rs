@@ -1,12 +1,13 @@
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::Wake,
     thread::{self, ThreadId},
 };
 
+use postrider_core::sync::lock;
 use tokio::sync::Notify;
 
 /// The waker of a saga function. It distinguishes wake-ups within a turn from those by other tasks and threads.
@@ -27,12 +28,12 @@ impl SagaWaker {
     }
 
     fn set_turn_thread(&self, thread: Option<ThreadId>) {
-        *self.turn_thread.lock().unwrap_or_else(PoisonError::into_inner) = thread;
+        *lock(&self.turn_thread) = thread;
     }
 
     /// Whether the current thread runs a turn of this saga.
     pub(super) fn is_in_turn(&self) -> bool {
-        let thread = *self.turn_thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread = *lock(&self.turn_thread);
         thread == Some(thread::current().id())
     }
 

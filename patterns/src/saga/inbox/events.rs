@@ -9,8 +9,8 @@ use super::{Arrival, InboxDelivery, Job, run};
 use crate::{
     message::format_time,
     saga::format::{
-        Effect, FailedAttempts, FailureRecord, SagaInfo, Seen, Wait, failing::read_attempts, inbox,
-        storage::UNFINISHED,
+        Effect, FailedAttempts, FailureRecord, SagaInfo, Seen, UNFINISHED, Wait, inbox,
+        read_attempts,
     },
     store::{Changes, Item},
 };

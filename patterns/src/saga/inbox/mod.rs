@@ -18,19 +18,16 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
+    background::repeat_on_conflict,
     saga::{
         client::SagaClient,
-        engine::{
-            Awaited, Command, Ruling,
-            judge::{can_be_undone, judge},
-        },
+        engine::{Awaited, Command, Ruling, can_be_undone, judge},
         format::{
-            End, InboxMessage, Input, Outcome, SagaInfo, SagaStatus, StepAddress, inbox,
-            inputs::id_taken,
-            storage::{FINISHED, UNFINISHED},
+            End, FINISHED, InboxMessage, Input, Outcome, SagaInfo, SagaStatus, StepAddress,
+            UNFINISHED, id_taken, inbox,
         },
     },
-    store::{BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, kinds::SAGA_MAIL},
+    store::{BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Scan, kinds::SAGA_MAIL},
     work_queue::{Tasks, step_task},
 };
 
@@ -137,16 +134,10 @@ impl InboxDelivery {
         let children = awaited.children.then(|| inbox::end_prefix(run_id));
         let tasks = awaited.tasks.then(|| step_task::notice_prefix(run_id));
         for prefix in children.into_iter().chain(tasks) {
-            let mut query = ItemQuery::new(SAGA_MAIL, ROUND).with_prefix(prefix);
-            loop {
-                let page = self.client.store.items(&query).await?;
-                let next = page.get(ROUND - 1).map(|last| last.key.clone());
-                self.deliver_all(
-                    page.into_iter().map(|it| Box::pin(self.end(it)) as Job<'_>).collect(),
-                )
-                .await?;
-                let Some(next) = next else { break };
-                query.after = next;
+            let mut pages = Scan::new(ItemQuery::new(SAGA_MAIL, ROUND).with_prefix(prefix), ROUND);
+            while let Some(page) = pages.next(&*self.client.store).await? {
+                let ends = page.into_iter().map(|item| Box::pin(self.end(item)) as Job<'_>);
+                self.deliver_all(ends.collect()).await?;
             }
         }
         let events =
@@ -256,17 +247,9 @@ impl InboxDelivery {
         child: String,
         by: StepAddress,
     ) -> Result<Vec<Arrival>> {
-        loop {
-            match self.try_cancel_child(&message, &child, &by).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                ended => {
-                    let arrival = |outcome| {
-                        Arrival::new(by, End::settled(outcome, self.client.now()), message)
-                    };
-                    return Ok(ended?.map(arrival).into_iter().collect());
-                }
-            }
-        }
+        let outcome = repeat_on_conflict(|| self.try_cancel_child(&message, &child, &by)).await?;
+        let end = outcome.map(|outcome| End::settled(outcome, self.client.now()));
+        Ok(end.map(|end| Arrival::new(by, end, message)).into_iter().collect())
     }
 
     /// Returns the outcome of the child if it has nothing to undo.
@@ -292,12 +275,8 @@ impl InboxDelivery {
         }
         let Some(item) = store.item(FINISHED, child).await? else {
             // Unless another instance has just reopened it.
-            store
-                .commit(
-                    Changes::new()
-                        .item(ItemChange::delete(UNFINISHED, child).expect(Expected::Absent)),
-                )
-                .await?;
+            let absent = ItemChange::delete(UNFINISHED, child).expect(Expected::Absent);
+            store.commit(Changes::new().item(absent)).await?;
             tracing::error!(child = %Escaped(&child), "child not undone; an earlier release has deleted it");
             return Ok(Some(Ok(Value::Null)));
         };

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use postrider_core::{ErrorKind, Result};
+use postrider_core::Result;
 
 use super::{Arrival, InboxDelivery};
 use crate::{
+    background::repeat_on_conflict,
     codec::{AnyEncoding, FiniteJson},
     error::{ErrorClass, HandlerError, codes},
     saga::format::{
-        End, InboxMessage, Outcome, StepAddress, Watch, inbox,
-        storage::{LEVELS_IN_STATE, storable},
+        End, InboxMessage, LEVELS_IN_STATE, Outcome, StepAddress, Watch, inbox, storable,
     },
     store::{Changes, Item, Restore, kinds::SAGA_MAIL},
     work_queue::{StoredStatus, TaskError, TaskInfo, step_task},
@@ -53,10 +53,8 @@ impl InboxDelivery {
             Some(task) => task.finished_at.map(|at| End::settled(outcome_of(task), at)),
             None => {
                 let why = "the record of the task was deleted before the saga has read its result";
-                Some(End::settled(
-                    Err(HandlerError::not_found(why).with_code(codes::TASK_NOT_STORED)),
-                    now,
-                ))
+                let error = HandlerError::not_found(why).with_code(codes::TASK_NOT_STORED);
+                Some(End::settled(Err(error), now))
             }
         };
         let held_until = match &task {
@@ -86,16 +84,11 @@ impl InboxDelivery {
     }
 
     async fn withdraw(&self, id: &str) -> Result<()> {
-        loop {
+        repeat_on_conflict(|| async {
             let changes = self.tasks.withdrawal(id).await?;
-            if changes.is_empty() {
-                return Ok(());
-            }
-            match self.client.store.commit(changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => return committed,
-            }
-        }
+            if changes.is_empty() { Ok(()) } else { self.client.store.commit(changes).await }
+        })
+        .await
     }
 }
 

@@ -8,7 +8,7 @@ use super::{instance::Instance, step_commits};
 use crate::{
     saga::{
         client::SagaClient,
-        format::{failing, storage::FINISHED, trace},
+        format::{FINISHED, failing, trace},
     },
     store::{
         Duty,

@@ -22,8 +22,7 @@ use crate::{
     saga::{
         engine::{Engine, Trigger},
         format::{
-            Action, End, InboxMessage, SagaInfo, StepAddress, inbox,
-            storage::{UNFINISHED, commit, decode},
+            Action, End, InboxMessage, SagaInfo, StepAddress, UNFINISHED, commit, decode, inbox,
         },
     },
     store::{Changes, Item, kinds::SAGA_MAIL},
@@ -72,15 +71,11 @@ struct Claimed {
 impl Family {
     /// Waits until the child has passed on its end. Cancellation safe.
     pub(super) async fn end_of_child(&mut self) -> LastChanges {
-        let received = match &mut self.child {
-            Some(child) => child.await.ok(),
-            None => None,
-        };
+        let Some(child) = &mut self.child else { return pending().await };
+        let received = child.await;
         self.child = None;
-        match received {
-            Some(last) => last,
-            None => pending().await,
-        }
+        let Ok(last) = received else { return pending().await };
+        last
     }
 
     /// Gives a saga the end of its child, and adds the child's changes to its next commit. Returns false if the saga cannot
@@ -203,14 +198,7 @@ impl Instance {
         let Ok(info) = SagaInfo::from_item(&claimed.item) else {
             return self.spawn(claimed.slot, None);
         };
-        let (saga, _) = Engine::resume(
-            info.clone(),
-            claimed.item.version,
-            self.functions.get(&info.name),
-            &[],
-            self.options.hold_time,
-            self.env.timestamp(),
-        );
+        let (saga, _) = self.resume(info, claimed.item.version, &[]);
         let mut family = Family::default();
         if parent.ancestors < MAX_ANCESTORS {
             let (sender, receiver) = oneshot::channel();

@@ -1,12 +1,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::FutureExt;
-use postrider_core::{Env, ErrorKind, Result, Transport};
+use postrider_core::{Env, ErrorKind, Result, Transport, sync::lock};
 use serde_json::Value;
 use tokio::{
     sync::{Notify, OnceCell},
@@ -19,8 +19,7 @@ use super::{
     family::Family,
     intake::Intake,
     sagas::Options,
-    samples::Samples,
-    slots::{Slot, Slots},
+    slots::{Samples, Slot, Slots},
     steps::StepRunner,
     task,
     verify::log_warning,
@@ -33,8 +32,8 @@ use crate::{
         client::{InputKeys, Outcomes},
         engine::{Engine, Room, Trigger},
         format::{
-            JournalEntry, Lanes, SagaInfo, Trace, patches, status_events,
-            storage::{PAGE, UNFINISHED, journal_name, read_journal},
+            JournalEntry, Lanes, PAGE, SagaInfo, Trace, UNFINISHED, journal_name, patches,
+            read_journal, status_events,
         },
         function::SagaFunction,
         inbox::{InboxDelivery, ROUND},
@@ -42,7 +41,7 @@ use crate::{
     },
     store::{
         Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Next,
-        Reporter, Store, kinds::SAGA_MAIL,
+        Reporter, Scan, Store, kinds::SAGA_MAIL,
     },
     work_queue::WorkQueue,
 };
@@ -177,7 +176,7 @@ impl Instance {
         let first_new = saga.new_steps().next().map_or(usize::MAX, |(step, _)| step);
         for step in progress.repeats.iter().rev().take_while(|step| **step >= first_new) {
             let warning = progress.repeat_warning(*step);
-            let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut logged = lock(&self.warnings);
             if logged.len() < MAX_WARNINGS && logged.insert((function.clone(), warning.clone())) {
                 log_warning(function, &warning);
             }
@@ -234,7 +233,7 @@ impl Instance {
         let duty = duty.gathering(&self.has_child, &self.env).with_alarms(&self.alarms);
         // What the last round has seen.
         let seen = Mutex::new((self.lanes.watch(), false));
-        let seen = || seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = || lock(&seen);
         let changed = || async {
             let ((mut lanes, is_full), mut count) = (seen().clone(), self.slots.watch_count());
             tokio::select! {
@@ -327,21 +326,14 @@ impl Instance {
     /// were claimed although the store has reported an error.
     async fn read_items(self: &Arc<Self>) -> Result<()> {
         let mut missing = BTreeSet::<String>::from_iter(self.slots.saga_ids());
-        let mut query = ItemQuery::new(UNFINISHED, PAGE).owned_by(self.owner);
-        loop {
-            let items = self.store.items(&query).await?;
-            let is_last = items.len() < PAGE;
-            if let Some(last) = items.last() {
-                query.after.clone_from(&last.key);
-            }
+        let mut pages = Scan::new(ItemQuery::new(UNFINISHED, PAGE).owned_by(self.owner), PAGE);
+        while let Some(items) = pages.next(&*self.store).await? {
             for item in items {
                 missing.remove(&item.key);
                 self.take_over(&item);
             }
-            if is_last {
-                missing.iter().for_each(|saga_id| self.slots.set_missing(saga_id));
-                return Ok(());
-            }
         }
+        missing.iter().for_each(|saga_id| self.slots.set_missing(saga_id));
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use super::instance::Instance;
 use crate::{
     middleware::Defaults,
     outbox::OutboxStatus,
-    saga::format::{inbox, storage::decode},
+    saga::format::{decode, inbox},
     store::{OutboxQuery, Tenant, kinds::SAGA_RECEIPT},
 };
 

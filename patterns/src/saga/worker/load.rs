@@ -8,12 +8,10 @@ use postrider_core::{ErrorKind, Escaped, Result};
 use super::{instance::Instance, steps::check_waits};
 use crate::{
     saga::{
-        engine::{Engine, Failures, next::STORE_RETRIES},
+        engine::{Engine, Failures, Resumed, STORE_RETRIES},
         format::{
-            FailureRecord, SagaInfo, SagaStatus,
-            failing::read_attempts,
-            lanes::{function_lane, is_parked, parked, patch_lane, unparked},
-            storage::{UNFINISHED, read_journal},
+            FailureRecord, JournalEntry, SagaInfo, SagaStatus, UNFINISHED, function_lane,
+            is_parked, parked, patch_lane, read_attempts, read_journal, unparked,
         },
     },
     store::{Changes, Expected, Item, ItemChange, Lane, StoreFeature, kinds::FAILING_SAGA},
@@ -60,6 +58,18 @@ impl Instance {
         Ok(item.filter(|item| item.owner == Some(self.owner)))
     }
 
+    pub(super) fn resume(&self, info: SagaInfo, version: u64, journal: &[JournalEntry]) -> Resumed {
+        let function = self.functions.get(&info.name);
+        Engine::resume(
+            info,
+            version,
+            function,
+            journal,
+            self.options.hold_time,
+            self.env.timestamp(),
+        )
+    }
+
     async fn read(&self, item: &Item) -> Result<Option<Engine>> {
         let info = SagaInfo::from_item(item)?;
         let (store, id) = (&*self.store, &item.key);
@@ -68,8 +78,7 @@ impl Instance {
             tokio::try_join!(store.lane(UNFINISHED, id), read_journal(store, id, &name))?;
         let (name, was_stuck) = (info.name.clone(), info.status == SagaStatus::Stuck);
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
-        let (mut saga, unknown_patch) =
-            Engine::resume(info, item.version, function, &journal, self.options.hold_time, now);
+        let (mut saga, unknown_patch) = self.resume(info, item.version, &journal);
         // Otherwise its deadline would pass, as if the event had not been published.
         if function.is_some()
             && !saga.is_at_rest()

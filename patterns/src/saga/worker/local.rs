@@ -10,7 +10,7 @@ use super::instance::Instance;
 use crate::{
     saga::{
         client::{LocalInstance, OpenSaga, Outcomes, Start},
-        format::lanes::check_tenant,
+        format::check_tenant,
     },
     store::{Changes, Item, ItemChange, Lane, Store},
 };
@@ -54,12 +54,12 @@ impl LocalInstance for Instance {
         self: Arc<Self>,
         store: &dyn Store,
         open: OpenSaga,
-        change: ItemChange,
         others: Changes,
     ) -> Result<()> {
+        let change = open.change();
         let wakes = open.wakes();
-        let mut item =
-            Item { data: change.data.clone().unwrap_or_default(), due: change.due, ..open.item };
+        let data = change.data.clone().unwrap_or_default();
+        let mut item = Item { data, due: change.due, ..open.item };
         // A stop must wait for the commit, or it could not hand the saga over.
         let _taking = (!self.stop.is_cancelled()).then(|| self.tasks.token());
         let slot = if wakes { self.take(&mut item, &open.lane) } else { None };

@@ -15,7 +15,6 @@ mod requests;
 mod running;
 mod sagas;
 mod sagas_handle;
-mod samples;
 mod sending;
 mod slots;
 mod start;

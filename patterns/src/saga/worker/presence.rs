@@ -11,11 +11,8 @@ use tokio::time::{Instant, sleep};
 use super::instance::Instance;
 use crate::{
     saga::{
-        client::{Attendance, attendance::PROGRAM},
-        format::{
-            lanes::{patched_function, unparked},
-            storage::UNFINISHED,
-        },
+        client::{Attendance, PROGRAM},
+        format::{UNFINISHED, patched_function, unparked},
     },
     store::{
         ABSENT_AFTER, Backlog, Counting, Lane, PRESENCE_INTERVAL, Reporter, StoreFeature, Tenant,

@@ -1,11 +1,11 @@
 use std::{
     mem,
     ops::Deref,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
-use postrider_core::{Error, ErrorKind, Escaped, Result, Transport, watch};
+use postrider_core::{Error, ErrorKind, Escaped, Result, Transport, sync::lock, watch};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -17,8 +17,8 @@ use crate::{
     error::SagaError,
     outbox::{Hold, HoldExtension},
     saga::{
-        client::{SagaClient, Start, waiting::result_of},
-        format::storage::UNFINISHED,
+        client::{SagaClient, Start, result_of},
+        format::UNFINISHED,
     },
     store::{Changes, Store},
 };
@@ -54,10 +54,6 @@ impl RunningSagas {
         Self { client, instance, state, _abort: Arc::new(abort), tasks, hold }
     }
 
-    fn tasks(&self) -> MutexGuard<'_, Vec<Running>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
         let sagas = Gauge {
             queue: "sagas".into(),
@@ -65,7 +61,7 @@ impl RunningSagas {
             state: self.state.subscribe(),
             capacity: None,
         };
-        [sagas].into_iter().chain(self.tasks().iter().map(Running::gauge)).collect()
+        [sagas].into_iter().chain(lock(&self.tasks).iter().map(Running::gauge)).collect()
     }
 
     pub(crate) fn watch(&self) -> SagaWatch {
@@ -175,7 +171,7 @@ impl RunningSagas {
 
     /// Returns the transport from which it consumes requests.
     pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
-        self.tasks().iter().find_map(Running::transport)
+        lock(&self.tasks).iter().find_map(Running::transport)
     }
 
     /// `hurry` ends the deadline early.
@@ -206,7 +202,7 @@ impl RunningSagas {
             );
         }
         // The relay, which publishes the last events, is the first.
-        let running = mem::take(&mut *self.tasks());
+        let running = mem::take(&mut *lock(&self.tasks));
         for task in running.into_iter().rev() {
             task.stop_or(end.saturating_duration_since(env.now()), hurry).await;
         }

@@ -16,7 +16,7 @@ use super::{
     requests,
     running::RunningSagas,
     sagas_handle::{self, SagasHandle},
-    samples::Samples,
+    slots::Samples,
     steps::StepRunner,
     verify::verify,
 };
@@ -30,9 +30,9 @@ use crate::{
     pubsub::{self, Event, EventBus, Subscription},
     rpc::RpcClient,
     saga::{
-        client::{InputKeys, SagaClient, within_step::CLIENT_NAME},
-        format::{Lanes, SagaInfo, lanes::function_of, payload::first_name},
-        function::{Saga, SagaFunction, SagaInput, step::MAX_HOLD_TIME},
+        client::{CLIENT_NAME, InputKeys, SagaClient},
+        format::{Lanes, SagaInfo, first_name, function_of},
+        function::{MAX_HOLD_TIME, Saga, SagaFunction, SagaInput},
         steps::StepSaga,
     },
     store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
@@ -278,19 +278,7 @@ impl Sagas {
     /// - the errors of [`RpcClient::new`] and [`EventBus::new`], and of [`Transport::declare`] if requests are accepted
     pub async fn start(self) -> Result<RunningSagas> {
         self.check()?;
-        let Self {
-            transport,
-            store,
-            functions,
-            options,
-            outbox_grace,
-            shares_relay,
-            started,
-            events,
-            event_queues,
-            keys,
-            ..
-        } = self;
+        let Self { transport, store, functions, options, .. } = self;
         Need::SAGAS.check(&*transport)?;
         if options.accepts_requests {
             Need::SAGA_REQUESTS.check(&*transport)?;
@@ -300,20 +288,20 @@ impl Sagas {
         let client = RpcClient::builder(&json).name(CLIENT_NAME).connect().await?;
         let bus = EventBus::new(&transport).await?;
         let accepts_requests = options.accepts_requests;
-        let (mut tasks, hold) = (Vec::new(), Hold::new(outbox_grace));
+        let (mut tasks, hold) = (Vec::new(), Hold::new(self.outbox_grace));
         let lanes = Lanes::new(Tenant::of(&transport), functions.keys());
         let has_relay = options.publishes_events || accepts_requests;
         // Before the relay, whose hold also covers the messages that are taken over.
         let offer = Offer { has_relay, lease: options.lease, ..offer(&lanes) };
         let membership = Membership::join(&store, Identity::of(&*transport), offer).await;
-        if has_relay && !shares_relay {
+        if has_relay && !self.shares_relay {
             tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
         }
         let env = with_clock_of(&store, transport.env());
         let abort = CancellationToken::new();
         let counters = Arc::new(Counters::new("sagas"));
         let steps =
-            StepRunner::new(client, SagaClient::new(&store).on(&transport), &counters, events);
+            StepRunner::new(client, SagaClient::new(&store).on(&transport), &counters, self.events);
         let instance = Arc::new(Instance {
             store,
             owner: env.new_id(),
@@ -322,7 +310,7 @@ impl Sagas {
             samples: Samples::new(&functions),
             functions,
             options,
-            keys,
+            keys: self.keys,
             steps,
             alarms: Alarms::new(&env),
             env,
@@ -332,7 +320,7 @@ impl Sagas {
             slots: Arc::default(),
             has_child: Notify::new(),
             has_inbox_messages: Notify::new(),
-            intake: Intake::new(event_queues),
+            intake: Intake::new(self.event_queues),
             warnings: Mutex::default(),
             outcomes: Arc::default(),
             tasks: TaskTracker::new(),
@@ -344,7 +332,7 @@ impl Sagas {
             tasks.push(requests::consume(&instance, &transport).await?);
         }
         let running = RunningSagas::new(instance, tasks, hold);
-        sagas_handle::share(started, &running);
+        sagas_handle::share(self.started, &running);
         Ok(running)
     }
 

@@ -1,12 +1,15 @@
+//! The places of the sagas in the memory of an instance.
+
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
-use tokio::sync::watch;
+use postrider_core::sync::lock;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use uuid::Uuid;
 
-use crate::store::Item;
+use crate::{saga::function::SagaFunction, store::Item};
 
 /// The sagas that have a task in this process, or are being started. Each of them has one slot.
 #[derive(Debug, Default)]
@@ -60,13 +63,9 @@ pub(super) enum Update {
 }
 
 impl Slots {
-    fn updates(&self) -> MutexGuard<'_, BTreeMap<String, watch::Sender<Update>>> {
-        self.updates.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns an inactive slot, or `None` if the saga has a slot.
     pub(super) fn reserve(self: &Arc<Self>, saga_id: &str) -> Option<Slot> {
-        let mut updates = self.updates();
+        let mut updates = lock(&self.updates);
         let Entry::Vacant(entry) = updates.entry(saga_id.to_owned()) else { return None };
         let receiver = entry.insert(watch::Sender::default()).subscribe();
         let (slots, saga_id) = (Arc::clone(self), saga_id.to_owned());
@@ -86,7 +85,7 @@ impl Slots {
 
     /// Passes an item to the task of its saga. Returns false if there is none.
     pub(super) fn update(&self, item: &Item) -> bool {
-        let updates = self.updates();
+        let updates = lock(&self.updates);
         let Some(sender) = updates.get(&item.key) else { return false };
         sender.send_if_modified(|last| {
             let is_known = matches!(last, Update::Item(last) if last.version >= item.version);
@@ -99,17 +98,17 @@ impl Slots {
     }
 
     pub(super) fn set_missing(&self, saga_id: &str) {
-        if let Some(sender) = self.updates().get(saga_id) {
+        if let Some(sender) = lock(&self.updates).get(saga_id) {
             sender.send_replace(Update::Missing);
         }
     }
 
     pub(super) fn contains(&self, saga_id: &str) -> bool {
-        self.updates().contains_key(saga_id)
+        lock(&self.updates).contains_key(saga_id)
     }
 
     pub(super) fn saga_ids(&self) -> Vec<String> {
-        self.updates().keys().cloned().collect()
+        lock(&self.updates).keys().cloned().collect()
     }
 
     /// Watches the number of active slots.
@@ -147,7 +146,7 @@ impl Slot {
     /// Frees the slot, unless `owner` has claimed its saga since the holder last looked. The saga would otherwise wait
     /// for the end of its lease.
     pub(super) fn free(mut self, owner: Uuid) -> Option<Self> {
-        let mut updates = self.slots.updates();
+        let mut updates = lock(&self.slots.updates);
         let last = self.updates.borrow_and_update();
         let is_claimed =
             last.has_changed() && matches!(&*last, Update::Item(item) if item.owner == Some(owner));
@@ -164,10 +163,30 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         if !self.is_removed {
-            self.slots.updates().remove(&self.saga_id);
+            lock(&self.slots.updates).remove(&self.saga_id);
         }
         if self.is_active {
             self.slots.count.send_modify(|count| count.active -= 1);
         }
+    }
+}
+
+const SAMPLES_PER_FUNCTION: usize = 4;
+
+/// Places in memory for a few sagas of each function whose waits are [hidden](crate::saga::engine::OtherWait::Hidden).
+///
+/// A hidden wait for a channel shows only when it ends. The mistake is in the function, so a few of its sagas reveal it.
+#[derive(Debug)]
+pub(super) struct Samples(BTreeMap<String, Semaphore>);
+
+impl Samples {
+    pub(super) fn new(functions: &BTreeMap<String, SagaFunction>) -> Self {
+        Self(
+            functions.keys().map(|it| (it.clone(), Semaphore::new(SAMPLES_PER_FUNCTION))).collect(),
+        )
+    }
+
+    pub(super) fn reserve(&self, function: &str) -> Option<SemaphorePermit<'_>> {
+        self.0.get(function)?.try_acquire().ok()
     }
 }

@@ -25,14 +25,13 @@ use crate::{
     error::{ErrorClass, HandlerError},
     idempotency::Joins,
     saga::{
-        client::{SagaClient, within_step::within_step},
+        client::{SagaClient, within_step},
         engine::MarkKeys,
         format::{
-            Effect, Outcome, SagaInfo,
-            holds::is_answer,
-            storage::{LEVELS_IN_JOURNAL, UNFINISHED, decode, encode, storable},
+            Effect, LEVELS_IN_JOURNAL, Outcome, SagaInfo, UNFINISHED, decode, encode, is_answer,
+            storable,
         },
-        function::definition::encode_step_result,
+        function::encode_step_result,
     },
     store::{Changes, Duty, Expected, Item, ItemChange, Next, kinds::STEP_RESULT},
 };

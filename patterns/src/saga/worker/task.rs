@@ -22,11 +22,10 @@ use super::{
 use crate::{
     saga::{
         engine::{
-            Awaited, CaughtUp, Engine, Need, Run, Surroundings, Trigger,
-            next::{MAX_IDLE, STORE_RETRIES},
-            other_waits::has_timer,
+            Awaited, CaughtUp, Engine, MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings, Trigger,
+            has_timer,
         },
-        format::{SagaInfo, Trace, storage::read_journal, trace},
+        format::{SagaInfo, Trace, read_journal, trace},
         inbox::InboxDelivery,
     },
     store::Item,
@@ -37,13 +36,6 @@ const MAX_REPORT_TIME: Duration = Duration::from_secs(1);
 
 /// The pause after the store has failed to show what waits for a saga.
 const CATCH_UP_PAUSE: TimeDelta = TimeDelta::seconds(1);
-
-/// Why a task is done with its copy of a saga.
-enum Exit {
-    Rest,
-    Reload,
-    Leave,
-}
 
 /// Executes a saga until it is at rest or belongs to another instance. Without `saga`, loads it first.
 pub(super) async fn run(
@@ -71,10 +63,14 @@ pub(super) async fn run(
                 sample: None,
             };
             match task.run().instrument(span).await {
-                Exit::Reload => continue,
-                Exit::Rest if task.saga.info().status.is_final() => return,
-                Exit::Rest => released = Some(task.saga),
-                Exit::Leave => {}
+                Need::Reload(closures) => {
+                    task.family.leave_child();
+                    Box::pin(task.effects.end(closures)).await;
+                    continue;
+                }
+                Need::Rest if task.saga.info().status.is_final() => return,
+                Need::Rest => released = Some(task.saga),
+                _ => task.family.leave_child(),
             }
         }
         match (slot.free(instance.owner), released) {
@@ -95,7 +91,8 @@ struct Task<'a> {
 }
 
 impl Task<'_> {
-    async fn run(&mut self) -> Exit {
+    /// Returns the last need, which ends the use of this copy.
+    async fn run(&mut self) -> Need {
         loop {
             // Rare futures are boxed, because this one is allocated for each saga.
             match self.next() {
@@ -119,16 +116,7 @@ impl Task<'_> {
                 }
                 Need::Run(run) => self.run_effects(run).await,
                 Need::BeginNextRun(input) => Box::pin(self.begin_next_run(input)).await,
-                Need::Reload(closures) => {
-                    self.family.leave_child();
-                    Box::pin(self.effects.end(closures)).await;
-                    return Exit::Reload;
-                }
-                Need::Leave => {
-                    self.family.leave_child();
-                    return Exit::Leave;
-                }
-                Need::Rest => return Exit::Rest,
+                last @ (Need::Reload(_) | Need::Leave | Need::Rest) => return last,
             }
         }
     }

@@ -11,11 +11,10 @@ use super::steps::check_waits;
 use crate::{
     saga::{
         client::{Attendance, SagaClient},
-        engine::{Execution, judge::can_be_undone},
+        engine::{Execution, can_be_undone},
         format::{
-            Action, JournalEntry, Lanes, Progress, SagaInfo, SagaStatus, StepProgress, StepStatus,
-            lanes::function_lane,
-            storage::{PAGE, UNFINISHED},
+            Action, JournalEntry, Lanes, PAGE, Progress, SagaInfo, SagaStatus, StepProgress,
+            StepStatus, UNFINISHED, function_lane,
         },
         function::SagaFunction,
     },

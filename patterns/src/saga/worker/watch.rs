@@ -1,11 +1,11 @@
 //! Samples the sagas of an instance, for the health of its service.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
-use postrider_core::Result;
+use postrider_core::{Result, sync::lock};
 use tokio::{sync::watch, time::Instant};
 
 use super::{instance::Instance, slots::Count};
@@ -13,7 +13,7 @@ use crate::{
     background::COUNT_PAUSE_FACTOR,
     saga::{
         client::{SagaClient, SagaTrouble, Survey},
-        format::storage::UNFINISHED,
+        format::UNFINISHED,
     },
     store::{
         Board, Counting, MANY,
@@ -58,7 +58,7 @@ impl SagaWatch {
         if !board.may_have(UNFINISHED).await {
             return Ok(Default::default());
         }
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || lock(&self.last);
         let before = last().slots.replace(instance.slots.watch_count());
         let has_changed = before.is_some_and(|it| it.has_changed().unwrap_or(true));
         last().has_run_sagas |= has_changed;

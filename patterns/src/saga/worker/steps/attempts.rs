@@ -17,11 +17,7 @@ use crate::{
     rpc::CallOptions,
     saga::{
         engine::{AttemptWait, Done, Policy, Withdrawn, Work},
-        format::{
-            Call, Effect,
-            holds::is_answer,
-            storage::{LEVELS_IN_JOURNAL, storable},
-        },
+        format::{Call, Effect, LEVELS_IN_JOURNAL, is_answer, storable},
         function::StepClosure,
         worker::step_commits::{Commits, run_function},
     },
@@ -59,16 +55,7 @@ impl Attempts {
         loop {
             let attempted = self.runner.env.now();
             let failure = match self.attempt(effect, &mut work).await {
-                Ok(value) => {
-                    let outcome = Ok(value);
-                    return Done {
-                        effect,
-                        outcome,
-                        was_sent: true,
-                        was_cancelled: false,
-                        closure: None,
-                    };
-                }
+                Ok(value) => return Done::succeeded(effect, value),
                 Err(failure) => failure,
             };
             was_sent |= failure.was_sent;
