@@ -1,11 +1,10 @@
-//! Tests of the saga engine.
+//! Tests of sagas. The folder `engine` needs private items, so the library includes it among its own tests.
 
 mod comparison;
 mod journal;
 mod misuse;
 mod rules;
 mod runner;
-mod simulation;
 
 use postrider_patterns::{
     HandlerError,

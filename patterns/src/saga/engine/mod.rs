@@ -27,6 +27,9 @@ mod restore;
 mod sending;
 mod stalled_waits;
 mod step_records;
+#[cfg(test)]
+#[path = "../../../tests/saga/engine/mod.rs"]
+mod tests;
 mod turns;
 mod work;
 

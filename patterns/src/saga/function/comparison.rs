@@ -150,13 +150,12 @@ mod tests {
     use chrono::DateTime;
     use serde_json::{Value, json};
 
-    use super::{super::journal::Call, *};
+    use super::*;
+    use crate::saga::format::{Call, Method};
 
     fn call(params: &Value) -> StepRequest {
         StepRequest::new(Action::Call(
-            Call::new("shop", crate::saga::journal::Method::named("reserve"), params)
-                .unwrap()
-                .value,
+            Call::new("shop", Method::named("reserve"), params).unwrap().value,
         ))
     }
 

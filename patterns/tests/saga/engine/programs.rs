@@ -6,16 +6,16 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, StreamExt, future, stream, stream::FuturesUnordered};
-use postrider_patterns::{
+use crate::{
     HandlerError, Request,
     saga::{Saga, SagaFunction, Step},
 };
+use futures_util::{FutureExt, StreamExt, future, stream, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{super::Reply, observations::Observations, random_programs, releases::Release};
+use super::{Reply, observations::Observations, random_programs, releases::Release};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use crate::saga::Saga;
 use futures_util::{FutureExt, StreamExt, future, future::BoxFuture, stream::FuturesUnordered};
-use postrider_patterns::saga::Saga;
 use serde_json::json;
 
-use super::{super::Reply, observations::Observations, random::Random, releases::Release};
+use super::{Child, Reply, observations::Observations, random::Random, releases::Release};
 
 /// A part of a program. `branches` have 2 or 3 parts.
 enum Part {
     Step,
     StepWithoutUndo,
+    Child,
     Sleep,
     Sequence,
     Join,
@@ -43,9 +44,10 @@ fn generate(random: &Random, release: Release, depth: u32, next_id: &mut u64) ->
     *next_id += 1;
     let id = *next_id;
     if depth == 0 || random.chance(0.2) {
-        let part = match random.below(6) {
+        let part = match random.below(7) {
             0 => Part::Sleep,
             1 => Part::StepWithoutUndo,
+            2 => Part::Child,
             _ => Part::Step,
         };
         return Program { part, id, release, branches: Vec::new() };
@@ -93,6 +95,7 @@ fn execute<'a>(
                 reply
             }
             Part::StepWithoutUndo => saga.call_named("shop", "note", &id).await,
+            Part::Child => saga.child(&Child(id)).await,
             Part::Sleep => {
                 // The journal stores whole milliseconds.
                 saga.sleep(Duration::from_micros(id * 1_234)).await;

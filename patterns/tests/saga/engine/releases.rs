@@ -1,4 +1,4 @@
-use postrider_patterns::saga::Saga;
+use crate::saga::Saga;
 
 /// How far a program is in the life of its patches.
 #[derive(Debug, Clone, Copy)]

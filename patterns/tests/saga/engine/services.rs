@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use postrider_patterns::{
+use crate::{
     HandlerError,
     saga::{Outcome, StepId},
 };

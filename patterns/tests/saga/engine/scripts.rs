@@ -1,0 +1,155 @@
+//! Orders of events that a random saga rarely meets.
+
+use std::time::Duration;
+
+use postrider_core::{Error, ErrorKind};
+use serde_json::Value;
+
+use super::{
+    Child, Reply,
+    bench::{Bench, ID},
+};
+use crate::saga::{
+    Effect::{self, Execute, Undo},
+    Outcome, Saga, SagaFunction, SagaStatus,
+    engine::{Done, Engine, Need, Run, Trigger},
+    format::End,
+};
+
+const HOLD_TIME: Duration = Duration::from_secs(600);
+
+struct Script {
+    bench: Bench,
+    function: SagaFunction,
+    saga: Engine,
+}
+
+impl Script {
+    async fn start<F>(function: fn(Saga) -> F) -> Self
+    where
+        F: Future<Output = Reply> + Send + 'static,
+    {
+        let bench = Bench::new(0, HOLD_TIME).await;
+        let function = SagaFunction::new(move |saga, _: u64| function(saga));
+        Self { saga: bench.load(&function).await.0, bench, function }
+    }
+
+    async fn reload(&mut self) {
+        self.saga = self.bench.load(&self.function).await.0;
+    }
+
+    /// Returns the next need that does not only concern the store.
+    async fn need(&mut self) -> Need {
+        loop {
+            let need = self.bench.next(&mut self.saga);
+            if let Some(need) = self.bench.answer(&mut self.saga, need).await {
+                return need;
+            }
+        }
+    }
+
+    async fn run(&mut self) -> Run {
+        let Need::Run(run) = self.need().await else { panic!("it does not run") };
+        run
+    }
+
+    async fn started(&mut self) -> Vec<Effect> {
+        self.run().await.start.iter().map(|assignment| assignment.effect).collect()
+    }
+
+    async fn rest(&mut self) {
+        loop {
+            match self.need().await {
+                Need::EndClosures(_) => {}
+                need => return assert!(matches!(need, Need::Rest), "it does not rest"),
+            }
+        }
+    }
+
+    fn end(&mut self, effect: Effect, outcome: Outcome) {
+        self.handle(Trigger::EffectEnded(Done { outcome, ..Done::succeeded(effect, Value::Null) }));
+    }
+
+    fn handle(&mut self, trigger: Trigger<'_>) {
+        self.saga.handle(trigger, self.bench.now());
+    }
+
+    async fn notify(&mut self) {
+        self.bench.notify(&mut self.saga).await;
+    }
+
+    async fn cancel(&mut self) {
+        self.bench.client.cancel(ID, "planned").await.unwrap();
+    }
+}
+
+async fn call(saga: &Saga, number: u64) -> Reply {
+    saga.call_named("shop", "do", &number).undo_named("undo", &number).await
+}
+
+async fn in_turn(saga: Saga) -> Reply {
+    call(&saga, 0).await?;
+    call(&saga, 1).await
+}
+
+async fn together(saga: Saga) -> Reply {
+    Ok(tokio::try_join!(call(&saga, 0), call(&saga, 1))?.0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_keeps_the_result_of_an_attempt_and_starts_nothing() {
+    let mut script = Script::start(in_turn).await;
+    assert_eq!(script.started().await, [Execute(0)]);
+    script.bench.client.pause(ID).await.unwrap();
+    script.notify().await;
+    assert!(script.run().await.holds_back_retries);
+    script.end(Execute(0), Ok(1.into()));
+    script.rest().await;
+    assert_eq!(script.bench.item().await.unwrap().due, None);
+
+    script.bench.client.resume(ID).await.unwrap();
+    script.reload().await;
+    assert_eq!(script.started().await, [Execute(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_accepted_cancellation_beats_an_end_that_is_not_stored() {
+    let mut script = Script::start(together).await;
+    script.run().await;
+    script.cancel().await;
+    script.end(Execute(0), Ok(1.into()));
+    script.end(Execute(1), Ok(1.into()));
+    assert!(matches!(script.need().await, Need::Reload(_)));
+    script.reload().await;
+    assert_eq!(script.started().await, [Undo(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_commit_is_repeated_with_growing_delays_unless_the_store_refuses_it() {
+    let mut script = Script::start(in_turn).await;
+    let mut delays = Vec::new();
+    for kind in [ErrorKind::Unavailable, ErrorKind::Unavailable, ErrorKind::Invalid] {
+        let Need::Commit { after } = script.bench.next(&mut script.saga) else {
+            panic!("no commit")
+        };
+        delays.push(after.map(|delay| delay.as_millis()));
+        script.handle(Trigger::NotStored(&Error::new(kind, "commit", "no")));
+    }
+    assert_eq!(delays, [None, Some(5), Some(10)]);
+    script.rest().await;
+    assert!(script.bench.info().await.problem.unwrap().starts_with("cannot store the next step"));
+    assert_eq!(script.bench.journal().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parent_drops_the_end_of_its_child_if_their_commit_fails() {
+    let mut script = Script::start(|saga| async move { saga.child(&Child(1)).await }).await;
+    script.rest().await;
+    let step = script.saga.info().address(0);
+    let end = End::settled(Ok(1.into()), script.bench.now());
+    script.handle(Trigger::ChildEnded(&step, end));
+    assert!(script.saga.carries_child());
+    script.bench.client.signal(ID, "other", &()).await.unwrap();
+    assert!(matches!(script.need().await, Need::Reload(_)));
+    assert_eq!(script.bench.info().await.status, SagaStatus::Running);
+}
