@@ -6,7 +6,7 @@ use postrider_core::Result;
 use super::SagaClient;
 use crate::{
     saga::format::{
-        Condition, Progress, SagaInfo, SagaStatus, UNFINISHED, check_tenant, function_lane, storage,
+        Condition, Progress, SagaInfo, UNFINISHED, check_tenant, function_lane, storage,
     },
     store::{Changes, Expected, Item, ItemChange, Lane},
 };
@@ -14,8 +14,8 @@ use crate::{
 /// An unfinished saga, as a client has read it to change it.
 pub(crate) struct OpenSaga {
     pub(crate) info: SagaInfo,
-    /// Whether the change wakes the saga although it is stuck.
-    pub(crate) wakes_stuck: bool,
+    /// Whether a result has replaced an earlier one, which may be why the saga is stuck.
+    pub(crate) has_new_result: bool,
     pub(crate) item: Item,
     pub(crate) lane: Lane,
     has_new_lane: bool,
@@ -34,9 +34,15 @@ impl OpenSaga {
         }
     }
 
-    /// Whether its change makes the saga due: no instance runs it, and it does not stay stuck.
+    /// Whether its change makes the saga due: no instance runs it, and it can do something.
     pub(crate) fn wakes(&self) -> bool {
-        self.item.owner.is_none() && (self.info.status != SagaStatus::Stuck || self.wakes_stuck)
+        let can_go_on = match self.info.condition() {
+            // The other steps of a held saga go on.
+            Condition::Normal | Condition::Held | Condition::Retried => true,
+            Condition::Broken => self.info.holds.is_holding(),
+            Condition::Paused => false,
+        };
+        self.item.owner.is_none() && (can_go_on || self.has_new_result)
     }
 
     /// Returns the change that stores the state.
@@ -60,9 +66,7 @@ impl SagaClient {
         let lane = self.store.lane(UNFINISHED, saga_id).await?;
         let (lane, info) =
             (self.own_lane("command", saga_id, lane).await?, SagaInfo::from_item(&item)?);
-        // The other steps of a held saga go on.
-        let wakes_stuck = info.holds.is_holding() && !info.is_paused();
-        Ok(Some(OpenSaga { info, wakes_stuck, item, lane, has_new_lane: false }))
+        Ok(Some(OpenSaga { info, has_new_result: false, item, lane, has_new_lane: false }))
     }
 
     /// Returns the lane of a saga after a takeover, unless it belongs to another tenant.

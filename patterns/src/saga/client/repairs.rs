@@ -89,7 +89,6 @@ impl SagaClient {
         self.change(saga_id, Command::Pause, |open, progress| {
             open.info.holds.paused_at.get_or_insert(now);
             open.info.reassess(progress);
-            open.wakes_stuck = false;
             Ok(Changes::new())
         })
         .await
@@ -104,7 +103,6 @@ impl SagaClient {
         self.change(saga_id, Command::Resume, |open, progress| {
             open.info.holds.paused_at = None;
             open.set_progressing(progress);
-            open.wakes_stuck = true;
             Ok(Changes::new())
         })
         .await

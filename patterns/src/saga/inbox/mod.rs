@@ -211,8 +211,7 @@ impl InboxDelivery {
                     topics.insert(topic);
                     continue;
                 }
-                // The saga may be stuck because of the earlier end.
-                open.wakes_stuck |= open.info.add_end(to.step, end.clone());
+                open.has_new_result |= open.info.add_end(to.step, end.clone());
             }
             deletions.items.extend(arrival.deletions());
         }

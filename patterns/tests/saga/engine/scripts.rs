@@ -4,16 +4,20 @@ use std::time::Duration;
 
 use postrider_core::{Error, ErrorKind};
 use serde_json::Value;
+use tokio::time::sleep;
 
 use super::{
     Child, Reply,
     bench::{Bench, ID},
 };
-use crate::saga::{
-    Effect::{self, Execute, Undo},
-    Outcome, Saga, SagaFunction, SagaStatus,
-    engine::{Done, Engine, Need, Run, Trigger},
-    format::End,
+use crate::{
+    ErrorClass, HandlerError,
+    saga::{
+        Effect::{self, Execute, Undo},
+        Outcome, Saga, SagaFunction, SagaStatus,
+        engine::{Done, Engine, Need, Run, Trigger, Work},
+        format::End,
+    },
 };
 
 const HOLD_TIME: Duration = Duration::from_secs(600);
@@ -152,4 +156,17 @@ async fn a_parent_drops_the_end_of_its_child_if_their_commit_fails() {
     script.bench.client.signal(ID, "other", &()).await.unwrap();
     assert!(matches!(script.need().await, Need::Reload(_)));
     assert_eq!(script.bench.info().await.status, SagaStatus::Running);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_wakes_a_saga_that_is_held_and_paused() {
+    let mut script = Script::start(in_turn).await;
+    script.run().await;
+    script.end(Execute(0), Err(HandlerError::internal("a bug")));
+    script.rest().await;
+    script.bench.client.pause(ID).await.unwrap();
+    script.reload().await;
+    script.rest().await;
+    script.cancel().await;
+    assert!(script.bench.item().await.unwrap().due.is_some_and(|due| due <= script.bench.now()));
 }
