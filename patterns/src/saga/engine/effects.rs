@@ -141,7 +141,7 @@ impl Engine {
         self.effects.end(&done);
         match (done.effect, done.outcome) {
             (Effect::Execute(step), outcome) => {
-                self.steps.end_attempts(step, self.is_held(step), done.was_sent);
+                self.steps.end_attempts(step, done.was_sent);
                 if let Err(error) = &outcome
                     && !done.was_cancelled
                     && self.hold_attempt(step, error, now)

@@ -113,6 +113,9 @@ impl Engine {
         let is_unsent = self.steps.is_unsent(step);
         let Some(hold) = self.hold(step, error, None, now) else { return false };
         hold.is_unsent = is_unsent;
+        if !is_unsent {
+            self.steps.get_mut(step).sending = Sending::Earlier;
+        }
         let action = &self.step(step).request.action;
         if matches!(action, Action::Call(call) if call.addressee.is_none()) && is_recorded(error) {
             *self.info.holds.refusals.entry(step).or_default() += 1;

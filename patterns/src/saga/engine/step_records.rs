@@ -7,11 +7,13 @@ use crate::saga::format::{End, Progress, StepId};
 /// Whether a service may have received a step. If none has, nothing has to be undone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Sending {
-    /// Only the first attempt of a step that this instance has started can prove otherwise.
+    /// No attempt has ended here, or the last one was sent and is not repeated.
     #[default]
-    Possible,
+    Unknown,
     /// The step is held, and only its current attempt may have been received.
     InThisAttempt,
+    /// The step is held, and an earlier attempt may have been received.
+    Earlier,
     Never,
 }
 
@@ -35,7 +37,7 @@ impl StepRecords {
     /// Notes that another instance may have sent all steps so far.
     pub(super) fn share_steps(&mut self, progress: &Progress) {
         self.first_own = progress.steps.len();
-        self.records.values_mut().for_each(|record| record.sending = Sending::Possible);
+        self.records.values_mut().for_each(|record| record.sending = Sending::Unknown);
     }
 
     pub(crate) const fn is_own(&self, step: StepId) -> bool {
@@ -44,7 +46,7 @@ impl StepRecords {
 
     pub(crate) fn get(&self, step: StepId) -> &StepRecord {
         const DEFAULT: &StepRecord =
-            &StepRecord { sending: Sending::Possible, result: None, is_cancellation_stored: false };
+            &StepRecord { sending: Sending::Unknown, result: None, is_cancellation_stored: false };
         self.records.get(&step).unwrap_or(DEFAULT)
     }
 
@@ -56,14 +58,15 @@ impl StepRecords {
         self.get(step).sending == Sending::Never
     }
 
-    pub(super) fn end_attempts(&mut self, step: StepId, is_held: bool, was_sent: bool) {
-        let is_own = self.is_own(step);
+    pub(super) fn end_attempts(&mut self, step: StepId, was_sent: bool) {
         let sending = match self.get(step).sending {
-            Sending::Never => Sending::Never,
-            Sending::InThisAttempt if !was_sent && (is_held || is_own) => Sending::Never,
-            Sending::Possible if !was_sent && !is_held && is_own => Sending::Never,
-            Sending::InThisAttempt => Sending::Possible,
-            Sending::Possible => return,
+            Sending::Unknown if was_sent || !self.is_own(step) => return,
+            Sending::Unknown | Sending::InThisAttempt | Sending::Never if !was_sent => {
+                Sending::Never
+            }
+            Sending::Unknown | Sending::InThisAttempt | Sending::Never | Sending::Earlier => {
+                Sending::Earlier
+            }
         };
         self.get_mut(step).sending = sending;
     }

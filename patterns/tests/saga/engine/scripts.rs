@@ -170,3 +170,21 @@ async fn a_cancellation_wakes_a_saga_that_is_held_and_paused() {
     script.cancel().await;
     assert!(script.bench.item().await.unwrap().due.is_some_and(|due| due <= script.bench.now()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_held_step_that_was_sent_is_undone_although_its_last_attempt_was_not() {
+    let mut script = Script::start(together).await;
+    script.run().await;
+    script.end(Execute(1), Err(HandlerError::internal("it may be done")));
+    script.run().await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(script.started().await, [Execute(1)]);
+    script.cancel().await;
+    script.notify().await;
+    script.run().await;
+    let outcome = Err(HandlerError::new(ErrorClass::Unavailable, "no server"));
+    let done =
+        Done { effect: Execute(1), outcome, was_sent: false, was_cancelled: true, closure: None };
+    script.handle(Trigger::EffectEnded(done));
+    assert!(matches!(script.run().await.start[0].work, Work::Undo(..)));
+}
