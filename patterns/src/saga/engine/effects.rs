@@ -139,6 +139,10 @@ impl Engine {
 
     pub(crate) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
         self.effects.end(&done);
+        // Progress would clear the problem that has just made the saga stuck. The effect is repeated after the next load.
+        if self.custody.needs_reload() {
+            return;
+        }
         match (done.effect, done.outcome) {
             (Effect::Execute(step), outcome) => {
                 self.steps.end_attempts(step, done.was_sent);

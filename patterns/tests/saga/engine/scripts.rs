@@ -188,3 +188,31 @@ async fn a_held_step_that_was_sent_is_undone_although_its_last_attempt_was_not()
     script.handle(Trigger::EffectEnded(done));
     assert!(matches!(script.run().await.start[0].work, Work::Undo(..)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_undo_stays_a_problem_if_another_undo_ends_with_it() {
+    let mut script = Script::start(|saga| async move {
+        let attempt = saga.attempt();
+        call(&attempt, 0).await?;
+        drop(attempt);
+        call(&saga, 1).await?;
+        Err(HandlerError::rejected("PLANNED", "it fails"))
+    })
+    .await;
+    script.run().await;
+    script.end(Execute(0), Ok(1.into()));
+    assert_eq!(script.started().await, [Execute(1), Undo(0)]);
+    script.end(Execute(1), Ok(1.into()));
+    assert_eq!(script.started().await, [Undo(1)]);
+    script.end(Undo(1), Err(HandlerError::invalid("refused")));
+    script.end(Undo(0), Ok(Value::Null));
+    script.rest().await;
+    assert!(
+        script
+            .bench
+            .info()
+            .await
+            .problem
+            .is_some_and(|it| it.starts_with("step 1 cannot be undone"))
+    );
+}
