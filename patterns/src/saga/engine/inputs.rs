@@ -56,7 +56,7 @@ impl Engine {
             self.custody = Custody::Owned;
         }
         if has_orders {
-            self.info.reassess(self.execution.progress());
+            self.info.update(self.execution.progress(), now);
         }
         for input in inputs {
             self.receive(input, now);

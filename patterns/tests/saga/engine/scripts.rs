@@ -216,3 +216,17 @@ async fn a_refused_undo_stays_a_problem_if_another_undo_ends_with_it() {
             .is_some_and(|it| it.starts_with("step 1 cannot be undone"))
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_that_ends_during_a_pause_is_not_paused() {
+    let mut script = Script::start(in_turn).await;
+    script.run().await;
+    script.cancel().await;
+    script.reload().await;
+    assert_eq!(script.started().await, [Undo(0)]);
+    script.end(Undo(0), Ok(Value::Null));
+    script.bench.client.pause(ID).await.unwrap();
+    script.rest().await;
+    let info = script.bench.info().await;
+    assert_eq!((info.status, info.is_paused()), (SagaStatus::Compensated, false));
+}
