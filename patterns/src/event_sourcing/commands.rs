@@ -105,8 +105,11 @@ impl<A: Aggregate> Repository<A> {
         tracing::warn!(command_type, error = %Escaped(&error), "command not handled, because its entity cannot be loaded");
         let refusal = HandlerError::unreadable_entity(command_type, &error);
         let message = context.message();
-        // As a dead letter, it would let the later commands of its line pass.
-        if message.headers.get(headers::LINE).is_none() {
+        // As a dead letter, it would let the later commands of its line pass. A redriven one has left its line, which would
+        // not report its wait.
+        if message.headers.get(headers::LINE).is_none()
+            || message.headers.get(headers::REDRIVES).is_some()
+        {
             return Ok(refusal);
         }
         let newest =

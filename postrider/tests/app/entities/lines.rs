@@ -1,6 +1,10 @@
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-use postrider::{CancelOutcome, ChangeOutcome, error::codes};
+use postrider::{
+    CancelOutcome, ChangeOutcome,
+    dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
+    error::codes,
+};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -103,6 +107,24 @@ async fn a_line_waits_for_the_release_that_can_load_its_entity() -> anyhow::Resu
     let _new = post.service("bank").decide(next::book).start().await?;
     assert_eq!(post.result(&first).await?, 11);
     assert_eq!(timeout(5 * SECOND, post.result(&last)).await??, 51);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_redriven_command_fails_again_if_no_release_can_load_its_entity() -> anyhow::Result<()> {
+    let post = connect();
+    let _old = post.service("bank").decide(book).start().await?;
+    let id = post.send_kept("7", &Book(-1)).await?;
+    post.result(&id).await.unwrap_err();
+    save(&post, "7", 5).await;
+    next::double(&post, "7").await;
+    let queue = post.status(&id).await?.queue;
+    let letters = DeadLetters::of(post.transport(), &queue);
+    letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await?;
+    sleep(3_600 * SECOND).await;
+    let task = post.status(&id).await?;
+    assert_eq!(task.status, StoredStatus::Failed);
+    assert_eq!(task.failures.last().unwrap().error.code(), codes::UNREADABLE_ENTITY);
     Ok(())
 }
 
