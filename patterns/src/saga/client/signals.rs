@@ -191,7 +191,13 @@ impl SagaClient {
 
     fn started_by(&self, message: &SignalMessage) -> Option<(Tenant, SagaInfo)> {
         let ((tenant, input), name) = (message.start.clone()?, message.function.as_ref()?);
-        Some((tenant, unstarted::of_client(&message.saga, name, input, &self.env())))
+        let mut info = unstarted::of_client(&message.saga, name, input, &self.env());
+        // For its sender, the saga exists from the signal on, and so must not miss later events in silence. A signal that starts
+        // it again may be from the time of its predecessor.
+        if !message.starts_again {
+            info.started_at = info.started_at.min(message.sent_at);
+        }
+        Some((tenant, info))
     }
 
     /// Returns the saga that a committed signal is going to start, if no saga has the ID.

@@ -148,6 +148,23 @@ async fn an_event_that_expires_while_its_saga_is_busy_is_reported() {
     assert_eq!(details.attempts.len(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_saga_exists_for_events_from_the_signal_that_starts_it() {
+    #[derive(Serialize, Deserialize, Signal)]
+    #[signal("begin")]
+    struct Begin;
+
+    let world = World::new();
+    let saga = world.post.saga("a").or_start(&Follow(1));
+    world.post.commit(saga.signal_on_commit(&Begin).await.unwrap()).await.unwrap();
+    sleep(SECOND).await;
+    world.post.saga_client().unwrap().offer_event(&Moved(1, 7), None, SECOND).await.unwrap();
+    sleep(MINUTE).await;
+    let _service = world.start(|it| it.saga_fn(follow).saga_event::<Moved>(SECOND)).await;
+    sleep(MINUTE).await;
+    assert!(trouble(&world).await.contains("before this step began to wait"));
+}
+
 #[derive(Serialize, Deserialize, Event, Saga)]
 #[event("shipped", key = 0)]
 #[saga("invoice", output = String)]
