@@ -195,7 +195,7 @@ impl SagaClient {
         let mut changes = Changes::new();
         match command {
             Command::Answer(step) => {
-                changes = Box::pin(self.stopping(&open.info, &progress, step)).await?
+                changes = Box::pin(self.stopping(&open.info, &progress, step)).await?;
             }
             Command::Cancel => open.info.holds.paused_at = None,
             _ => {}

@@ -49,7 +49,7 @@ pub(crate) enum Custody {
     Reload {
         at: Option<DateTime<Utc>>,
     },
-    /// As `Reload`, in a lane whose instances can claim it at once. No running one can execute it.
+    /// No running instance has its function or patch. It waits in this lane, where one that starts can claim it at once.
     Parked(Lane),
 }
 

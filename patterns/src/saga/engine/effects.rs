@@ -40,7 +40,7 @@ pub(crate) enum AttemptWait {
     EndlessRetry {
         at: DateTime<Utc>,
     },
-    /// It holds up no stop.
+    /// The store or the broker is down. An instance that stops does not wait for such an effect.
     Outage,
 }
 

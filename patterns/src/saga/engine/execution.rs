@@ -215,8 +215,8 @@ impl Execution {
         &self.progress
     }
 
-    /// Returns the idempotency key of a step, which stays the same across retries and restarts. Its undo has the same
-    /// key.
+    /// Returns an idempotency key for a step and its undo, which stays the same across retries and restarts. It serves a runner of
+    /// your own. [`Sagas`](crate::saga::Sagas) sends other keys, which also differ for each run.
     #[must_use]
     pub fn idempotency_key(&self, step: StepId) -> String {
         format!("{}/{step}", self.shared.saga_id)

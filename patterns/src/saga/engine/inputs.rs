@@ -23,7 +23,7 @@ impl Engine {
         if !self.take_inputs(info, version, now) {
             self.phase = Phase::Outdated;
         } else if matches!(self.phase, Phase::CommitFailed) {
-            // A sender was faster. A pause would only let it fill the inbox.
+            // A sender was faster. A delay before the next attempt would only let it fill the inbox.
             self.phase = Phase::Committing;
         }
     }
@@ -128,7 +128,7 @@ impl Engine {
             Input::Cancel(_) if self.progress().entries == 0 && self.info.start_input.is_none() => {
             }
             Input::Cancel(reason) => {
-                self.cancel(judge(Command::Cancel), reason.clone(), input, now)
+                self.cancel(judge(Command::Cancel), reason.clone(), input, now);
             }
             Input::CancelByParent => {
                 let reason = HandlerError::new(ErrorClass::Cancelled, "cancelled by its parent");

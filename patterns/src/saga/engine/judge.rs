@@ -1,7 +1,9 @@
 //! Whether a saga accepts a command, and above all whether it can still be undone.
 //!
-//! The client asks before it stores a command, so that its answer is true. The engine asks again when it receives the command,
-//! and the delivery of inbox messages asks for the cancellation of a child.
+//! The client asks before it stores a command, so that its answer is true. The engine asks again when it receives a cancellation, an
+//! answer or a skip. The delivery of inbox messages asks for the cancellation of a child.
+//!
+//! The same line holds for failures: one before the pivot undoes the saga, and one after it makes the saga stuck.
 
 use crate::saga::format::{
     Action, Condition, JournalEntry, Progress, SagaInfo, StepId, StepStatus,
@@ -136,7 +138,7 @@ pub(crate) fn can_be_undone(info: &SagaInfo, progress: &Progress) -> bool {
     judge(command, Some(info), progress) == Ruling::Accepted
 }
 
-/// Whether a cancellation would be refused or deferred after this entry. If the store has accepted one before, the entry must go.
+/// Whether this entry ends the stage before the pivot without a failure. It must not be stored if a cancellation came first.
 pub(super) const fn prevents_cancellation(entry: &JournalEntry) -> bool {
     entry.pivot || matches!(entry.end, Some(Ok(_)))
 }

@@ -89,7 +89,7 @@ pub(crate) struct Engine {
     resumed_after: Option<DateTime<Utc>>,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
-    /// The option of the instance.
+    /// How long a failure waits for its repair, unless its step sets another time.
     hold_time: Duration,
 }
 
@@ -99,7 +99,7 @@ pub(crate) enum Trigger<'a> {
     /// The effect may be retried.
     AttemptFailed(Effect, HandlerError),
     /// Its state was read from the store, with this version. It may have new [inputs](crate::saga::format::Input).
-    StateRead(SagaInfo, u64),
+    StateRead(Box<SagaInfo>, u64),
     /// Its only child offers an end that is not stored yet. [`Engine::carries_child`] tells whether the saga has taken it.
     ChildEnded(&'a StepAddress, End),
     Stored,
@@ -122,7 +122,7 @@ impl Engine {
         match trigger {
             Trigger::EffectEnded(done) => self.finish(done, now),
             Trigger::AttemptFailed(effect, error) => self.failures.add(effect, &error, now),
-            Trigger::StateRead(info, version) => self.take_over(info, version, now),
+            Trigger::StateRead(info, version) => self.take_over(*info, version, now),
             Trigger::ChildEnded(to, end) => self.take_end(to, end, now),
             Trigger::Stored => self.end_commit(),
             Trigger::NotStored(error) => self.fail_commit(error, now),

@@ -11,9 +11,12 @@
 //!
 //! # A pause
 //!
-//! A paused saga runs no turn, so no deadline passes, and its function receives no result or signal. It starts no step, undo,
-//! retry, attempt of a held step or next run. Attempts in progress go on, and their results are kept in the state. Its
-//! children and tasks go on too, and its inbox still fills. When no attempt is left, it rests until an operator acts.
+//! A paused saga runs no turn, so its function receives no result, signal or end of a sleep. It starts no step, undo, retry,
+//! attempt of a held step or next run. When no attempt is left, it rests with the status `Stuck`, until an operator resumes or
+//! cancels it. A cancellation by its parent is stored, and waits for that too.
+//!
+//! Attempts in progress go on, and the state keeps their results if they fit. The end of an undo is stored as usual, together
+//! with the cancellation of a child that is next to be undone. Children and tasks go on, inputs arrive, and the time of sleeps passes.
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
@@ -42,7 +45,7 @@ use crate::{
 pub(crate) const STORE_RETRIES: Backoff =
     Backoff::new(Duration::from_millis(5), Duration::from_secs(5));
 
-/// A saga that was kept although it only waits leaves the memory after this time, unless it continues soon after.
+/// A waiting saga that [stays in memory](Engine::stays_in_memory) is released after this time, unless its wait is nearly over.
 pub(crate) const MAX_IDLE: Duration = Duration::from_secs(5);
 
 /// What the engine must know about its instance.
@@ -67,7 +70,7 @@ pub(crate) enum Need {
     EndClosures(BTreeSet<Effect>),
     /// Find out what a combinator in the function waits for: `OtherWaitSearched`.
     SearchOtherWait,
-    /// Bring the inputs from before this time into the state: `CaughtUp` and `StateRead`, or `NotCaughtUp`.
+    /// Bring the inputs from before this time into the state: `NotCaughtUp`, or `CaughtUp` and the answers of `ReadState`.
     CatchUp(DateTime<Utc>, Awaited),
     /// Answered by whatever happens first.
     Run(Run),
@@ -136,7 +139,7 @@ impl Engine {
                 Phase::Ready => (self.plan(around), None),
                 searching @ Phase::Searching { .. } => (searching, Some(Need::SearchOtherWait)),
                 Phase::Planned(plan) => self.follow(plan, around),
-                // The state that has caused a conflict may have all of them.
+                // After a conflict, the newer state may already have all changes of this copy.
                 Phase::Committing if !self.has_changes() => (Phase::Ready, None),
                 Phase::Committing => (Phase::Committing, Some(Need::Commit { after: None })),
                 Phase::Conflicted => (Phase::CommitFailed, Some(Need::ReadState)),

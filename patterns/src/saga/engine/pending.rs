@@ -4,17 +4,17 @@
 //! |---|---|
 //! | entries of the journal | the function has had a turn, or an undo or a cancellation has ended |
 //! | the state, with its owner and due time | it has changed, the saga is released, or the commit must prove the ownership |
-//! | the trace of the start | it is the first commit of a run |
+//! | the trace of the start | the stored journal is empty, and the program exports traces |
 //! | failed attempts, and the mark as failing | they have changed. Alone, they only need a [report](super::Need::ReportFailures) |
 //! | receipts | the function has read or answered a signal, or cannot decode one |
-//! | cancellations of children and tasks | the entries have made them necessary |
+//! | cancellations of children and tasks | the entries have made them necessary, or an earlier release may have ignored them |
 //! | reruns and watches of tasks | an operator has rerun a task, or its hold has begun or ended |
-//! | children, tasks and events, and the waits for them | the entries have started or ended their steps |
-//! | its end for its parent, and the answers to unread signals | the saga has ended |
-//! | the events `saga.started`, `saga.stuck`, `saga.completed` and `saga.compensated` | its status has become one of these |
+//! | children, tasks and events, and the waits for them | the entries have started or ended their steps. A child with a taken ID gets an error instead |
+//! | its end for its parent; its unread signals for the next saga with its ID, or their refusals | the saga has ended |
+//! | the events `saga.started`, `saga.stuck`, `saga.completed` and `saga.compensated` | its status has become one of these, unless the instance publishes none |
 //!
-//! The worker adds what needs I/O or another saga: the reports for clients that have started the saga by a message, and the
-//! last changes of an only child whose end this commit receives.
+//! The worker adds the reports for clients that have started the saga by a message. For an only child, it also adds the claim of that
+//! child, or joins the child's last commit with its parent's next one. The next run of `continue_as` has a commit of its own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -51,7 +51,7 @@ impl Engine {
 
     /// Restores a saga from the store. If this is not possible, the saga [needs a reload](Custody::needs_reload).
     pub(crate) fn resume(
-        stored: SagaInfo,
+        stored: &SagaInfo,
         version: u64,
         function: Option<&SagaFunction>,
         journal: &[JournalEntry],

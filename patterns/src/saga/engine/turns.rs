@@ -77,7 +77,7 @@ impl Engine {
             check(entry)
         };
         let Some(entry) = self.execution.checked_turn(now, check)? else { return Ok(false) };
-        // A newer release may have stored it.
+        // A newer release may have stored the input, so the saga waits for that release instead of failing.
         if let (Some(Err(error)), Some(_)) = (&entry.end, &self.info.start_input)
             && self.execution.has_invalid_input()
         {

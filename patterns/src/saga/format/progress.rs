@@ -120,7 +120,7 @@ impl Progress {
             }
             Cause::Undone(step) => self.change(step, Transition::Undone, at),
             Cause::Stopped(step, is_undone) => {
-                self.change(step, Transition::Stopped { is_undone }, at)
+                self.change(step, Transition::Stopped { is_undone }, at);
             }
             Cause::Started(_) | Cause::Cancelled => {}
         }

@@ -90,7 +90,7 @@ impl InboxDelivery {
             }
             match InboxMessage::from_item(&item) {
                 Ok(InboxMessage::Signal(message)) => {
-                    signals.entry(message.saga).or_default().push(item)
+                    signals.entry(message.saga).or_default().push(item);
                 }
                 Ok(InboxMessage::Ended(to, end)) => {
                     jobs.push(Box::pin(async { Ok(vec![Arrival::new(to, end, item.key)]) }));
@@ -99,7 +99,7 @@ impl InboxDelivery {
                     jobs.push(Box::pin(self.cancel_child(item.key, child, by)));
                 }
                 Ok(InboxMessage::Watch(of, watch)) => {
-                    jobs.push(Box::pin(self.watch(item, of, watch)))
+                    jobs.push(Box::pin(self.watch(item, of, watch)));
                 }
                 Ok(InboxMessage::Wait(wait)) => jobs.push(Box::pin(self.wait(item, wait))),
                 Ok(InboxMessage::Event(event)) => {

@@ -198,7 +198,7 @@ impl Instance {
         let Ok(info) = SagaInfo::from_item(&claimed.item) else {
             return self.spawn(claimed.slot, None);
         };
-        let (saga, _) = self.resume(info, claimed.item.version, &[]);
+        let (saga, _) = self.resume(&info, claimed.item.version, &[]);
         let mut family = Family::default();
         if parent.ancestors < MAX_ANCESTORS {
             let (sender, receiver) = oneshot::channel();

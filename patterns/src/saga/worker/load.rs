@@ -58,7 +58,12 @@ impl Instance {
         Ok(item.filter(|item| item.owner == Some(self.owner)))
     }
 
-    pub(super) fn resume(&self, info: SagaInfo, version: u64, journal: &[JournalEntry]) -> Resumed {
+    pub(super) fn resume(
+        &self,
+        info: &SagaInfo,
+        version: u64,
+        journal: &[JournalEntry],
+    ) -> Resumed {
         let function = self.functions.get(&info.name);
         Engine::resume(
             info,
@@ -78,7 +83,7 @@ impl Instance {
             tokio::try_join!(store.lane(UNFINISHED, id), read_journal(store, id, &name))?;
         let (name, was_stuck) = (info.name.clone(), info.status == SagaStatus::Stuck);
         let (function, now) = (self.functions.get(&name), self.env.timestamp());
-        let (mut saga, unknown_patch) = self.resume(info, item.version, &journal);
+        let (mut saga, unknown_patch) = self.resume(&info, item.version, &journal);
         // Otherwise its deadline would pass, as if the event had not been published.
         if function.is_some()
             && !saga.is_at_rest()

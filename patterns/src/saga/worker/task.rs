@@ -193,7 +193,7 @@ impl Task<'_> {
         }
     }
 
-    /// Steps must not wait for a report about them. The next commit includes what is missing.
+    /// Steps wait for it only briefly. The next commit includes what is missing.
     async fn report_failures(&mut self) {
         let stored =
             timeout(MAX_REPORT_TIME, self.instance.commit(&mut self.saga, self.family)).await;
@@ -234,7 +234,7 @@ impl Task<'_> {
         self.receive_if_current(&item).await
     }
 
-    /// A few sagas of each function count as having another wait, so that its end shows the mistake.
+    /// A hidden wait for a channel shows only when it wakes the function. So a few sagas of each function count as having one.
     async fn has_other_wait(&mut self) -> Result<bool> {
         let Instance { store, functions, samples, .. } = &**self.instance;
         self.sample = self.sample.take().or_else(|| samples.reserve(&self.saga.info().name));
@@ -255,7 +255,7 @@ impl Task<'_> {
         match update {
             Update::None => {}
             Update::Item(item) => {
-                // No second notification would follow.
+                // This version is not announced again, so its inputs would be lost to this copy.
                 if self.receive_if_current(&item).await.is_err() {
                     self.handle(Trigger::Outdated);
                 }
@@ -300,5 +300,5 @@ impl Task<'_> {
 
 fn state_of(item: &Item) -> Trigger<'static> {
     SagaInfo::from_item(item)
-        .map_or(Trigger::Outdated, |info| Trigger::StateRead(info, item.version))
+        .map_or(Trigger::Outdated, |info| Trigger::StateRead(Box::new(info), item.version))
 }

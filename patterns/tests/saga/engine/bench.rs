@@ -84,7 +84,7 @@ impl Bench {
         self.store.commit(Changes::new().item(claim)).await.unwrap();
         let journal = self.journal().await;
         Engine::resume(
-            self.info().await,
+            &self.info().await,
             item.version + 1,
             Some(function),
             &journal,
@@ -123,7 +123,7 @@ impl Bench {
 
     pub(super) async fn notify(&self, saga: &mut Engine) {
         let version = self.item().await.unwrap().version;
-        saga.handle(Trigger::StateRead(self.info().await, version), self.now());
+        saga.handle(Trigger::StateRead(Box::new(self.info().await), version), self.now());
     }
 
     /// Returns the need if it cannot answer it.
