@@ -131,6 +131,7 @@ impl Recorder {
         let assumed = (is_first && !is_cancelled && received.stored.is_none())
             .then(|| Versioned { record: fresh.clone(), version: 1 });
         let run = Run::new(&self.shared, id, received, codec, wait.clone(), assumed);
+        let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
         let delivery = Delivery {
             id,
             message: &received.envelope.message,
@@ -139,6 +140,7 @@ impl Recorder {
             attempt: info.attempt,
             failures: received.info.failures,
             is_redelivered: info.redelivered,
+            is_past_retention: age.as_secs() >= fresh.retention_seconds,
             is_suspect: received.stored.is_some_and(|stored| stored.is_suspect),
             is_cancelled,
         };

@@ -21,6 +21,8 @@ pub(super) struct Delivery<'a> {
     pub(super) attempt: u32,
     pub(super) failures: u32,
     pub(super) is_redelivered: bool,
+    /// Whether it was submitted longer ago than a finished record is kept.
+    pub(super) is_past_retention: bool,
     /// Whether it may have crashed a worker.
     pub(super) is_suspect: bool,
     /// Whether this worker has learned of a cancellation.
@@ -106,7 +108,7 @@ impl Delivery<'_> {
             Some((_, Some(error))) => Ending::DeadLetter(error.clone()),
             // It has ended long ago. As a dead letter, it could be redriven after its undo.
             None if step_task::is_step(self.id)
-                && self.is_redelivered
+                && (self.is_redelivered || self.is_past_retention)
                 && self.fresh.redrives == 0 =>
             {
                 Ending::Duplicate
@@ -164,6 +166,7 @@ mod tests {
             attempt: 1,
             failures: 0,
             is_redelivered: false,
+            is_past_retention: false,
             is_suspect: false,
             is_cancelled: false,
         };
@@ -195,6 +198,13 @@ mod tests {
             (first(), None, None, End(DeadLetter(not_stored()))),
             (Delivery { fresh: &redriven, ..first() }, None, Some(Running), Run),
             (Delivery { id: &step, ..again() }, None, None, End(Duplicate)),
+            (
+                Delivery { id: &step, is_past_retention: true, ..first() },
+                None,
+                None,
+                End(Duplicate),
+            ),
+            (Delivery { id: &step, ..first() }, None, None, End(DeadLetter(not_stored()))),
             (Delivery { is_cancelled: true, ..first() }, None, None, End(Cancelled)),
         ];
         for (row, (delivery, record, status, start)) in table.into_iter().enumerate() {
