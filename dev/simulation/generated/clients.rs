@@ -10,6 +10,7 @@ use postrider::{
 use tokio::time::{sleep, timeout};
 
 use super::{
+    function::restart_of,
     ledger::World,
     messages::{Begin, Brief, Garbled, Lasting, Ping, Root, Run},
     plan::{Case, DURATION, Inputs, Moment},
@@ -23,8 +24,24 @@ const PATIENCE: Duration = Duration::from_secs(45);
 /// Only an outage of the broker affects `post`. `remote` meets all faults.
 pub(super) async fn drive(world: &World, case: &Case, post: &Postrider, remote: &Postrider) {
     start(world, case, post).await;
-    let sending = case.inputs.iter().map(|inputs| send_all(world, &case.id, inputs, post));
+    let sender = Sender { id: &case.id, root: &case.id, delay: Duration::ZERO };
+    let sending = case.inputs.iter().map(|inputs| send_all(world, sender, inputs, post));
     tokio::join!(join_all(sending), cancel(world, case, remote));
+}
+
+/// Sends the inputs of a case again. The application does not know the ID of the restart.
+pub(super) async fn drive_restart(world: &World, case: &Case, post: &Postrider) {
+    let sender = Sender { id: &case.id, root: &restart_of(&case.id), delay: world.elapsed() };
+    join_all(case.inputs.iter().map(|inputs| send_all(world, sender, inputs, post))).await;
+}
+
+#[derive(Clone, Copy)]
+struct Sender<'a> {
+    /// Where its signals go.
+    id: &'a str,
+    /// The name of the saga in the ledger.
+    root: &'a str,
+    delay: Duration,
 }
 
 async fn start(world: &World, case: &Case, post: &Postrider) {
@@ -58,11 +75,12 @@ async fn cancel(world: &World, case: &Case, remote: &Postrider) {
     }
 }
 
-async fn send_all(world: &World, root: &str, inputs: &Inputs, post: &Postrider) {
+async fn send_all(world: &World, sender: Sender<'_>, inputs: &Inputs, post: &Postrider) {
+    let Sender { id, root, delay } = sender;
     let Inputs { channel, joins_commit, .. } = *inputs;
     let send = async |time: &Duration| {
-        world.wait_until(*time).await;
-        let saga = post.saga::<Root>(root);
+        world.wait_until(delay + *time).await;
+        let saga = post.saga::<Root>(id);
         loop {
             let number = world.new_input(root, channel);
             let key = |key| format!("{root}/{key}");

@@ -13,10 +13,10 @@ use postrider::{
 
 use super::{
     handlers::{perform, undo},
-    ledger::{Attempt, Race, Runner, World},
+    ledger::{Attempt, Race, Runner, Time, World},
     messages::{Account, Booking, Brief, Child, Job, Kept, Lasting, Ping, Pong, Run, Undo},
     program::{Channel, Kind, Node, Work},
-    promises::EACH_INPUT_ONCE,
+    promises::{EACH_INPUT_ONCE, UNDO_FINDS_ITS_SAGA},
 };
 
 type Outcome<T = Kept> = Result<T, HandlerError>;
@@ -28,8 +28,19 @@ struct Interpreter {
     received: Mutex<Vec<usize>>,
 }
 
+const RESTART: &str = "+restart";
+
+/// Returns the name under which the ledger has the restart of a saga, with its own effects and inputs.
+pub(super) fn restart_of(root: &str) -> String {
+    format!("{root}{RESTART}")
+}
+
 pub(super) async fn run(world: Arc<World>, saga: Saga, run: Run) -> Outcome {
-    let Run { root, key, program, earlier_runs, mut kept, received } = run;
+    let Run { mut root, mut key, program, earlier_runs, mut kept, received } = run;
+    if earlier_runs == 0 && key == root && saga.id() != root {
+        root = restart_of(&root);
+        key.clone_from(&root);
+    }
     let it = Interpreter { world, root, received: Mutex::new(received) };
     let path = format!("{key}/run{earlier_runs}");
     kept.extend(it.node(&saga, &program.body, path.clone()).await?);
@@ -67,13 +78,14 @@ pub(super) async fn run(world: Arc<World>, saga: Saga, run: Run) -> Outcome {
 const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Records the signals of other sagas in the ledger.
-pub(super) async fn account(world: Arc<World>, saga: Saga) -> Outcome<()> {
+pub(super) async fn account(world: Arc<World>, saga: Saga, account: Account) -> Outcome<()> {
+    let identity = account.identity.unwrap_or_else(|| saga.uuid("identity").to_string());
     // Until when each key must not arrive again. After its undo, it never may.
     let mut known = BTreeMap::new();
     loop {
         let (booking, _) = saga.receive().await;
-        match booking {
-            Booking::Do(Job { key, work }) => {
+        match &booking {
+            Booking::Do(Job { key, .. }) => {
                 if let Some(until) = known.insert(key.clone(), Some(saga.now() + RECEIPT_TIME)) {
                     if until.is_none_or(|until| saga.now() < until) {
                         let why = format!("{key} is repeated, or follows its undo");
@@ -81,16 +93,41 @@ pub(super) async fn account(world: Arc<World>, saga: Saga) -> Outcome<()> {
                     }
                     continue;
                 }
-                let mut ledger = world.ledger();
-                let effect = ledger.effect(&key);
-                effect.work = Some(work);
-                effect.attempts = vec![Attempt { start: saga.now(), done: Some(saga.now()) }];
+                world.ledger().bookings.insert(key.clone(), identity.clone());
             }
             Booking::Undo(key) => {
-                world.ledger().effect(&key).undos.insert(key.clone(), saga.now());
-                known.insert(key, None);
+                world.note_applied(UNDO_FINDS_ITS_SAGA);
+                if world.ledger().bookings.get(key).is_some_and(|it| *it != identity) {
+                    world.report(
+                        UNDO_FINDS_ITS_SAGA,
+                        format!("the undo of {key} has reached another saga"),
+                    );
+                }
+                known.insert(key.clone(), None);
             }
         }
+        book(&world, booking, saga.now());
+        let bookings = account.bookings + 1;
+        match world.plan.account_life {
+            Some(life) if bookings == life => return Ok(()),
+            Some(_) => {
+                return saga.continue_as(&Account { identity: Some(identity), bookings }).await;
+            }
+            None => {}
+        }
+    }
+}
+
+/// Also what an operator does by hand.
+pub(super) fn book(world: &World, booking: Booking, at: Time) {
+    let mut ledger = world.ledger();
+    match booking {
+        Booking::Do(Job { key, work }) => {
+            let effect = ledger.effect(&key);
+            effect.work = Some(work);
+            effect.attempts = vec![Attempt { start: at, done: Some(at) }];
+        }
+        Booking::Undo(key) => drop(ledger.effect(&key).undos.insert(key.clone(), at)),
     }
 }
 
@@ -105,7 +142,11 @@ impl Interpreter {
                     kept.push(key);
                 }
                 Node::Child { program, has_undo } => {
-                    let step = saga.child(&Child(Run::first(&self.root, &key, program)));
+                    let mut step = saga.child(&Child(Run::first(&self.root, &key, program)));
+                    if self.world.plan.chooses_ids {
+                        // A restart chooses the same ID.
+                        step = step.id(format!("chosen {}", key.replace(RESTART, "")));
+                    }
                     kept = self.undone_if(*has_undo, step, &key).await?;
                 }
                 Node::Wait(channel) => self.wait(saga, *channel, &key).await?,
@@ -163,8 +204,9 @@ impl Interpreter {
         let job = Job { key: key.to_owned(), work };
         let step = match work.kind {
             Kind::Signal => {
-                let step = saga.signal_saga::<Account>(self.account(), &Booking::Do(job));
-                let (step, undo) = (step.or_start(&Account), Booking::Undo(key.to_owned()));
+                let step =
+                    self.starting(saga.signal_saga::<Account>(self.account(), &Booking::Do(job)));
+                let undo = Booking::Undo(key.to_owned());
                 return if work.has_undo { step.undo_signal(&undo).await } else { step.await };
             }
             Kind::Call => saga.request(&job).timeout(Duration::from_secs(15)),
@@ -176,6 +218,13 @@ impl Interpreter {
 
     fn account(&self) -> String {
         format!("account of {}", self.root)
+    }
+
+    fn starting<'a, T>(&self, signal: Step<'a, T>) -> Step<'a, T> {
+        match self.world.plan.account_life {
+            Some(_) => signal.or_start_again(&Account::default()),
+            None => signal.or_start(&Account::default()),
+        }
     }
 
     fn local(
@@ -219,7 +268,7 @@ impl Interpreter {
         match work.kind {
             Kind::Signal => {
                 let step = saga.signal_saga::<Account>(self.account(), &Booking::Do(job));
-                step.or_start(&Account).await;
+                self.starting(step).await;
                 1
             }
             Kind::Call => saga.request(&job).timeout(Duration::from_secs(15)).await,

@@ -39,6 +39,8 @@ pub(super) struct Ledger {
     pub(super) ends: BTreeMap<String, Span>,
     /// The number of an input is its position here.
     pub(super) inputs: Vec<Input>,
+    /// The identity of the account that has received each signal.
+    pub(super) bookings: BTreeMap<String, String>,
     pub(super) replied: BTreeSet<usize>,
     pub(super) races: BTreeMap<String, Race>,
     /// When an operator has answered a step.

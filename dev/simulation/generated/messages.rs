@@ -93,10 +93,14 @@ pub(super) struct Garbled(pub(super) String);
 #[signal("begin")]
 pub(super) struct Begin;
 
-/// A saga without an end. Signals to it are effects and undos.
-#[derive(Serialize, Deserialize, Saga)]
+/// Signals to this saga are effects and undos.
+#[derive(Default, Serialize, Deserialize, Saga)]
 #[saga("account")]
-pub(super) struct Account;
+pub(super) struct Account {
+    /// It tells apart the sagas that have had one ID. `None` in the first run.
+    pub(super) identity: Option<String>,
+    pub(super) bookings: u32,
+}
 
 #[derive(Serialize, Deserialize, Signal)]
 #[signal("book")]

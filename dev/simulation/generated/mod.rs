@@ -54,19 +54,27 @@ pub(crate) async fn run(
     faults: impl Future<Output = Faults>,
 ) {
     let (operator, cases) = (Operator { world, post }, &world.plan.cases);
-    let (outcomes, faults, ..) = tokio::join!(
-        Box::pin(watch(world, &operator)),
+    let ids = cases.iter().map(|case| (case.id.clone(), case.id.clone())).collect();
+    let (mut outcomes, faults, ..) = tokio::join!(
+        Box::pin(watch(world, &operator, ids)),
         faults,
         join_all(cases.iter().map(|case| Box::pin(clients::drive(world, case, post, remote)))),
         join_all(cases.iter().map(|case| operator.answer_as_planned(case))),
         Box::pin(operator.redrive_as_planned()),
         Box::pin(operator.pause_as_planned()),
         Box::pin(operator.meddle_as_planned()),
+        Box::pin(operator.lose_broker_as_planned()),
     );
     world.wait_until(world.plan.last_downtime_ends()).await;
+    if world.plan.restarts {
+        let restarts = Box::pin(restart(world, &operator, &outcomes)).await;
+        outcomes.extend(restarts);
+    }
     Box::pin(operator.repair_all()).await;
     sleep(LAST_WAIT).await;
+    operator.read_ended_accounts().await;
     report_leftovers(world, post).await;
+    operator.read_ended_accounts().await;
 
     let started_at = world.started_at;
     let holds_results = world.plan.deploy_at.is_some() && !world.plan.hold_time.is_zero();
@@ -81,23 +89,42 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the last state of each saga that a client has started, and lets the operator work until all have ended.
-async fn watch(world: &World, operator: &Operator<'_>) -> BTreeMap<String, SagaInfo> {
+/// By their names in the ledger.
+type Outcomes = BTreeMap<String, SagaInfo>;
+
+/// Restarts the sagas that were undone and are still kept, and returns the ends of their restarts.
+async fn restart(world: &World, operator: &Operator<'_>, outcomes: &Outcomes) -> Outcomes {
+    let sagas = operator.post.saga_client().expect("a store");
+    let mut ids = BTreeMap::new();
+    let mut senders = Vec::new();
+    for case in world.plan.cases.iter().filter(|case| outcomes.contains_key(&case.id)) {
+        if let Ok(id) = sagas.restart(&case.id).await {
+            ids.insert(function::restart_of(&case.id), id);
+            senders.push(Box::pin(clients::drive_restart(world, case, operator.post)));
+        }
+    }
+    tokio::join!(watch(world, operator, ids), join_all(senders)).0
+}
+
+/// Lets the operator work until the sagas have ended. `ids` has their IDs by their names in the ledger.
+async fn watch(world: &World, operator: &Operator<'_>, ids: BTreeMap<String, String>) -> Outcomes {
+    let end = world.elapsed().max(world.plan.last_downtime_ends()) + MAX_TIME;
     let (plan, sagas) = (&world.plan, operator.post.saga_client().expect("a store"));
     let (mut outcomes, mut completed) = (BTreeMap::new(), BTreeSet::new());
     for round in 0.. {
         sleep(SECOND).await;
         for saga in sagas.list(Some(SagaStatus::Completed), "", 1_000).await.expect("a store") {
-            if completed.insert(saga.id.clone()) {
+            if saga.name != "account" && completed.insert((saga.id.clone(), saga.started_at)) {
                 note_end(world, sagas, &saga).await;
             }
         }
-        for case in &plan.cases {
-            let saga = sagas.status(&case.id).await.expect("a store");
-            outcomes.extend(saga.filter(|it| it.status.is_final()).map(|it| (it.id.clone(), it)));
+        operator.read_ended_accounts().await;
+        for (name, id) in &ids {
+            let saga = sagas.status(id).await.expect("a store");
+            outcomes.extend(saga.filter(|it| it.status.is_final()).map(|it| (name.clone(), it)));
         }
         let elapsed = world.elapsed();
-        if outcomes.len() == plan.cases.len() || elapsed > plan.last_downtime_ends() + MAX_TIME {
+        if outcomes.len() == ids.len() || elapsed > end {
             break;
         }
         if elapsed >= plan.operator_from && round % 5 == 0 {
@@ -107,8 +134,8 @@ async fn watch(world: &World, operator: &Operator<'_>) -> BTreeMap<String, SagaI
             world.wait_until(LONG_DOWNTIME).await;
         }
     }
-    for case in plan.cases.iter().filter(|it| !outcomes.contains_key(&it.id)) {
-        let mut why = format!("{} has not ended", case.id);
+    for name in ids.keys().filter(|name| !outcomes.contains_key(*name)) {
+        let mut why = format!("{name} has not ended");
         for saga in sagas.list(None, "", 100).await.expect("a store") {
             why += &format!("\n{:?}", sagas.details(&saga.id).await);
         }

@@ -3,13 +3,19 @@
 use futures_util::future::join_all;
 use postrider::{
     dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
+    error::codes,
     prelude::*,
-    saga::{Action, Progress, SagaClient, SagaInfo, StepId, StepProgress, StepRequest, StepStatus},
+    saga::{
+        Action, Progress, SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId,
+        StepProgress, StepRequest, StepStatus,
+    },
+    store::{Restore, Restored},
 };
 use serde::Serialize;
 use tokio::time::sleep;
 
 use super::{
+    function::book,
     handlers::UNDO_REFUSED,
     ledger::World,
     messages::{Brief, Job, Ping, Root},
@@ -40,6 +46,8 @@ impl Operator<'_> {
                     self.world.note_applied(NO_SILENT_WAIT);
                     self.help_to_wait(&saga.id, failing.step, &step.request).await;
                 }
+            } else if saga.problem.iter().any(|it| it.contains(codes::MESSAGE_LOST)) {
+                let _late = self.sagas().rerun(&saga.id).await;
             } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
                 self.world.note_applied(NO_SILENT_WAIT);
                 self.help_after_pivot(&saga, &progress).await;
@@ -47,11 +55,23 @@ impl Operator<'_> {
                 self.world.note_applied(NO_SILENT_WAIT);
                 self.world.ledger().are_undos_repaired = true;
                 let _late = self.sagas().retry(&saga.id).await;
-            } else if saga.problem.iter().any(|it| it.contains("no saga has this ID")) {
-                // The operator knows that the saga of this signal has never started.
+            } else if saga.problem.iter().any(|it| it.contains("cannot be undone: signal")) {
+                // The saga of this signal has ended, or has never started.
                 let is_undo = |it: &StepProgress| it.status == StepStatus::Compensating;
-                let step = progress.steps.iter().rposition(is_undo).unwrap_or_default();
-                let _late = self.sagas().skip(&saga.id, step).await;
+                let Some(step) = progress.steps.iter().rposition(is_undo) else { continue };
+                let Some(undo) = &progress.steps[step].request.undo else { continue };
+                if let Ok(booking) = serde_json::from_value(undo.params.clone()) {
+                    book(self.world, booking, self.world.now());
+                    let _late = self.sagas().skip(&saga.id, step).await;
+                }
+            } else if saga.problem.iter().any(|it| it.contains("before this step began to wait")) {
+                let waits = progress.steps.iter().enumerate();
+                let is_brief = |it: &StepProgress| matches!(&it.request.action, Action::Event { name, .. } if name == "brief");
+                for (step, it) in
+                    waits.filter(|(_, it)| it.status == StepStatus::Running && is_brief(it))
+                {
+                    self.help_to_wait(&saga.id, step, &it.request).await;
+                }
             }
         }
     }
@@ -61,6 +81,8 @@ impl Operator<'_> {
             Action::Task(_) => drop(self.world.ledger().repaired.insert(key_of(request))),
             Action::Event { key, .. } => {
                 let number = self.world.new_input("", Channel::BriefEvent(0));
+                // It stands for the event that has expired.
+                self.world.ledger().inputs[number].sent.earliest = self.world.started_at;
                 let _late =
                     self.sagas().answer(id, step, &Brief { key: key.clone(), number }).await;
             }
@@ -129,6 +151,26 @@ impl Operator<'_> {
             }
         };
         join_all(self.world.plan.meddling.iter().map(meddle)).await;
+    }
+
+    pub(super) async fn lose_broker_as_planned(&self) {
+        let Some(time) = self.world.plan.broker_loss_at else { return };
+        self.world.wait_until(time).await;
+        let _outage = self.post.transport().purge(Job::QUEUE).await;
+        let store = self.post.store().expect("a store");
+        Restore::declare(&**store, Restored::Broker).await.expect("a store");
+    }
+
+    /// Does by hand what an account has ended without reading.
+    pub(super) async fn read_ended_accounts(&self) {
+        let query = SagaQuery::new(SagaFilter::Status(SagaStatus::Completed), 1_000)
+            .with_prefix("account ");
+        for account in self.sagas().page(&query).await.expect("a store").sagas {
+            for (_, signal) in account.unread_signals() {
+                let booking = serde_json::from_value(signal.clone()).expect("a booking");
+                book(self.world, booking, account.ended_at.expect("an end"));
+            }
+        }
     }
 
     pub(super) async fn redrive_as_planned(&self) {

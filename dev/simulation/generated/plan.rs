@@ -46,6 +46,14 @@ pub(crate) struct Plan {
     pub(super) meddling: Vec<(Duration, usize, Meddling)>,
     /// Whether the service refuses undos until the operator repairs it.
     pub(super) refuses_undos: bool,
+    /// The sagas that receive signals end after this number of them, and the next signal starts them again.
+    pub(super) account_life: Option<u32>,
+    /// Whether children before a pivot have chosen IDs.
+    pub(super) chooses_ids: bool,
+    /// Whether the operator restarts the sagas that were undone.
+    pub(super) restarts: bool,
+    /// When the broker loses the waiting tasks, and the operator declares that.
+    pub(super) broker_loss_at: Option<Duration>,
 }
 
 /// None of them may change an outcome.
@@ -117,6 +125,10 @@ impl Plan {
             }),
             meddling: dice.meddling(),
             refuses_undos: dice.one_in(6),
+            account_life: dice.one_in(2).then(|| 1 + dice.below(3) as u32),
+            chooses_ids: dice.one_in(3),
+            restarts: dice.one_in(3) && !has_real_clock,
+            broker_loss_at: (dice.one_in(6) && !has_real_clock).then(|| dice.time()),
             downtimes,
         }
     }
@@ -304,6 +316,10 @@ impl Writer<'_> {
             (3, _) => self.child(place, self.dice.one_in(3)),
             (8, _) => Node::Work(Work { millis: 3_000, ..self.work(8) }),
             (4, Some(signal)) if place.is_root => self.wait_on(signal, place),
+            (5, _) if place.is_root && place.rounds == 1 => {
+                self.channels += 1;
+                self.wait_on(Channel::BriefEvent(self.channels), place)
+            }
             _ => {
                 self.channels += 1;
                 self.wait_on(Channel::Event(self.channels), place)

@@ -14,10 +14,17 @@ pub(super) const ALL_OR_UNDONE: &str = "all or undone";
 pub(super) const EARLIER_WINS: &str = "the earlier one wins";
 pub(super) const EACH_INPUT_ONCE: &str = "each input once";
 pub(super) const TRUE_ANSWERS: &str = "true answers";
+pub(super) const UNDO_FINDS_ITS_SAGA: &str = "an undo finds its saga";
 pub(super) const NO_SILENT_WAIT: &str = "no silent wait";
 
-pub(crate) const NAMES: [&str; 5] =
-    [ALL_OR_UNDONE, EARLIER_WINS, EACH_INPUT_ONCE, TRUE_ANSWERS, NO_SILENT_WAIT];
+pub(crate) const NAMES: [&str; 6] = [
+    ALL_OR_UNDONE,
+    EARLIER_WINS,
+    EACH_INPUT_ONCE,
+    TRUE_ANSWERS,
+    UNDO_FINDS_ITS_SAGA,
+    NO_SILENT_WAIT,
+];
 
 /// Times are cut to milliseconds, and a database has another clock.
 const PRECISION: Duration = Duration::from_millis(20);
@@ -199,10 +206,7 @@ impl Judge<'_> {
             Runner::Deadline(time) => Some(Span { earliest: *time, latest: Some(*time) }),
             // Other steps may take these inputs.
             Runner::Input(
-                Channel::Event(0)
-                | Channel::BriefEvent(_)
-                | Channel::SHARED_SIGNAL
-                | Channel::UNREADABLE_SIGNAL,
+                Channel::Event(0) | Channel::SHARED_SIGNAL | Channel::UNREADABLE_SIGNAL,
             )
             | Runner::Other => None,
             Runner::Input(channel) => {

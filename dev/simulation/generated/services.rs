@@ -111,8 +111,12 @@ async fn child(State(it): State<Release>, saga: Saga, run: Run) -> Result<Value,
     Ok(it.output(kept.into()))
 }
 
-async fn account(State(it): State<Release>, saga: Saga, _: Account) -> Result<(), HandlerError> {
-    function::account(it.world, saga).await
+async fn account(
+    State(it): State<Release>,
+    saga: Saga,
+    input: Account,
+) -> Result<(), HandlerError> {
+    function::account(it.world, saga, input).await
 }
 
 async fn call(State(it): State<Release>, ServedJob(job): ServedJob) -> Result<Value, HandlerError> {
