@@ -46,7 +46,7 @@ pub(super) struct Bulk {
     rate: Option<u32>,
     /// Do not ask after counting the selection
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl Bulk {

@@ -45,7 +45,7 @@ mod topology;
 mod unhandled;
 
 use clap::Subcommand;
-use postrider::operations::ChangeRecord;
+use postrider::operations::{ChangeRecord, ChangedSubjects};
 
 pub(crate) use self::{
     connection::UsageError,
@@ -119,8 +119,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// `record` describes the command, if it changes something.
-    async fn run(self, record: Option<&ChangeRecord>) -> Result<String> {
+    /// `record` describes the command, if it changes something. `changed` collects the subjects that it does not name.
+    async fn run(self, record: Option<&ChangeRecord>, changed: &ChangedSubjects) -> Result<String> {
         match self {
             Self::Status(arguments) => status::run(arguments).await,
             Self::Running(arguments) => running::run(arguments).await,
@@ -134,13 +134,13 @@ impl Command {
             Self::Tasks(arguments) => tasks::run(arguments, record).await,
             Self::Parked(arguments) => parked::run(arguments).await,
             Self::Unhandled(arguments) => unhandled::run(arguments).await,
-            Self::DeadLetters(arguments) => dead_letters::run(arguments).await,
+            Self::DeadLetters(arguments) => dead_letters::run(arguments, changed).await,
             Self::Entities(arguments) => entities::run(arguments).await,
             Self::Projections(arguments) => projections::run(arguments).await,
             Self::Messages(arguments) => messages::run(arguments).await,
             Self::Purge(arguments) => purge::run(arguments).await,
             Self::Changes(arguments) => changes::run(arguments).await,
-            Self::Restore(arguments) => restore::run(arguments).await,
+            Self::Restore(arguments) => restore::run(arguments, changed).await,
             Self::Keys(arguments) => keys::run(arguments).await,
             Self::Call(arguments) => call::run(arguments).await,
             Self::Publish(arguments) => publish::run(arguments).await,

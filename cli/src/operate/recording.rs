@@ -2,14 +2,14 @@
 //!
 //! Each command counts as a change unless it is listed here, so that a new one cannot be forgotten.
 
-use std::{env, time::Duration};
+use std::{convert::Infallible, env, time::Duration};
 
 use clap::{Arg, ArgMatches, Command, CommandFactory, parser::ValueSource};
 use postrider::{
     core::Env,
-    operations::{ChangeLog, ChangeRecord, explain, shell_word},
+    operations::{ChangeLog, ChangeRecord, ChangedSubjects, explain, shell_word},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{connection::StoreOption, output::printable};
 use crate::Result;
@@ -42,6 +42,10 @@ const SUBJECTS: &[&str] = &["saga", "id", "ids", "queue", "name", "service", "fr
 const SECRET_VALUES: &[&str] = &["URL", "JSON", "RESULT", "NAME=VALUE", "TEXT", "SUBJECT"];
 /// A store that is down must not hold up a repair of the broker.
 const STORE_TIME: Duration = Duration::from_secs(3);
+/// How often the subjects of a running command are recorded, so that a kill loses few of them.
+const SUBJECTS_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for the remaining subjects, in a store that has just answered.
+const SUBJECTS_TIME: Duration = Duration::from_secs(120);
 
 fn is_recorded(path: &[&str]) -> bool {
     path != ["migrate"] && path.last().is_some_and(|name| !UNRECORDED.contains(name))
@@ -129,8 +133,13 @@ fn operator() -> String {
 
 /// Runs a command. A change is recorded before it begins, so that a kill leaves a trace, and again with its outcome.
 pub(crate) async fn run_recorded(command: super::Command, matches: &ArgMatches) -> Result<String> {
-    let Some((mut record, matches)) = describe(matches) else { return command.run(None).await };
-    let Some(url) = text(matches, "store") else { return command.run(Some(&record)).await };
+    let changed = &ChangedSubjects::default();
+    let Some((mut record, matches)) = describe(matches) else {
+        return command.run(None, changed).await;
+    };
+    let Some(url) = text(matches, "store") else {
+        return command.run(Some(&record), changed).await;
+    };
     let begun = in_time(async {
         let store = StoreOption::of(url).open().await?;
         record.at = store.timestamp();
@@ -139,7 +148,11 @@ pub(crate) async fn run_recorded(command: super::Command, matches: &ArgMatches) 
         Ok(log)
     });
     let log = begun.await;
-    let output = command.run(Some(&record)).await;
+    let output = tokio::select! {
+        biased;
+        output = Box::pin(command.run(Some(&record), changed)) => output,
+        never = keep_recording(log.as_ref().ok(), &record, changed) => match never {},
+    };
     // JSON can contain payloads, and so can the reply to a call.
     let has_data = |text: &str| record.what.starts_with("call ") || text.starts_with(['{', '[']);
     record.outcome = Some(match &output {
@@ -147,12 +160,36 @@ pub(crate) async fn run_recorded(command: super::Command, matches: &ArgMatches) 
         Ok(text) => Ok(text.trim_end().to_owned()),
         Err(error) => Err(error.downcast_ref().map_or_else(|| error.to_string(), explain)),
     });
-    let recorded = in_time(async { Ok(log?.record(&record).await?) }).await;
+    let recorded = finish(log, &record, changed).await;
     // Released scripts run these commands also with a store that is down or read-only.
     if let (Ok(_), Err(error)) = (&output, recorded) {
         eprintln!("warning: the change is not recorded: {}", printable(&error.to_string()));
     }
     output
+}
+
+async fn keep_recording(
+    log: Option<&ChangeLog>,
+    record: &ChangeRecord,
+    changed: &ChangedSubjects,
+) -> Infallible {
+    loop {
+        sleep(SUBJECTS_INTERVAL).await;
+        if let Some(log) = log {
+            let _repeated = changed.record(log, record).await;
+        }
+    }
+}
+
+async fn finish(
+    log: Result<ChangeLog>,
+    record: &ChangeRecord,
+    changed: &ChangedSubjects,
+) -> Result<()> {
+    let log = log?;
+    in_time(async { Ok(log.record(record).await?) }).await?;
+    let subjects = timeout(SUBJECTS_TIME, changed.record(&log, record)).await;
+    Ok(subjects.map_err(|_| "the store is too slow for an entry for each message")??)
 }
 
 async fn in_time<T>(operation: impl Future<Output = Result<T>>) -> Result<T> {

@@ -2,11 +2,12 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use postrider::{
-    operations::{Disagreement, Reconciliation},
+    operations::{ChangedSubjects, Disagreement, Reconciliation},
     store::{Restore, Restored},
 };
 
 use super::{
+    bulk::{Time, parse_past},
     connection::StoreOption,
     output::{self, name, table},
     services::Services,
@@ -31,6 +32,9 @@ enum Command {
     Declare {
         /// What you have restored
         restored: Side,
+        /// When it has taken the place of the old one, if services have run since: a time, or an age such as 40m
+        #[arg(long, value_name = "TIME", value_parser = parse_past)]
+        lost_at: Option<Time>,
     },
     /// List where the store and the broker disagree. Fails if they do
     Check(Options),
@@ -55,16 +59,27 @@ struct Options {
     json: bool,
 }
 
-pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
+pub(crate) async fn run(
+    Arguments { store, command }: Arguments,
+    changed: &ChangedSubjects,
+) -> Result<String> {
     let store = store.open().await?;
     let (Options { services, json }, repairs) = match command {
-        Command::Declare { restored } => {
+        Command::Declare { restored, lost_at } => {
             let restored = match restored {
                 Side::Store => Restored::Store,
                 Side::Broker => Restored::Broker,
             };
-            let until = Restore::declare(&*store, restored).await?.holds_until().format("%F %T");
-            let text = format!("declared; sagas with a lost task are held until {until} UTC\n");
+            let restore = match lost_at {
+                Some(time) => Restore::declare_lost_at(&*store, restored, time).await?,
+                None => Restore::declare(&*store, restored).await?,
+            };
+            let until = restore.holds_until().format("%F %T");
+            let mut text = format!("declared; sagas with a lost task are held until {until} UTC\n");
+            if lost_at.is_some() {
+                text +=
+                    &format!("the time of the loss is {} UTC\n", restore.lost_at().format("%F %T"));
+            }
             return Ok(if restored == Restored::Store { text + FORGOTTEN } else { text });
         }
         Command::Dismiss => {
@@ -77,7 +92,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         Command::Repair(options) => (options, true),
     };
     let found = services.with(async |transport, _| {
-        let reconciliation = Reconciliation::new(transport, &store);
+        let reconciliation = Reconciliation::new(transport, &store).with_changed(changed);
         Ok(if repairs { reconciliation.repair().await? } else { reconciliation.check().await? })
     });
     let found = found.await?;

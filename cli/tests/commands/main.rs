@@ -22,6 +22,7 @@ mod schedules;
 mod sealed;
 mod sending;
 mod status;
+mod task_changes;
 mod tasks;
 mod tenants;
 mod topology;

@@ -73,10 +73,10 @@ impl DeadMessage {
     pub fn dropped_fields(&self, edited: &Self) -> Vec<String> {
         if let (ReadableBody::Json(old), ReadableBody::Json(new)) =
             (self.readable_body(), edited.readable_body())
-            && let (Ok(old), Ok(new), Ok(codec)) =
-                (parse(&old).and_then(tree), parse(&new).and_then(tree), self.codec())
+            && let Ok(codec) = self.codec()
+            && let Some(dropped) = dropped_between(&old, &new, codec)
         {
-            return fields::dropped(&old, &new, codec);
+            return dropped;
         }
         Vec::from_iter((!self.message().body.is_empty()).then(|| "(the whole body)".to_owned()))
     }
@@ -103,6 +103,13 @@ impl DeadMessage {
         };
         Ok(Self::new(Arc::new(Envelope::new(Address::queue(""), message))))
     }
+}
+
+/// Returns the paths that only the JSON `old` has, or `None` if one of the two is invalid.
+pub(crate) fn dropped_between(old: &str, new: &str, codec: Codec) -> Option<Vec<String>> {
+    let old = parse(old).and_then(tree).ok()?;
+    let new = parse(new).and_then(tree).ok()?;
+    Some(fields::dropped(&old, &new, codec))
 }
 
 fn invalid(why: &dyn ToString) -> Error {

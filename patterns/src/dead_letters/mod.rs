@@ -73,6 +73,7 @@ mod full_count;
 mod lookup;
 mod message;
 mod negative_limit;
+mod observer;
 mod originals;
 mod redrive;
 mod scan;
@@ -99,9 +100,10 @@ pub use self::{
 };
 pub(crate) use self::{
     drain::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request, listed_keys},
+    edit::dropped_between,
     stored_task::REDRIVE_NOTICE,
 };
-use self::{redrive::Redrive, scan::Scan, search::Progress};
+use self::{observer::Observer, redrive::Redrive, scan::Scan, search::Progress};
 use crate::{
     consumer::Defaults,
     io::{Need, declare_quietly},
@@ -124,6 +126,7 @@ pub struct DeadLetters {
     /// Whether `queue` has the originals of edited dead letters.
     is_originals: bool,
     progress: Progress,
+    observer: Observer,
 }
 
 impl DeadLetters {
@@ -143,6 +146,7 @@ impl DeadLetters {
             is_whole_queue: false,
             is_originals: false,
             progress,
+            observer: Observer::default(),
         }
     }
 
@@ -166,6 +170,15 @@ impl DeadLetters {
     #[must_use]
     pub fn with_progress(mut self, report: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
         self.progress = Progress::new(report);
+        self
+    }
+
+    /// Calls `report` with the ID of each redriven or discarded message, and the outcome as text.
+    pub(crate) fn with_observer(
+        mut self,
+        report: impl Fn(&str, &'static str) + Send + Sync + 'static,
+    ) -> Self {
+        self.observer = Observer::new(report);
         self
     }
 
@@ -328,6 +341,7 @@ impl DeadLetters {
         let mut scan = Scan::start(self).await?;
         while let Some(letter) = scan.next().await? {
             if filter.matches(&letter.dead) {
+                self.observer.report(&letter.dead, "discarded");
                 letter.delivery.ack();
                 report.done += 1;
             } else {

@@ -217,6 +217,7 @@ impl<'a> Redrive<'a> {
                 letter.delivery.ack();
             }
             self.blocked_keys.insert(key.to_owned());
+            self.dead_letters.observer.report(dead, "left to its subscription, in order");
             self.report.draining += 1;
             return Ok(());
         }
@@ -305,6 +306,7 @@ impl<'a> Redrive<'a> {
                     let queue = self.dead_letters.source_queue();
                     stored_task::announce_redrive(&*self.publisher, queue, letter.dead.message())
                         .await;
+                    self.dead_letters.observer.report(&letter.dead, "redriven");
                     if self.dead_letters.is_originals {
                         self.scan.keep(letter);
                     } else {

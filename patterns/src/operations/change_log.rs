@@ -74,6 +74,12 @@ impl ChangeRecord {
         }
     }
 
+    fn part(&self, subject: &str, outcome: String) -> Result<ItemChange> {
+        let part =
+            Self { subjects: vec![subject.to_owned()], outcome: Some(Ok(outcome)), ..self.clone() };
+        part.entry(&prefix_of(subject))
+    }
+
     fn entry(&self, prefix: &str) -> Result<ItemChange> {
         let key = format!("{prefix}{}/{}", inverted(self.at), self.id.simple());
         Ok(ItemChange::put(CHANGE, key, encode(&self.shortened())?).due_at(self.at + RETENTION))
@@ -130,12 +136,22 @@ impl ChangeLog {
         subject: &str,
         outcome: String,
     ) -> Result<()> {
-        let part = ChangeRecord {
-            subjects: vec![subject.to_owned()],
-            outcome: Some(Ok(outcome)),
-            ..change.clone()
-        };
-        self.store.commit(Changes::new().item(part.entry(&prefix_of(subject))?)).await
+        self.store.commit(Changes::new().item(change.part(subject, outcome)?)).await
+    }
+
+    /// As [`record_part`](Self::record_part), for several subjects. Those that the change names have its own entry.
+    pub(super) async fn record_parts(
+        &self,
+        change: &ChangeRecord,
+        outcomes: &[(String, &str)],
+    ) -> Result<()> {
+        let mut changes = Changes::new();
+        for (subject, outcome) in outcomes {
+            if !change.subjects.contains(subject) {
+                changes = changes.item(change.part(subject, (*outcome).to_owned())?);
+            }
+        }
+        if changes.is_empty() { Ok(()) } else { self.store.commit(changes).await }
     }
 
     /// Returns the changes of the saga or task that has had this ID `since` then. `group` is `sagas` or `tasks`.
@@ -148,7 +164,13 @@ impl ChangeLog {
         max: usize,
     ) -> Result<Vec<ChangeRecord>> {
         let mut changes = self.latest(Some(id), None, max).await?;
-        changes.retain(|it| it.at >= since && it.what.trim_start_matches('/').starts_with(group));
+        // A saga and a message can have the same ID.
+        let is_of_group = |what: &str| {
+            what.starts_with(group)
+                || what.starts_with("restore")
+                || (group == "tasks" && what.starts_with("dead-letters"))
+        };
+        changes.retain(|it| it.at >= since && is_of_group(it.what.trim_start_matches('/')));
         Ok(changes)
     }
 

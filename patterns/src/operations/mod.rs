@@ -40,6 +40,7 @@
 mod activity;
 mod answers;
 mod change_log;
+mod changed_subjects;
 mod due;
 mod edges;
 mod explain;
@@ -58,17 +59,20 @@ mod repairs;
 mod saga_selection;
 mod selection;
 mod store_problems;
+mod task_preview;
 mod task_selection;
 
 pub use self::{
     activity::{Activity, RunningHandler},
     change_log::{ChangeLog, ChangeRecord},
+    changed_subjects::ChangedSubjects,
     explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
     reconciliation::{Disagreement, DisagreementKind, Reconciliation},
     saga_selection::{SagaRepair, SagaSelection},
     selection::{RepairOptions, RepairReport, Skipped},
+    task_preview::TaskRepairPreview,
     task_selection::{TaskRepair, TaskSelection},
 };
 #[doc(hidden)]

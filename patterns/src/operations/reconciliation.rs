@@ -8,7 +8,7 @@ use std::{
 use postrider_core::{Error, ErrorKind, Result, Transport};
 use serde::Serialize;
 
-use super::selection::PAGE;
+use super::{ChangedSubjects, selection::PAGE};
 use crate::{
     dead_letters::{DeadLetterFilter, DeadLetters, DeadMessage, RedriveOptions},
     error::codes,
@@ -59,6 +59,7 @@ pub struct Reconciliation {
     transport: Arc<dyn Transport>,
     store: Arc<dyn Store>,
     tasks: Tasks,
+    changed: Option<ChangedSubjects>,
 }
 
 /// One pass, with what it has found.
@@ -77,7 +78,15 @@ impl Reconciliation {
             transport: Arc::clone(transport),
             store: Arc::clone(store),
             tasks: Tasks::new(store).on(transport),
+            changed: None,
         }
+    }
+
+    /// Makes a repair add the tasks and sagas that it changes to `changed`.
+    #[must_use]
+    pub fn with_changed(mut self, changed: &ChangedSubjects) -> Self {
+        self.changed = Some(changed.clone());
+        self
     }
 
     /// Returns the disagreements. It reads all failed and unfinished tasks, and the dead letters of their queues.
@@ -95,7 +104,8 @@ impl Reconciliation {
 
     /// As [`check`](Self::check), but it has repaired those that are [repairable](Disagreement::is_repairable).
     ///
-    /// Not cancellation safe, but it can be repeated.
+    /// The tasks of a queue that does not exist yet are published once a worker or submitter has declared it. Not cancellation
+    /// safe, but it can be repeated.
     ///
     /// # Errors
     ///
@@ -127,10 +137,25 @@ impl Reconciliation {
         let (mut query, mut tasks) = (query.with_max(PAGE), Vec::new());
         loop {
             let page = self.tasks.list(&query).await?;
-            tasks.extend(page.tasks);
+            tasks.extend(page.tasks.into_iter().map(TaskInfo::without_payload));
             let Some(next) = page.next else { return Ok(tasks) };
             query.after = Some(next);
         }
+    }
+
+    fn note(&self, subject: &str, outcome: &'static str) {
+        if let Some(changed) = &self.changed {
+            changed.add(subject, outcome);
+        }
+    }
+
+    /// Returns false if the task no longer waits.
+    async fn republish(&self, task: &TaskInfo) -> Result<bool> {
+        let is_changed = self.tasks.republish(&task.id).await? == ChangeOutcome::Changed;
+        if is_changed {
+            self.note(task.id.as_str(), "published again");
+        }
+        Ok(is_changed)
     }
 }
 
@@ -167,24 +192,42 @@ impl Pass<'_> {
         });
     }
 
-    /// Whether the restore of the broker has lost the message. One that was gone before may have been purged on purpose.
+    fn new_broker(&self) -> Option<Restore> {
+        self.restore.filter(|it| it.restored == Restored::Broker)
+    }
+
+    /// Whether the restore of the broker has lost the message. One that was gone before, or was submitted afterwards, may have
+    /// been purged on purpose.
     fn is_lost_by_broker(&self, task: &TaskInfo) -> bool {
-        let restore = self.restore.filter(|it| it.restored == Restored::Broker);
-        restore.is_some_and(|it| (task.submitted_at..=task.updated_at).contains(&it.declared_at))
+        self.new_broker()
+            .is_some_and(|it| (task.submitted_at..=task.updated_at).contains(&it.lost_at()))
+    }
+
+    /// Returns the advice for a lost task that a wrong time of the broker's loss may keep from being repaired.
+    fn about_time(&self, task: &TaskInfo) -> Option<&'static str> {
+        let lost_at = self.new_broker().filter(|it| task.submitted_at <= it.declared_at)?.lost_at();
+        if task.updated_at < lost_at {
+            return Some(
+                "it was gone before the declared loss, and may have run or been purged; if the broker was lost earlier, declare that time",
+            );
+        }
+        (lost_at < task.submitted_at).then_some(
+            "it was submitted after the declared loss, and may have run or been purged; if the broker was lost later, declare that time",
+        )
     }
 
     /// Takes the tasks of sagas out of `lost`.
     async fn sagas(&mut self, lost: &mut BTreeMap<String, TaskInfo>) -> Result<()> {
         let client = SagaClient::new(&self.of.store);
         let mut query = SagaQuery::new(SagaFilter::Status(SagaStatus::Stuck), PAGE);
-        let new_broker = self.restore.filter(|it| it.restored == Restored::Broker);
+        let new_broker = self.new_broker();
         while new_broker.is_some() || lost.keys().any(|id| step_task::is_step(id)) {
             let page = client.page(&query).await?;
             for saga in page.sagas {
                 let tasks: Vec<_> =
                     saga.failed_tasks().filter_map(|(_, id, _)| lost.remove(&id)).collect();
                 if tasks.is_empty() {
-                    let is_earlier = |at| new_broker.is_some_and(|it| at <= it.declared_at);
+                    let is_earlier = |at| new_broker.is_some_and(|it| at <= it.lost_at());
                     let failed =
                         saga.failed_tasks().filter(|(.., at)| is_earlier(*at)).count() as u64;
                     let advice = "the dead letter of its failed task may be gone; correct the cause, and rerun the saga's task";
@@ -195,12 +238,13 @@ impl Pass<'_> {
                 }
                 let advice = match tasks.iter().all(|it| self.is_lost_by_broker(it)) {
                     true => Ok("the saga submits the task again"),
-                    false => Err(
+                    false => Err(tasks.iter().find_map(|it| self.about_time(it)).unwrap_or(
                         "the task may have run; if so, answer its step, and otherwise rerun the saga's task",
-                    ),
+                    )),
                 };
                 if self.repairs && advice.is_ok() {
                     client.rerun(&saga.id).await?;
+                    self.of.note(&saga.id, "its task is submitted again");
                 }
                 self.add(DisagreementKind::SagaWithLostTask, &saga.id, tasks.len() as u64, advice);
             }
@@ -211,7 +255,13 @@ impl Pass<'_> {
     }
 
     async fn lost_task(&mut self, task: &TaskInfo) -> Result<()> {
+        // Only a declaration holds a saga in any case. Before it, the saga may have gone on without the task, or been undone.
+        let is_abandoned = step_task::is_step(task.id.as_str())
+            && self.restore.is_some_and(|it| task.updated_at < it.declared_at);
         let advice = match (self.is_lost_by_broker(task), task.has_copy) {
+            (true, _) if is_abandoned => Err(
+                "it has not been completed, and no held saga waits for it; if its saga was undone, restart that",
+            ),
             (true, true) => Ok("it is published again"),
             (true, false) => Err(
                 "it has not been completed, and the store lacks its payload; submit it again, under a new ID",
@@ -219,8 +269,9 @@ impl Pass<'_> {
             (false, true) => Err("it may have run; if not, run it now"),
             (false, false) => Err("it may have run; if not, submit it again, under a new ID"),
         };
+        let advice = self.about_time(task).map_or(advice, Err);
         if self.repairs && advice.is_ok() {
-            let _perhaps_running = self.of.tasks.republish(&task.id).await?;
+            let _perhaps_running = self.of.republish(task).await?;
         }
         self.add(DisagreementKind::LostTask, task.id.as_str(), 1, advice);
         Ok(())
@@ -231,6 +282,7 @@ impl Pass<'_> {
         let (is_broker, now) = (restore.restored == Restored::Broker, self.of.store.timestamp());
         let mut counts = BTreeMap::<(String, bool), u64>::new();
         for status in [StoredStatus::Queued, StoredStatus::Retrying, StoredStatus::Running] {
+            // Not the time of the loss, which may be too early. A task that is published again needlessly still runs once.
             let query = TaskQuery::default().with_status(status).with_before(restore.declared_at);
             for task in self.of.list(query).await? {
                 // A broker that has not gone back still has the messages that are not due.
@@ -238,10 +290,7 @@ impl Pass<'_> {
                     continue;
                 }
                 let is_repairable = is_broker && task.has_copy;
-                if self.repairs
-                    && is_repairable
-                    && self.of.tasks.republish(&task.id).await? != ChangeOutcome::Changed
-                {
+                if self.repairs && is_repairable && !self.of.republish(&task).await? {
                     continue;
                 }
                 *counts.entry((task.queue, is_repairable)).or_default() += 1;
@@ -265,8 +314,7 @@ impl Pass<'_> {
         let marks = self.of.store.items(&query).await?;
         let queues: BTreeSet<_> =
             marks.iter().map(|it| Tenant::split_item_key(&it.key).1).collect();
-        let since =
-            self.restore.filter(|it| it.restored == Restored::Store).map(|it| it.declared_at);
+        let since = self.restore.filter(|it| it.restored == Restored::Store).map(|it| it.lost_at());
         // The saga of a step may be missing too, and could then never undo it.
         let is_new = move |dead: &DeadMessage| {
             !step_task::is_step(dead.message().message_id.as_deref().unwrap_or_default())
@@ -275,7 +323,10 @@ impl Pass<'_> {
                     .is_some_and(|(since, at)| at.timestamp() >= since.timestamp())
         };
         for queue in queues {
-            let letters = DeadLetters::of(transport, queue).whole_queue();
+            let mut letters = DeadLetters::of(transport, queue).whole_queue();
+            if let Some(changed) = &self.of.changed {
+                letters = changed.watch(letters);
+            }
             let filter = |wanted| {
                 DeadLetterFilter::all()
                     .code(codes::TASK_NOT_STORED)
@@ -283,10 +334,7 @@ impl Pass<'_> {
             };
             let others = count(&letters, &filter(false)).await?;
             let new = match self.repairs {
-                true => {
-                    let report = letters.redrive(&filter(true), RedriveOptions::default()).await?;
-                    report.failure.map_or(Ok(report.done), Err)?
-                }
+                true => redrive(&letters, &filter(true)).await?,
                 false => count(&letters, &filter(true)).await?,
             };
             let advice = "they may have run, or belong to sagas that the store lacks; redrive or discard them";
@@ -300,6 +348,15 @@ impl Pass<'_> {
             }
         }
         Ok(())
+    }
+}
+
+async fn redrive(letters: &DeadLetters, filter: &DeadLetterFilter) -> Result<u64> {
+    match letters.redrive(filter, RedriveOptions::default()).await {
+        // An empty broker has no dead-letter queue until an instance declares it.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+        Ok(report) => report.failure.map_or(Ok(report.done), Err),
     }
 }
 

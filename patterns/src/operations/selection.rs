@@ -12,7 +12,7 @@ use crate::{error::HandlerError, store::Store};
 
 /// Bounds the memory of a selection.
 const MAX_MEMBERS: usize = 1_000_000;
-const CONCURRENCY: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;
 pub(super) const PAGE: usize = 500;
 pub(super) const NO_LONGER_SELECTED: &str =
     "it has changed since it was counted, and no longer matches";

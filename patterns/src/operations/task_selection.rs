@@ -3,13 +3,17 @@
 use std::{collections::BTreeMap, slice};
 
 use chrono::{DateTime, Utc};
+use futures_util::future::try_join_all;
 use postrider_core::Result;
 use serde_json::Value;
 
-use super::selection::{self, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step};
+use super::{
+    TaskRepairPreview,
+    selection::{self, CONCURRENCY, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step},
+};
 use crate::{
     message::MessageId,
-    work_queue::{CancelOutcome, ChangeOutcome, StoredStatus, TaskQuery, Tasks},
+    work_queue::{CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, TaskQuery, Tasks},
 };
 
 /// What to do with each task of a [`TaskSelection`].
@@ -31,8 +35,34 @@ pub enum TaskRepair {
 pub struct TaskSelection {
     tasks: Tasks,
     query: TaskQuery,
-    /// With the times of their submission, because an ID can be used again.
-    members: Vec<(MessageId, DateTime<Utc>)>,
+    members: Vec<Member>,
+}
+
+/// A task as it was when it was counted.
+#[derive(Debug, Clone)]
+struct Member {
+    id: MessageId,
+    /// Distinguishes it from a later task with the same ID.
+    submitted_at: DateTime<Utc>,
+    is_waiting: bool,
+    next_run_at: Option<DateTime<Utc>>,
+    earliest_run_at: Option<DateTime<Utc>>,
+}
+
+impl Member {
+    fn of(task: TaskInfo) -> Self {
+        Self {
+            is_waiting: is_waiting(&task),
+            submitted_at: task.submitted_at,
+            next_run_at: task.next_run_at,
+            earliest_run_at: task.earliest_run_at,
+            id: task.id,
+        }
+    }
+}
+
+const fn is_waiting(task: &TaskInfo) -> bool {
+    matches!(task.status, StoredStatus::Queued | StoredStatus::Retrying)
 }
 
 impl Tasks {
@@ -51,12 +81,12 @@ impl Tasks {
             while let Some(query) = next {
                 let page = self.list(&query).await?;
                 members
-                    .extend(page.tasks.into_iter().map(|it| (it.id.to_string(), it.submitted_at)));
+                    .extend(page.tasks.into_iter().map(|it| (it.id.to_string(), Member::of(it))));
                 selection::check_size(members.len())?;
                 next = page.next.map(|id| query.with_after(id));
             }
         }
-        let members = members.into_iter().map(|(id, time)| (id.into(), time)).collect();
+        let members = members.into_values().collect();
         Ok(TaskSelection { tasks: self.clone(), query, members })
     }
 }
@@ -64,7 +94,7 @@ impl Tasks {
 impl TaskSelection {
     /// The IDs of the tasks, in order.
     pub fn ids(&self) -> impl ExactSizeIterator<Item = &str> {
-        self.members.iter().map(|(id, _)| id.as_str())
+        self.members.iter().map(|member| member.id.as_str())
     }
 
     /// Keeps only the first `count` tasks.
@@ -72,6 +102,54 @@ impl TaskSelection {
     pub fn first(mut self, count: usize) -> Self {
         self.members.truncate(count);
         self
+    }
+
+    /// Counts what a repair would do that may not be meant: run tasks earlier, or drop fields of their payloads. It changes
+    /// nothing, and reads the tasks again only for a new payload. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn preview(&self, repair: &TaskRepair) -> Result<TaskRepairPreview> {
+        let now = self.tasks.store().timestamp();
+        match repair {
+            TaskRepair::RunNow => Ok(self.preview_time(now)),
+            TaskRepair::Reschedule(time) => Ok(self.preview_time(now.max(*time))),
+            TaskRepair::Replace(payload) => self.preview_payload(payload).await,
+            TaskRepair::Cancel => Ok(TaskRepairPreview::default()),
+        }
+    }
+
+    fn preview_time(&self, time: DateTime<Utc>) -> TaskRepairPreview {
+        let mut preview = TaskRepairPreview::default();
+        for member in self.members.iter().filter(|member| member.is_waiting) {
+            let can_move = member.earliest_run_at.is_some_and(|earliest| earliest <= time);
+            match member.next_run_at {
+                None => preview.unknown_next_run += 1,
+                Some(planned) if can_move && time < planned => preview.add_earlier(planned),
+                Some(_) => {}
+            }
+        }
+        preview
+    }
+
+    async fn preview_payload(&self, payload: &Value) -> Result<TaskRepairPreview> {
+        let mut preview = TaskRepairPreview::default();
+        for members in self.members.chunks(CONCURRENCY) {
+            let reads: Vec<_> = members.iter().map(|member| self.current(member)).collect();
+            for task in try_join_all(reads).await?.into_iter().flatten() {
+                if is_waiting(&task) || (task.is_lost() && task.has_copy) {
+                    preview.add_comparison(task.dropped_fields(payload));
+                }
+            }
+        }
+        Ok(preview)
+    }
+
+    /// Returns the task if the query still selects it.
+    async fn current(&self, member: &Member) -> Result<Option<TaskInfo>> {
+        let task = self.tasks.get(&member.id).await?;
+        Ok(task.filter(|task| task.submitted_at == member.submitted_at && self.query.selects(task)))
     }
 
     /// Repairs each task that the query still selects. Tasks that have joined it since are not changed.
@@ -92,9 +170,9 @@ impl TaskSelection {
     }
 
     async fn repair_one(&self, index: usize, repair: &TaskRepair) -> Result<Step> {
-        let (tasks, (id, submitted_at)) = (&self.tasks, &self.members[index]);
-        let task = tasks.get(id).await?;
-        if !task.is_some_and(|it| it.submitted_at == *submitted_at && self.query.selects(&it)) {
+        let tasks = &self.tasks;
+        let id = &self.members[index].id;
+        if self.current(&self.members[index]).await?.is_none() {
             return Ok(Step::Skipped(NO_LONGER_SELECTED.to_owned()));
         }
         let outcome = match repair {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use postrider_core::Result;
+use postrider_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
 use super::{Changes, ItemChange, Store, decode, encode, kinds::RESTORE};
@@ -12,6 +12,8 @@ const KEY: &str = "latest";
 const DISMISSED: &str = "dismissed";
 /// As long as any hold can be.
 const HOLD: Duration = Duration::from_secs(6 * 24 * 60 * 60);
+/// The clock of an operator may be this far ahead of that of the store.
+const CLOCK_MARGIN: Duration = Duration::from_secs(60);
 
 /// The side that has gone back to a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,10 +34,14 @@ pub struct Restore {
     pub restored: Restored,
     /// The time of the declaration, by the clock of the store.
     pub declared_at: DateTime<Utc>,
+    /// 0.1.5 ignores it, and uses the time of the declaration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lost_at: Option<DateTime<Utc>>,
 }
 
 impl Restore {
-    /// Declares a restore, in place of any earlier one. Call it before the services start.
+    /// Declares a restore, in place of any earlier one. Call it before the services start, or else use
+    /// [`declare_lost_at`](Self::declare_lost_at).
     ///
     /// For six days, a saga is then [held](crate::Sagas::hold_failures) if it waits for a task that was submitted before
     /// this call, and whose message is gone. Not cancellation safe, but it can be repeated.
@@ -44,9 +50,37 @@ impl Restore {
     ///
     /// The errors of the store.
     pub async fn declare(store: &dyn Store, restored: Restored) -> Result<Self> {
-        let restore = Self { restored, declared_at: store.timestamp() };
-        let item = ItemChange::put(RESTORE, KEY, encode(&restore)?);
-        store.commit(Changes::new().item(item)).await.map(|()| restore)
+        Self { restored, declared_at: store.timestamp(), lost_at: None }.save(store).await
+    }
+
+    /// As [`declare`](Self::declare), if the services have been running since the loss.
+    ///
+    /// `lost_at` is when the restored or empty side has taken the place of the old one. A
+    /// [repair](crate::operations::Reconciliation::repair) then also covers what the workers have found since that time. Sagas
+    /// that were undone meanwhile stay undone.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the time is in the future, and the errors of the store.
+    pub async fn declare_lost_at(
+        store: &dyn Store,
+        restored: Restored,
+        lost_at: DateTime<Utc>,
+    ) -> Result<Self> {
+        let now = store.timestamp();
+        if lost_at > now + CLOCK_MARGIN {
+            let why = format!(
+                "the time of the loss is in the future; by the clock of the store, it is now {} UTC",
+                now.format("%F %T")
+            );
+            return Err(Error::new(ErrorKind::Invalid, "declare", why));
+        }
+        Self { restored, declared_at: now, lost_at: Some(lost_at.min(now)) }.save(store).await
+    }
+
+    async fn save(self, store: &dyn Store) -> Result<Self> {
+        let item = ItemChange::put(RESTORE, KEY, encode(&self)?);
+        store.commit(Changes::new().item(item)).await.map(|()| self)
     }
 
     /// Returns the last declared restore. Cancellation safe.
@@ -73,9 +107,37 @@ impl Restore {
         store.item(RESTORE, DISMISSED).await?.map(|item| decode(&item.data)).transpose()
     }
 
+    /// Returns the declared [time of the loss](Self::declare_lost_at), or else that of the declaration.
+    #[must_use]
+    pub fn lost_at(&self) -> DateTime<Utc> {
+        self.lost_at.unwrap_or(self.declared_at)
+    }
+
     /// Returns when the declaration ends, and with it the holds that it has caused.
     #[must_use]
     pub fn holds_until(&self) -> DateTime<Utc> {
         self.declared_at + HOLD
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The record of 0.1.5.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Released {
+        restored: Restored,
+        declared_at: DateTime<Utc>,
+    }
+
+    #[test]
+    fn the_last_release_and_this_one_read_each_others_declarations() {
+        let restored = Restored::Broker;
+        let declared_at = DateTime::UNIX_EPOCH + HOLD;
+        let released = Released { restored, declared_at };
+        let late = Restore { restored, declared_at, lost_at: Some(DateTime::UNIX_EPOCH) };
+        assert_eq!(decode::<Released>(&encode(&late).unwrap()).unwrap(), released);
+        assert_eq!(decode::<Restore>(&encode(&released).unwrap()).unwrap().lost_at(), declared_at);
     }
 }

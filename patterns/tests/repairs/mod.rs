@@ -4,6 +4,7 @@ mod checkpoints;
 mod ended;
 mod holds;
 mod pauses;
+mod previews;
 mod restores;
 mod selections;
 mod tasks;

@@ -1,7 +1,7 @@
 //! The store or the broker goes back to a backup.
 
 use postrider_patterns::{
-    Changes, StoredStatus,
+    Changes, Jitter, StoredStatus,
     operations::{
         Disagreement,
         DisagreementKind::{self, *},
@@ -157,4 +157,99 @@ async fn a_dismissal_covers_only_the_tasks_that_were_lost_before_it() {
         Reconciliation::dismiss_lost_tasks(&*world.store).await.unwrap();
         assert_eq!(check.check().await.unwrap(), []);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_declaration_repairs_what_was_lost_at_its_time() {
+    let old = World::new();
+    let (services, sagas) = (old.serve_all().await, old.holding().await);
+    sagas.start_saga("packing", "a", &1).await.unwrap();
+    let delayed = old.submit(2, MINUTE).await;
+    sleep(10 * SECOND).await;
+    sagas.stop(SECOND).await;
+    drop(services);
+
+    let world = World::of(Broker::new(old.store.env()), back_up(&*old.store).await);
+    let lost_at = world.store.timestamp();
+    let _running = (world.serve_all().await, world.work().await, world.holding().await);
+    sleep(10 * MINUTE).await;
+    let check = Reconciliation::new(&world.transport, &world.store);
+    let declare = |time| Restore::declare_lost_at(&*world.store, Restored::Broker, time);
+    assert!(declare(lost_at + HOUR).await.unwrap_err().message().contains("in the future"));
+    assert_eq!(Restore::latest(&*world.store).await.unwrap(), None);
+    for (time, advice) in [(lost_at - HOUR, "lost later"), (lost_at + 10 * MINUTE, "lost earlier")]
+    {
+        declare(time).await.unwrap();
+        let found = check.repair().await.unwrap();
+        assert_eq!(kinds(&found), [(SagaWithLostTask, 1, false), (LostTask, 1, false)]);
+        assert!(found.iter().all(|it| it.advice.contains(advice)), "{found:?}");
+    }
+
+    assert_eq!(declare(lost_at).await.unwrap().lost_at(), lost_at);
+    let expected = [(SagaWithLostTask, 1, true), (LostTask, 1, true)];
+    assert_eq!(kinds(&check.repair().await.unwrap()), expected);
+    world.reaches("a", Completed).await;
+    assert_eq!(world.tasks.wait(&delayed).await.unwrap().status, StoredStatus::Done);
+    assert_eq!(world.shop.runs("pack").len(), 2);
+    assert_eq!(check.check().await.unwrap(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_declaration_runs_no_task_of_an_undone_saga() {
+    let old = World::new();
+    old.shop.set("pack", Err(HandlerError::transient("later")));
+    let retry = RetryPolicy::never().with_delayed(1).with_delay(MINUTE, 1.0, MINUTE);
+    let worker = old.worker().retry(retry.with_jitter(Jitter::None));
+    let worker = worker.start(&old.transport).await.unwrap();
+    let (services, sagas) = (old.serve_all().await, old.sagas().start().await.unwrap());
+    sagas.start_saga("packing", "a", &1).await.unwrap();
+    sleep(10 * SECOND).await;
+    sagas.stop(SECOND).await;
+    worker.stop(SECOND).await;
+    drop(services);
+
+    let world = World::of(Broker::new(old.store.env()), back_up(&*old.store).await);
+    let lost_at = world.store.timestamp();
+    let _running =
+        (world.serve_all().await, world.work().await, world.sagas().start().await.unwrap());
+    world.reaches("a", Compensated).await;
+    sleep(MINUTE).await;
+    Restore::declare_lost_at(&*world.store, Restored::Broker, lost_at).await.unwrap();
+    let found = Reconciliation::new(&world.transport, &world.store).repair().await.unwrap();
+    assert!(found.iter().all(|it| !it.is_repairable), "{found:?}");
+    sleep(HOUR).await;
+    assert!(world.shop.runs("pack").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_declaration_redrives_the_tasks_that_the_store_lacks() {
+    let (world, newer) = restored_store().await;
+    let lost_at = world.store.timestamp();
+    let _worker = world.work().await;
+    sleep(10 * MINUTE).await;
+    Restore::declare_lost_at(&*world.store, Restored::Store, lost_at).await.unwrap();
+    let found = Reconciliation::new(&world.transport, &world.store).repair().await.unwrap();
+    assert!(kinds(&found).contains(&(UnrecordedTasks, 1, true)), "{found:?}");
+    sleep(MINUTE).await;
+    assert_eq!(world.task(&newer).await.status, StoredStatus::Done);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_needs_no_declared_queues() {
+    let old = World::new();
+    let worker = old.work().await;
+    let ids = [old.submit(1, MINUTE).await, old.submit(2, HOUR).await];
+    sleep(SECOND).await;
+    worker.stop(SECOND).await;
+
+    let world = World::of(Broker::new(old.store.env()), back_up(&*old.store).await);
+    Restore::declare(&*world.store, Restored::Broker).await.unwrap();
+    let check = Reconciliation::new(&world.transport, &world.store);
+    assert_eq!(kinds(&check.repair().await.unwrap()), [(UnconfirmedTasks, 2, true)]);
+    sleep(10 * MINUTE).await;
+    let _worker = world.work().await;
+    for id in &ids {
+        assert_eq!(world.tasks.wait(id).await.unwrap().status, StoredStatus::Done);
+    }
+    assert_eq!(world.shop.runs("pack"), ["1", "2"]);
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use postrider::{DeadLetters, core::Address, dead_letters::RedriveOptions};
+use postrider::{
+    DeadLetters, core::Address, dead_letters::RedriveOptions, operations::ChangedSubjects,
+};
 
 use self::{change::Selection, edit::Edit, filter::Filter};
 use super::connection::{BrokerOption, UsageError};
@@ -87,7 +89,10 @@ enum Command {
 /// What a command has found, and the reason if that is incomplete.
 type Output = (String, Option<String>);
 
-pub(crate) async fn run(Arguments { broker, originals, command }: Arguments) -> Result<String> {
+pub(crate) async fn run(
+    Arguments { broker, originals, command }: Arguments,
+    changed: &ChangedSubjects,
+) -> Result<String> {
     let edit = match &command {
         Command::Redrive { selection, .. } if originals && selection.only_id().is_none() => {
             let why =
@@ -104,7 +109,7 @@ pub(crate) async fn run(Arguments { broker, originals, command }: Arguments) -> 
     let bar = ProgressBar::no_length().with_style(style);
     let of = |queue: &str| {
         let bar = bar.clone();
-        let letters = DeadLetters::of(&transport, queue);
+        let letters = changed.watch(DeadLetters::of(&transport, queue));
         let letters = if originals { letters.originals() } else { letters };
         letters.whole_queue().with_progress(move |read, total| {
             bar.set_length(total);

@@ -3,7 +3,7 @@
 use clap::Args;
 use postrider::{StoredStatus, operations::explain, work_queue::TaskQuery};
 
-use crate::operate::bulk::{Time, parse_past};
+use crate::operate::bulk::{Time, parse_future, parse_past};
 
 #[derive(Args, Default, PartialEq)]
 pub(super) struct Conditions {
@@ -28,6 +28,12 @@ pub(super) struct Conditions {
     /// As --since, but before this time
     #[arg(long, value_name = "TIME", value_parser = parse_past)]
     before: Option<Time>,
+    /// Only those whose next run is known, and before this time or within a delay such as 1h
+    #[arg(long, value_name = "TIME", value_parser = parse_future)]
+    due_before: Option<Time>,
+    /// As --due-before, but at this time or later
+    #[arg(long, value_name = "TIME", value_parser = parse_future)]
+    due_after: Option<Time>,
 }
 
 fn parse_status(text: &str) -> Result<StoredStatus, String> {
@@ -44,6 +50,8 @@ impl Conditions {
         query.error_code = self.code;
         query.since = self.since;
         query.before = self.before;
+        query.due_before = self.due_before;
+        query.due_after = self.due_after;
         query
     }
 

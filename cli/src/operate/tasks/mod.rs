@@ -1,5 +1,6 @@
 mod conditions;
 mod repairs;
+mod replacement;
 
 use std::time::Duration;
 
@@ -163,11 +164,13 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
             short(&task.task_type),
             task.state().to_owned(),
             task.submitted_at.format(TIME).to_string(),
+            task.next_run_at.map(|at| at.format(TIME).to_string()).unwrap_or_default(),
             short(&error),
             task.preview(containing.as_deref().unwrap_or_default()),
         ]
     };
-    let header = ["TASK", "QUEUE", "TYPE", "STATUS", "SUBMITTED (UTC)", "ERROR", "BODY"];
+    let header =
+        ["TASK", "QUEUE", "TYPE", "STATUS", "SUBMITTED (UTC)", "NEXT RUN (UTC)", "ERROR", "BODY"];
     let mut text = table(header, found.iter().map(row));
     if let Some(next) = query.after {
         text += &format!("For more, add: --after {}\n", shell_word(&printable(next.as_str())));
@@ -177,11 +180,13 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
 
 fn status(task: &TaskInfo) -> String {
     let progress = task.progress.as_ref();
+    let payload = task.payload().and_then(|payload| output::json_cell(&payload).ok());
     let facts = [
         ("status", Some(task.state().to_owned())),
         ("queue", Some(task.queue.clone())),
         ("type", Some(task.task_type.clone())),
         ("tenant", Some(task.tenant.to_string())),
+        ("payload", payload.as_deref().map(short)),
         ("attempt", (task.attempt > 0).then(|| task.attempt.to_string())),
         ("progress", progress.map(|it| format!("{:.0} % {}", it.fraction * 100.0, it.message))),
         ("submitted", Some(format!("{} UTC", task.submitted_at.format(TIME)))),
@@ -214,17 +219,26 @@ fn result(task: &TaskInfo, has_waited: bool) -> Result<String> {
     output::json(&result)
 }
 
-/// A task with its result, whose numbers a [`Value`] could change.
+/// A task with its payload and its result, whose numbers a [`Value`] could change.
 #[derive(Serialize)]
 struct Detailed {
     #[serde(flatten)]
     fields: Value,
+    payload: Option<ReadableBody>,
+    /// Distinguishes an unknown payload from `null`, and text from a JSON string.
+    payload_format: Option<&'static str>,
     result: Option<ReadableBody>,
 }
 
 impl Detailed {
     fn of(task: &TaskInfo) -> Self {
-        Self { fields: to_json(task), result: task.readable_result() }
+        let payload = task.payload();
+        Self {
+            fields: to_json(task),
+            payload_format: payload.as_ref().map(ReadableBody::format),
+            payload,
+            result: task.readable_result(),
+        }
     }
 }
 

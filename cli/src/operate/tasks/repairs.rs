@@ -8,12 +8,17 @@ use postrider::{
 };
 use serde_json::Value;
 
-use super::{Detailed, conditions::Conditions, find};
+use super::{
+    Detailed,
+    conditions::Conditions,
+    find,
+    replacement::{self, Replaced},
+};
 use crate::{
     Result,
     operate::{
         bulk::{Bulk, Time, parse_future},
-        output,
+        output::{self, printable},
         services::Services,
     },
 };
@@ -30,7 +35,7 @@ pub(super) enum Repair {
         #[arg(long, value_name = "TIME", value_parser = parse_future)]
         at: Time,
     },
-    /// Replace the payload of waiting tasks
+    /// Replace the payload of waiting tasks. Prints the old one, and warns of dropped fields
     Replace {
         #[command(flatten)]
         target: Published,
@@ -118,13 +123,20 @@ impl Target {
         let Self { id, conditions, bulk } = self;
         let Some(id) = id else {
             let selection = tasks.select(&conditions.query()).await?.first(bulk.max());
+            for warning in selection.preview(repair).await?.warnings() {
+                eprintln!("warning: {}", printable(&warning));
+            }
             return bulk
-                .run(verb, selection.ids().collect(), record, async |it| {
-                    selection.repair(repair, it).await
+                .run(verb, selection.ids().collect(), record, async |options| {
+                    if matches!(repair, TaskRepair::Replace(_)) {
+                        replacement::print_old_payloads(tasks, &selection, options).await?;
+                    }
+                    selection.repair(repair, options).await
                 })
                 .await;
         };
-        let id = find(tasks, id).await?.id;
+        let old = find(tasks, id).await?;
+        let id = old.id.clone();
         let text = match repair {
             TaskRepair::Cancel => match tasks.cancel(&id).await? {
                 CancelOutcome::TooLate(status) => {
@@ -134,13 +146,20 @@ impl Target {
                 _ => "cancelled\n",
             },
             TaskRepair::Reschedule(time) => describe(tasks.reschedule(&id, *time).await?)?,
-            TaskRepair::Replace(payload) => describe(tasks.replace_json(&id, payload).await?)?,
+            TaskRepair::Replace(payload) => {
+                replacement::review(&old, payload, bulk.yes)?;
+                describe(tasks.replace_json(&id, payload).await?)?
+            }
             _ => describe(tasks.run_now(&id).await?)?,
         };
-        if json {
-            return output::json(&Detailed::of(&find(tasks, id.to_string()).await?));
+        if !json {
+            return Ok(text.to_owned());
         }
-        Ok(text.to_owned())
+        let new = find(tasks, id.to_string()).await?;
+        match repair {
+            TaskRepair::Replace(payload) => output::json(&Replaced::new(&old, &new, payload)),
+            _ => output::json(&Detailed::of(&new)),
+        }
     }
 }
 

@@ -8,13 +8,14 @@ use serde_json::Value;
 use super::{
     StoredStatus, Tasks,
     edit::{Decision, Edit, MAX_PAYLOAD_BYTES, NewPayload},
+    excerpt::Excerpt,
     record::Record,
     records::Versioned,
     republisher::republish,
     tasks::not_found,
 };
 use crate::{
-    codec::{Codec, Limits},
+    codec::{Codec, CodecError, Limits, notation::is_tag},
     consumer::Defaults,
     message::MessageId,
     version::Versions,
@@ -97,6 +98,9 @@ impl Tasks {
 
     /// As [`replace`](Self::replace), for a program without the type. The task keeps its version.
     ///
+    /// No copy of the old payload stays. Read it first with [`TaskInfo::payload`](super::TaskInfo::payload), whose notation for the
+    /// values of MessagePack this accepts.
+    ///
     /// # Errors
     ///
     /// As [`replace`](Self::replace), and [`ErrorKind::Unsupported`] if the task has [its own encoding](crate::codec::Encoding).
@@ -106,7 +110,13 @@ impl Tasks {
                 let why = "the task has its own encoding, so its handler would not read JSON";
                 return Err(Error::new(ErrorKind::Unsupported, "change", why));
             }
-            replacement(record, Codec::Json, payload, None)
+            let mut edit = replacement(record, Codec::Json, payload, None)?;
+            if record.excerpt.as_deref().is_some_and(Excerpt::accepts_notation)
+                && has_notation(payload)
+            {
+                edit.payload = edit.payload.as_ref().map(in_message_pack).transpose()?;
+            }
+            Ok(edit)
         })
         .await
     }
@@ -154,6 +164,28 @@ impl Tasks {
     }
 }
 
+/// Whether a value stands for one that only MessagePack has, such as `{"$hex": "ff"}`.
+fn has_notation(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_notation),
+        Value::Object(fields) => fields
+            .iter()
+            .any(|(name, value)| (fields.len() == 1 && is_tag(name)) || has_notation(value)),
+        _ => false,
+    }
+}
+
+fn in_message_pack(json: &NewPayload) -> Result<NewPayload> {
+    let codec = Codec::MessagePack;
+    let body = codec.encode_json(&String::from_utf8_lossy(&json.body));
+    let body = body.map_err(|error| not_encodable(&error))?;
+    Ok(NewPayload { content_type: codec.content_type().to_owned(), body, version: json.version })
+}
+
+fn not_encodable(error: &CodecError) -> Error {
+    Error::new(ErrorKind::Invalid, "change", format!("cannot encode the payload: {error}"))
+}
+
 fn replacement(
     record: &Record,
     codec: Codec,
@@ -169,9 +201,7 @@ fn replacement(
         record.submitted_at,
         DEFAULT_PRIORITY,
     );
-    let body = body.map_err(|error| {
-        Error::new(ErrorKind::Invalid, "change", format!("cannot encode the payload: {error}"))
-    })?;
+    let body = body.map_err(|error| not_encodable(&error))?;
     let payload = NewPayload { content_type: body.content_type.into(), body: body.bytes, version };
     Ok(Edit { run_at: None, payload: Some(payload) })
 }

@@ -141,7 +141,7 @@ impl Record {
             generation,
             retention_seconds: self.retention_seconds.max(needed.as_secs()),
             type_version: version::header::of_own_task(&message.headers),
-            excerpt: Excerpt::of(message),
+            excerpt: Excerpt::of_successor(message, self.excerpt.as_deref()),
             spare: self.spare.clone(),
             copy: copy_of(&task),
             ..self.with_status(status, now).expected_after(task.delay)

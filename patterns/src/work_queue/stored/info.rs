@@ -2,10 +2,12 @@
 
 use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{
     StoredStatus, TaskFailure,
     excerpt::Excerpt,
+    payload::WholeBody,
     record::{Output, Record},
 };
 use crate::{
@@ -53,8 +55,11 @@ pub struct TaskInfo {
     pub failures: Vec<TaskFailure>,
     /// Whether the store can publish its message again.
     pub(crate) has_copy: bool,
+    /// The earliest time to which a change can move it, if any. Without a copy, that is when its message arrives.
+    pub(crate) earliest_run_at: Option<DateTime<Utc>>,
     result: Option<Output>,
     excerpt: Option<Box<Excerpt>>,
+    body: Option<Box<WholeBody>>,
 }
 
 impl TaskInfo {
@@ -64,6 +69,11 @@ impl TaskInfo {
             id,
             next_run_at: record.next_run_at(),
             has_copy: record.copy.is_some(),
+            earliest_run_at: match record.copy {
+                Some(_) => Some(DateTime::<Utc>::MIN_UTC),
+                None => record.expected_at,
+            },
+            body: WholeBody::of(&record).map(Box::new),
             failures: record.failures,
             tenant: record.tenant,
             queue: record.queue,
@@ -130,6 +140,27 @@ impl TaskInfo {
         self.excerpt.as_ref().map(|it| search::preview(&it.body_text(), text)).unwrap_or_default()
     }
 
+    /// Returns the whole payload, or `None` if the store does not know all of it.
+    ///
+    /// The store has a body of less than 1 KiB, and one of up to 256 KiB while the task is delayed. It does not know the payload
+    /// of a debounced or redriven task until that starts.
+    #[must_use]
+    pub fn payload(&self) -> Option<ReadableBody> {
+        self.body.as_deref().map(WholeBody::payload)
+    }
+
+    /// Returns the paths of the fields and list items that `replacement` lacks, such as `items[2].sku`. Returns `None` if the
+    /// [`payload`](Self::payload) is unknown, or is not readable as JSON.
+    #[must_use]
+    pub fn dropped_fields(&self, replacement: &Value) -> Option<Vec<String>> {
+        self.body.as_ref()?.dropped_fields(&replacement.to_string())
+    }
+
+    /// Frees up to 256 KiB, for a caller that keeps many tasks.
+    pub(crate) fn without_payload(self) -> Self {
+        Self { body: None, ..self }
+    }
+
     pub(super) fn contains(&self, text: &str) -> bool {
         let has = |own: &str| search::find(own, text).is_some();
         has(self.id.as_str())
@@ -178,6 +209,10 @@ pub struct TaskQuery {
     pub since: Option<DateTime<Utc>>,
     /// The last change must be before this time. Default: any.
     pub before: Option<DateTime<Utc>>,
+    /// The [next run](TaskInfo::next_run_at) must be known, and before this time. Default: any.
+    pub due_before: Option<DateTime<Utc>>,
+    /// The [next run](TaskInfo::next_run_at) must be known, and at this time or later. Default: any.
+    pub due_after: Option<DateTime<Utc>>,
     /// The page begins after this ID, or after the [`next`](TaskPage::next) of a page. Default: at the first task.
     pub after: Option<MessageId>,
     /// Whether to begin with the tasks that have changed last, to the second. Default: false.
@@ -199,6 +234,8 @@ impl Default for TaskQuery {
             error_code: None,
             since: None,
             before: None,
+            due_before: None,
+            due_after: None,
             after: None,
             newest_first: false,
             max: 100,
@@ -256,6 +293,20 @@ impl TaskQuery {
         self
     }
 
+    /// Sets [`due_before`](Self::due_before).
+    #[must_use]
+    pub const fn with_due_before(mut self, time: DateTime<Utc>) -> Self {
+        self.due_before = Some(time);
+        self
+    }
+
+    /// Sets [`due_after`](Self::due_after).
+    #[must_use]
+    pub const fn with_due_after(mut self, time: DateTime<Utc>) -> Self {
+        self.due_after = Some(time);
+        self
+    }
+
     pub(crate) fn selects(&self, task: &TaskInfo) -> bool {
         self.queue.as_ref().is_none_or(|it| *it == task.queue)
             && self.status.is_none_or(|it| it == task.status)
@@ -266,6 +317,8 @@ impl TaskQuery {
                 .is_none_or(|code| task.latest_error().is_some_and(|it| it.code() == code))
             && self.since.is_none_or(|it| task.updated_at >= it)
             && self.before.is_none_or(|it| task.updated_at < it)
+            && self.due_before.is_none_or(|end| task.next_run_at.is_some_and(|due| due < end))
+            && self.due_after.is_none_or(|start| task.next_run_at.is_some_and(|due| due >= start))
             && self.text.iter().all(|it| task.contains(it))
     }
 

@@ -21,6 +21,7 @@ mod lost;
 mod marks;
 mod merger;
 mod notices;
+mod payload;
 mod presence;
 mod record;
 mod recorder;
