@@ -7,7 +7,7 @@ use std::{
 };
 
 use postrider_core::Escaped;
-use postrider_patterns::operations::{ChangeLog, ChangeRecord};
+use postrider_patterns::operations::{ChangeLog, ChangeRecord, ChangedSubjects};
 use tokio::time::timeout;
 
 use crate::{app::App, page::Failure};
@@ -15,6 +15,8 @@ use crate::{app::App, page::Failure};
 pub(crate) const MAX_ENTRIES: usize = 200;
 /// A store that is down must not hold up a change of the broker.
 const STORE_TIME: Duration = Duration::from_secs(1);
+/// The time for the entries of all subjects, in a store that has just answered.
+const SUBJECTS_TIME: Duration = Duration::from_secs(120);
 
 /// Where a request comes from.
 #[derive(Debug, Clone)]
@@ -56,15 +58,20 @@ impl AuditLog {
     }
 }
 
-/// Writes a change to the store, if there is one.
-pub(crate) async fn store(app: &App, record: &ChangeRecord) {
-    let storing = async { Ok(ChangeLog::new(&app.store()?).record(record).await?) };
+/// Writes a change to the store, if there is one. Returns whether it was written.
+pub(crate) async fn store(app: &App, record: &ChangeRecord) -> bool {
+    attempt(STORE_TIME, async { Ok(ChangeLog::new(&app.store()?).record(record).await?) }).await
+}
+
+async fn attempt(limit: Duration, storing: impl Future<Output = Result<(), Failure>>) -> bool {
     let silent = |_| Err(Failure::unavailable("the store does not answer"));
-    if let Err(failure) = timeout(STORE_TIME, storing).await.unwrap_or_else(silent)
+    let result = timeout(limit, storing).await.unwrap_or_else(silent);
+    if let Err(failure) = &result
         && !failure.is_unconfigured()
     {
-        tracing::warn!(error = %Escaped(&failure), "change not recorded in the store");
+        tracing::warn!(error = %Escaped(failure), "change not recorded in the store");
     }
+    result.is_ok()
 }
 
 /// Logs, keeps and stores a change that has ended.
@@ -72,6 +79,7 @@ pub(crate) async fn finish(
     app: &App,
     client: &Client,
     mut record: ChangeRecord,
+    changed: &ChangedSubjects,
     outcome: Result<String, String>,
 ) {
     let Client { address: client, forwarded_for, user } = client;
@@ -90,5 +98,8 @@ pub(crate) async fn finish(
         entries.push_front(record.clone());
         entries.truncate(MAX_ENTRIES);
     }
-    store(app, &record).await;
+    if store(app, &record).await {
+        let storing = async { Ok(changed.record(&ChangeLog::new(&app.store()?), &record).await?) };
+        attempt(SUBJECTS_TIME, storing).await;
+    }
 }

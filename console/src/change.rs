@@ -9,7 +9,7 @@ use axum::{
     http::request::Parts,
     response::{IntoResponse, Response},
 };
-use postrider_patterns::operations::ChangeRecord;
+use postrider_patterns::operations::{ChangeRecord, ChangedSubjects};
 
 use crate::page::{Failure, Page};
 
@@ -23,15 +23,53 @@ pub(crate) struct Change {
     /// The page that shows how far the change is. The browser goes there if it takes long.
     pub(crate) progress: Arc<OnceLock<String>>,
     pub(crate) record: ChangeRecord,
+    /// The subjects that the request does not name. The frame records them.
+    pub(crate) changed: ChangedSubjects,
+}
+
+/// What a confirmation shows.
+#[derive(Default)]
+pub(crate) struct Question {
+    pub(crate) title: String,
+    pub(crate) consequence: String,
+    /// Names the effect and its object, so that it cannot be taken for leaving the page.
+    pub(crate) button: String,
+    /// What the change would do that may not be meant.
+    pub(crate) warnings: Vec<String>,
+    /// Labelled texts, such as the conditions of a selection.
+    pub(crate) facts: Vec<(&'static str, String)>,
+    /// The first IDs of a selection, with the links to their pages.
+    pub(crate) members: Vec<(String, String)>,
+    pub(crate) unlisted_members: u64,
+    /// Labelled JSON.
+    pub(crate) bodies: Vec<(&'static str, String)>,
+    /// The field and the label of a checkbox.
+    pub(crate) option: Option<(&'static str, String)>,
+}
+
+impl Question {
+    pub(crate) fn new(title: &str, consequence: &str, button: &str) -> Self {
+        Self {
+            title: title.to_owned(),
+            consequence: consequence.to_owned(),
+            button: button.to_owned(),
+            ..Self::default()
+        }
+    }
 }
 
 #[derive(Template)]
 #[template(path = "confirm.html")]
 struct Confirmation<'a> {
     change: &'a Change,
-    question: &'a str,
-    consequence: &'a str,
-    button: &'a str,
+    question: &'a Question,
+}
+
+impl Confirmation<'_> {
+    /// Whether the form passes a field on unseen. The others have controls.
+    fn is_hidden(&self, field: &str) -> bool {
+        field != "reason" && self.question.option.as_ref().is_none_or(|(name, _)| *name != field)
+    }
 }
 
 impl Change {
@@ -63,12 +101,20 @@ impl Change {
         consequence: impl AsRef<str>,
         button: &str,
     ) -> Result<(), Failure> {
-        if self.fields("confirmed").any(|value| value == "yes") {
+        if self.is_confirmed() {
             return Ok(());
         }
-        let (question, consequence) = (question.as_ref(), consequence.as_ref());
-        let form = Confirmation { change: self, question, consequence, button };
-        Err(Failure::unconfirmed(Page::new("Confirm", &form)?))
+        Err(self.ask(&Question::new(question.as_ref(), consequence.as_ref(), button)))
+    }
+
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.fields("confirmed").any(|value| value == "yes")
+    }
+
+    /// Returns the page of a question, which ends the request without a change.
+    pub(crate) fn ask(&self, question: &Question) -> Failure {
+        Page::new("Confirm", &Confirmation { change: self, question })
+            .map_or_else(|failure| failure, Failure::unconfirmed)
     }
 }
 
@@ -90,6 +136,12 @@ pub(crate) struct Done {
 impl Done {
     pub(crate) fn new(message: impl Into<String>, next: impl Into<String>) -> Self {
         Self { message: message.into(), next: next.into() }
+    }
+
+    /// Adds a sentence to the message, if there is one.
+    pub(crate) fn and(mut self, sentence: Option<String>) -> Self {
+        self.message.extend(sentence.map(|it| format!(" {it}")));
+        self
     }
 }
 

@@ -51,10 +51,24 @@ pub(crate) fn duration(duration: impl Borrow<Duration>) -> String {
     }
 }
 
+/// Makes a sentence of a lower-case phrase.
+pub(crate) fn sentence(phrase: &str) -> String {
+    let mut chars = phrase.chars();
+    let first = chars.next().map(|it| it.to_ascii_uppercase());
+    first.into_iter().chain(chars).chain(['.']).collect()
+}
+
 /// `3 min ago`, `just now`, `in 5 s`
 pub(crate) fn ago(then: impl Borrow<DateTime<Utc>>, now: impl Borrow<DateTime<Utc>>) -> String {
     let seconds = (*now.borrow() - *then.borrow()).num_seconds();
-    let span = duration(Duration::from_secs(seconds.unsigned_abs()));
+    // What is due in almost 3 hours must not read as "in 2 h".
+    let half_unit = match -seconds {
+        ..120 => 0,
+        120..7_200 => 30,
+        7_200..172_800 => 1_800,
+        _ => 43_200,
+    };
+    let span = duration(Duration::from_secs(seconds.unsigned_abs() + half_unit));
     match seconds {
         0 => "just now".to_owned(),
         1.. => format!("{span} ago"),
@@ -146,6 +160,14 @@ mod tests {
         for text in ["", "a {b} [c] d…", "open {", r#"failed: HTTP: {"status":500}"#] {
             assert_eq!(without_arguments(text), text);
         }
+    }
+
+    #[test]
+    fn rounds_the_time_until_something_is_due() {
+        let now = DateTime::UNIX_EPOCH;
+        let spans = [5, 3_599, 10_799, 604_799, -10_799];
+        let texts = spans.map(|seconds| ago(now + chrono::TimeDelta::seconds(seconds), now));
+        assert_eq!(texts, ["in 5 s", "in 60 min", "in 3 h", "in 7 days", "2 h ago"]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use axum::{
 use futures_util::FutureExt;
 use percent_encoding::percent_decode_str;
 use postrider_core::Escaped;
-use postrider_patterns::operations::ChangeRecord;
+use postrider_patterns::operations::{ChangeRecord, ChangedSubjects};
 use tokio::time::timeout;
 
 use crate::{
@@ -237,12 +237,14 @@ async fn change(
     let (back, progress) = (visit.back.clone(), Arc::new(OnceLock::new()));
     let record = describe(app, &client, &action, &fields);
     let is_confirmed = value(&fields, "confirmed") == Some("yes");
+    let changed = ChangedSubjects::default();
     parts.extensions.insert(Change {
         action,
         fields: fields.into(),
         back,
         progress: Arc::clone(&progress),
         record: record.clone(),
+        changed: changed.clone(),
     });
     let request = Request::from_parts(parts, form.into());
     let own = app.clone();
@@ -266,7 +268,7 @@ async fn change(
             Err(failure) => Err(failure.text.clone()),
         };
         let shorten = |text: String| short(&text, MAX_LOGGED_CHARS);
-        audit::finish(&own, &client, record, outcome.map(shorten).map_err(shorten)).await;
+        audit::finish(&own, &client, record, &changed, outcome.map(shorten).map_err(shorten)).await;
         reply
     });
     if let Ok(reply) = timeout(PROGRESS_WAIT, &mut task).await {

@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::App,
-    change::{Change, Done},
-    format::{count, plural},
+    change::{Change, Done, Question},
+    format::{count, link, plural},
     page::Failure,
 };
 
@@ -25,7 +25,11 @@ use crate::{
 const MAX_QUESTIONS: usize = 8;
 /// The IDs that a report names for each reason.
 const EXAMPLES: usize = 3;
+/// The IDs that a question lists.
+const LISTED: usize = 10;
 const FIELD: &str = "selection";
+/// The checkbox that extends a repair of sagas to their children.
+pub(crate) const CHILDREN: &str = "children";
 const PROGRESS_PAGE: &str = "/changes";
 
 pub(crate) enum Work {
@@ -38,7 +42,8 @@ pub(crate) struct Counted {
     pub(crate) work: Work,
     /// Such as `Run now`.
     pub(crate) verb: &'static str,
-    pub(crate) consequence: String,
+    /// Its facts are the conditions of the selection. The IDs are added when it is asked.
+    pub(crate) question: Question,
 }
 
 pub(crate) struct Running {
@@ -93,6 +98,16 @@ impl Counted {
         let noun = if matches!(self.work, Work::Sagas(..)) { "saga" } else { "task" };
         format!("{}: {}", self.verb, plural(self.total(), noun))
     }
+
+    fn list_members(&mut self) {
+        let (path, ids): (_, Vec<_>) = match &self.work {
+            Work::Sagas(selection, _) => ("/sagas/show", selection.ids().take(LISTED).collect()),
+            Work::Tasks(selection, _) => ("/tasks/show", selection.ids().take(LISTED).collect()),
+        };
+        let member = |id: &&str| ((*id).to_owned(), link(path, &[("id", *id)]));
+        self.question.members = ids.iter().map(member).collect();
+        self.question.unlisted_members = self.total() - ids.len() as u64;
+    }
 }
 
 /// Asks about the selection that `select` returns for a maximum, and repairs it after the confirmation.
@@ -102,7 +117,7 @@ pub(crate) async fn repair<F: Future<Output = Result<Counted, Failure>>>(
     select: impl FnOnce(usize) -> F,
 ) -> Result<Done, Failure> {
     let rate = change.number("rate")?;
-    if change.field("confirmed") == "yes" {
+    if change.is_confirmed() {
         let gone = "Nothing was changed, because this question was answered already or is too old. Select again.";
         let counted = app.selections().take(change.field(FIELD));
         return run(
@@ -113,7 +128,8 @@ pub(crate) async fn repair<F: Future<Output = Result<Counted, Failure>>>(
         )
         .await;
     }
-    let counted = select(change.number("first")?.map_or(usize::MAX, |it| it as usize)).await?;
+    let first = change.number("first")?;
+    let mut counted = select(first.map_or(usize::MAX, |it| it as usize)).await?;
     if counted.total() == 0 {
         return Err(Failure::not_found("Nothing was changed, because nothing matches."));
     }
@@ -122,24 +138,36 @@ pub(crate) async fn repair<F: Future<Output = Result<Counted, Failure>>>(
     let rate = rate
         .map(|rate| format!(" At most {} a second are changed.", count(u64::from(rate))))
         .unwrap_or_default();
-    let consequence =
-        format!("{}{rate} Those that match only later stay as they are.", counted.consequence);
-    let asked = change.confirm(format!("{}?", counted.title()), consequence, counted.verb);
+    counted.list_members();
+    let question = &mut counted.question;
+    question.consequence += &format!("{rate} Only those counted here are changed.");
+    question
+        .facts
+        .extend(first.map(|it| ("Only the first", format!("{}, by ID", count(u64::from(it))))));
+    let asked = change.ask(question);
     let questions = &mut app.selections().state().questions;
     questions.push_front((id, counted));
     questions.truncate(MAX_QUESTIONS);
-    Err(asked.err().unwrap_or_else(|| Failure::invalid("The form has two confirmations.")))
+    Err(asked)
 }
 
 async fn run(
     app: &App,
     change: &Change,
-    counted: Counted,
+    mut counted: Counted,
     rate: Option<u32>,
 ) -> Result<Done, Failure> {
+    let with_children = counted.question.option.is_some() && change.field(CHILDREN) == "yes";
+    counted.work = match counted.work {
+        Work::Sagas(selection, repair) if with_children => {
+            Work::Sagas(selection.with_children(), repair)
+        }
+        work => work,
+    };
+    let scope = if with_children { ", with children" } else { "" };
     let running = Arc::new(Running {
         id: change.record.id.to_string(),
-        title: counted.title(),
+        title: counted.title() + scope,
         total: counted.total(),
         stop: app.stop_token(),
         finished: AtomicU64::new(0),
@@ -147,7 +175,7 @@ async fn run(
     app.selections().state().running.push(Arc::downgrade(&running));
     change.progress.get_or_init(|| PROGRESS_PAGE.to_owned());
     let (mut record, shown) = (change.record.clone(), Arc::clone(&running));
-    record.what += &format!(" ({})", counted.verb);
+    record.what += &format!(" ({}{scope})", counted.verb);
     let mut options = RepairOptions::default()
         .with_record(record)
         .with_stop(running.stop.clone())

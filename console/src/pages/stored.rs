@@ -7,7 +7,7 @@ use postrider_core::Result;
 use postrider_patterns::{
     Store,
     codec::ReadableBody,
-    operations::{ChangeLog, ChangeRecord, explain, past_time},
+    operations::{ChangeLog, ChangeRecord, explain, future_time, past_time},
     store::{MANY, has_indexes, is_cursor},
 };
 use tokio::time::timeout;
@@ -52,6 +52,29 @@ pub(super) fn given(field: &str) -> Option<String> {
 /// Reads a time or an age, unless the field is empty.
 pub(super) fn past(app: &App, field: &str) -> Result<Option<DateTime<Utc>>, Failure> {
     Ok(given(field).map(|it| past_time(&it, app.now())).transpose()?)
+}
+
+/// Reads a time or a delay, unless the field is empty.
+pub(super) fn future(app: &App, field: &str) -> Result<Option<DateTime<Utc>>, Failure> {
+    Ok(given(field).map(|it| future_time(&it, app.now())).transpose()?)
+}
+
+/// Describes the conditions of a selection. A status alone is marked as unfiltered.
+pub(super) fn conditions(
+    status: String,
+    texts: &[(&'static str, Option<&str>)],
+    times: &[(&'static str, Option<DateTime<Utc>>)],
+    now: DateTime<Utc>,
+) -> Vec<(&'static str, String)> {
+    let describe =
+        |time: DateTime<Utc>| format!("{} ({})", format::time(time), format::ago(time, now));
+    let mut facts = vec![("Status", status)];
+    facts.extend(texts.iter().filter_map(|&(label, text)| Some((label, text?.to_owned()))));
+    facts.extend(times.iter().filter_map(|&(label, time)| Some((label, describe(time?)))));
+    if facts.len() == 1 {
+        facts.push(("Other filters", "none".to_owned()));
+    }
+    facts
 }
 
 /// Returns the beginning of a body, as JSON if possible.

@@ -86,7 +86,7 @@ async fn shows_and_cancels_tasks() {
     page.assert_has(&format!("{failed} \"\" failed echo INVALID: <i>"));
     page.assert_has("All 3 queued 0 running 0 retrying 0 done 1 failed 1 cancelled 1 duplicate 0");
     assert!(!page.text().contains(done.as_str()));
-    site.get("/tasks?queue=other").await.assert_has("No tasks here");
+    site.get("/tasks?queue=other").await.assert_has("No task matches");
 
     assert_eq!(site.confirm(&format!("/tasks/cancel?id={done}"), &[]).await.status, 409);
     assert_eq!(site.get("/tasks/show?id=%00").await.status, 404);

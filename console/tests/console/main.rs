@@ -1,6 +1,7 @@
 //! Tests of the console, through HTTP.
 
 mod access;
+mod confirmations;
 mod dead_letters;
 mod entities;
 mod jobs;

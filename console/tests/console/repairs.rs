@@ -35,14 +35,7 @@ async fn a_confirmation_changes_only_what_it_has_counted_and_only_once() {
     let (counted, path) = (delay(&post, "a").await, "/tasks/repair?status=queued");
     let question = site.post(path, &[("repair", "cancel")]).await;
     question.assert_has("1 task?");
-    let selection = question
-        .body
-        .split("name=\"selection\" value=\"")
-        .nth(1)
-        .unwrap()
-        .split('"')
-        .next()
-        .unwrap();
+    let selection = question.field("selection");
     let later = delay(&post, "b").await;
 
     let fields = [("repair", "cancel"), ("selection", selection), ("reason", "<i>spam")];
@@ -84,6 +77,18 @@ async fn changes_a_waiting_task() {
 }
 
 #[tokio::test]
+async fn the_page_of_a_task_shows_the_redrive_of_its_group() {
+    let (post, site) = start().await;
+    let refuse = async |_: Echo| Err::<String, _>(HandlerError::invalid("no"));
+    let _service = post.service("shop").task(refuse).start().await.unwrap();
+    post.submit_with(&Echo(String::new()), SubmitOptions::default().with_id("a")).await.unwrap();
+    let groups = site.wait_for("/dead-letters?queue=echo", "Redrive all").await;
+    let redrive = groups.body.split('"').find(|it| it.starts_with("/dead-letters/redrive"));
+    site.confirm(&redrive.unwrap().replace("&#38;", "&"), &[("reason", "it is fixed")]).await;
+    site.get("/tasks/show?id=a").await.assert_has("Reason: it is fixed");
+}
+
+#[tokio::test]
 async fn pauses_restarts_and_deletes_a_saga() {
     let (post, site) = start().await;
     let nap = async |saga: Saga, _: Nap| {
@@ -92,7 +97,7 @@ async fn pauses_restarts_and_deletes_a_saga() {
     };
     let _service = post.service("shop").saga_fn(nap).start().await.unwrap();
     post.saga("a").start(&Nap).await.unwrap();
-    site.post("/sagas/pause?id=a", &[]).await.assert_has("paused by an operator");
+    site.post("/sagas/pause?id=a", &[]).await.assert_has("The saga is paused by an operator");
     site.post("/sagas/resume?id=a", &[]).await;
     assert!(!post.saga::<Nap>("a").status().await.unwrap().is_paused());
     site.confirm("/sagas/cancel?id=a", &[]).await;

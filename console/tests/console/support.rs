@@ -112,6 +112,12 @@ impl Reply {
         entities.iter().fold(text, |text, (entity, plain)| text.replace(entity, plain))
     }
 
+    /// Returns the value of the first input with this name.
+    pub(crate) fn field(&self, name: &str) -> &str {
+        let (_, rest) = self.body.split_once(&format!(r#"name="{name}" value=""#)).expect(name);
+        rest.split('"').next().unwrap()
+    }
+
     #[track_caller]
     pub(crate) fn assert_has(&self, text: &str) {
         assert!(self.text().contains(text), "no {text:?} in {}: {}", self.status, self.text());

@@ -13,9 +13,9 @@ use std::{
 
 use futures_util::future::try_join_all;
 use postrider::{
-    Aggregate, Changes, Context, Event, HandlerError, Projection, Recorded, Repository, RpcServer,
-    Running, Saga, Sagas, Service, Store, StoredStatus, SubmitOptions, Task, Tasks, Transport,
-    WorkQueue, Worker,
+    Aggregate, Changes, Context, Event, HandlerError, Postrider, Projection, Recorded, Repository,
+    RpcServer, Running, Saga, Sagas, Service, Store, StoredStatus, SubmitOptions, Task, Tasks,
+    Transport, WorkQueue, Worker,
     core::Env,
     saga::{SagaStatus, SagasHandle},
     service::RunningService,
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use crate::drills::wait::until;
 
 /// Would run or change the page if it were not treated as text.
-const HOSTILE: &str = "<img src=x onerror=\"document.body.remove()\">";
+pub(crate) const HOSTILE: &str = "<img src=x onerror=\"document.body.remove()\">";
 
 pub(crate) const SAGA: &str = "order-7 $(false)";
 
@@ -223,6 +223,11 @@ impl Billing {
         command.env("POSTRIDER_BROKER", &self.broker_url).env("POSTRIDER_STORE", &self.store_url);
         command.env_remove("POSTRIDER_CONSOLE_TOKEN").stdin(Stdio::null());
         command
+    }
+
+    /// A client for further services on the same broker and store.
+    pub(crate) fn client(&self) -> Postrider {
+        Postrider::new(&self.transport).with_store(&self.store)
     }
 
     /// Submits tasks of one cent, whose handlers hang.

@@ -1,7 +1,8 @@
 //! Operates `postrider console` in headless Chromium, through `chromedriver`.
 
-use std::process::Command;
+use std::{env, fs, path::Path, process::Command};
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
@@ -141,8 +142,35 @@ impl Browser {
         self.act(&format!("//main//input[@name = '{field}']"), &actions).await;
     }
 
+    /// Selects the option whose text contains this one.
+    pub(crate) async fn choose(&self, text: &str) {
+        self.click_at(&format!("//main//option[contains(., '{text}')]")).await;
+    }
+
     pub(crate) async fn shows(&self, texts: &[&str]) -> String {
         until(async || with_all(self.text(), texts)).await
+    }
+
+    /// Waits until the page has `texts`, and no longer has `gone`.
+    pub(crate) async fn shows_no(&self, gone: &str, texts: &[&str]) {
+        until(async || {
+            let seen = with_all(self.text(), texts)?;
+            if seen.contains(gone) { Err(format!("{gone:?} in:\n{seen}")) } else { Ok(()) }
+        })
+        .await;
+    }
+
+    /// As [`shows`](Self::shows), and saves a screenshot if the environment names a folder.
+    pub(crate) async fn shows_page(&self, name: &str, texts: &[&str]) -> String {
+        let seen = self.shows(texts).await;
+        if let Some(folder) = env::var_os("POSTRIDER_DRILL_SCREENSHOTS") {
+            let url = format!("{}/screenshot", self.session);
+            let mut response = block_in_place(|| self.agent.get(url).call()).unwrap();
+            let answer: Value = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
+            let image = BASE64_STANDARD.decode(answer["value"].as_str().unwrap()).unwrap();
+            fs::write(Path::new(&folder).join(format!("{name}.png")), image).unwrap();
+        }
+        seen
     }
 
     /// The overview must show it without a reload. The row of `part` must then have nothing green.

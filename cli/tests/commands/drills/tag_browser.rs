@@ -7,6 +7,7 @@ use postrider::core::Env;
 use crate::drills::{
     billing::{BACKLOG, Billing, Broker, SAGA},
     browser::{Browser, READ_TOKEN},
+    orders::{delay_reviews, start_orders},
 };
 
 async fn start() -> (Billing, Browser) {
@@ -55,7 +56,7 @@ async fn poison_task() {
     browser.click("Open dead letters").await;
     browser.click("NEGATIVE").await;
     browser.click_at("//a[contains(@href, '/dead-letters/show')]").await;
-    browser.shows(&["\"cents\": -250", "<img src=x"]).await;
+    browser.shows_page("dead-letter", &["\"cents\": -250", "<img src=x"]).await;
     browser.click("Edit and redrive").await;
     browser.edit("-250", "250").await;
     browser.click("Redrive with this body").await;
@@ -72,9 +73,15 @@ async fn retrying_tasks() {
     billing.repair_mail();
     browser.click_at("//nav//a[contains(., 'Tasks')]").await;
     browser.click("SMTP_DOWN").await;
+    browser.choose("Run all matches now").await;
     browser.fill("rate", "50").await;
     browser.click("Count and confirm").await;
-    browser.shows(&["500 tasks?", "At most 50 a second"]).await;
+    browser
+        .shows_page(
+            "run-many-tasks",
+            &["Run 500 tasks now?", "SMTP_DOWN", "and 490 more", "At most 50 a second"],
+        )
+        .await;
     browser.fill("reason", "the mail server is back").await;
     let confirmed_at = Env::system().now();
     browser.confirm().await;
@@ -91,12 +98,102 @@ async fn retrying_tasks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs servers"]
+async fn delayed_tasks() {
+    let (billing, browser) = start().await;
+    delay_reviews(&billing.client()).await;
+    browser.follow_link_from_a_chat("tasks?status=queued").await;
+    // No repair is chosen, so the browser does not send the form.
+    browser.click("Count and confirm").await;
+    browser.shows_page("queued-tasks", &["Next run", "in 3 h", "in 7 days"]).await;
+    browser.choose("Run all matches now").await;
+    browser.click("Count and confirm").await;
+    let texts = ["Run 2 tasks now?", "2 tasks would run earlier", "review-next-week"];
+    browser.shows_page("run-tasks-now", &texts).await;
+    browser.click("Back").await;
+
+    browser.fill("due_before", "1d").await;
+    browser.click("Filter").await;
+    browser.shows_no("review-next-week", &["review-today"]).await;
+    browser.choose("Cancel all matches").await;
+    browser.click("Count and confirm").await;
+    browser
+        .shows_page("cancel-tasks", &["Cancel 1 task?", "Next run before", "review-today"])
+        .await;
+    browser.confirm().await;
+    browser.shows_page("changes", &["1 changed"]).await;
+
+    browser.follow_link_from_a_chat("tasks/show?id=review-next-week").await;
+    browser.click("Edit the payload").await;
+    browser.shows_page("task", &["ann@example.org", "<img src=x", "next run in 7 days"]).await;
+    browser.edit("\"to\"", "\"To\"").await;
+    browser.click("Compare and confirm").await;
+    browser
+        .shows_page("replace-payload", &["drops 1 field: “to”", "Old payload", "<img src=x"])
+        .await;
+    browser.follow_link_from_a_chat("tasks/show?id=review-next-week").await;
+    browser.click("Edit the payload").await;
+    browser.edit("ann@", "bob@").await;
+    browser.click("Compare and confirm").await;
+    browser.shows(&["drops no field"]).await;
+    browser.confirm().await;
+    browser.shows(&["Change the next run", "bob@example.org", "<img src=x"]).await;
+    drop(browser);
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs servers"]
+async fn orders_with_children() {
+    let (billing, browser) = start().await;
+    let shop = start_orders(&billing.client()).await;
+    browser.follow_link_from_a_chat("sagas/show?id=order-1").await;
+    browser.shows_page("held-child", &["(ship) is held", "the street is missing"]).await;
+    browser.click_at("//p[contains(@class, 'note')]//a").await;
+    browser.shows_page("held-saga", &["The saga is held until", "task failed", "Rerun task"]).await;
+    browser.follow_link_from_a_chat("tasks?status=retrying").await;
+    browser.shows_page("retrying-tasks", &["Retrying 2", "the printer is off"]).await;
+
+    browser.follow_link_from_a_chat("sagas?name=sell").await;
+    browser.choose("Pause all matches").await;
+    browser.click("Count and confirm").await;
+    browser
+        .shows_page("pause-sagas", &["Pause 3 sagas?", "does not stop 3 children", "order-3"])
+        .await;
+    browser.click_at("//label[contains(., 'Also pause the 3 children')]").await;
+    browser.confirm().await;
+    browser.shows(&["with children"]).await;
+    browser.follow_link_from_a_chat("sagas?status=paused").await;
+    browser.shows_page("paused-sagas", &["Held 0", "Paused 6"]).await;
+
+    browser.follow_link_from_a_chat("sagas/show?id=order-2").await;
+    browser.shows_page("paused-saga", &["The saga is paused", "(ship) is paused"]).await;
+    browser.click("Resume").await;
+    browser.shows_page("resume-saga", &["Resume saga order-2?"]).await;
+    browser.click_at("//label[contains(., 'Also resume')]").await;
+    browser.confirm().await;
+    browser.shows_no("is paused", &["Timeline"]).await;
+
+    browser.follow_link_from_a_chat("sagas?id=order-2&name=sell").await;
+    browser.choose("Cancel and undo").await;
+    browser.click("Count and confirm").await;
+    browser.shows_page("undo-sagas", &["Undo 1 saga?", "ID begins with", "sell"]).await;
+    browser.confirm().await;
+    browser.shows(&["1 changed"]).await;
+    browser.follow_link_from_a_chat("sagas/show?id=order-2").await;
+    browser.shows_page("undone-saga", &["Compensated", "Restart"]).await;
+    shop.stop().await;
+    drop(browser);
+    billing.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs servers"]
 async fn stuck_saga() {
     let (billing, browser) = start().await;
     billing.start_saga().await;
     browser.shows_problem("sagas", &[SAGA, "the address is missing"]).await;
     browser.click("Open saga").await;
-    browser.shows(&["billing.ship", "NO_ADDRESS"]).await;
+    browser.shows_page("stuck-saga", &["billing.ship", "NO_ADDRESS"]).await;
     billing.add_address();
     browser.click("Retry").await;
     billing.has_completed_its_saga().await;

@@ -81,7 +81,9 @@ pub(super) async fn edit(
         format!("{dropped} {original}"),
         "Redrive",
     )?;
+    let changed = &change.changed;
     let redrive = |letters: DeadLetters| async move {
+        let letters = changed.watch(letters);
         match is_merge {
             true => letters.redrive_merged(&dead, &body, RedriveOptions::default()).await,
             false => letters.redrive_edited(&dead, &body, RedriveOptions::default()).await,

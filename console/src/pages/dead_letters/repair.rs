@@ -59,7 +59,8 @@ pub(super) async fn redrive(
         )));
     }
     if target.letter.is_some() {
-        let report = send(&app, &reader, &selection, &selection.filter(), &options).await?;
+        let report =
+            send(&app, &change, &reader, &selection, &selection.filter(), &options).await?;
         return conclude("Redrove", &selection, &reader, &report);
     }
     let others = match selection.blocks_keys {
@@ -82,16 +83,18 @@ pub(super) async fn redrive(
     let stop = redrive.stop.clone();
     // After a stop, the rest is still read, so that it keeps its order.
     let filter = selection.filter().matching(move |_| redrive.take());
-    let result = send(&app, &reader, &selection, &filter, &options).await.and_then(|report| {
-        if !stop.is_cancelled() || report.failure.is_some() {
-            return conclude("Redrove", &selection, &reader, &report);
-        }
-        let (done, Selection { description, .. }) = (report.done + report.draining, &*selection);
-        Ok(Done::new(
-            format!("Stopped after redriving {done} of {description} in {}", reader.queue),
-            list_of(&reader),
-        ))
-    });
+    let result =
+        send(&app, &change, &reader, &selection, &filter, &options).await.and_then(|report| {
+            if !stop.is_cancelled() || report.failure.is_some() {
+                return conclude("Redrove", &selection, &reader, &report);
+            }
+            let (done, Selection { description, .. }) =
+                (report.done + report.draining, &*selection);
+            Ok(Done::new(
+                format!("Stopped after redriving {done} of {description} in {}", reader.queue),
+                list_of(&reader),
+            ))
+        });
     let outcome = result.as_ref().map_or_else(|failure| &failure.text, |done| &done.message);
     reader.activity.redrives().last = Some((app.now(), outcome.clone()));
     result
@@ -99,13 +102,14 @@ pub(super) async fn redrive(
 
 async fn send(
     app: &App,
+    change: &Change,
     reader: &Arc<Reader>,
     selection: &Selection,
     filter: &DeadLetterFilter,
     options: &RedriveOptions,
 ) -> Result<DeadLetterReport, Failure> {
     apply(app, reader, selection, |letters| async move {
-        letters.redrive(filter, options.clone()).await
+        change.changed.watch(letters).redrive(filter, options.clone()).await
     })
     .await
 }
@@ -158,7 +162,9 @@ pub(super) async fn discard(
         format!("This cannot be undone. Other dead letters of {} stay.", reader.queue);
     change.confirm(format!("Discard {}?", selection.description), consequence, "Discard")?;
     let filter = &selection.filter();
-    let discard = |letters: DeadLetters| async move { letters.discard(filter).await };
+    let changed = &change.changed;
+    let discard =
+        |letters: DeadLetters| async move { changed.watch(letters).discard(filter).await };
     conclude("Discarded", &selection, &reader, &apply(&app, &reader, &selection, discard).await?)
 }
 

@@ -1,5 +1,6 @@
 //! Sagas by status and ID, and the page of one saga.
 
+mod children;
 mod repairs;
 mod timeline;
 
@@ -12,9 +13,12 @@ use axum::{
     routing::get,
 };
 use chrono::{DateTime, Utc};
-use postrider_patterns::saga::{
-    Action, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo, SagaQuery, SagaStatus,
-    StepStatus,
+use postrider_patterns::{
+    saga::{
+        Action, Progress, SagaClient, SagaDetails, SagaFilter, SagaInfo, SagaPage, SagaQuery,
+        SagaStatus, StepStatus,
+    },
+    store::MANY,
 };
 use serde::Deserialize;
 
@@ -22,9 +26,12 @@ use self::timeline::{Entry, Repair};
 use super::stored::{ROWS, changes_of, given, is_newest_first, past, read, up_to_many};
 use crate::{
     app::App,
-    format::{link, without_arguments},
+    format::{count, link, without_arguments},
     page::{Failure, Page},
 };
+
+/// Further children that need attention are only counted.
+const MAX_CHILDREN: usize = 10;
 
 /// Of a longer timeline, only the end is shown at first.
 const MAX_ENTRIES: usize = 200;
@@ -40,14 +47,16 @@ fn saga_link(path: &str, id: &str) -> String {
     link(path, &[("id", id)])
 }
 
+fn is_held(info: &SagaInfo) -> bool {
+    info.status == SagaStatus::Stuck && info.held_until().is_some() && !info.is_paused()
+}
+
 /// Returns the text and the class of a saga's badge.
 fn badge(info: &SagaInfo) -> (String, &'static str) {
     let tone = match info.status {
         _ if info.failing.is_some() => return (SagaFilter::Failing.to_string(), "warn"),
         _ if info.is_paused() => return (SagaFilter::Paused.to_string(), "warn"),
-        SagaStatus::Stuck if info.held_until().is_some() => {
-            return (SagaFilter::Held.to_string(), "bad");
-        }
+        _ if is_held(info) => return (SagaFilter::Held.to_string(), "bad"),
         SagaStatus::Stuck => "bad",
         SagaStatus::Completed => "ok",
         SagaStatus::Compensated => "none",
@@ -64,6 +73,12 @@ fn problem(info: &SagaInfo) -> String {
         .or_else(|| error.map(ToString::to_string))
         .or_else(|| info.missed_signals())
         .unwrap_or_default()
+}
+
+/// Returns what follows the status in a sentence about a problem, which may itself begin with that status.
+fn after_status(status: &str, problem: &str) -> String {
+    let rest = problem.strip_prefix(status).filter(|rest| rest.starts_with(' '));
+    rest.map_or_else(|| format!(": {problem}"), str::to_owned)
 }
 
 #[derive(Default, Deserialize)]
@@ -130,10 +145,17 @@ struct List {
 
 struct Tab {
     label: &'static str,
-    count: String,
+    /// `None` if nothing is known.
+    count: Option<String>,
     class: &'static str,
     link: String,
     is_current: bool,
+}
+
+/// Returns the first stuck sagas. The store cannot count the held and the paused ones among them.
+async fn first_stuck(client: &SagaClient) -> postrider_core::Result<SagaPage> {
+    let max = usize::try_from(MANY).unwrap_or(usize::MAX);
+    client.page(&SagaQuery::new(SagaFilter::Status(SagaStatus::Stuck), max)).await
 }
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
@@ -146,19 +168,36 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
         && is_newest_first(&*store, &search.after).await?;
     let (counts, page) =
         read(async { tokio::try_join!(client.counts_up_to_many(), client.page(&query)) }).await?;
+    let stuck = match counts.stuck {
+        0 => Some(SagaPage::default()),
+        // The list is useful without these counts.
+        _ => read(first_stuck(&client)).await.ok(),
+    };
     let to = |status: &str, after: &str| search.link_to("/sagas", status, after);
     let tab = |label, tab: SagaFilter, count, alarm| Tab {
         label,
-        count: up_to_many(count),
+        count: Some(up_to_many(count)),
         class: if count > 0 { alarm } else { "" },
         link: to(&tab.to_string(), ""),
         is_current: tab == filter,
+    };
+    let among_stuck = |label, of: SagaFilter, is_member: fn(&SagaInfo) -> bool, alarm| {
+        let sagas = stuck.iter().flat_map(|page| &page.sagas);
+        let found = sagas.filter(|it| is_member(it)).count() as u64;
+        let count = match found {
+            _ if stuck.as_ref().is_some_and(|page| page.next.is_none()) => Some(count(found)),
+            0 => None,
+            _ => Some(format!("at least {}", count(found))),
+        };
+        Tab { count, ..tab(label, of, found, alarm) }
     };
     let (all, status) =
         (counts.unfinished() + counts.completed + counts.compensated, SagaFilter::Status);
     let tabs = vec![
         tab("All", SagaFilter::All, all, ""),
         tab("Stuck", status(SagaStatus::Stuck), counts.stuck, "bad"),
+        among_stuck("Held", SagaFilter::Held, is_held, "bad"),
+        among_stuck("Paused", SagaFilter::Paused, SagaInfo::is_paused, "warn"),
         tab("Failing", SagaFilter::Failing, counts.failing, "warn"),
         tab("Running", status(SagaStatus::Running), counts.running, ""),
         tab("Compensating", status(SagaStatus::Compensating), counts.compensating, ""),
@@ -191,6 +230,8 @@ struct Selection {
 #[template(path = "sagas/show.html")]
 struct Show {
     info: SagaInfo,
+    /// The descendants that need attention.
+    children: Vec<SagaInfo>,
     entries: Vec<Entry>,
     /// The number of entries before the shown ones.
     hidden: u64,
@@ -201,10 +242,16 @@ struct Show {
     now: DateTime<Utc>,
 }
 
+impl Show {
+    fn listed_children(&self) -> &[SagaInfo] {
+        &self.children[..self.children.len().min(MAX_CHILDREN)]
+    }
+}
+
 async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<Page, Failure> {
     let client = SagaClient::new(&app.store()?);
     let details = read(async { client.details(&client.resolve(&saga.id).await?).await }).await?;
-    let SagaDetails { info, journal, attempts, restarted_as, .. } =
+    let SagaDetails { info, journal, attempts, restarted_as, children, .. } =
         details.ok_or_else(|| Failure::not_found("The saga was just deleted."))?;
     let progress: Progress = journal.iter().collect();
     let mut entries = timeline::entries(&info, &journal, &progress, &attempts);
@@ -224,6 +271,7 @@ async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<P
     let show = Show {
         hidden: (total - entries.len()) as u64,
         entries,
+        children,
         can_cancel: progress.pivot.is_none() && progress.end.is_none(),
         restarted_as,
         awaited: awaited.unwrap_or_default(),

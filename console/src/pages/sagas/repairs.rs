@@ -5,26 +5,31 @@ use axum::{
     extract::{Form, Query, State},
     routing::post,
 };
+use chrono::{DateTime, Utc};
 use postrider_patterns::{
     codec::Limits,
     operations::SagaRepair,
-    saga::{SagaClient, StepId},
+    saga::{SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId},
 };
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Search, saga_link};
+use super::{Search, children, saga_link};
 use crate::{
     app::App,
-    change::{Change, Done},
+    change::{Change, Done, Question},
     format,
     page::Failure,
+    pages::stored::{MAX_BODY_CHARS, conditions},
     selections::{self, Counted, Work},
 };
 
 const CANCELLED: &str = "cancelled by an operator";
 const RERUNNING: &str =
     "A lost task may have run, and would then run twice. The dead letter of a failed one stays.";
+const UNDOING: &str = "They are cancelled, and their steps are undone. They cannot be continued afterwards. \
+    Those that have passed their pivot go on.";
+const PAUSING: &str = "No further step begins until you resume. Attempts in progress finish.";
 const RESTARTING: &str = "The input starts again under a new ID, and all steps run again.";
 const DELETING: &str = "This cannot be undone. The ID can then start a new saga.";
 
@@ -92,10 +97,18 @@ async fn cancel(
     Form(Fields { reason, .. }): Form<Fields>,
 ) -> Result<Done, Failure> {
     let consequence = "Its steps are undone, the latest first. It cannot be continued afterwards.";
-    change.confirm(format!("Cancel saga {id}?"), consequence, "Cancel saga")?;
+    if !change.is_confirmed() {
+        let title = format!("Cancel and undo saga {id}?");
+        let mut question = Question::new(&title, consequence, "Undo this saga");
+        children::offer_cancellation(&mut question);
+        return Err(change.ask(&question));
+    }
     let reason = if reason.is_empty() { CANCELLED } else { &reason };
-    SagaClient::new(&app.store()?).cancel(&id, reason).await?;
-    Ok(stored("the cancellation", &id))
+    let client = SagaClient::new(&app.store()?);
+    client.cancel(&id, reason).await?;
+    let included =
+        children::include(&client, &change, &id, &SagaRepair::Cancel(reason.to_owned())).await?;
+    Ok(stored("the cancellation", &id).and(included))
 }
 
 async fn signal(
@@ -155,14 +168,49 @@ async fn rerun(
     Ok(stored("the rerun", &id))
 }
 
-async fn pause(State(app): State<App>, Query(Saga { id }): Query<Saga>) -> Result<Done, Failure> {
-    SagaClient::new(&app.store()?).pause(&id).await?;
-    Ok(Done::new(format!("Paused saga {id}."), saga_link("/sagas/show", &id)))
+/// The page of a saga asks for a question about its children. Other clients get none, as in earlier releases.
+fn may_ask(change: &Change) -> bool {
+    change.field("ask") == "yes" && !change.is_confirmed()
 }
 
-async fn resume(State(app): State<App>, Query(Saga { id }): Query<Saga>) -> Result<Done, Failure> {
-    SagaClient::new(&app.store()?).resume(&id).await?;
-    Ok(stored("the end of the pause", &id))
+async fn pause(
+    State(app): State<App>,
+    change: Change,
+    Query(Saga { id }): Query<Saga>,
+) -> Result<Done, Failure> {
+    let client = SagaClient::new(&app.store()?);
+    if may_ask(&change) {
+        let mut question = Question::new(&format!("Pause saga {id}?"), PAUSING, "Pause this saga");
+        children::offer_pause(&mut question, &client.attached(&id).await);
+        if !question.warnings.is_empty() {
+            return Err(change.ask(&question));
+        }
+    }
+    client.pause(&id).await?;
+    let included = children::include(&client, &change, &id, &SagaRepair::Pause).await?;
+    let left = children::left_running(&client.attached(&id).await);
+    Ok(Done::new(format!("Paused saga {id}."), saga_link("/sagas/show", &id))
+        .and(included)
+        .and(left))
+}
+
+async fn resume(
+    State(app): State<App>,
+    change: Change,
+    Query(Saga { id }): Query<Saga>,
+) -> Result<Done, Failure> {
+    let client = SagaClient::new(&app.store()?);
+    if may_ask(&change)
+        && client.details(&id).await?.is_some_and(|it| it.children.iter().any(SagaInfo::is_paused))
+    {
+        let title = format!("Resume saga {id}?");
+        let mut question = Question::new(&title, "The saga continues.", "Resume this saga");
+        children::offer_resumption(&mut question);
+        return Err(change.ask(&question));
+    }
+    client.resume(&id).await?;
+    let included = children::include(&client, &change, &id, &SagaRepair::Resume).await?;
+    Ok(stored("the end of the pause", &id).and(included))
 }
 
 async fn restart(
@@ -191,40 +239,88 @@ async fn repair(
     Query(search): Query<Search>,
     Form(fields): Form<Fields>,
 ) -> Result<Done, Failure> {
-    let select = |max| {
-        let (app, change, search, fields) = (&app, &change, &search, &fields);
-        async move {
-            let (verb, consequence, repair) = match change.field("repair") {
-                "retry" => ("Retry", "Those that are stuck continue at once.", SagaRepair::Retry),
-                "rerun" => ("Rerun failed tasks", RERUNNING, SagaRepair::Rerun),
-                "answer" => (
-                    "Answer step",
-                    "The step is not tried again.",
-                    SagaRepair::Answer(fields.json()?),
-                ),
-                "skip" => ("Skip undo", "The effect of the step remains.", SagaRepair::Skip),
-                "cancel" => {
-                    ("Cancel", "Their steps are undone.", SagaRepair::Cancel(CANCELLED.to_owned()))
-                }
-                "pause" => (
-                    "Pause",
-                    "They begin no further step until they are resumed.",
-                    SagaRepair::Pause,
-                ),
-                "resume" => ("Resume", "Those that are paused continue.", SagaRepair::Resume),
-                "restart" => ("Restart", RESTARTING, SagaRepair::Restart),
-                "delete" => ("Delete", DELETING, SagaRepair::Delete),
-                _ => return Err(Failure::invalid("Choose what to do with the sagas.")),
-            };
-            let all = SagaClient::new(&app.store()?).select(&search.query(app)?).await?;
-            let selection =
-                if repair == SagaRepair::Restart { all.without_children() } else { all }.first(max);
-            Ok(Counted {
-                work: Work::Sagas(selection, repair),
-                verb,
-                consequence: consequence.to_owned(),
-            })
+    selections::repair(&app, change.clone(), |max| count(&app, &change, &search, &fields, max))
+        .await
+}
+
+async fn count(
+    app: &App,
+    change: &Change,
+    search: &Search,
+    fields: &Fields,
+    max: usize,
+) -> Result<Counted, Failure> {
+    // The button has the count after its action.
+    let (verb, action, consequence, repair) = match change.field("repair") {
+        "retry" => (
+            "Retry",
+            "Retry",
+            "Those that are stuck and not paused continue at once.",
+            SagaRepair::Retry,
+        ),
+        "rerun" => {
+            ("Rerun failed tasks", "Rerun the failed tasks of", RERUNNING, SagaRepair::Rerun)
         }
+        "answer" => (
+            "Answer step",
+            "Answer the step of",
+            "The step is not tried again.",
+            SagaRepair::Answer(fields.json()?),
+        ),
+        "skip" => {
+            ("Skip undo", "Skip the undo of", "The effect of the step remains.", SagaRepair::Skip)
+        }
+        "cancel" => ("Cancel", "Undo", UNDOING, SagaRepair::Cancel(CANCELLED.to_owned())),
+        "pause" => ("Pause", "Pause", PAUSING, SagaRepair::Pause),
+        "resume" => ("Resume", "Resume", "Those that are paused continue.", SagaRepair::Resume),
+        "restart" => ("Restart", "Restart", RESTARTING, SagaRepair::Restart),
+        "delete" => ("Delete", "Delete", DELETING, SagaRepair::Delete),
+        _ => return Err(Failure::invalid("Choose what to do with the sagas.")),
     };
-    selections::repair(&app, change.clone(), select).await
+    let mut query = search.query(app)?;
+    if query.filter == SagaFilter::All {
+        query.filter = candidates(&repair);
+    }
+    let all = SagaClient::new(&app.store()?).select(&query).await?;
+    let selection =
+        if repair == SagaRepair::Restart { all.without_children() } else { all }.first(max);
+    let button = format!("{action} {}", format::plural(selection.ids().len() as u64, "saga"));
+    let mut question = Question::new(&format!("{button}?"), consequence, &button);
+    question.facts = describe(&query, app.now());
+    match &repair {
+        SagaRepair::Pause => children::offer_pause(&mut question, &selection.attached().await),
+        SagaRepair::Resume => children::offer_resumption(&mut question),
+        SagaRepair::Cancel(_) => children::offer_cancellation(&mut question),
+        SagaRepair::Answer(result) => {
+            let json = format::short_json(&format!("{result:#}"), MAX_BODY_CHARS);
+            question.bodies.push(("Result", json));
+        }
+        _ => {}
+    }
+    Ok(Counted { work: Work::Sagas(selection, repair), verb, question })
+}
+
+/// Returns the sagas that a repair can change, so that a question does not count the others.
+const fn candidates(repair: &SagaRepair) -> SagaFilter {
+    match repair {
+        SagaRepair::Retry | SagaRepair::Rerun => SagaFilter::Status(SagaStatus::Stuck),
+        SagaRepair::Resume => SagaFilter::Paused,
+        SagaRepair::Restart => SagaFilter::Status(SagaStatus::Compensated),
+        SagaRepair::Delete => SagaFilter::All,
+        _ => SagaFilter::Unfinished,
+    }
+}
+
+fn describe(query: &SagaQuery, now: DateTime<Utc>) -> Vec<(&'static str, String)> {
+    let status = match query.filter {
+        SagaFilter::Status(SagaStatus::Stuck) => "stuck, which includes held and paused".to_owned(),
+        filter => filter.to_string(),
+    };
+    let texts = [
+        ("ID begins with", Some(query.prefix.as_str()).filter(|it| !it.is_empty())),
+        ("Function", query.name.as_deref()),
+        ("Step", query.step.as_deref()),
+        ("Error code", query.error_code.as_deref()),
+    ];
+    conditions(status, &texts, &[("Since", query.since), ("Before", query.before)], now)
 }

@@ -12,6 +12,7 @@ use postrider_patterns::{
 };
 use serde_json::Value;
 
+use super::is_held;
 use crate::format::{self, link};
 
 const MAX_VALUE_CHARS: usize = 2_000;
@@ -162,6 +163,7 @@ impl Saga<'_> {
             Some((_, Err(_))) => ("failed", "bad"),
             None if !is_running => ("dropped", "none"),
             None if is_work => self.in_progress(attempts.is_some()),
+            None if is_task && self.has_only_task_failed() => ("task failed", "bad"),
             None => ("waiting", "info"),
         };
         let entry = Entry {
@@ -216,8 +218,17 @@ impl Saga<'_> {
         })
     }
 
+    /// The state does not show which of several tasks has failed.
+    fn has_only_task_failed(&self) -> bool {
+        let running = self.progress.steps.iter().filter(|it| it.status == StepStatus::Running);
+        self.info.has_failed_task()
+            && running.filter(|it| matches!(it.request.action, Action::Task(_))).count() == 1
+    }
+
     fn in_progress(&self, has_failed: bool) -> (&'static str, &'static str) {
         match self.info.status {
+            _ if self.info.is_paused() => ("paused", "warn"),
+            SagaStatus::Stuck if is_held(self.info) => ("held", "bad"),
             SagaStatus::Stuck => ("stuck", "bad"),
             _ if has_failed => ("failing", "warn"),
             _ => ("running", "info"),

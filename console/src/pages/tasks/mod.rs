@@ -12,15 +12,15 @@ use axum::{
 };
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
-    StoredStatus, TaskInfo, Tasks, message::MessageId, operations::ChangeRecord, store::MANY,
-    work_queue::TaskQuery,
+    StoredStatus, TaskInfo, Tasks, codec::ReadableBody, message::MessageId,
+    operations::ChangeRecord, store::MANY, work_queue::TaskQuery,
 };
 use serde::Deserialize;
 
-use super::stored::{MAX_BODY_CHARS, ROWS, changes_of, given, is_newest_first, past, read};
+use super::stored::{MAX_BODY_CHARS, ROWS, changes_of, future, given, is_newest_first, past, read};
 use crate::{
     app::App,
-    format::{count, link, short_json},
+    format::{ago, count, link, short_json},
     page::{Failure, Page},
 };
 
@@ -64,6 +64,16 @@ const fn is_waiting(task: &TaskInfo) -> bool {
     matches!(task.status, StoredStatus::Queued | StoredStatus::Retrying)
 }
 
+/// `in 3 h`, or `due` with the time since then.
+fn next_run(task: &TaskInfo, now: DateTime<Utc>) -> String {
+    match task.next_run_at {
+        _ if !is_waiting(task) => String::new(),
+        Some(time) if (time - now).num_seconds() > 0 => ago(time, now),
+        Some(time) => format!("due {}", ago(time, now)),
+        None => "unknown".to_owned(),
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Search {
@@ -75,6 +85,8 @@ struct Search {
     code: String,
     since: String,
     before: String,
+    due_before: String,
+    due_after: String,
     after: String,
 }
 
@@ -84,7 +96,7 @@ impl Search {
     }
 
     fn link_to(&self, path: &str, status: &str, after: &str) -> String {
-        let Self { queue, text, task_type, code, since, before, .. } = self;
+        let Self { queue, text, task_type, code, since, before, due_before, due_after, .. } = self;
         link(
             path,
             &[
@@ -95,6 +107,8 @@ impl Search {
                 ("code", code),
                 ("since", since),
                 ("before", before),
+                ("due_before", due_before),
+                ("due_after", due_after),
                 ("after", after),
             ],
         )
@@ -104,6 +118,20 @@ impl Search {
     fn link_to_code(&self, task: &TaskInfo) -> String {
         let code = task.latest_error().map_or("", |it| it.code());
         link("/tasks", &[("status", task.status.as_str()), ("queue", &self.queue), ("code", code)])
+    }
+
+    /// A condition that is set stays visible, because it also applies to the other tabs.
+    fn offers_next_run(&self) -> bool {
+        ["", "queued", "retrying"].contains(&&*self.status)
+            || !self.due_before.is_empty()
+            || !self.due_after.is_empty()
+    }
+
+    fn has_conditions(&self) -> bool {
+        let Self { queue, text, task_type, code, since, before, due_before, due_after, .. } = self;
+        [queue, text, task_type, code, since, before, due_before, due_after]
+            .iter()
+            .any(|it| !it.is_empty())
     }
 
     fn can_repair(&self) -> bool {
@@ -116,6 +144,8 @@ impl Search {
         query.error_code = given(&self.code);
         query.since = past(app, &self.since)?;
         query.before = past(app, &self.before)?;
+        query.due_before = future(app, &self.due_before)?;
+        query.due_after = future(app, &self.due_after)?;
         if !self.status.is_empty() {
             query = query.with_status(self.status.parse()?);
         }
@@ -198,6 +228,16 @@ struct List {
     now: DateTime<Utc>,
 }
 
+impl List {
+    fn has_waiting(&self) -> bool {
+        self.tasks.iter().any(is_waiting)
+    }
+
+    fn next_run(&self, task: &TaskInfo) -> String {
+        next_run(task, self.now)
+    }
+}
+
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
     let (tasks, mut query) = (Tasks::new(&store), search.query(&app)?);
@@ -230,10 +270,34 @@ struct Selection {
 #[template(path = "tasks/show.html")]
 struct Show {
     task: TaskInfo,
+    /// `None` if the store does not have all of it.
+    payload: Option<ReadableBody>,
     result: Option<String>,
     is_result_cut: bool,
     changes: Vec<ChangeRecord>,
     now: DateTime<Utc>,
+}
+
+impl Show {
+    fn next_run(&self) -> String {
+        next_run(&self.task, self.now)
+    }
+
+    /// Returns the text with which an edit begins.
+    fn editable_payload(&self) -> Option<&str> {
+        match &self.payload {
+            Some(ReadableBody::Json(json)) => Some(json.as_str()),
+            _ => None,
+        }
+    }
+}
+
+fn shown(body: &ReadableBody) -> String {
+    short_json(body.as_str(), MAX_BODY_CHARS)
+}
+
+fn is_cut(body: &ReadableBody) -> bool {
+    body.as_str().chars().count() > MAX_BODY_CHARS
 }
 
 async fn show(
@@ -249,8 +313,9 @@ async fn show(
     let result = task.readable_result();
     let show = Show {
         changes: changes_of(&app, "tasks", id.as_str(), task.submitted_at).await?,
-        is_result_cut: result.iter().any(|it| it.as_str().chars().count() > MAX_BODY_CHARS),
-        result: result.map(|it| short_json(it.as_str(), MAX_BODY_CHARS)),
+        is_result_cut: result.as_ref().is_some_and(is_cut),
+        result: result.as_ref().map(shown),
+        payload: task.payload(),
         task,
         now: app.now(),
     };

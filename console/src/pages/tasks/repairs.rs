@@ -6,23 +6,29 @@ use axum::{
     http::StatusCode,
     routing::post,
 };
+use chrono::{DateTime, Utc};
 use postrider_patterns::{
-    CancelOutcome, ChangeOutcome, Tasks,
+    CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, Tasks,
     codec::Limits,
     message::MessageId,
     operations::{TaskRepair, future_time},
+    work_queue::TaskQuery,
 };
+use serde_json::Value;
 
-use super::{Search, Selection};
+use super::{Search, Selection, shown};
 use crate::{
     app::App,
-    change::{Change, Done},
-    format::{link, time},
+    change::{Change, Done, Question},
+    format::{ago, link, plural, sentence, short, short_json, time},
     page::Failure,
+    pages::stored::{MAX_BODY_CHARS, conditions, read},
     selections::{self, Counted, Work},
 };
 
 const CANCELLING: &str = "A waiting task does not run. A running handler is asked to stop, and what it has done remains.";
+const NOT_COMPARED: &str = "The console cannot compare the payloads, because the store does not have all of the old one as JSON. \
+    Check that the new one has every field.";
 
 pub(super) fn routes() -> Router<App> {
     Router::new()
@@ -45,7 +51,7 @@ async fn cancel(
     change: Change,
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Done, Failure> {
-    change.confirm(format!("Cancel task {id}?"), CANCELLING, "Cancel task")?;
+    change.confirm(format!("Cancel task {id}?"), CANCELLING, "Cancel this task")?;
     let message = match Tasks::new(&app.store()?).cancel(&MessageId::from(id.clone())).await? {
         CancelOutcome::TooLate(status) => {
             let text = format!("Task {id} has ended as {status}.");
@@ -86,13 +92,36 @@ async fn replace(
 ) -> Result<Done, Failure> {
     let json = Limits::default().check_json(change.field("payload"), 0)?;
     let payload = serde_json::from_str(json.get()).map_err(Failure::invalid)?;
-    let consequence = "The old payload and any checkpoint are not kept. The task keeps its time.";
-    change.confirm(format!("Replace the payload of task {id}?"), consequence, "Replace payload")?;
+    if !change.is_confirmed() {
+        let task = read(Tasks::new(&app.store()?).get(&id.clone().into())).await?;
+        let task = task.ok_or_else(|| Failure::not_found(format!("There is no task “{id}”.")))?;
+        return Err(change.ask(&replacing(&task, &payload)));
+    }
     conclude(
         &id,
         "has the new payload",
         client(&app)?.replace_json(&id.clone().into(), &payload).await?,
     )
+}
+
+fn replacing(task: &TaskInfo, payload: &Value) -> Question {
+    let mut question = Question::new(
+        &format!("Replace the payload of task {}?", task.id),
+        "The old payload and any checkpoint are not kept. The task keeps its time.",
+        "Replace payload",
+    );
+    match task.dropped_fields(payload).as_deref() {
+        Some([]) => question.consequence.insert_str(0, "The new payload drops no field. "),
+        Some(fields) => question.warnings.push(format!(
+            "The new payload drops {}: “{}”. The task fails if its handler needs a dropped field.",
+            plural(fields.len() as u64, "field"),
+            short(&fields.join("”, “"), MAX_BODY_CHARS)
+        )),
+        None => question.warnings.push(NOT_COMPARED.to_owned()),
+    }
+    question.bodies.extend(task.payload().map(|old| ("Old payload", shown(&old))));
+    question.bodies.push(("New payload", short_json(&format!("{payload:#}"), MAX_BODY_CHARS)));
+    question
 }
 
 fn conclude(id: &str, effect: &str, outcome: ChangeOutcome) -> Result<Done, Failure> {
@@ -115,21 +144,59 @@ async fn repair(
     change: Change,
     Query(search): Query<Search>,
 ) -> Result<Done, Failure> {
-    let select = |max| {
-        let (app, change, search) = (&app, &change, &search);
-        async move {
-            let (verb, consequence, repair) = match change.field("repair") {
-                "run-now" => ("Run now", "Their delays end.".to_owned(), TaskRepair::RunNow),
-                "reschedule" => {
-                    let at = future_time(change.field("at"), app.now())?;
-                    ("Reschedule", format!("They run at {}.", time(at)), TaskRepair::Reschedule(at))
-                }
-                "cancel" => ("Cancel", CANCELLING.to_owned(), TaskRepair::Cancel),
-                _ => return Err(Failure::invalid("Choose what to do with the tasks.")),
-            };
-            let selection = client(app)?.select(&search.query(app)?).await?.first(max);
-            Ok(Counted { work: Work::Tasks(selection, repair), verb, consequence })
+    selections::repair(&app, change.clone(), |max| count(&app, &change, &search, max)).await
+}
+
+async fn count(
+    app: &App,
+    change: &Change,
+    search: &Search,
+    max: usize,
+) -> Result<Counted, Failure> {
+    let now = app.now();
+    let (verb, consequence, repair) = match change.field("repair") {
+        "run-now" => ("Run now", "Their delays end.".to_owned(), TaskRepair::RunNow),
+        "reschedule" => {
+            let at = future_time(change.field("at"), now)?;
+            let consequence = format!("They run at {} ({}).", time(at), ago(at, now));
+            ("Reschedule", consequence, TaskRepair::Reschedule(at))
         }
+        "cancel" => ("Cancel", CANCELLING.to_owned(), TaskRepair::Cancel),
+        _ => return Err(Failure::invalid("Choose what to do with the tasks.")),
     };
-    selections::repair(&app, change.clone(), select).await
+    let query = search.query(app)?;
+    let selection = client(app)?.select(&query).await?.first(max);
+    let preview = selection.preview(&repair).await?;
+    let tasks = plural(selection.ids().len() as u64, "task");
+    let button = match repair {
+        TaskRepair::RunNow => format!("Run {tasks} now"),
+        _ => format!("{verb} {tasks}"),
+    };
+    let mut warnings = preview.warnings();
+    if let (Some(earlier), Some(latest)) = (warnings.first_mut(), preview.latest_run_at) {
+        *earlier += &format!(" ({})", ago(latest, now));
+    }
+    let question = Question {
+        warnings: warnings.iter().map(String::as_str).map(sentence).collect(),
+        facts: describe(&query, app.now()),
+        ..Question::new(&format!("{button}?"), &consequence, &button)
+    };
+    Ok(Counted { work: Work::Tasks(selection, repair), verb, question })
+}
+
+fn describe(query: &TaskQuery, now: DateTime<Utc>) -> Vec<(&'static str, String)> {
+    let status = query.status.map_or("queued, retrying or running", StoredStatus::as_str);
+    let texts = [
+        ("Queue", query.queue.as_deref()),
+        ("Text", query.text.as_deref()),
+        ("Type", query.task_type.as_deref()),
+        ("Error code", query.error_code.as_deref()),
+    ];
+    let times = [
+        ("Changed since", query.since),
+        ("Changed before", query.before),
+        ("Next run after", query.due_after),
+        ("Next run before", query.due_before),
+    ];
+    conditions(status.to_owned(), &texts, &times, now)
 }
