@@ -185,6 +185,61 @@ async fn waiting_and_finished_work_is_not_read() {
     assert!(few.iter().zip(many).all(|(few, many)| many <= few + few / 20), "{few:?} {many:?}");
 }
 
+#[derive(Serialize, Deserialize, Event, Signal)]
+#[event("news", key = 0)]
+#[signal("news")]
+struct News(u32);
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("wait")]
+enum Wait {
+    Sleep,
+    Signal,
+    Event,
+    Task,
+    Child,
+    /// The finished child must be kept.
+    AfterChild,
+    Nothing,
+}
+
+async fn wait(saga: Saga, step: Wait) -> Result<(), HandlerError> {
+    match step {
+        Wait::Sleep => saga.sleep(30 * DAY).await,
+        Wait::Signal => drop(saga.receive::<News>().await),
+        Wait::Event => saga.event::<News>(1).await.map(drop)?,
+        Wait::Task => saga.task(&OldChore).await?,
+        Wait::Child => saga.child(&Wait::Sleep).await?,
+        Wait::AfterChild => {
+            saga.child(&Wait::Nothing).await?;
+            saga.sleep(30 * DAY).await;
+        }
+        Wait::Nothing => {}
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_service_costs_the_same_whatever_its_sagas_wait_for() {
+    let idle_rows = async |step: &Wait, sagas: usize| {
+        let shop = Shop::new();
+        let service = shop.post.service("shop").saga_fn(wait).saga_event::<News>(MINUTE);
+        let service = service.sagas(|it| it.retention(30 * MINUTE)).start().await.unwrap();
+        for number in 0..sagas {
+            shop.post.saga(number.to_string()).start(step).await.unwrap();
+        }
+        sleep(35 * MINUTE).await;
+        let rows = shop.rows_of(sleep(10 * MINUTE)).await;
+        service.stop().await;
+        rows
+    };
+    let steps = [Wait::Sleep, Wait::Signal, Wait::Event, Wait::Task, Wait::Child, Wait::AfterChild];
+    for (index, step) in steps.iter().enumerate() {
+        let (few, many) = (idle_rows(step, 100).await, idle_rows(step, 300).await);
+        assert!(many <= few + few / 20, "step {index}: {few} and {many} rows");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_dropped_handler_is_noticed_behind_many_other_tasks() {
     let shop = Shop::new();

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     io::{self, IsTerminal},
     pin::pin,
 };
@@ -103,6 +104,18 @@ impl Bulk {
     }
 }
 
+/// A repair has gone through its whole selection, and has skipped some.
+#[derive(Debug)]
+pub(super) struct Incomplete(String);
+
+impl fmt::Display for Incomplete {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Incomplete {}
+
 /// Fails unless the operator agrees to what `question` describes.
 pub(super) fn confirm(is_confirmed: bool, question: &str) -> Result<()> {
     if is_confirmed {
@@ -147,6 +160,6 @@ fn describe(report: &RepairReport, total: usize) -> Result<String> {
             Err(format!("{text}, {} left after the interruption", report.left).into())
         }
         None if report.skipped.is_empty() => Ok(text + "\n"),
-        None => Err(text.into()),
+        None => Err(Incomplete(text).into()),
     }
 }

@@ -132,6 +132,36 @@ async fn held_sagas_are_paused_answered_restarted_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pause_counts_what_goes_on_or_includes_the_children() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("nest", output = u32)]
+    struct Nest(u32);
+
+    let nest = async |saga: Saga, Nest(depth): Nest| match depth {
+        0 => saga.task(&Double(1)).await,
+        _ => saga.child(&Nest(depth - 1)).id(format!("{}-", saga.id())).await,
+    };
+    let world = World::new().await;
+    let _service = world.post.service("nests").saga_fn(nest).start().await.unwrap();
+    world.post.saga("a").start(&Nest(2)).await.unwrap();
+    eventually_async(async || world.run("tasks list"), |it| it.contains("queued")).await;
+
+    let tasks = "tasks that go on: 1; only a pause of their workers stops them\n";
+    let children = "children that go on: 2; add --with-children to pause them too\n";
+    assert_eq!(world.run("sagas pause a"), format!("paused a\n{children}{tasks}"));
+    assert!(!world.run("sagas show a").contains("CHILD"));
+    let all = world.run("sagas pause --id a --first 1 --with-children --yes");
+    assert_eq!(all, format!("1 of 1 changed\n{tasks}"));
+    let shown: Value = serde_json::from_str(&world.run("sagas show a --json")).unwrap();
+    assert_eq!(shown["troubled_children"][1]["id"], "a--");
+    assert!(world.run("sagas show a").contains("CHILD"));
+
+    let _worker = world.serve().await;
+    assert!(world.run("sagas resume a --with-children").ends_with("children changed: 2\n"));
+    assert_eq!(world.post.saga::<Nest>("a").result().await.unwrap(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_letters_are_selected_by_age() {
     let world = World::new().await;
     let _service = world.serve().await;

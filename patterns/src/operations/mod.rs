@@ -39,6 +39,7 @@
 
 mod activity;
 mod answers;
+mod attached;
 mod change_log;
 mod changed_subjects;
 mod due;
@@ -64,6 +65,7 @@ mod task_selection;
 
 pub use self::{
     activity::{Activity, RunningHandler},
+    attached::Attached,
     change_log::{ChangeLog, ChangeRecord},
     changed_subjects::ChangedSubjects,
     explain::explain,

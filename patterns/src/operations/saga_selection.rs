@@ -1,14 +1,22 @@
 //! Repairs the sagas that a query selects.
 
+use std::future::ready;
+
 use chrono::{DateTime, Utc};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Error, ErrorKind, Result};
 use serde_json::Value;
 
-use super::selection::{self, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step};
+use super::{
+    Attached,
+    selection::{self, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step},
+};
 use crate::{
     error::ErrorClass,
     saga::{Effect, Progress, SagaClient, SagaInfo, SagaQuery, StepId, StepStatus},
 };
+
+const CONCURRENT_COUNTS: usize = 16;
 
 /// What to do with each saga of a [`SagaSelection`].
 #[derive(Debug, Clone, PartialEq)]
@@ -41,6 +49,7 @@ pub struct SagaSelection {
     client: SagaClient,
     query: SagaQuery,
     members: Vec<Member>,
+    repairs_children: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -70,7 +79,12 @@ impl SagaClient {
             }));
             selection::check_size(members.len())?;
             let Some(next) = page.next else {
-                return Ok(SagaSelection { client: self.clone(), query, members });
+                return Ok(SagaSelection {
+                    client: self.clone(),
+                    query,
+                    members,
+                    repairs_children: false,
+                });
             };
             query.after = next;
         }
@@ -88,6 +102,31 @@ impl SagaSelection {
     pub fn without_children(mut self) -> Self {
         self.members.retain(|it| !it.is_awaited_child);
         self
+    }
+
+    /// Lets a pause, a resumption or a cancellation [also apply](SagaClient::repair_children) to the descendants of each saga.
+    #[must_use]
+    pub const fn with_children(mut self) -> Self {
+        self.repairs_children = true;
+        self
+    }
+
+    /// Counts the children and tasks of the sagas that go on. Children that are selected themselves do not count. This reads the
+    /// journal of each saga. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn attached(&self) -> Result<Attached> {
+        let is_member = |id: &str| self.contains(id);
+        let count = |index: usize| self.client.attached_except(&self.members[index].id, &is_member);
+        let counts =
+            stream::iter(0..self.members.len()).map(count).buffer_unordered(CONCURRENT_COUNTS);
+        counts.try_fold(Attached::default(), |sum, count| ready(Ok(sum + count))).await
+    }
+
+    fn contains(&self, id: &str) -> bool {
+        self.members.binary_search_by(|member| member.id.as_str().cmp(id)).is_ok()
     }
 
     /// Keeps only the first `count` sagas.
@@ -141,7 +180,15 @@ impl SagaSelection {
             SagaRepair::Restart => return self.restart(&info).await,
             SagaRepair::Delete => client.delete(id).await?,
         }
-        Ok(Step::Done("stored".to_owned()))
+        let children = match self.repairs_children {
+            true => client.repair_children_except(id, repair, &|id| self.contains(id)).await?,
+            false => 0,
+        };
+        Ok(Step::Done(if children > 0 {
+            format!("stored, also for {children} children")
+        } else {
+            "stored".to_owned()
+        }))
     }
 
     async fn restart(&self, info: &SagaInfo) -> Result<Step> {

@@ -21,6 +21,12 @@ pub(crate) const FAILING_SAGA: &str = "postrider.failing_saga";
 /// The result that a local step or undo has committed, by the run ID of the saga and the step. It is due when it must be checked.
 pub(crate) const STEP_RESULT: &str = "postrider.step_result";
 
+/// Which saga has the signal of a step that can be undone. It is due when it must be checked.
+pub(crate) const SENT_SIGNAL: &str = "postrider.sent_signal";
+
+/// An event after its time, for the sagas that existed when it arrived. It is due when it must be deleted.
+pub(crate) const EXPIRED_EVENT: &str = "postrider.expired_saga_event";
+
 /// What is on its way to a saga, and the waits of sagas for tasks and events. It is due when an instance must look at it.
 pub(crate) const SAGA_MAIL: &str = "postrider.saga_mail";
 /// The reply to a signal, or a mark against the repeat of an event. It is due when it must be deleted.

@@ -149,7 +149,7 @@ async fn find(sagas: &SagaClient, prefix: &str) -> Result<SagaDetails> {
 }
 
 fn show(
-    SagaDetails { info, journal, attempts, restarted_as, .. }: &SagaDetails,
+    SagaDetails { info, journal, attempts, restarted_as, children, .. }: &SagaDetails,
     changes: &[ChangeRecord],
     json: bool,
 ) -> Result<String> {
@@ -180,27 +180,10 @@ fn show(
         saga["waiting_commands"] = info.waiting_commands().into();
         saga["steps"] = steps.collect();
         saga["restarted_as"] = restarted_as.clone().into();
+        saga["troubled_children"] = children.iter().map(to_json).collect();
         saga["changes"] = changes::to_json(changes);
         return output::json(&saga);
     }
-    let mut facts = vec![
-        ["name".to_owned(), info.name.clone()],
-        ["status".to_owned(), name(info.status)],
-        ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
-    ];
-    facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
-    facts.extend(info.restart_of().map(|id| ["restart of".to_owned(), id.to_owned()]));
-    facts.extend(restarted_as.clone().map(|id| ["restarted as".to_owned(), id]));
-    facts.extend(info.parent_id().map(|id| ["parent".to_owned(), id.to_owned()]));
-    facts.extend(
-        (info.earlier_runs > 0).then(|| ["earlier runs".to_owned(), info.earlier_runs.to_string()]),
-    );
-    facts.extend(
-        info.own_status.as_ref().map(|it| ["own status".to_owned(), short(&it.to_string())]),
-    );
-    let waiting = if info.status.is_final() { "never read" } else { "waiting" };
-    facts.extend(problem(info).map(|problem| ["problem".to_owned(), problem]));
-    facts.extend(info.waiting_commands().into_iter().map(|it| [waiting.to_owned(), it]));
     let rows = steps.map(|(id, step, outcome)| {
         let result = match outcome {
             Some(Ok(value)) => value.to_string(),
@@ -217,7 +200,7 @@ fn show(
         let (undo, last) = (if it.is_undo { " (undo)" } else { "" }, it.last_at.format(TIME));
         [format!("{}{undo}", it.step), it.count.to_string(), last.to_string(), short(&it.error)]
     });
-    let mut text = format!("{}\n{steps}", table(["saga", &info.id], facts));
+    let mut text = format!("{}\n{steps}", facts(info, restarted_as.as_deref()));
     let actions =
         journal.iter().flat_map(|entry| &entry.steps).map(|step| &step.action).enumerate();
     let started: Vec<_> = actions
@@ -228,6 +211,11 @@ fn show(
         .collect();
     if !started.is_empty() {
         text += &format!("\n{}", table(["STEP", "STARTED", "ID"], started));
+    }
+    if !children.is_empty() {
+        let row =
+            |it: &SagaInfo| [it.id.clone(), name(it.status), it.trouble().unwrap_or_default()];
+        text += &format!("\n{}", table(["CHILD", "STATUS", "PROBLEM"], children.iter().map(row)));
     }
     // An operator may have to undo a step by hand, and the problem names no values.
     let undos = journal.iter().flat_map(|entry| &entry.steps).enumerate();
@@ -245,6 +233,28 @@ fn show(
         text += &format!("\n{}", changes::to_table(changes));
     }
     Ok(text)
+}
+
+fn facts(info: &SagaInfo, restarted_as: Option<&str>) -> String {
+    let mut facts = vec![
+        ["name".to_owned(), info.name.clone()],
+        ["status".to_owned(), name(info.status)],
+        ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
+    ];
+    facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
+    facts.extend(info.restart_of().map(|id| ["restart of".to_owned(), id.to_owned()]));
+    facts.extend(restarted_as.map(|id| ["restarted as".to_owned(), id.to_owned()]));
+    facts.extend(info.parent_id().map(|id| ["parent".to_owned(), id.to_owned()]));
+    facts.extend(
+        (info.earlier_runs > 0).then(|| ["earlier runs".to_owned(), info.earlier_runs.to_string()]),
+    );
+    facts.extend(
+        info.own_status.as_ref().map(|it| ["own status".to_owned(), short(&it.to_string())]),
+    );
+    let waiting = if info.status.is_final() { "never read" } else { "waiting" };
+    facts.extend(problem(info).map(|problem| ["problem".to_owned(), problem]));
+    facts.extend(info.waiting_commands().into_iter().map(|it| [waiting.to_owned(), it]));
+    table(["saga", &info.id], facts)
 }
 
 fn export(SagaDetails { info, journal, .. }: &SagaDetails) -> Result<String> {

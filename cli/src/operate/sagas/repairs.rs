@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind,
-    operations::{ChangeRecord, SagaRepair, explain, shell_word},
+    operations::{Attached, ChangeRecord, SagaRepair, explain, shell_word},
     saga::{SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
 };
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::{
     operate::{
         UsageError,
         abbreviations::{AbbreviationOption, suggest},
-        bulk::Bulk,
+        bulk::{Bulk, Incomplete},
         output::printable,
     },
 };
@@ -60,11 +60,11 @@ pub(super) enum Repair {
         value: Value,
     },
     /// Undo sagas. The reason becomes their error
-    Cancel(Target),
+    Cancel(Family),
     /// Let sagas begin no further step, until they are resumed
-    Pause(Target),
+    Pause(Family),
     /// Continue paused sagas
-    Resume(Target),
+    Resume(Family),
     /// Start the input of undone sagas again, under new IDs
     Restart(Target),
     /// Delete finished sagas, so that their IDs can run again
@@ -79,6 +79,15 @@ pub(super) struct Target {
     conditions: Conditions,
     #[command(flatten)]
     bulk: Bulk,
+}
+
+#[derive(Args)]
+pub(super) struct Family {
+    #[command(flatten)]
+    target: Target,
+    /// Do the same to their unfinished children and all descendants, including detached ones
+    #[arg(long)]
+    with_children: bool,
 }
 
 /// Otherwise, clap would accept any text as a JSON string.
@@ -96,13 +105,8 @@ impl Repair {
             Self::Answer { target, result, common_result, .. } => {
                 (target, result.is_some() || common_result.is_some())
             }
-            Self::Retry(it)
-            | Self::Rerun(it)
-            | Self::Cancel(it)
-            | Self::Pause(it)
-            | Self::Resume(it)
-            | Self::Restart(it)
-            | Self::Delete(it) => (it, true),
+            Self::Retry(it) | Self::Rerun(it) | Self::Restart(it) | Self::Delete(it) => (it, true),
+            Self::Cancel(it) | Self::Pause(it) | Self::Resume(it) => (&it.target, true),
         };
         target.bulk.check(target.saga.is_some(), !target.conditions.is_empty())?;
         if is_complete {
@@ -120,6 +124,7 @@ impl Repair {
     ) -> Result<String> {
         let (stuck, unfinished) = (SagaFilter::Status(SagaStatus::Stuck), SagaFilter::Unfinished);
         let mut step = 0;
+        let with_children = matches!(&self, Self::Cancel(it) | Self::Pause(it) | Self::Resume(it) if it.with_children);
         let (target, verb, usual, repair) = match self {
             Self::Signal { saga, name, value } => {
                 let signal = async |id: &str| sagas.signal(id, &name, &value).await.map(|()| None);
@@ -140,13 +145,15 @@ impl Repair {
                     SagaRepair::Answer(result.or(common_result).unwrap_or_default()),
                 )
             }
-            Self::Cancel(target) => {
+            Self::Cancel(Family { target, .. }) => {
                 let reason =
                     record.and_then(|it| it.why.as_deref()).unwrap_or("cancelled by an operator");
                 (target, "cancel and undo", unfinished, SagaRepair::Cancel(reason.to_owned()))
             }
-            Self::Pause(target) => (target, "pause", unfinished, SagaRepair::Pause),
-            Self::Resume(target) => (target, "resume", SagaFilter::Paused, SagaRepair::Resume),
+            Self::Pause(Family { target, .. }) => (target, "pause", unfinished, SagaRepair::Pause),
+            Self::Resume(Family { target, .. }) => {
+                (target, "resume", SagaFilter::Paused, SagaRepair::Resume)
+            }
             Self::Restart(target) => (
                 target,
                 "restart",
@@ -158,18 +165,55 @@ impl Repair {
             }
         };
         let Target { saga, conditions, bulk } = target;
+        let is_pause = repair == SagaRepair::Pause;
         if let Some(saga) = saga {
-            return change_one(sagas, &saga, ids, async |id| apply(sagas, id, step, &repair).await)
-                .await;
+            let mut more = String::new();
+            let change = async |id: &str| {
+                let text = apply(sagas, id, step, &repair).await?;
+                if with_children {
+                    let count = sagas.repair_children(id, &repair).await?;
+                    more += &format!("children changed: {count}\n");
+                }
+                if is_pause {
+                    more += &goes_on(sagas.attached(id).await?);
+                }
+                Ok(text)
+            };
+            return Ok(change_one(sagas, &saga, ids, change).await? + &more);
         }
         let all = sagas.select(&conditions.query(usual, 1)).await?;
-        let selection = if repair == SagaRepair::Restart { all.without_children() } else { all }
-            .first(bulk.max());
-        bulk.run(verb, selection.ids().collect(), record, async |it| {
-            selection.repair(&repair, it).await
-        })
-        .await
+        let selection = match &repair {
+            SagaRepair::Restart => all.without_children(),
+            _ if with_children => all.with_children(),
+            _ => all,
+        }
+        .first(bulk.max());
+        let verb = if with_children { &format!("{verb}, with their children") } else { verb };
+        let apply = async |options: &_| selection.repair(&repair, options).await;
+        let report = bulk.run(verb, selection.ids().collect(), record, apply).await;
+        // A busy service nearly always has a saga that ends meanwhile, and the command then fails.
+        if is_pause && report.as_ref().err().is_none_or(|error| error.is::<Incomplete>()) {
+            let goes_on = goes_on(selection.attached().await?);
+            return match report {
+                Ok(text) => Ok(text + &goes_on),
+                Err(error) => crate::print(&goes_on).and(Err(error)),
+            };
+        }
+        report
     }
+}
+
+/// Says what a pause has not stopped.
+fn goes_on(Attached { children, tasks, .. }: Attached) -> String {
+    let mut text = String::new();
+    if children > 0 {
+        text +=
+            &format!("children that go on: {children}; add --with-children to pause them too\n");
+    }
+    if tasks > 0 {
+        text += &format!("tasks that go on: {tasks}; only a pause of their workers stops them\n");
+    }
+    text
 }
 
 /// Returns the output, unless an instance has to act.

@@ -11,13 +11,14 @@ use super::{
 use crate::{
     background::repeat_on_conflict,
     saga::format::{
-        Cause, FINISHED, SagaInfo, SagaStatus, UNFINISHED, encode, journal_name, read_journal,
-        unstarted,
+        Cause, FINISHED, PAGE, SagaInfo, SagaStatus, UNFINISHED, encode, journal_name,
+        read_journal, unstarted,
     },
-    store::{Changes, Expected, Item, ItemChange, kinds::SAGA_RECEIPT},
+    store::{Changes, Expected, Item, ItemChange, ItemQuery, Scan, kinds::SAGA_RECEIPT},
 };
 
 const RESTART: &str = "/restart-";
+const ENDED: &str = "/ended-";
 /// With a longer ID, a derived one could become too long.
 const MAX_BASE_BYTES: usize = 900;
 /// The mark of a restart outlives its saga, which a parent can keep for longer.
@@ -37,11 +38,10 @@ impl SagaInfo {
 
     /// The run distinguishes sagas that have had the same ID.
     fn derived_id(&self, infix: &str) -> String {
+        let prefix = derived_prefix(&self.id, infix);
         match self.id.len() > MAX_BASE_BYTES {
-            true => {
-                format!("{}{infix}{}", &self.id[..self.id.floor_char_boundary(100)], self.run_id())
-            }
-            false => format!("{}{infix}{:08x}", self.id, self.run_id().as_u128() as u32),
+            true => format!("{prefix}{}", self.run_id()),
+            false => format!("{prefix}{:08x}", self.run_id().as_u128() as u32),
         }
     }
 
@@ -50,9 +50,15 @@ impl SagaInfo {
     }
 }
 
+fn derived_prefix(id: &str, infix: &str) -> String {
+    let base = if id.len() > MAX_BASE_BYTES { &id[..id.floor_char_boundary(100)] } else { id };
+    format!("{base}{infix}")
+}
+
 impl SagaClient {
     /// Starts the input of an undone saga again, and returns the ID of the new saga, which begins with `{id}/restart-`.
-    /// All steps run again, with new idempotency keys. Signals are not sent again.
+    /// All steps run again, with new idempotency keys. Signals are not sent again, but those that are sent to the old ID
+    /// from now on go to the new saga. A child that was undone gives up its [chosen ID](crate::saga::Step::id) to the new one.
     ///
     /// A saga is restarted only once: a repeat returns the same ID. Not cancellation safe.
     ///
@@ -95,7 +101,78 @@ impl SagaClient {
             return Ok(None);
         }
         let mark = self.store.item(SAGA_RECEIPT, &info.restart_mark()).await?;
-        Ok(mark.map(|it| String::from_utf8_lossy(&it.data).into_owned()))
+        match mark {
+            Some(mark) => Ok(Some(String::from_utf8_lossy(&mark.data).into_owned())),
+            // A running restart keeps its saga for longer than the mark.
+            None => Ok(self.restart_of(info).await?.map(|restart| restart.id)),
+        }
+    }
+
+    /// Returns the restart of a saga, unless it has none or that was deleted.
+    pub(super) async fn restart_of(&self, saga: &SagaInfo) -> Result<Option<SagaInfo>> {
+        if saga.status != SagaStatus::Compensated {
+            return Ok(None);
+        }
+        let item = self.find(&saga.derived_id(RESTART)).await?;
+        Ok(item.map(|item| SagaInfo::describe(&item, false)))
+    }
+
+    /// Whether a saga or its last restart is unfinished.
+    pub(super) async fn goes_on(&self, mut saga: SagaInfo) -> Result<bool> {
+        while let Some(restart) = self.restart_of(&saga).await? {
+            saga = restart;
+        }
+        Ok(!saga.status.is_final())
+    }
+
+    /// Returns those of the sagas that were [set aside](Self::set_aside) from this ID that `selects` accepts.
+    pub(super) async fn ended_sagas(
+        &self,
+        id: &str,
+        selects: impl Fn(&SagaInfo) -> bool + Send + Sync,
+    ) -> Result<Vec<SagaInfo>> {
+        let query = ItemQuery::new(FINISHED, PAGE).with_prefix(derived_prefix(id, ENDED));
+        let mut pages = Scan::new(query, PAGE);
+        let mut sagas = Vec::new();
+        while let Some(page) = pages.next(&*self.store).await? {
+            sagas.extend(
+                page.iter().filter_map(|item| SagaInfo::from_item(item).ok()).filter(&selects),
+            );
+        }
+        Ok(sagas)
+    }
+
+    /// Sets aside an undone child with this ID and function, if the saga that asks for the ID is or descends from a restart.
+    pub(crate) async fn free_for_restart(
+        &self,
+        id: &str,
+        name: &str,
+        mut asker: SagaInfo,
+    ) -> Result<()> {
+        let Some(item) = self.store.item(FINISHED, id).await? else { return Ok(()) };
+        let child = SagaInfo::describe(&item, true);
+        let is_undone =
+            child.status == SagaStatus::Compensated && child.awaiting_parent().is_some();
+        if !is_undone || child.name != name || self.may_be_undone(&child).await? {
+            return Ok(());
+        }
+        while asker.restart_of().is_none() {
+            let Some(address) = asker.parent.take() else { return Ok(()) };
+            let parent = self.status(&address.saga).await?;
+            let Some(parent) = parent.filter(|parent| parent.run_id() == address.run_id) else {
+                return Ok(());
+            };
+            asker = parent;
+        }
+        self.set_aside(&item, &child).await
+    }
+
+    /// As [`deletion`](Self::deletion), after the retention. A saga stays while its restart runs, so that signals find that.
+    pub(crate) async fn expiry(&self, saga: Item) -> Result<Option<Changes>> {
+        if self.goes_on(SagaInfo::describe(&saga, true)).await? {
+            return Ok(None);
+        }
+        self.deletion(saga).await
     }
 
     /// Deletes a saga that has ended, with its journal. Its ID can then start a new saga. Not cancellation safe.
@@ -136,7 +213,7 @@ impl SagaClient {
                 changes = changes.append(moved.journal(), number, encode(&entry));
             }
         }
-        let kept = ItemChange::put(FINISHED, info.derived_id("/ended-"), moved.encode());
+        let kept = ItemChange::put(FINISHED, info.derived_id(ENDED), moved.encode());
         let kept = ItemChange { due: item.due, ..kept.expect(Expected::Absent) };
         let kept = kept.in_lane(self.store.lane(FINISHED, &info.id).await?);
         let ended = ItemChange::delete(FINISHED, &info.id).expect(Expected::Version(item.version));

@@ -1,7 +1,9 @@
 //! Starts, signals, searches and repairs sagas through their store, from any process.
 
 mod attendance;
+mod children;
 mod ended;
+mod event_offers;
 mod event_waits;
 mod failed_steps;
 mod local;
@@ -31,6 +33,7 @@ use serde_json::Value;
 
 pub(crate) use self::{
     attendance::{Attendance, PROGRAM},
+    event_waits::LateEvent,
     local::LocalInstance,
     open_saga::OpenSaga,
     outcomes::Outcomes,
@@ -276,6 +279,7 @@ impl SagaClient {
             start: None,
             starts_again: false,
             earlier_receipt: None,
+            step: None,
             name,
             value,
             sent_at: whole_millis(self.now()),

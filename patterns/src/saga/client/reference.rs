@@ -36,7 +36,7 @@ use crate::{
 ///
 /// | kind | cause |
 /// |---|---|
-/// | [`ErrorKind::NotFound`] | no saga of this type has the ID, or it has ended before a signal |
+/// | [`ErrorKind::NotFound`] | no saga of this type has the ID, or it has ended before a signal and has no running [restart](SagaClient::restart) |
 /// | [`ErrorKind::Conflict`] | a start has the ID of a saga with another type or input, or the saga belongs to another tenant |
 /// | [`ErrorKind::Rejected`] | 100 signals or 256 KiB wait for the saga already |
 /// | [`ErrorKind::Invalid`] | the ID is empty or exceeds 1,019 bytes, or JSON cannot represent a value |
@@ -264,7 +264,8 @@ impl<I: SagaInput> SagaRef<I> {
         message.key.get_or_insert_with(|| client.env().new_id().to_string());
         let delivered =
             client.deliver_signals(self.id.as_str(), Some(&message)).await.map_err(taken_id)?;
-        let waiting = client.reply(self.id.as_str(), delivered.receipt.unwrap_or_default());
+        let id = delivered.restart.as_deref().unwrap_or(self.id.as_str());
+        let waiting = client.reply(id, delivered.receipt.unwrap_or_default());
         within_handler(self.handler.as_ref(), waiting).await
     }
 
@@ -279,7 +280,7 @@ impl<I: SagaInput> SagaRef<I> {
         match client.find_with_lane(id).await? {
             Some((_, lane)) => {
                 client.own_lane("signal", id, lane).await.map_err(taken_id)?;
-                if !self.starts_again && self.info().await?.status.is_final() {
+                if !self.starts_again && !client.goes_on(self.info().await?).await? {
                     return Err(not_found(id, "the saga has ended"));
                 }
             }

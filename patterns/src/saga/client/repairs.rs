@@ -79,7 +79,8 @@ impl SagaClient {
     /// Pauses a saga until it is [resumed](Self::resume) or cancelled. Does nothing if it is paused already.
     ///
     /// Within a second, it begins no further step, attempt or undo. Attempts in progress end, and their results are stored.
-    /// Its tasks and children go on, and the time of its sleeps passes. Its status is `Stuck`. This needs no running instance.
+    /// Its tasks go on, and so do its children unless you [pause them too](Self::repair_children). The time of its sleeps
+    /// passes. Its status is `Stuck`. This needs no running instance.
     ///
     /// # Errors
     ///
@@ -183,7 +184,7 @@ impl SagaClient {
         &self,
         saga_id: &str,
         command: Command,
-        input: Option<Input>,
+        mut input: Option<Input>,
     ) -> Result<()> {
         let Some(mut open) = self.open_or_start(saga_id).await? else {
             check(saga_id, command, None, &self.progress(saga_id).await?)?;
@@ -196,6 +197,15 @@ impl SagaClient {
         match command {
             Command::Answer(step) => {
                 changes = Box::pin(self.stopping(&open.info, &progress, step)).await?;
+                let missed = Box::pin(self.missed_by(
+                    &open.info,
+                    step,
+                    &progress.steps[step].request.action,
+                ));
+                // It takes the place of that event, so that no later wait misses it again.
+                if let (Some(missed), Some(Input::Answer(_, event))) = (missed.await?, &input) {
+                    input = Some(Input::Ended(step, Box::new(missed.end(event.clone()))));
+                }
             }
             Command::Cancel => open.info.holds.paused_at = None,
             _ => {}

@@ -236,6 +236,8 @@ pub struct SagaDetails {
     pub attempts: Vec<FailedAttempts>,
     /// The ID of its [restart](SagaClient::restart), if it has one.
     pub restarted_as: Option<String>,
+    /// Its unfinished children, and theirs, that [need attention](SagaInfo::trouble). Only the first 200 are examined.
+    pub children: Vec<SagaInfo>,
 }
 
 impl SagaClient {
@@ -447,11 +449,13 @@ impl SagaClient {
         let (journal, attempts) =
             tokio::try_join!(self.history(saga_id), read_attempts(&*self.store, &info))?;
         let restarted_as = self.restarted_as(&info).await?;
+        let children = Box::pin(self.troubled_children(&info)).await?;
         Ok(Some(SagaDetails {
             info: self.with_failing(info).await?,
             journal,
             attempts,
             restarted_as,
+            children,
         }))
     }
 }

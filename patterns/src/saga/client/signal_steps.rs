@@ -1,16 +1,27 @@
-//! Sends the signal of a step to another saga, and withdraws it. The key of the step is that of the signal.
+//! Sends the signal of a step to another saga, and withdraws or undoes it. The key of the step is that of the signal.
 
-use postrider_core::Result;
+use postrider_core::{Error, ErrorKind, Result};
+use uuid::Uuid;
 
-use super::{SagaClient, start::Start};
+use super::{
+    SagaClient,
+    signals::{BEHIND_OTHERS, NO_SAGA, not_found},
+    start::Start,
+};
 use crate::{
     background::repeat_on_conflict,
-    saga::format::{Call, Receipt, SagaStatus, SignalMessage},
+    saga::{
+        engine::Withdrawn,
+        format::{
+            Call, Receipt, Recipient, SagaStatus, SentSignal, SignalMessage, StepAddress,
+            StepSignal,
+        },
+    },
     store::{Changes, Expected, kinds::SAGA_RECEIPT},
 };
 
 impl SagaClient {
-    fn step_message(&self, call: &Call, key: &str) -> Result<SignalMessage> {
+    fn step_message(&self, call: &Call, key: &str, step: StepSignal) -> Result<SignalMessage> {
         let to = call.addressee.as_ref().expect("the call is a signal");
         let start = to.start.as_ref().map(|input| Start::new(&to.function, &to.id, input));
         Ok(SignalMessage {
@@ -18,35 +29,119 @@ impl SagaClient {
             start: start.transpose()?.map(|it| (self.tenant.clone(), it.input)),
             starts_again: to.starts_again,
             key: Some(key.to_owned()),
+            step: Some(Box::new(step)),
             ..self.message(&to.id, &call.method, &call.params)?
         })
     }
 
-    pub(crate) async fn send_step_signal(&self, call: &Call, key: &str) -> Result<()> {
-        let message = self.step_message(call, key)?;
+    /// `undoable` is the step, if another signal undoes it.
+    pub(crate) async fn send_step_signal(
+        &self,
+        call: &Call,
+        key: &str,
+        undoable: Option<&StepAddress>,
+    ) -> Result<()> {
+        let step = undoable.cloned().map_or(StepSignal::Plain, StepSignal::Undoable);
+        let message = self.step_message(call, key, step)?;
         self.deliver_signals(&message.saga, Some(&message)).await.map(drop)
     }
 
-    /// Whether the saga of a signal has ended by undoing its steps, and so all that the signal has caused.
-    pub(crate) async fn is_addressee_undone(&self, call: &Call) -> Result<bool> {
-        let to = call.addressee.as_ref().expect("the call is a signal");
-        Ok(self.status(&to.id).await?.is_some_and(|it| it.status == SagaStatus::Compensated))
+    /// Sends an undo to the saga that has the first signal. If that saga was undone, so was all that the signal has caused.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if that saga has completed or is gone.
+    pub(crate) async fn undo_step_signal(
+        &self,
+        undo: &Call,
+        key: &str,
+        first: &Withdrawn,
+        step: &StepAddress,
+    ) -> Result<()> {
+        if SentSignal::read(&*self.store, key).await?.is_some() {
+            return Ok(());
+        }
+        let mut tried = None;
+        let recipient = loop {
+            let (recipient, receipt) = self.recipient_of(first).await?;
+            // Otherwise the first signal may just have been passed on to the next saga.
+            if tried.replace(recipient.clone()).as_ref() == Some(&recipient) {
+                break recipient;
+            }
+            let undoing = StepSignal::Undo(step.clone(), receipt, recipient.clone());
+            let message = self.step_message(undo, key, undoing)?.for_restart(&recipient.id);
+            match self.deliver_signals(&recipient.id, Some(&message)).await {
+                Ok(delivered) if !delivered.has_other_saga => return Ok(()),
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        };
+        let current = self.status(&recipient.id).await?.filter(|saga| recipient.is(saga));
+        let ended = match current {
+            Some(saga) => Some(saga),
+            None => self.ended_sagas(&recipient.id, |saga| recipient.is(saga)).await?.pop(),
+        };
+        match ended.map(|saga| saga.status) {
+            Some(SagaStatus::Compensated) => Ok(()),
+            Some(_) => Err(not_found(
+                &recipient.id,
+                "the saga has ended, and has used the first signal for good",
+            )),
+            None => Err(not_found(
+                &recipient.id,
+                "the saga that has received the first signal was deleted",
+            )),
+        }
+    }
+
+    /// Returns the saga that has a signal, and its receipt.
+    async fn recipient_of(&self, signal: &Withdrawn) -> Result<(Recipient, Option<Uuid>)> {
+        let store = &*self.store;
+        let message = self.step_message(&signal.call, &signal.key, StepSignal::Plain)?;
+        let sent = SentSignal::read(store, &signal.key).await?;
+        let id = sent.as_ref().map_or(&message.saga, |sent| &sent.recipient.id);
+        // The signal may be on its way to the next saga.
+        if self.deliver_signals(id, None).await?.has_more {
+            return Err(Error::new(ErrorKind::Rejected, "signal", BEHIND_OTHERS));
+        }
+        if let Some(sent) = sent {
+            let sent = SentSignal::read(store, &sent.receipt.to_string()).await?.unwrap_or(sent);
+            return Ok((sent.recipient, Some(sent.receipt)));
+        }
+        // An earlier release has sent it, so the first saga that has run since then has it.
+        let id = &message.saga;
+        let ended = self.ended_sagas(id, |saga| saga.ended_at >= Some(signal.started_at)).await?;
+        let saga = match ended.into_iter().min_by_key(|saga| saga.ended_at) {
+            Some(saga) => saga,
+            None => self.status(id).await?.ok_or_else(|| not_found(id, NO_SAGA))?,
+        };
+        Ok((Recipient::new(id, &saga), message.receipt(&saga)))
     }
 
     /// Returns whether the signal was stored. Otherwise its receipt makes the saga ignore it, if it still arrives.
     pub(crate) async fn withdraw_step_signal(&self, call: &Call, key: &str) -> Result<bool> {
-        let message = self.step_message(call, key)?;
-        let Some(id) = self.status(&message.saga).await?.and_then(|it| message.receipt(&it)) else {
-            return Ok(false);
-        };
-        let withdrawn = Receipt::withdrawn();
-        let put = withdrawn.put(id, self.now());
         repeat_on_conflict(|| async {
-            if let Some(item) = self.store.item(SAGA_RECEIPT, &put.key).await? {
-                return Ok(Some(item.data) != put.data);
+            if SentSignal::read(&*self.store, key).await?.is_some() {
+                return Ok(true);
             }
-            let changes = Changes::new().item(put.clone().expect(Expected::Absent));
-            self.store.commit(changes).await.map(|()| false)
+            let mut message = self.step_message(call, key, StepSignal::Plain)?;
+            let mut next = self.status(&message.saga).await?;
+            while let Some((id, saga)) = next.and_then(|saga| Some((message.receipt(&saga)?, saga)))
+            {
+                let put = Receipt::withdrawn().put(id, self.now());
+                if let Some(item) = self.store.item(SAGA_RECEIPT, &put.key).await? {
+                    return Ok(Some(item.data) != put.data);
+                }
+                // The signal may have followed a restart.
+                next = self.restart_of(&saga).await?.filter(|_| !message.starts_again);
+                match &next {
+                    Some(restart) => message = message.for_restart(&restart.id),
+                    None => {
+                        self.store.commit(Changes::new().item(put.expect(Expected::Absent))).await?
+                    }
+                }
+            }
+            Ok(false)
         })
         .await
     }

@@ -11,8 +11,8 @@ use crate::{
     background::repeat_on_conflict,
     message::derived_id,
     saga::format::{
-        FINISHED, InboxMessage, Input, MAX_SIGNALS, Receipt, SagaInfo, SignalMessage, UNFINISHED,
-        inbox, storage, unstarted,
+        FINISHED, InboxMessage, Input, MAX_SIGNALS, Receipt, Recipient, SagaInfo, SentSignal,
+        SignalMessage, StepSignal, UNFINISHED, inbox, storage, unstarted,
     },
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
@@ -24,7 +24,9 @@ use crate::{
 const SOON: TimeDelta = TimeDelta::milliseconds(50);
 const WHEN_FULL: TimeDelta = TimeDelta::seconds(1);
 
-const BEHIND_OTHERS: &str = "earlier signals still wait for the saga; retry later";
+pub(super) const NO_SAGA: &str =
+    "no saga has this ID; it has not started, or was deleted after its retention time";
+pub(super) const BEHIND_OTHERS: &str = "earlier signals still wait for the saga; retry later";
 
 /// Where signals go.
 enum Target {
@@ -41,6 +43,10 @@ pub(crate) struct Delivered {
     pub(crate) receipt: Option<Uuid>,
     /// Whether committed signals remain, because the saga has no room.
     pub(crate) has_more: bool,
+    /// The ID of the restart to which the caller's own signal has gone.
+    pub(super) restart: Option<String>,
+    /// Whether the caller's own signal is an undo that was not sent, because another saga has the ID now.
+    pub(super) has_other_saga: bool,
 }
 
 impl Target {
@@ -67,6 +73,11 @@ impl SignalMessage {
         self.function.as_ref().is_none_or(|name| *name == info.name)
     }
 
+    /// Returns the same signal for the restart of its saga.
+    pub(super) fn for_restart(&self, id: &str) -> Self {
+        Self { saga: id.to_owned(), start: None, ..self.clone() }
+    }
+
     /// `may_move` is whether the end of the saga may pass the signal on.
     pub(crate) fn input(&self, info: &SagaInfo, may_move: bool) -> Input {
         // Another function must not take it for a signal of its own.
@@ -79,26 +90,36 @@ impl SignalMessage {
         let next_input =
             self.start.as_ref().filter(|_| moves).map(|(_, it)| Box::new((it.clone(),)));
         match self.receipt(info).or(self.earlier_receipt) {
-            Some(receipt) => Input::Request { name, value, sent_at, receipt, next_input },
+            Some(receipt) => {
+                Input::Request { name, value, sent_at, receipt, undoes: None, next_input }
+            }
             None => Input::Signal { name, value, sent_at: Some(sent_at), next_input },
         }
     }
 }
 
 impl SagaClient {
-    /// Moves the committed signals of a saga into its state, and then adds `own`.
+    /// Moves the committed signals of a saga into its state, and then adds `own`. Signals for a saga that was restarted
+    /// go to its restart.
     pub(crate) async fn deliver_signals(
         &self,
         saga_id: &str,
         own: Option<&SignalMessage>,
     ) -> Result<Delivered> {
-        repeat_on_conflict(|| self.try_signals(saga_id, own)).await
+        let mut delivered = repeat_on_conflict(|| self.try_signals(saga_id, own)).await?;
+        let mut last = None;
+        while let Some((id, own)) = delivered.restart.take().zip(own) {
+            let own = own.for_restart(&id);
+            delivered = Box::pin(repeat_on_conflict(|| self.try_signals(&id, Some(&own)))).await?;
+            last = Some(id);
+        }
+        Ok(Delivered { restart: last, ..delivered })
     }
 
     async fn try_signals(&self, saga_id: &str, own: Option<&SignalMessage>) -> Result<Delivered> {
         // The state is read first, so that its version also guards the inbox.
         let mut target = self.signal_target(saga_id).await?;
-        let messages = self.committed_signals(saga_id).await?;
+        let mut messages = self.committed_signals(saga_id).await?;
         if messages.is_empty() && own.is_none() {
             return Ok(Delivered::default());
         }
@@ -109,19 +130,70 @@ impl SagaClient {
                 target = None;
             }
         }
+        if let Some(Target::Finished(_, info)) = &target
+            && let Some(restart) = Box::pin(self.restart_of(info)).await?
+        {
+            Box::pin(self.forward(&mut messages, saga_id, &restart.id)).await?;
+            let follows =
+                match own.filter(|own| !own.starts_again).map(|own| (own, own.step.as_deref())) {
+                    None | Some((_, Some(StepSignal::Undo(..)))) => false,
+                    // The restart has not had it, whatever its key.
+                    Some((_, None)) => true,
+                    // A late attempt of a step must not repeat a signal that its undo no longer finds.
+                    Some((own, Some(_))) => {
+                        !self.is_repeat(own.receipt(info), &BTreeSet::new()).await?
+                    }
+                };
+            if follows || (own.is_none() && messages.is_empty()) {
+                return Ok(Delivered {
+                    restart: follows.then_some(restart.id),
+                    ..Delivered::default()
+                });
+            }
+        }
         if target.is_none() {
             let mut all = messages.iter().map(|(_, it)| it).chain(own);
             let started = all.find_map(|message| self.started_by(message));
             target = started.map(|(tenant, info)| Target::New(tenant, info));
         }
-        let Some(mut target) = target else {
+        if let Some(StepSignal::Undo(.., recipient)) = own.and_then(|own| own.step.as_deref())
+            && !target.as_mut().is_some_and(|target| recipient.is(target.info()))
+        {
+            return Ok(Delivered { has_other_saga: true, ..Delivered::default() });
+        }
+        let Some(target) = target else {
             if own.is_some() {
-                let why = "no saga has this ID; it has not started, or was deleted after its retention time";
-                return Err(not_found(saga_id, why));
+                return Err(not_found(saga_id, NO_SAGA));
             }
             let keys = messages.into_iter().map(|(item, _)| item.key);
             return self.drop_signals(saga_id, keys.collect()).await;
         };
+        self.add_signals(target, messages, own).await
+    }
+
+    /// Moves the committed signals that do not start a saga again to the inbox of a restart.
+    async fn forward(
+        &self,
+        messages: &mut Vec<(Item, SignalMessage)>,
+        from: &str,
+        to: &str,
+    ) -> Result<()> {
+        let mut changes = Changes::new();
+        for (item, message) in messages.extract_if(.., |(_, message)| !message.starts_again) {
+            let key = item.key.replacen(&inbox::signal_prefix(from), &inbox::signal_prefix(to), 1);
+            changes = changes.item(InboxMessage::Signal(message.for_restart(to)).post(key));
+            changes =
+                changes.item(inbox::deletion(item.key).expect(Expected::Version(item.version)));
+        }
+        if changes.is_empty() { Ok(()) } else { self.store.commit(changes).await }
+    }
+
+    async fn add_signals(
+        &self,
+        mut target: Target,
+        messages: Vec<(Item, SignalMessage)>,
+        own: Option<&SignalMessage>,
+    ) -> Result<Delivered> {
         let (mut delivered, mut changes, mut receipts) =
             (Delivered::default(), Changes::new(), BTreeSet::new());
         for (item, message) in messages {
@@ -150,6 +222,7 @@ impl SagaClient {
             delivered.moved.push(item.key);
         }
         if let Some(message) = own {
+            let saga_id = &message.saga;
             if let Some(name) = message.function.as_ref().filter(|_| !message.is_for(target.info()))
             {
                 return Err(not_found(saga_id, other_function(target.info(), name)));
@@ -230,27 +303,58 @@ impl SagaClient {
         // The first signal stays, or a saga that never reads it would start again for ever.
         let is_first = matches!(target, Target::New(_, info) if info.inputs().is_empty());
         let info = target.info();
-        let (receipt, input) =
-            (message.receipt(info), message.input(info, !is_finished && !is_first));
+        let receipt = message.receipt(info);
         if self.is_repeat(receipt, receipts).await? {
             return Ok(Changes::new());
         }
+        let mut input = message.input(info, !is_finished && !is_first);
+        let now = self.now();
+        let mut changes = Changes::new();
         if is_finished {
             tracing::warn!(saga = %Escaped(&message.saga), signal = %Escaped(&message.name), "signal arrived after the end of its saga");
             info.keep_unread(input);
         } else {
+            if let Some(sent) = self.sent_signal(message, info).await? {
+                if let Input::Request { undoes, .. } = &mut input {
+                    *undoes = sent.undoes;
+                }
+                let keys = message.key.iter().cloned().chain([sent.receipt.to_string()]);
+                changes.items.extend(keys.map(|key| sent.put(key, now)));
+            }
             info.add_input(input)?;
         }
         receipts.extend(receipt);
         let state = if is_finished { Receipt::unread() } else { Receipt::Waiting };
-        if let Some(id) = message.earlier_receipt {
-            return Ok(Changes::new().item(state.put(id, self.now())));
-        }
-        Ok(receipt
+        changes.items.extend(match message.earlier_receipt {
+            Some(id) => Some(state.put(id, now)),
             // A step may withdraw its signal at the same time.
-            .map(|id| state.put(id, self.now()).expect(Expected::Absent))
-            .into_iter()
-            .fold(Changes::new(), Changes::item))
+            None => receipt.map(|id| state.put(id, now).expect(Expected::Absent)),
+        });
+        Ok(changes)
+    }
+
+    /// Returns the record of a signal that this saga gets, if an undo concerns it.
+    async fn sent_signal(
+        &self,
+        message: &SignalMessage,
+        saga: &SagaInfo,
+    ) -> Result<Option<SentSignal>> {
+        let recipient = || Recipient::new(&saga.id, saga);
+        if let Some(receipt) = message.earlier_receipt {
+            let earlier = SentSignal::read(&*self.store, &receipt.to_string()).await?;
+            return Ok(earlier.map(|sent| SentSignal { recipient: recipient(), ..sent }));
+        }
+        let (sender, undoes) = match message.step.as_deref() {
+            None | Some(StepSignal::Plain) => return Ok(None),
+            Some(StepSignal::Undoable(sender)) => (sender.clone(), None),
+            Some(StepSignal::Undo(sender, undoes, _)) => (sender.clone(), *undoes),
+        };
+        Ok(message.receipt(saga).map(|receipt| SentSignal {
+            sender,
+            receipt,
+            recipient: recipient(),
+            undoes,
+        }))
     }
 
     async fn save_signals(&self, target: Target, changes: Changes) -> Result<()> {

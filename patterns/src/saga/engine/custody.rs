@@ -156,7 +156,13 @@ impl Engine {
             }
             _ => None,
         };
-        self.set_broken(reason.to_string(), now);
+        let problem = match reason {
+            StuckReason::FailedAfterPivot { step: Some(step), .. } => {
+                format!("{reason}, which is {}", self.progress().describe(*step))
+            }
+            _ => reason.to_string(),
+        };
+        self.set_broken(problem, now);
         if let Some(step) = refused {
             self.info.add_refusal(step);
             self.custody = Custody::Reload { at: None };

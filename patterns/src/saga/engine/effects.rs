@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Engine, work::Assignment};
 use crate::saga::{
-    format::{Action, Effect, Outcome},
+    format::{Action, Call, Effect, Outcome, StepRequest},
     function::{StepClosure, StuckReason},
 };
 
@@ -170,8 +170,9 @@ impl Engine {
             // A later step must be undone first.
             (Effect::Undo(_), Err(_)) if done.was_cancelled => {}
             (Effect::Undo(step), Err(error)) => {
-                let undo = self.step(step).request.undo.as_ref();
-                let undo = undo.map_or_else(|| "its local undo".to_owned(), |call| call.name());
+                let StepRequest { undo, action, .. } = &self.step(step).request;
+                let local = || format!("the local undo of {}", action.name());
+                let undo = undo.as_ref().map_or_else(local, Call::name);
                 self.stop(&StuckReason::UndoFailed { step, undo, error }, now);
             }
         }

@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 use super::{
     Engine,
     custody::Custody,
-    judge::{Command, Ruling, judge, prevents_cancellation},
+    judge::{Command, Ruling, judge, outruns_pause, prevents_cancellation},
     next::Phase,
 };
 use crate::{
@@ -38,7 +38,7 @@ impl Engine {
         let is_pausing = info.is_paused() && !stored.is_paused();
         let has_orders = self.info.holds.follow(&stored.holds, &info.holds);
         let has_inputs = !inputs.is_empty() || has_orders;
-        if is_pausing && self.pending.entries.iter().any(|it| it.end.is_some()) {
+        if is_pausing && self.pending.entries.iter().any(outruns_pause) {
             return false;
         }
         if (has_inputs && self.custody.needs_reload())

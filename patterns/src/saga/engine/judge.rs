@@ -142,3 +142,8 @@ pub(crate) fn can_be_undone(info: &SagaInfo, progress: &Progress) -> bool {
 pub(super) const fn prevents_cancellation(entry: &JournalEntry) -> bool {
     entry.pivot || matches!(entry.end, Some(Ok(_)))
 }
+
+/// Whether an entry must not be stored if a pause came first. A child that it starts would escape a pause of all children.
+pub(super) fn outruns_pause(entry: &JournalEntry) -> bool {
+    entry.end.is_some() || entry.steps.iter().any(|step| matches!(step.action, Action::Child(_)))
+}

@@ -54,7 +54,7 @@ pub(crate) use self::{
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
     restore::Resumed,
-    work::{Assignment, MarkKeys, Policy, Withdrawn, Work},
+    work::{Assignment, MarkKeys, Policy, UndoSignal, Withdrawn, Work},
 };
 use crate::{
     background::Backoff,
@@ -105,6 +105,8 @@ pub(crate) enum Trigger<'a> {
     Stored,
     NotStored(&'a Error),
     CaughtUp(CaughtUp),
+    /// While catching up: this step has missed an event that would decide a race. With the problem.
+    EventMissed(StepId, String),
     /// It can try again after this pause.
     NotCaughtUp(TimeDelta),
     /// Whether its function also waits for something other than its steps. `None` if that could not be found out.
@@ -130,6 +132,7 @@ impl Engine {
                 self.caught_up = Some(caught_up);
                 self.next_catch_up = now;
             }
+            Trigger::EventMissed(step, problem) => self.miss_event(step, &problem, now),
             Trigger::NotCaughtUp(pause) => self.next_catch_up = now + pause,
             Trigger::OtherWaitSearched(is_found) => self.end_search(is_found),
             Trigger::Idle(until) => self.phase = self.try_release(until, now, None),

@@ -70,6 +70,13 @@ impl Engine {
         awaited
     }
 
+    /// Stops the saga, which would otherwise act as if the event had not come.
+    pub(super) fn miss_event(&mut self, step: StepId, problem: &str, now: DateTime<Utc>) {
+        if self.progress().is_running(step) && self.info.result_of(step).is_none() {
+            self.set_broken(format!("{} waits: {problem}", self.progress().describe(step)), now);
+        }
+    }
+
     /// After some turns, the store can have earlier inputs that the last look has not taken in.
     pub(super) fn outdate_catching_up(&mut self, entry: &JournalEntry) {
         let Some(known) = self.caught_up else { return };

@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 use serde_json::Value;
 
-use super::{Engine, holding::check_holds, linked::mark_if_unsettled};
+use super::{Engine, holding::check_holds, judge::outruns_pause, linked::mark_if_unsettled};
 use crate::saga::{
     format::{Action, Cause, Effect, JournalEntry, Progress, StepProgress},
     function::{State, StuckReason},
@@ -91,8 +91,8 @@ impl Engine {
     pub(crate) fn add(&mut self, entry: JournalEntry) {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
         self.outdate_catching_up(&entry);
-        // A cancellation that was accepted before must make the commit fail.
-        self.pending.must_own |= entry.pivot || entry.end.is_some();
+        // A cancellation or a pause that was accepted before must make the commit fail.
+        self.pending.must_own |= entry.pivot || outruns_pause(&entry);
         let progress = self.execution.progress();
         if let Cause::Replied(step, outcome) = &entry.cause {
             let action = &progress.steps[*step].request.action;

@@ -9,7 +9,7 @@ use super::Engine;
 use crate::{
     error::HandlerError,
     saga::{
-        format::{Action, Call, Condition, Effect, StepId, StepProgress},
+        format::{Action, Call, Condition, Effect, StepAddress, StepId, StepProgress},
         function::StepClosure,
     },
 };
@@ -31,9 +31,12 @@ pub(crate) struct Assignment {
 
 pub(crate) enum Work {
     Call(Call),
+    /// With its step, if another signal undoes it.
+    Signal(Call, Option<StepAddress>),
     Run(StepClosure),
     Sleep(DateTime<Utc>),
     Undo(Call, Option<Box<Withdrawn>>),
+    UndoSignal(Box<UndoSignal>),
     /// It runs whether the call was handled or not, but only after that call.
     LocalUndo(StepClosure, Option<Box<Withdrawn>>),
     /// The commit of its turn has done it.
@@ -41,7 +44,15 @@ pub(crate) enum Work {
     Nothing,
 }
 
-/// A call that failed, but may be handled later.
+pub(crate) struct UndoSignal {
+    pub(crate) undo: Call,
+    pub(crate) step: StepAddress,
+    pub(crate) first: Withdrawn,
+    /// Whether the first signal may not be stored, and so must be withdrawn.
+    pub(crate) is_open: bool,
+}
+
+/// A call that may be handled later although it has failed, or the signal that an undo takes back.
 pub(crate) struct Withdrawn {
     pub(crate) call: Call,
     pub(crate) key: String,
@@ -87,6 +98,11 @@ impl Engine {
 
     fn work(&mut self, step: StepId) -> Work {
         match &self.step(step).request.action {
+            Action::Call(call) if call.addressee.is_some() => {
+                let has_undo =
+                    self.step(step).request.undo.iter().any(|undo| undo.addressee.is_some());
+                Work::Signal(call.clone(), has_undo.then(|| self.info.address(step)))
+            }
             Action::Call(call) => Work::Call(call.clone()),
             Action::Sleep(until) => Work::Sleep(*until),
             Action::Run(_) => {
@@ -103,7 +119,19 @@ impl Engine {
         let request = &self.step(step).request;
         if !request.has_local_undo {
             let undo = request.undo.clone().filter(|_| !self.steps.is_unsent(step));
-            return undo.map_or(Work::Nothing, |undo| Work::Undo(undo, self.withdrawn(step)));
+            return match (undo, self.sent_call(step)) {
+                (None, _) => Work::Nothing,
+                (Some(undo), Some(first)) if undo.addressee.is_some() => {
+                    let is_open = !self.step(step).has_succeeded;
+                    Work::UndoSignal(Box::new(UndoSignal {
+                        undo,
+                        step: self.info.address(step),
+                        first,
+                        is_open,
+                    }))
+                }
+                (Some(undo), _) => Work::Undo(undo, self.withdrawn(step)),
+            };
         }
         let key = self.info.call_key(step);
         let undo = self.execution.undo_closure(step);
@@ -118,15 +146,18 @@ impl Engine {
     }
 
     fn withdrawn(&self, step: StepId) -> Option<Box<Withdrawn>> {
-        let StepProgress { request, has_succeeded, started_at, .. } = self.step(step);
+        let is_open = !self.step(step).has_succeeded && !self.steps.is_unsent(step);
+        is_open.then(|| self.sent_call(step).map(Box::new))?
+    }
+
+    fn sent_call(&self, step: StepId) -> Option<Withdrawn> {
+        let StepProgress { request, started_at, .. } = self.step(step);
         let Action::Call(call) = &request.action else { return None };
-        (!has_succeeded && !self.steps.is_unsent(step)).then(|| {
-            Box::new(Withdrawn {
-                call: call.clone(),
-                key: self.info.last_call_key(step),
-                started_at: *started_at,
-                was_refused: self.info.holds.refusals.contains_key(&step),
-            })
+        Some(Withdrawn {
+            call: call.clone(),
+            key: self.info.last_call_key(step),
+            started_at: *started_at,
+            was_refused: self.info.holds.refusals.contains_key(&step),
         })
     }
 

@@ -62,7 +62,7 @@ impl SagaInfo {
     pub(crate) fn reassess(&mut self, progress: &Progress) {
         let status = SagaStatus::of(progress);
         (self.problem, self.stuck_since) =
-            problem(&self.holds).filter(|_| !status.is_final()).unzip();
+            problem(&self.holds, progress).filter(|_| !status.is_final()).unzip();
         self.status = if self.problem.is_some() { SagaStatus::Stuck } else { status };
     }
 
@@ -75,15 +75,18 @@ impl SagaInfo {
 }
 
 /// Returns why the saga is stuck, and since when.
-fn problem(holds: &Holds) -> Option<(String, DateTime<Utc>)> {
+fn problem(holds: &Holds, progress: &Progress) -> Option<(String, DateTime<Utc>)> {
     if let Some(since) = holds.paused_at {
         return Some(("paused by an operator. Resume the saga, or cancel it".to_owned(), since));
     }
     let (step, hold) = holds.all().find(|(_, hold)| !hold.is_retried || hold.next.is_some())?;
-    Some((if hold.is_retried { retried(step, hold) } else { held(step, hold) }, hold.since))
+    Some((
+        if hold.is_retried { retried(step, hold) } else { held(step, hold, progress) },
+        hold.since,
+    ))
 }
 
-fn held(step: Option<StepId>, hold: &Hold) -> String {
+fn held(step: Option<StepId>, hold: &Hold, progress: &Progress) -> String {
     let advice = match hold.error.code() {
         codes::MESSAGE_LOST => "Answer the step if the task has run, and rerun it otherwise",
         _ if hold.has_result => "Deploy a function that decodes the result, or answer the step",
@@ -92,7 +95,7 @@ fn held(step: Option<StepId>, hold: &Hold) -> String {
         }
         _ => "Correct the cause, and the saga continues",
     };
-    let subject = step.map_or_else(|| "the function".to_owned(), |step| format!("step {step}"));
+    let subject = step.map_or_else(|| "the function".to_owned(), |step| progress.describe(step));
     let until = hold.until.format("%F %T");
     format!("{HELD}{until} UTC, because {subject} has failed: {}. {advice}", hold.error)
 }

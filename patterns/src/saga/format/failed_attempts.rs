@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    journal::{StepId, whole_millis},
+    journal::{Call, StepId, whole_millis},
     progress::{Effect, Progress},
 };
 use crate::error::{ErrorClass, HandlerError, truncate};
@@ -43,6 +43,9 @@ pub struct FailedAttempts {
     /// Whether the step waits, and the error says why.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_wait: bool,
+    /// That of the step or undo, if its journal was read.
+    #[serde(skip)]
+    name: Option<String>,
 }
 
 impl FailedAttempts {
@@ -69,6 +72,7 @@ impl FailedAttempts {
             is_slow: error.class() == ErrorClass::DeadlineExceeded
                 || error.retry_after().is_some_and(|delay| delay >= LONG_DELAY),
             is_wait: false,
+            name: None,
         }
     }
 
@@ -86,6 +90,14 @@ impl FailedAttempts {
             Effect::Undo(step) if self.is_wait => progress.awaits_cancellation(step),
             undo @ Effect::Undo(_) => progress.effects().contains(&undo),
         }
+    }
+
+    pub(crate) fn named(self, progress: &Progress) -> Self {
+        let request = progress.steps.get(self.step).map(|step| &step.request);
+        let undo = request
+            .and_then(|request| request.undo.as_ref())
+            .filter(|_| self.is_undo && !self.is_wait);
+        Self { name: undo.map(Call::name).or_else(|| Some(request?.action.name())), ..self }
     }
 
     /// Whether the last error has this code. A wait has none.
@@ -108,10 +120,11 @@ impl fmt::Display for FailedAttempts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { step, count, error, .. } = self;
         let undo = if self.is_undo { "the undo of " } else { "" };
+        let name = self.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
         if self.is_wait {
-            return write!(f, "{undo}step {step} waits: {error}");
+            return write!(f, "{undo}step {step} waits{name}: {error}");
         }
         let plural = if *count == 1 { "" } else { "s" };
-        write!(f, "{undo}step {step} has failed in {count} attempt{plural}: {error}")
+        write!(f, "{undo}step {step} has failed in {count} attempt{plural}{name}: {error}")
     }
 }

@@ -86,7 +86,7 @@ impl FailureRecord {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(None),
             journal => journal?.iter().collect(),
         };
-        Ok(self.attempts.is_current(&progress).then_some(self.attempts))
+        Ok(self.attempts.is_current(&progress).then(|| self.attempts.named(&progress)))
     }
 
     /// Returns the saga of a mark, if it still fails.

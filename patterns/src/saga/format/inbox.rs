@@ -17,6 +17,7 @@
 //! | key | receipt |
 //! |---|---|
 //! | `arrival/TOPIC/POSITION` | when an event was published. It outlives the event |
+//! | a hash of topic and message ID | the position of the event and its time, against a repeat |
 //! | `intake/QUEUE` | when the event was published that a subscription has last offered |
 
 use std::time::Duration;
@@ -31,6 +32,7 @@ use super::{
     info::SagaInfo,
     inputs::{End, Input, StepAddress},
     journal::Outcome,
+    sent_signal::StepSignal,
     storage::{decode, encode},
 };
 use crate::{
@@ -45,7 +47,7 @@ use crate::{
 pub(crate) const SIGNALS: &str = "signal/";
 
 /// How long the key of a signal or the ID of an event is recognised.
-const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub(crate) const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -83,6 +85,9 @@ pub(crate) struct SignalMessage {
     /// The receipt of a signal that an ended saga has passed on. It is stored already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier_receipt: Option<Uuid>,
+    /// The signal of a step never waits in the inbox, so this is not stored.
+    #[serde(skip)]
+    pub(crate) step: Option<Box<StepSignal>>,
 }
 
 /// What a saga needs of its task.
@@ -114,6 +119,14 @@ pub(crate) struct KeptEvent {
     pub(crate) until: DateTime<Utc>,
     pub(crate) tenant: Tenant,
     pub(crate) data: Value,
+}
+
+/// The times of an event. They are stored apart from its inbox message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Arrived {
+    pub(crate) published_at: DateTime<Utc>,
+    pub(crate) until: DateTime<Utc>,
+    pub(crate) tenant: Tenant,
 }
 
 /// The state of a signal with a key.
@@ -169,18 +182,20 @@ impl Receipt {
 
 /// Returns the messages that bring the unread signals of an ended saga to the next one, ahead of all others.
 pub(crate) fn passed_on(info: &SagaInfo, tenant: &Tenant) -> Vec<ItemChange> {
-    let message = |(index, command): (usize, &Input)| {
-        let ((name, value), input) = (command.as_signal()?, command.next_input());
+    let message = |(index, input): (usize, &Input)| {
+        let (name, value) = input.as_signal()?;
+        let start = input.next_input();
         let message = SignalMessage {
             saga: info.id.clone(),
             function: Some(info.name.clone()),
-            start: input.map(|it| (tenant.clone(), it.clone())),
-            starts_again: input.is_some(),
+            start: start.map(|it| (tenant.clone(), it.clone())),
+            starts_again: start.is_some(),
             name: name.to_owned(),
             value: value.clone(),
-            sent_at: command.time().or(info.ended_at)?,
+            sent_at: input.time().or(info.ended_at)?,
             key: None,
-            earlier_receipt: command.receipt(),
+            earlier_receipt: input.receipt(),
+            step: None,
         };
         let key = format!("{}{:020}/{index:020}/{}", signal_prefix(&info.id), 0, info.run_id());
         Some(InboxMessage::Signal(message).post(key))

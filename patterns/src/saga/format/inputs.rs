@@ -1,6 +1,6 @@
 //! What waits in the state of a saga until that receives it.
 //!
-//! Earlier releases refuse a state with a kind of command that they do not know, but drop unknown fields of `Signal`.
+//! Earlier releases refuse a state with a kind of command that they do not know, but drop unknown fields of signals.
 
 use chrono::{
     DateTime, Utc,
@@ -42,6 +42,9 @@ pub(crate) enum Input {
         #[serde(with = "ts_milliseconds")]
         sent_at: DateTime<Utc>,
         receipt: Uuid,
+        /// The receipt of the signal that this one undoes. Earlier releases drop it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        undoes: Option<Uuid>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next_input: Option<Box<(Value,)>>,
     },

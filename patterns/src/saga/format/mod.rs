@@ -26,6 +26,7 @@ pub(super) mod patches;
 mod payload;
 mod progress;
 mod reply_address;
+mod sent_signal;
 mod shape;
 pub(super) mod status_events;
 mod step_state;
@@ -38,7 +39,7 @@ pub(crate) use self::{
     encoded::Encoded,
     failing::{CHECK_ATTEMPTS_AFTER, FailureRecord, is_indispensable, read_attempts},
     holds::{Hold, is_answer, is_recorded, next_attempt},
-    inbox::{InboxMessage, KeptEvent, Receipt, SignalMessage, Wait, Watch},
+    inbox::{Arrived, InboxMessage, KeptEvent, RECEIPT_TIME, Receipt, SignalMessage, Wait, Watch},
     info::MAX_SIGNALS,
     inputs::{End, Input, Seen, StepAddress, id_taken},
     journal::{Addressee, CommandParams, Method, NUMBER_MARK, whole_millis},
@@ -49,6 +50,7 @@ pub(crate) use self::{
     patches::{Patches, UNSETTLED},
     payload::{Route, first_name},
     reply_address::ReplyAddress,
+    sent_signal::{Recipient, SentSignal, StepSignal},
     shape::{Match, Shape, fingerprint, hash},
     storage::{
         FINISHED, LEVELS_IN_JOURNAL, LEVELS_IN_STATE, MAX_ID_BYTES, PAGE, UNFINISHED, commit,

@@ -232,6 +232,12 @@ impl Progress {
         )
     }
 
+    /// Returns the number of a step with its name, for a problem.
+    pub(crate) fn describe(&self, step: StepId) -> String {
+        let name = self.steps.get(step).map(|step| format!(" ({})", step.request.action.name()));
+        format!("step {step}{}", name.unwrap_or_default())
+    }
+
     pub(crate) fn is_running(&self, step: StepId) -> bool {
         self.steps.get(step).is_some_and(|it| it.status == StepStatus::Running)
     }

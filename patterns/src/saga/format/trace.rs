@@ -21,8 +21,9 @@ use crate::{
     telemetry,
 };
 
-/// How often the cleanup looks whether the saga of an item has ended.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// When the cleanup first looks whether the saga of an item has ended, and how often after that.
+const FIRST_CHECK: Duration = Duration::from_secs(60 * 60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Trace {
@@ -46,7 +47,7 @@ impl Trace {
     }
 
     pub(crate) fn change(&self, saga_id: &str, now: DateTime<Utc>) -> ItemChange {
-        ItemChange::put(SAGA_TRACE, saga_id, encode(self)).due_at(now + CHECK_INTERVAL)
+        ItemChange::put(SAGA_TRACE, saga_id, encode(self)).due_at(now + FIRST_CHECK)
     }
 
     /// A saga does not wait for its trace.

@@ -78,7 +78,7 @@ impl<T> Step<'_, T> {
 
 impl Step<'_, Result<(), HandlerError>> {
     /// Sets the signal that undoes this [signal](Saga::signal_saga), to the same saga. It is sent only if the first one was
-    /// stored, and follows that.
+    /// stored, and follows that. It reaches a later run of that saga, but never another saga with the same ID.
     ///
     /// If the other saga has been undone itself, nothing is left to undo. If it has completed or is gone, the undo fails, and this saga
     /// is stuck. The step fails without sending anything if the other saga [declares](SagaInput::SIGNALS) only other signals.

@@ -1,22 +1,31 @@
 //! Gives each event to one waiting step of each saga, and reports the events that a saga has missed.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use postrider_core::{Escaped, Result};
+use chrono::{DateTime, Utc};
+use postrider_core::{ErrorKind, Escaped, Result};
 use uuid::Uuid;
 
 use super::{Arrival, InboxDelivery, Job, run};
 use crate::{
-    message::format_time,
-    saga::format::{
-        Effect, FailedAttempts, FailureRecord, SagaInfo, Seen, UNFINISHED, Wait, inbox,
-        read_attempts,
+    saga::{
+        client::LateEvent,
+        format::{
+            Effect, FailedAttempts, FailureRecord, SagaInfo, Seen, StepId, UNFINISHED, Wait, inbox,
+            read_attempts,
+        },
     },
-    store::{Changes, Item},
+    store::{Changes, Expected, Item, ItemChange, ItemQuery, kinds::EXPIRED_EVENT},
 };
 
 /// A saga has one mark, which the problem of another step can replace and then delete. So a missed event sets it again.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// An event is kept longer, because a wait that has begun in time is committed a little later.
+const EVENT_MARGIN: Duration = Duration::from_secs(60);
+
+/// How long an expired event stays for the sagas that existed when it arrived. It is longer than any hold.
+const LATE_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 impl InboxDelivery {
     /// Looks for the event of a wait that has just begun.
@@ -82,15 +91,54 @@ impl InboxDelivery {
         Ok(unserved)
     }
 
+    /// Returns the earliest event that a wait of this run has missed, with its step.
+    pub(crate) async fn first_missed(
+        &self,
+        run_id: Uuid,
+        topics: &BTreeSet<Uuid>,
+    ) -> Result<Option<(StepId, LateEvent)>> {
+        let mut missed = Vec::new();
+        for topic in topics {
+            if let Some((_, wait)) =
+                self.client.waits(inbox::own_wait_prefix(*topic, run_id)).await?.first()
+            {
+                missed.extend(
+                    self.client.missed_event(wait).await?.map(|event| (wait.of.step, event)),
+                );
+            }
+        }
+        Ok(missed.into_iter().min_by_key(|(_, event)| event.arrived.published_at))
+    }
+
+    /// Lets an event wait for its end. After that, it is kept apart for the sagas that exist, so that no later one reads past it.
+    pub(super) async fn keep_event(
+        &self,
+        item: Item,
+        until: DateTime<Utc>,
+    ) -> Result<Vec<Arrival>> {
+        let store = &self.client.store;
+        let now = self.client.now();
+        if until + EVENT_MARGIN > now {
+            return self.again(item, Some(until + EVENT_MARGIN)).await.map(|()| Vec::new());
+        }
+        let mut changes = Changes::new()
+            .item(inbox::deletion(&*item.key).expect(Expected::Version(item.version)));
+        if !store.items(&ItemQuery::new(UNFINISHED, 1)).await?.is_empty() {
+            changes = changes
+                .item(ItemChange::put(EXPIRED_EVENT, item.key, item.data).due_at(now + LATE_TIME));
+        }
+        match store.commit(changes).await {
+            // Another service keeps it for longer.
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(Vec::new()),
+            committed => committed.map(|()| Vec::new()),
+        }
+    }
+
     /// The report stays in the details of the saga. While the step waits, it is also a problem. Returns whether there is one.
     async fn report_missed_event(&self, wait: &Wait, keeps_waiting: bool) -> Result<bool> {
-        let Some((saga, event)) = self.client.missed_event(wait).await? else { return Ok(false) };
-        let problem = format!(
-            "an event from {} was kept only until {}, before this step began to wait for it. Pass a longer time to \
-             `saga_event`. To continue the saga, answer the step with the event, or publish that again",
-            format_time(event.published_at),
-            format_time(event.until)
-        );
+        let Some(missed) = self.client.missed_event(wait).await? else { return Ok(false) };
+        let problem = missed.problem();
+        let saga = missed.saga;
         let known = read_attempts(&*self.client.store, &saga).await?;
         if known.iter().all(|it| it.step != wait.of.step) {
             tracing::warn!(saga = %Escaped(&saga.id), step = wait.of.step, problem, "saga has missed an event");

@@ -3,6 +3,7 @@
 //!
 //! A message is deleted by the commit that changes its saga. After any failure, it is due again when its lease ends.
 
+mod children;
 mod events;
 mod tasks;
 
@@ -14,18 +15,13 @@ use std::{
 use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use postrider_core::{ErrorKind, Escaped, Result};
-use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    background::repeat_on_conflict,
     saga::{
         client::SagaClient,
-        engine::{Awaited, Command, Ruling, can_be_undone, judge},
-        format::{
-            End, FINISHED, InboxMessage, Input, Outcome, SagaInfo, SagaStatus, StepAddress,
-            UNFINISHED, id_taken, inbox,
-        },
+        engine::Awaited,
+        format::{End, InboxMessage, StepAddress, inbox},
     },
     store::{BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Scan, kinds::SAGA_MAIL},
     work_queue::{Tasks, step_task},
@@ -37,9 +33,6 @@ const CONCURRENCY: usize = 32;
 
 /// For the signals behind one that finds no room. They follow as soon as that has moved.
 const QUEUED_SIGNAL_INTERVAL: Duration = Duration::from_secs(10 * 60);
-
-/// An event is kept longer, because a wait that has begun in time is committed a little later.
-const EVENT_MARGIN: Duration = Duration::from_secs(60);
 
 pub(super) struct InboxDelivery {
     client: SagaClient,
@@ -96,7 +89,7 @@ impl InboxDelivery {
                     jobs.push(Box::pin(async { Ok(vec![Arrival::new(to, end, item.key)]) }));
                 }
                 Ok(InboxMessage::CancelChild { child, by, .. }) => {
-                    jobs.push(Box::pin(self.cancel_child(item.key, child, by)));
+                    jobs.push(Box::pin(self.cancel_child(item, child, by)));
                 }
                 Ok(InboxMessage::Watch(of, watch)) => {
                     jobs.push(Box::pin(self.watch(item, of, watch)));
@@ -129,7 +122,7 @@ impl InboxDelivery {
         &self,
         saga_id: &str,
         run_id: Uuid,
-        awaited: Awaited,
+        awaited: &Awaited,
     ) -> Result<bool> {
         let children = awaited.children.then(|| inbox::end_prefix(run_id));
         let tasks = awaited.tasks.then(|| step_task::notice_prefix(run_id));
@@ -142,7 +135,7 @@ impl InboxDelivery {
         }
         let events =
             |topic| Box::pin(self.events(inbox::own_wait_prefix(topic, run_id))) as Job<'_>;
-        self.deliver_all(awaited.topics.into_iter().map(events).collect()).await?;
+        self.deliver_all(awaited.topics.iter().copied().map(events).collect()).await?;
         Ok(self.client.deliver_signals(saga_id, None).await?.has_more)
     }
 
@@ -235,71 +228,6 @@ impl InboxDelivery {
         // The first one that remains has another version now, so it keeps its own time.
         for item in claimed {
             self.again(item, Some(self.client.now() + QUEUED_SIGNAL_INTERVAL)).await?;
-        }
-        Ok(Vec::new())
-    }
-
-    /// Cancels a child, or lets it undo its steps. It sends its end when it has done so.
-    async fn cancel_child(
-        &self,
-        message: String,
-        child: String,
-        by: StepAddress,
-    ) -> Result<Vec<Arrival>> {
-        let outcome = repeat_on_conflict(|| self.try_cancel_child(&message, &child, &by)).await?;
-        let end = outcome.map(|outcome| End::settled(outcome, self.client.now()));
-        Ok(end.map(|end| Arrival::new(by, end, message)).into_iter().collect())
-    }
-
-    /// Returns the outcome of the child if it has nothing to undo.
-    async fn try_cancel_child(
-        &self,
-        message: &str,
-        child: &str,
-        by: &StepAddress,
-    ) -> Result<Option<Outcome>> {
-        let (store, done) = (&self.client.store, Changes::new().item(inbox::deletion(message)));
-        if let Some(mut open) = self.client.open(child).await? {
-            if !open.info.is_child_of(by) {
-                return Ok(Some(Err(id_taken())));
-            }
-            let progress = self.client.progress_of(&open.info).await?;
-            open.info.add_input(Input::CancelByParent)?;
-            let ruling = judge(Command::CancelByParent, Some(&open.info), &progress);
-            // Undoing needs no function, so the problem of a running one no longer matters.
-            if ruling == Ruling::Accepted && progress.end.is_none() {
-                open.set_progressing(&progress);
-            }
-            return self.client.save(open, done).await.map(|()| None);
-        }
-        let Some(item) = store.item(FINISHED, child).await? else {
-            // Unless another instance has just reopened it.
-            let absent = ItemChange::delete(UNFINISHED, child).expect(Expected::Absent);
-            store.commit(Changes::new().item(absent)).await?;
-            tracing::error!(child = %Escaped(&child), "child not undone; an earlier release has deleted it");
-            return Ok(Some(Ok(Value::Null)));
-        };
-        let mut info = SagaInfo::from_item(&item)?;
-        if !info.is_child_of(by) {
-            return Ok(Some(Err(id_taken())));
-        }
-        if info.status == SagaStatus::Compensated
-            || !can_be_undone(&info, &self.client.progress_of(&info).await?)
-        {
-            return Ok(Some(info.result.unwrap_or(Ok(Value::Null))));
-        }
-        info.reopen();
-        let reopened = ItemChange::put(UNFINISHED, child, info.encode()).expect(Expected::Absent);
-        let reopened =
-            reopened.in_lane(store.lane(FINISHED, child).await?).due_at(DateTime::UNIX_EPOCH);
-        let finished = ItemChange::delete(FINISHED, child).expect(Expected::Version(item.version));
-        store.commit(done.item(reopened).item(finished)).await.map(|()| None)
-    }
-
-    async fn keep_event(&self, item: Item, until: DateTime<Utc>) -> Result<Vec<Arrival>> {
-        match until + EVENT_MARGIN {
-            end if end > self.client.now() => self.again(item, Some(end)).await?,
-            _ => self.client.store.commit(Changes::new().item(inbox::deletion(item.key))).await?,
         }
         Ok(Vec::new())
     }

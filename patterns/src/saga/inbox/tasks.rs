@@ -1,11 +1,11 @@
 //! Finds the ends of the tasks that sagas wait for, and withdraws the tasks that they have cancelled.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::Result;
 
-use super::{Arrival, InboxDelivery};
+use super::{Arrival, InboxDelivery, Job};
 use crate::{
     background::repeat_on_conflict,
     codec::{AnyEncoding, FiniteJson},
@@ -13,15 +13,32 @@ use crate::{
     saga::format::{
         End, InboxMessage, LEVELS_IN_STATE, Outcome, StepAddress, Watch, inbox, storable,
     },
-    store::{Changes, Item, Restore, kinds::SAGA_MAIL},
+    store::{Changes, Item, ItemQuery, Restore, kinds::SAGA_MAIL},
     work_queue::{StoredStatus, TaskError, TaskInfo, step_task},
 };
 
-/// Between two looks at a task, in case its worker sends no notice, and at one that is being cancelled.
-const TASK_INTERVAL: Duration = Duration::from_secs(60);
+/// Between two looks at a task that is being cancelled.
 const CANCELLATION_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The number of tasks in one [search](InboxDelivery::search_ends).
+const SLICE: usize = 25;
+
 impl InboxDelivery {
+    /// Looks at the next few tasks that sagas wait for, in case a worker of an earlier release has sent no notice. So it costs the
+    /// same however many wait. `after` is the position for the next call.
+    pub(crate) async fn search_ends(&self, after: &mut String) -> Result<()> {
+        let query = ItemQuery::new(SAGA_MAIL, SLICE).with_prefix(step_task::watch_key(""));
+        let items = self.client.store.items(&query.with_after(mem::take(after))).await?;
+        *after = items.get(SLICE - 1).map(|last| last.key.clone()).unwrap_or_default();
+        let look = |item: Item| match InboxMessage::from_item(&item) {
+            Ok(InboxMessage::Watch(of, watch)) if item.due.is_none() => {
+                Some(Box::pin(self.watch(item, of, watch)) as Job<'_>)
+            }
+            _ => None,
+        };
+        self.deliver_all(items.into_iter().filter_map(look).collect()).await
+    }
+
     pub(super) async fn notice(&self, key: String) -> Result<Vec<Arrival>> {
         let watch = step_task::watch_key(step_task::of_notice(&key).unwrap_or_default());
         let mut arrivals = Vec::new();
@@ -73,7 +90,8 @@ impl InboxDelivery {
             None if watch == Watch::Cancellation => {
                 self.again(item, Some(now + CANCELLATION_INTERVAL)).await?;
             }
-            None => self.again(item, Some(now + TASK_INTERVAL)).await?,
+            None if item.due.is_some() => self.again(item, None).await?,
+            None => {}
         }
         Ok(arrival.into_iter().collect())
     }

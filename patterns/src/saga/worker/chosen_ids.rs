@@ -6,15 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_core::{Error, ErrorKind, Result};
 
 use super::instance::Instance;
-use crate::saga::{
-    client::{SagaClient, Start},
-    engine::Engine,
-    format::{Payload, StepId},
+use crate::{
+    background::repeat_on_conflict,
+    saga::{
+        client::{SagaClient, Start},
+        engine::Engine,
+        format::{Payload, SagaInfo, StepId},
+    },
 };
 
 /// The children with a chosen ID in the turns that are not stored yet.
 pub(super) struct ChosenIds {
-    parent: String,
+    /// Set if there are any children.
+    parent: Option<SagaInfo>,
     children: Vec<Child>,
 }
 
@@ -33,7 +37,7 @@ impl ChosenIds {
             Some(Child { step, id: payload.id.clone()?, payload: payload.clone(), is_detached })
         });
         let children: Vec<_> = children.collect();
-        let parent = if children.is_empty() { String::new() } else { saga.info().id.clone() };
+        let parent = (!children.is_empty()).then(|| saga.info().clone());
         Self { parent, children }
     }
 
@@ -53,9 +57,13 @@ impl ChosenIds {
         let (mut new, mut taken) = (BTreeMap::<&str, &Payload>::new(), BTreeSet::new());
         for Child { step, id, payload, is_detached } in &self.children {
             let start = Start::new(&payload.name, id, &payload.data)?;
+            if let Some(parent) = self.parent.as_ref().filter(|_| !is_detached) {
+                repeat_on_conflict(|| client.free_for_restart(id, &payload.name, parent.clone()))
+                    .await?;
+            }
             let is_same = match new.get(&**id) {
                 Some(first) => Some(*first == payload),
-                None if *id == self.parent => Some(false),
+                None if self.parent.iter().any(|parent| parent.id == *id) => Some(false),
                 None => match client.is_started(&start, None).await {
                     Err(error)
                         if matches!(error.kind(), ErrorKind::Mismatch | ErrorKind::Unsupported) =>

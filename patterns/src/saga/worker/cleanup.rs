@@ -1,6 +1,7 @@
-//! Deletes finished sagas after their retention, and the items beside them.
+//! Deletes finished sagas after their retention, and the items beside them. Also looks for tasks that have ended
+//! without a notice.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
@@ -8,33 +9,39 @@ use super::{instance::Instance, step_commits};
 use crate::{
     saga::{
         client::SagaClient,
-        format::{FINISHED, failing, trace},
+        format::{FINISHED, SentSignal, failing, trace},
+        inbox::InboxDelivery,
     },
     store::{
-        Duty,
-        kinds::{CHANGE, FAILED_ATTEMPTS, FAILING_SAGA, SAGA_RECEIPT, SAGA_TRACE, STEP_RESULT},
+        Board, Duty, Reporter,
+        kinds::{
+            CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, SAGA_MAIL, SAGA_RECEIPT,
+            SAGA_TRACE, SENT_SIGNAL, STEP_RESULT,
+        },
     },
 };
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
 impl Instance {
     /// Runs until the instance stops.
-    pub(super) async fn clean_up(&self) {
-        let [sagas, receipts, traces, marks, attempts, changes, results] = [
-            FINISHED,
-            SAGA_RECEIPT,
-            SAGA_TRACE,
-            FAILING_SAGA,
-            FAILED_ATTEMPTS,
-            CHANGE,
-            STEP_RESULT,
-        ]
-        .map(|kind| Duty::new(&self.store, kind).resting(INTERVAL));
+    pub(super) async fn clean_up(self: &Arc<Self>) {
+        let duty = |kind| Duty::new(&self.store, kind).resting(INTERVAL);
+        let [sagas, receipts, traces, changes] =
+            [FINISHED, SAGA_RECEIPT, SAGA_TRACE, CHANGE].map(duty);
+        let [marks, attempts, results] = [FAILING_SAGA, FAILED_ATTEMPTS, STEP_RESULT].map(duty);
+        let [signals, events] = [SENT_SIGNAL, EXPIRED_EVENT].map(duty);
+        // A child stays while its parent waits, which must not cost a write each minute.
+        let next_check = self.options.retention.clamp(INTERVAL, MAX_CHECK_INTERVAL);
         let client = SagaClient::new(&self.store);
         sleep(INTERVAL).await;
         tokio::join!(
-            sagas.run(&self.stop, || sagas.sweep_with(INTERVAL, |it| client.deletion(it))),
+            sagas.run(&self.stop, || sagas.sweep_with(next_check, |it| client.expiry(it))),
+            signals.run(&self.stop, || SentSignal::sweep(&signals)),
+            events.run(&self.stop, || events.sweep(INTERVAL)),
+            self.stop.run_until_cancelled(self.search_ended_tasks()),
             receipts.run(&self.stop, || receipts.sweep(INTERVAL)),
             changes.run(&self.stop, || changes.sweep(INTERVAL)),
             results.run(&self.stop, || step_commits::sweep(&results)),
@@ -42,5 +49,17 @@ impl Instance {
             marks.run(&self.stop, || failing::sweep_marks(&marks)),
             attempts.run(&self.stop, || failing::sweep_attempts(&attempts, self.options.retention)),
         );
+    }
+
+    async fn search_ended_tasks(self: &Arc<Self>) {
+        let reporter = Reporter::new(&self.store, "ends of the tasks of sagas not searched");
+        let delivery = InboxDelivery::new(self.client());
+        let mut after = String::new();
+        loop {
+            if Board::of(&self.store).may_have(SAGA_MAIL).await {
+                reporter.check(Box::pin(delivery.search_ends(&mut after)).await);
+            }
+            sleep(INTERVAL).await;
+        }
     }
 }

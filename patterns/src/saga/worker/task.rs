@@ -227,11 +227,20 @@ impl Task<'_> {
         }
         let delivery = InboxDelivery::new(self.instance.client());
         let run_id = self.saga.info().run_id();
-        let has_more_signals = delivery.collect(&self.slot.saga_id, run_id, awaited).await?;
+        let has_more_signals = delivery.collect(&self.slot.saga_id, run_id, &awaited).await?;
+        let mut missed = delivery.first_missed(run_id, &awaited.topics).await?;
+        // It does not decide this race, but each later one must ask again.
+        if let Some((_, event)) = missed.take_if(|(_, event)| event.arrived.published_at >= time) {
+            until = until.min(event.arrived.published_at);
+        }
         // Another instance may have delivered some of them.
         let Some(item) = self.own_item().await? else { return Ok(()) };
         self.handle(Trigger::CaughtUp(CaughtUp { until, has_more_signals }));
-        self.receive_if_current(&item).await
+        let received = self.receive_if_current(&item).await;
+        if let Some((step, event)) = missed {
+            self.handle(Trigger::EventMissed(step, event.problem()));
+        }
+        received
     }
 
     /// A hidden wait for a channel shows only when it wakes the function. So a few sagas of each function count as having one.

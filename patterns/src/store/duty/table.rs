@@ -49,6 +49,8 @@ const TABLE: &[(&str, Runner, End, Option<TaskPlace>)] = &[
     (FAILED_ATTEMPTS, Duty("failed attempts of sagas not deleted"), Expires, None),
     (FAILING_SAGA, Duty("marks of failing sagas not deleted"), Expires, None),
     (STEP_RESULT, Duty("results of local steps not deleted"), Expires, None),
+    (SENT_SIGNAL, Duty("records of sent signals not deleted"), Expires, None),
+    (EXPIRED_EVENT, Duty("expired events of sagas not deleted"), Expires, None),
     (IDEMPOTENCY_KEY, Duty("old idempotency keys not deleted"), Expires, None),
     (TASK, Duty("finished tasks not deleted"), Expires, None),
     (

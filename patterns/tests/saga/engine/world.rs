@@ -415,7 +415,9 @@ impl<'a> World<'a> {
             Work::Call(_) => self.call(step, &mut started.was_sent),
             Work::Undo(undo, _) => self.undo(step, undo.to_string()),
             Work::Nothing => Some(Ok(Value::Null)),
-            Work::LocalUndo(..) | Work::Done(_) => unreachable!("no program has these"),
+            Work::LocalUndo(..) | Work::Done(_) | Work::Signal(..) | Work::UndoSignal(_) => {
+                unreachable!("no program has these")
+            }
         };
         let now = self.bench.now();
         let lost = HandlerError::new(ErrorClass::DeadlineExceeded, "no reply");

@@ -77,7 +77,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     }
 
     /// Lets sagas [wait](Saga::event) for events of this type. Each event is kept for `keep`, at most 366 days, for the steps
-    /// that begin to wait after its arrival.
+    /// that begin to wait after its arrival. Sagas that existed at its arrival get it for 7 more days.
     ///
     /// The events pass through the ordered [subscription](Self::subscription) `saga_events`. A deadline
     /// [waits](crate::Sagas::events_from) for those that were published before it.

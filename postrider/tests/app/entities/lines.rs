@@ -120,7 +120,8 @@ async fn a_redriven_command_fails_again_if_no_release_can_load_its_entity() -> a
     next::double(&post, "7").await;
     let queue = post.status(&id).await?.queue;
     let letters = DeadLetters::of(post.transport(), &queue);
-    letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await?;
+    let report = letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await?;
+    assert_eq!(report.done, 1);
     sleep(3_600 * SECOND).await;
     let task = post.status(&id).await?;
     assert_eq!(task.status, StoredStatus::Failed);

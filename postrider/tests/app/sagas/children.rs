@@ -168,3 +168,46 @@ async fn a_child_that_has_undone_itself_gets_no_second_undo() {
         assert_eq!(world.log.lines(), ["do a", "undo a"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_takes_the_chosen_id_of_an_undone_child() {
+    let world = World::new();
+    let whole = async |saga: Saga, _: Whole| {
+        saga.child(&Part { seconds: 10, ..quick("a") }).id("chosen").await.map(|()| String::new())
+    };
+    let _service = world.start(|it| it.saga_fn(whole).saga_fn(part)).await;
+    let saga = world.post.saga("1");
+    saga.start(&Whole).await.unwrap();
+    sleep(SECOND).await;
+    saga.cancel("no").await.unwrap();
+    in_time(saga.result()).await.unwrap_err();
+    assert_eq!(code(in_time(world.post.saga("2").run(&Whole)).await), "SAGA_EXISTS");
+    let restart = world.post.saga_client().unwrap().restart("1").await.unwrap();
+    in_time(world.post.saga::<Whole>(restart).result()).await.unwrap();
+    assert_eq!(world.log.lines(), ["do a", "undo a", "do a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_of_a_new_run_for_a_child_past_its_pivot_is_reported() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("twice")]
+    struct Twice(bool);
+
+    let world = World::new();
+    let twice = async |saga: Saga, Twice(is_first): Twice| {
+        if !is_first {
+            return Ok(());
+        }
+        tokio::select! {
+            _ = saga.child(&Part { seconds: 600, has_pivot: true, ..quick("a") }) => {}
+            () = saga.sleep(SECOND) => {}
+        }
+        saga.continue_as(&Twice(false)).await
+    };
+    let _service = world.start(|it| it.saga_fn(twice).saga_fn(part)).await;
+    world.post.saga("1").start(&Twice(true)).await.unwrap();
+    sleep(3 * MINUTE).await;
+    assert!(trouble(&world).await.contains("has passed its pivot"));
+    sleep(10 * MINUTE).await;
+    assert_eq!(trouble(&world).await, "");
+}

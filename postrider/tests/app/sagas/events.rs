@@ -1,4 +1,5 @@
 use futures_util::future::try_join_all;
+use postrider::store::{ItemChange, ItemQuery};
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -126,26 +127,100 @@ async fn each_event_ends_one_of_several_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_that_expires_while_its_saga_is_busy_is_reported() {
-    let world = World::new();
-    let _service = world.start(|it| it.saga_fn(follow).saga_event::<Moved>(2 * SECOND)).await;
-    let saga = world.post.saga("a");
-    saga.start(&Follow(3)).await.unwrap();
-    for (number, pause) in [(1, MINUTE), (2, SECOND), (3, MINUTE)] {
-        assert_eq!(trouble(&world).await, "");
-        world.post.publish(&Moved(1, number)).await.unwrap();
-        sleep(pause).await;
+async fn an_expired_event_goes_only_to_the_sagas_that_existed() {
+    for pause in [SECOND, 30 * MINUTE] {
+        let world = World::new();
+        let _service = world.start(|it| it.saga_fn(count_later).saga_event::<Moved>(SECOND)).await;
+        let (early, late) = (world.post.saga("early"), world.post.saga("late"));
+        early.start(&Dawdle(pause + 5 * SECOND)).await.unwrap();
+        world.post.publish(&Moved(1, 7)).await.unwrap();
+        sleep(pause + 2 * SECOND).await;
+        late.start(&Dawdle(SECOND)).await.unwrap();
+        assert_eq!(in_time(early.result()).await.unwrap(), [7]);
+        assert_eq!(in_time(late.result()).await.unwrap(), [0; 0]);
     }
+}
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("dawdle", output = Vec<u32>)]
+struct Dawdle(Duration);
+
+async fn count_later(saga: Saga, Dawdle(pause): Dawdle) -> Result<Vec<u32>, HandlerError> {
+    saga.sleep(pause).await;
+    count(saga, Follow(0)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_deadline_passes_in_place_of_a_deleted_event() {
+    for is_answered in [false, true] {
+        let world = World::new();
+        let _service = world.start(|it| it.saga_fn(count_later).saga_event::<Moved>(SECOND)).await;
+        let (saga, client) = (world.post.saga("a"), world.post.saga_client().unwrap());
+        saga.start(&Dawdle(10 * MINUTE)).await.unwrap();
+        world.post.publish(&Moved(1, 7)).await.unwrap();
+        sleep(5 * MINUTE).await;
+        delete_expired_events(&world).await;
+        sleep(10 * MINUTE).await;
+        assert!(problem(in_time(saga.result()).await).contains("before this step began to wait"));
+        match is_answered {
+            true => client.answer("a", 1, &Moved(1, 7)).await.unwrap(),
+            false => drop(world.post.publish(&Moved(1, 7)).await.unwrap()),
+        }
+        sleep(5 * MINUTE).await;
+        assert_eq!(saga.try_result().await.unwrap(), Some(vec![7]));
+    }
+}
+
+/// As the passing of their time does, or an earlier release.
+async fn delete_expired_events(world: &World) {
+    const KIND: &str = "postrider.expired_saga_event";
+    let [event] = world.store.items(&ItemQuery::new(KIND, 2)).await.unwrap().try_into().unwrap();
+    assert!(event.due > Some(world.store.env().timestamp() + 7 * DAY - 5 * MINUTE));
+    world.store.commit(Changes::new().item(ItemChange::delete(KIND, event.key))).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missed_event_is_reported_while_its_saga_waits() {
+    let world = World::new();
+    let follow_later = async |saga: Saga, Dawdle(pause): Dawdle| {
+        saga.sleep(pause).await;
+        follow(saga, Follow(2)).await
+    };
+    let _service = world.start(|it| it.saga_fn(follow_later).saga_event::<Moved>(SECOND)).await;
+    let saga = world.post.saga("a");
+    saga.start(&Dawdle(10 * MINUTE)).await.unwrap();
+    world.post.publish(&Moved(1, 1)).await.unwrap();
+    sleep(5 * MINUTE).await;
+    delete_expired_events(&world).await;
+    sleep(6 * MINUTE).await;
     assert!(trouble(&world).await.contains("before this step began to wait"));
     // As after the end of another step's problem.
-    let unmark = postrider::store::ItemChange::delete("postrider.failing_saga", "a");
+    let unmark = ItemChange::delete("postrider.failing_saga", "a");
     world.store.commit(Changes::new().item(unmark)).await.unwrap();
     sleep(MINUTE).await;
     assert!(trouble(&world).await.contains("before this step began to wait"));
-    world.post.publish(&Moved(1, 4)).await.unwrap();
-    assert_eq!(in_time(saga.result()).await.unwrap(), [1, 2, 4]);
+    for number in [1, 2] {
+        world.post.publish(&Moved(1, number)).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(trouble(&world).await, "");
+    }
+    assert_eq!(in_time(saga.result()).await.unwrap(), [1, 2]);
     let details = world.post.saga_client().unwrap().details("a").await.unwrap().unwrap();
     assert_eq!(details.attempts.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_longest_time_of_all_services_keeps_an_event() {
+    for times in [[SECOND, DAY], [DAY, SECOND]] {
+        let world = World::new();
+        let _service = world.start(|it| it.saga_fn(count).saga_event::<Moved>(SECOND)).await;
+        for keep in times {
+            let client = world.post.saga_client().unwrap();
+            client.offer_event(&Moved(1, 7), Some("id"), keep).await.unwrap();
+            sleep(5 * MINUTE).await;
+        }
+        assert_eq!(in_time(world.post.saga("a").run(&Follow(0))).await.unwrap(), [7]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -161,8 +236,7 @@ async fn a_saga_exists_for_events_from_the_signal_that_starts_it() {
     world.post.saga_client().unwrap().offer_event(&Moved(1, 7), None, SECOND).await.unwrap();
     sleep(MINUTE).await;
     let _service = world.start(|it| it.saga_fn(follow).saga_event::<Moved>(SECOND)).await;
-    sleep(MINUTE).await;
-    assert!(trouble(&world).await.contains("before this step began to wait"));
+    assert_eq!(in_time(saga.result()).await.unwrap(), [7]);
 }
 
 #[derive(Serialize, Deserialize, Event, Saga)]

@@ -63,3 +63,81 @@ async fn an_undo_fails_if_the_other_saga_has_completed() {
         assert_eq!(matches!(ended, Err(SagaError::Stuck(_))), has_completed, "{ended:?}");
     }
 }
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("ledger", output = i32)]
+struct Ledger(i32);
+
+#[derive(Serialize, Deserialize, Signal)]
+#[signal("entry", reply = i32)]
+enum Entry {
+    Add(i32),
+    Continue,
+    Close,
+    Fail,
+}
+
+async fn ledger(saga: Saga, Ledger(mut sum): Ledger) -> Result<i32, HandlerError> {
+    loop {
+        let (entry, reply) = saga.receive::<Entry>().await;
+        reply.send(sum);
+        match entry {
+            Entry::Add(amount) => sum += amount,
+            Entry::Continue => return saga.continue_as(&Ledger(sum)).await,
+            Entry::Close => return Ok(sum),
+            Entry::Fail => return Err(HandlerError::rejected("NO", "no")),
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("deposit")]
+struct Deposit;
+
+async fn deposit(saga: Saga, _: Deposit) -> Result<(), HandlerError> {
+    let step = saga.signal_saga::<Ledger>("l", &Entry::Add(100)).or_start_again(&Ledger(0));
+    step.undo_signal(&Entry::Add(-100)).await?;
+    saga.sleep(DAY).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_follows_a_new_run_but_reaches_no_later_saga() {
+    for (next, is_stuck) in [(Entry::Continue, false), (Entry::Close, true), (Entry::Fail, false)] {
+        let world = World::new();
+        let _service = world.start(|it| it.saga_fn(ledger).saga_fn(deposit)).await;
+        let (sender, ledger) = (world.post.saga("a"), world.post.saga::<Ledger>("l"));
+        sender.start(&Deposit).await.unwrap();
+        sleep(SECOND).await;
+        ledger.signal(&next).await.unwrap();
+        sleep(SECOND).await;
+        world.post.saga("l").or_start_again(&Ledger(0)).signal(&Entry::Add(5)).await.unwrap();
+        sender.cancel("no").await.unwrap();
+        let ended = in_time(sender.result()).await;
+        assert_eq!(matches!(ended, Err(SagaError::Stuck(_))), is_stuck, "{ended:?}");
+        assert_eq!(in_time(ledger.ask(&Entry::Close)).await.unwrap(), 5);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn signals_follow_restarts_for_longer_than_the_retention() {
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(ledger).sagas(|it| it.retention(MINUTE))).await;
+    let (old, client) = (world.post.saga("l"), world.post.saga_client().unwrap());
+    old.start(&Ledger(0)).await.unwrap();
+    let mut id = "l".to_owned();
+    for _ in 0..2 {
+        in_time(old.ask(&Entry::Fail)).await.unwrap();
+        sleep(SECOND).await;
+        assert!(old.signal(&Entry::Add(100)).await.is_err());
+        id = client.restart(&id).await.unwrap();
+    }
+    sleep(10 * MINUTE).await;
+    old.signal(&Entry::Add(1)).await.unwrap();
+    world.post.commit(old.signal_on_commit(&Entry::Add(2)).await.unwrap()).await.unwrap();
+    assert_eq!(in_time(old.ask(&Entry::Close)).await.unwrap(), 3);
+    assert_eq!(in_time(world.post.saga::<Ledger>(id).result()).await.unwrap(), 3);
+    assert_eq!(code(old.result().await), "NO");
+    sleep(10 * MINUTE).await;
+    assert_eq!(world.store.count_items("finished_saga").await.unwrap(), 0);
+}

@@ -200,6 +200,15 @@ impl SagaInfo {
         self.inputs.split_at(first.unwrap_or(self.inputs.len()))
     }
 
+    /// Keeps each undo from being passed on, unless the signal that it undoes is passed on too.
+    fn hold_back_undos(&mut self) {
+        let passed = self.inputs.split_off(self.split_inputs().0.len());
+        let receipts: Vec<_> = passed.iter().filter_map(Input::receipt).collect();
+        let stays = |input: &Input| matches!(input, Input::Request { undoes: Some(signal), .. } if !receipts.contains(signal));
+        let (staying, passed): (Vec<_>, Vec<_>) = passed.into_iter().partition(stays);
+        self.inputs.extend(staying.into_iter().chain(passed));
+    }
+
     /// Adds a signal that has arrived after the end.
     pub(crate) fn keep_unread(&mut self, signal: Input) {
         self.inputs.insert(self.split_inputs().0.len(), signal);
@@ -256,7 +265,7 @@ impl SagaInfo {
 
     /// Keeps the commands, the status of the function, and the events that it has seen.
     pub(crate) fn begin_next_run(&mut self, input: Value) {
-        self.run_id = derived_id([self.run_id.as_bytes().as_slice()]);
+        self.run_id = next_run_id(self.run_id);
         (self.start_input, self.has_run_journal) = (Some(input), true);
         self.earlier_runs += 1;
         self.refusals.clear();
@@ -363,6 +372,7 @@ impl SagaInfo {
             self.ended_at = Some(now);
             self.result.clone_from(&progress.end);
             self.inputs.retain(|input| input.as_signal().is_some());
+            self.hold_back_undos();
             self.seen_events.clear();
             self.holds = Holds::default();
         } else {
@@ -397,4 +407,8 @@ impl SagaInfo {
     pub(crate) fn call_key(&self, step: StepId) -> String {
         format!("{}/{step}", self.run_id)
     }
+}
+
+pub(super) fn next_run_id(run: Uuid) -> Uuid {
+    derived_id([run.as_bytes().as_slice()])
 }

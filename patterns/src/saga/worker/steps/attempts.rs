@@ -16,7 +16,7 @@ use crate::{
     error::{ErrorClass, HandlerError, RpcError, codes},
     rpc::CallOptions,
     saga::{
-        engine::{AttemptWait, Done, Policy, Withdrawn, Work},
+        engine::{AttemptWait, Done, Policy, UndoSignal, Withdrawn, Work},
         format::{Call, Effect, LEVELS_IN_JOURNAL, is_answer, storable},
         function::StepClosure,
         worker::step_commits::{Commits, run_function},
@@ -140,7 +140,26 @@ impl Attempts {
             storable(result, LEVELS_IN_JOURNAL).map_err(|error| Failure { error, was_sent: true })
         };
         match work {
-            Work::Call(call) if call.addressee.is_some() => self.signal(call, false).await,
+            Work::Signal(call, step) => {
+                let sending =
+                    self.runner.sagas.send_step_signal(call, &self.policy.key, step.as_ref());
+                signalled(Box::pin(sending).await)
+            }
+            Work::UndoSignal(signal) => {
+                let UndoSignal { undo, step, first, is_open } = &**signal;
+                if *is_open && !self.withdraw(first).await? {
+                    return Ok(Value::Null);
+                }
+                signalled(
+                    Box::pin(self.runner.sagas.undo_step_signal(
+                        undo,
+                        &self.policy.key,
+                        first,
+                        step,
+                    ))
+                    .await,
+                )
+            }
             Work::Call(call) => self.call(call).await.and_then(|FiniteJson(reply)| kept(reply)),
             Work::Run(work) => self.run_closure(effect, work).await.and_then(kept),
             Work::LocalUndo(undo, withdrawn) => {
@@ -163,10 +182,7 @@ impl Attempts {
                 {
                     return Ok(Value::Null);
                 }
-                match undo.addressee {
-                    Some(_) => self.signal(undo, true).await,
-                    None => self.call(undo).await,
-                }
+                self.call(undo).await
             }
             Work::Done(value) => Ok(value.clone()),
             Work::Nothing => Ok(Value::Null),
@@ -203,21 +219,6 @@ impl Attempts {
             .map_err(Failure::from)
     }
 
-    async fn signal(&self, call: &Call, is_undo: bool) -> Result<Value, Failure> {
-        let sagas = &self.runner.sagas;
-        match Box::pin(sagas.send_step_signal(call, &self.policy.key)).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                if is_undo && sagas.is_addressee_undone(call).await? {
-                    return Ok(Value::Null);
-                }
-                let error =
-                    HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
-                Err(Failure { error, was_sent: true })
-            }
-            sent => Ok(sent.map(|()| Value::Null)?),
-        }
-    }
-
     /// Returns whether the call may have been handled.
     async fn withdraw(
         &self,
@@ -244,6 +245,16 @@ impl Attempts {
             Ok(was_handled) => Ok(was_handled || *was_refused || may_be_forgotten),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+fn signalled(sent: Result<(), Error>) -> Result<Value, Failure> {
+    match sent {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let error = HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
+            Err(Failure { error, was_sent: true })
+        }
+        sent => Ok(sent.map(|()| Value::Null)?),
     }
 }
 
