@@ -97,7 +97,9 @@ async fn restart(world: &World, operator: &Operator<'_>, outcomes: &Outcomes) ->
     let sagas = operator.post.saga_client().expect("a store");
     let mut ids = BTreeMap::new();
     let mut senders = Vec::new();
-    for case in world.plan.cases.iter().filter(|case| outcomes.contains_key(&case.id)) {
+    // A restart repeats only the last run, and the ledger could not tell it from that run.
+    let has_one_run = |id: &String| outcomes.get(id).is_some_and(|saga| saga.earlier_runs == 0);
+    for case in world.plan.cases.iter().filter(|case| has_one_run(&case.id)) {
         if let Ok(id) = sagas.restart(&case.id).await {
             ids.insert(function::restart_of(&case.id), id);
             senders.push(Box::pin(clients::drive_restart(world, case, operator.post)));
