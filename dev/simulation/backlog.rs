@@ -30,11 +30,15 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const TASK: &str = "postrider.task";
 
 #[derive(Debug, Default)]
-struct Rows(AtomicUsize);
+struct Rows {
+    read: AtomicUsize,
+    written: AtomicUsize,
+}
 
 impl Hooks for Rows {
     async fn after(&self, call: Call<'_>, rows: usize) -> postrider::Result<()> {
-        self.0.fetch_add(rows + call.changes.map_or(0, |it| it.items.len()), Relaxed);
+        self.read.fetch_add(rows, Relaxed);
+        self.written.fetch_add(call.changes.map_or(0, |it| it.items.len()), Relaxed);
         Ok(())
     }
 }
@@ -109,9 +113,16 @@ impl Shop {
     }
 
     async fn rows_of(&self, work: impl Future<Output = ()>) -> usize {
-        self.rows.0.store(0, Relaxed);
+        let (read, written) = self.read_and_written(work).await;
+        read + written
+    }
+
+    async fn read_and_written(&self, work: impl Future<Output = ()>) -> (usize, usize) {
+        let Rows { read, written } = &**self.rows;
+        read.store(0, Relaxed);
+        written.store(0, Relaxed);
         work.await;
-        self.rows.0.load(Relaxed)
+        (read.load(Relaxed), written.load(Relaxed))
     }
 
     /// Returns the IDs on all pages.
@@ -220,23 +231,24 @@ async fn wait(saga: Saga, step: Wait) -> Result<(), HandlerError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_service_costs_the_same_whatever_its_sagas_wait_for() {
+async fn an_idle_service_writes_the_same_whatever_its_sagas_wait_for() {
     let idle_rows = async |step: &Wait, sagas: usize| {
         let shop = Shop::new();
         let service = shop.post.service("shop").saga_fn(wait).saga_event::<News>(MINUTE);
-        let service = service.sagas(|it| it.retention(30 * MINUTE)).start().await.unwrap();
+        let service = service.sagas(|it| it.retention(10 * MINUTE)).start().await.unwrap();
         for number in 0..sagas {
             shop.post.saga(number.to_string()).start(step).await.unwrap();
         }
-        sleep(35 * MINUTE).await;
-        let rows = shop.rows_of(sleep(10 * MINUTE)).await;
+        sleep(13 * MINUTE).await;
+        let rows = shop.read_and_written(sleep(5 * MINUTE)).await;
         service.stop().await;
         rows
     };
     let steps = [Wait::Sleep, Wait::Signal, Wait::Event, Wait::Task, Wait::Child, Wait::AfterChild];
     for (index, step) in steps.iter().enumerate() {
-        let (few, many) = (idle_rows(step, 100).await, idle_rows(step, 300).await);
-        assert!(many <= few + few / 20, "step {index}: {few} and {many} rows");
+        // The counts read up to 1,000 sagas, so only the writes can be compared with so few.
+        let ((_, none), (_, many)) = (idle_rows(step, 0).await, idle_rows(step, 100).await);
+        assert!(many <= none + none / 20, "step {index}: {none} and {many} rows");
     }
 }
 

@@ -217,7 +217,11 @@ impl Interpreter {
     }
 
     fn account(&self) -> String {
-        format!("account of {}", self.root)
+        match self.world.plan.account_life {
+            // So another saga starts it again between a signal and its undo.
+            Some(_) => "account of all".to_owned(),
+            None => format!("account of {}", self.root),
+        }
     }
 
     fn starting<'a, T>(&self, signal: Step<'a, T>) -> Step<'a, T> {
