@@ -197,6 +197,9 @@ async fn run(
 
 fn describe(title: &str, report: &RepairReport) -> String {
     let mut text = format!("{title}. {} changed.", count(report.done));
+    if report.children > 0 {
+        text += &format!(" Children changed: {}.", count(report.children));
+    }
     if report.left > 0 {
         text += &format!(" Stopped with {} left.", count(report.left));
     }

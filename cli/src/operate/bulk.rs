@@ -151,6 +151,9 @@ fn describe(report: &RepairReport, total: usize) -> Result<String> {
         ))?;
     }
     let mut text = format!("{} of {total} changed", report.done);
+    if report.children > 0 {
+        text += &format!(", with {} children", report.children);
+    }
     if !report.skipped.is_empty() {
         text += &format!(", {} skipped", report.skipped.len());
     }

@@ -119,11 +119,13 @@ async fn held_sagas_are_paused_answered_restarted_and_deleted() {
     assert_eq!(world.run(answer), "1 of 1 changed\n");
     world.reaches("a", SagaStatus::Completed).await;
     assert_eq!(world.run("sagas resume --all --yes"), "1 of 1 changed\n");
+    world.run("sagas signal b approve");
     world.run("sagas cancel b --reason hopeless");
     world.reaches("b", SagaStatus::Compensated).await;
 
     assert_eq!(output(&world.words("sagas restart --all --yes")).status.code(), Some(1));
     let restarted = world.run("sagas restart b");
+    assert!(output(&world.words("sagas restart b")).stderr.ends_with(b"not sent again: approve\n"));
     assert_eq!(world.run("sagas restart b"), restarted);
     let shown = world.run("sagas show b");
     assert!(shown.contains("b/restart-") && shown.contains("sagas pause b"), "{shown}");
@@ -147,15 +149,17 @@ async fn a_pause_counts_what_goes_on_or_includes_the_children() {
     eventually_async(async || world.run("tasks list"), |it| it.contains("queued")).await;
 
     let tasks = "tasks that go on: 1; only a pause of their workers stops them\n";
-    let children = "children that go on: 2; add --with-children to pause them too\n";
+    let children =
+        "children that go on: 2; repeat the command with --with-children to pause them\n";
     assert_eq!(world.run("sagas pause a"), format!("paused a\n{children}{tasks}"));
     assert!(!world.run("sagas show a").contains("CHILD"));
     let all = world.run("sagas pause --id a --first 1 --with-children --yes");
-    assert_eq!(all, format!("1 of 1 changed\n{tasks}"));
+    assert_eq!(all, format!("1 of 1 changed, with 2 children\n{tasks}"));
     let shown: Value = serde_json::from_str(&world.run("sagas show a --json")).unwrap();
     assert_eq!(shown["troubled_children"][1]["id"], "a--");
     assert!(world.run("sagas show a").contains("CHILD"));
 
+    assert!(world.run("sagas resume a").contains("children that stay paused: 2"));
     let _worker = world.serve().await;
     assert!(world.run("sagas resume a --with-children").ends_with("children changed: 2\n"));
     assert_eq!(world.post.saga::<Nest>("a").result().await.unwrap(), 2);

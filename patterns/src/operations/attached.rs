@@ -1,99 +1,115 @@
 //! Counts and repairs what sagas have started: their children, the children of those, and their tasks.
 
-use std::ops::Add;
+use std::{collections::HashSet, future::ready};
 
-use postrider_core::{ErrorKind, Result};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use postrider_core::Result;
 
-use super::SagaRepair;
-use crate::saga::SagaClient;
+use super::{
+    RepairOptions, RepairReport, SagaRepair,
+    selection::{self, CONCURRENCY, Step},
+};
+use crate::saga::{Descendant, Roots, SagaClient};
 
-/// The work that sagas have started, and that goes on while they are paused.
+/// A child can start another one until it is repaired. Only one that refuses the repair can do so for ever.
+const MAX_SEARCHES: usize = 20;
+
+/// The unfinished work that sagas have started. A pause or a resumption of the sagas does not change it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Attached {
-    /// The unfinished children and their descendants, including detached ones, unless they are paused.
+    /// The descendants that are not paused, including detached ones and those of earlier runs.
     pub children: u64,
-    /// The unfinished tasks of the sagas and of those descendants. Only a pause of their workers stops them.
+    /// The descendants that are paused.
+    pub paused_children: u64,
+    /// The tasks of the current runs of the sagas and their descendants. Only a pause of their workers stops them.
     pub tasks: u64,
 }
 
-impl Add for Attached {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self { children: self.children + other.children, tasks: self.tasks + other.tasks }
-    }
-}
-
-/// Selects the children that the caller handles itself, with their descendants.
-pub(super) type Except<'a> = &'a (dyn Fn(&str) -> bool + Sync);
-
 impl SagaClient {
-    /// Counts the children and tasks that the current run of a saga has started, and that go on. Cancellation safe.
+    /// Counts the unfinished children and tasks of a saga. If it has children, this reads the state of each unfinished saga.
+    /// Cancellation safe.
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn attached(&self, saga_id: &str) -> Result<Attached> {
-        self.attached_except(saga_id, &|_| false).await
+        let descendants = match self.may_have_children(saga_id).await? {
+            true => self.descendants(&|id| id == saga_id).await?,
+            false => Vec::new(),
+        };
+        self.count_attached(vec![saga_id], &descendants).await
     }
 
-    pub(super) async fn attached_except(
+    pub(super) async fn count_attached<'a>(
         &self,
-        saga_id: &str,
-        except: Except<'_>,
+        mut ids: Vec<&'a str>,
+        descendants: &'a [Descendant],
     ) -> Result<Attached> {
-        let mut attached = Attached::default();
-        let mut sagas: Vec<_> = self.status(saga_id).await?.into_iter().collect();
-        while let Some(saga) = sagas.pop() {
-            let mut children = self.unfinished_children(&saga, usize::MAX).await?;
-            children.retain(|child| !except(&child.id));
-            attached.children += children.iter().filter(|child| !child.is_paused()).count() as u64;
-            attached.tasks += self.count_unfinished_tasks(&saga).await?;
-            sagas.extend(children);
-        }
-        Ok(attached)
+        ids.extend(descendants.iter().map(|child| &*child.id));
+        let count = |index: usize| self.count_unfinished_tasks(ids[index]);
+        let counts = stream::iter(0..ids.len()).map(count).buffer_unordered(CONCURRENCY);
+        let tasks = counts.try_fold(0, |sum, count| ready(Ok(sum + count))).await?;
+        let paused_children = descendants.iter().filter(|child| child.is_paused).count() as u64;
+        Ok(Attached {
+            children: descendants.len() as u64 - paused_children,
+            paused_children,
+            tasks,
+        })
     }
 
-    /// Pauses, resumes or cancels the unfinished children of a saga and their descendants, including detached ones. Call it after
-    /// you have done the same to the saga. Returns how many it has changed. Other repairs change none. Not cancellation safe.
+    /// Pauses, resumes or cancels the unfinished descendants of a saga, including detached ones and those of earlier runs. Call it
+    /// after you have done the same to the saga. Returns how many it has changed. Other repairs change none. Not cancellation safe.
     ///
-    /// A child that refuses the repair stays as it is, such as one that has passed its pivot and so cannot be cancelled.
+    /// A child that refuses the repair stays as it is, such as one that has passed its pivot and so cannot be cancelled. So does
+    /// one whose finished parent was deleted. The search reads the state of each unfinished saga.
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn repair_children(&self, saga_id: &str, repair: &SagaRepair) -> Result<u64> {
-        self.repair_children_except(saga_id, repair, &|_| false).await
+        if !self.may_have_children(saga_id).await? {
+            return Ok(0);
+        }
+        let options = RepairOptions::default();
+        let report = self.repair_descendants(&|id| id == saga_id, repair, &options).await?;
+        report.failure.map_or(Ok(report.done), Err)
     }
 
-    pub(super) async fn repair_children_except(
+    /// The report omits the children that have refused.
+    pub(super) async fn repair_descendants(
         &self,
-        saga_id: &str,
+        is_root: Roots<'_>,
         repair: &SagaRepair,
-        except: Except<'_>,
-    ) -> Result<u64> {
-        let mut changed = 0;
-        let mut parents = vec![saga_id.to_owned()];
-        // A paused saga starts no child, so none is missed if each parent comes first.
-        while let Some(id) = parents.pop() {
-            let Some(parent) = self.status(&id).await? else { continue };
-            let children = self.unfinished_children(&parent, usize::MAX).await?;
-            for child in children.into_iter().filter(|child| !except(&child.id)) {
-                let repaired = match repair {
-                    SagaRepair::Pause => self.pause(&child.id).await,
-                    SagaRepair::Resume => self.resume(&child.id).await,
-                    SagaRepair::Cancel(reason) => self.cancel(&child.id, reason).await,
-                    _ => return Ok(0),
-                };
-                match repaired {
-                    Err(error)
-                        if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {}
-                    repaired => changed += repaired.map(|()| 1)?,
-                }
-                parents.push(child.id);
+        options: &RepairOptions,
+    ) -> Result<RepairReport> {
+        let needs_repair = |child: &Descendant| match repair {
+            SagaRepair::Pause => !child.is_paused,
+            SagaRepair::Resume => child.is_paused,
+            other => matches!(other, SagaRepair::Cancel(_)),
+        };
+        let mut total = RepairReport::default();
+        let mut tried = HashSet::new();
+        for _ in 0..MAX_SEARCHES {
+            let mut children = self.descendants(is_root).await?;
+            children.retain(|child| needs_repair(child) && tried.insert(child.id.clone()));
+            let ids: Vec<_> = children.iter().map(|child| &*child.id).collect();
+            let repair_one = |index: usize| self.repair_child(ids[index], repair);
+            let report = selection::apply(self.store(), &ids, options, repair_one).await?;
+            total = RepairReport { done: total.done + report.done, skipped: Vec::new(), ..report };
+            if ids.is_empty() || total.left > 0 || *repair == SagaRepair::Resume {
+                break;
             }
         }
-        Ok(changed)
+        Ok(total)
+    }
+
+    async fn repair_child(&self, id: &str, repair: &SagaRepair) -> Result<Step> {
+        match repair {
+            SagaRepair::Resume => self.resume(id).await?,
+            SagaRepair::Cancel(reason) => self.cancel(id, reason).await?,
+            _ => self.pause(id).await?,
+        }
+        Ok(Step::Done("stored, as for its parent".to_owned()))
     }
 }

@@ -1,10 +1,9 @@
 //! Repairs the sagas that a query selects.
 
-use std::future::ready;
+use std::{collections::HashSet, sync::Mutex};
 
 use chrono::{DateTime, Utc};
-use futures_util::{StreamExt, TryStreamExt, stream};
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, sync::lock};
 use serde_json::Value;
 
 use super::{
@@ -15,8 +14,6 @@ use crate::{
     error::ErrorClass,
     saga::{Effect, Progress, SagaClient, SagaInfo, SagaQuery, StepId, StepStatus},
 };
-
-const CONCURRENT_COUNTS: usize = 16;
 
 /// What to do with each saga of a [`SagaSelection`].
 #[derive(Debug, Clone, PartialEq)]
@@ -111,22 +108,16 @@ impl SagaSelection {
         self
     }
 
-    /// Counts the children and tasks of the sagas that go on. Children that are selected themselves do not count. This reads the
-    /// journal of each saga. Cancellation safe.
+    /// Counts the unfinished children and tasks of the sagas. Children that are selected themselves do not count. This reads the
+    /// state of each unfinished saga, and the journals of the selected ones and their descendants. Cancellation safe.
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn attached(&self) -> Result<Attached> {
-        let is_member = |id: &str| self.contains(id);
-        let count = |index: usize| self.client.attached_except(&self.members[index].id, &is_member);
-        let counts =
-            stream::iter(0..self.members.len()).map(count).buffer_unordered(CONCURRENT_COUNTS);
-        counts.try_fold(Attached::default(), |sum, count| ready(Ok(sum + count))).await
-    }
-
-    fn contains(&self, id: &str) -> bool {
-        self.members.binary_search_by(|member| member.id.as_str().cmp(id)).is_ok()
+        let members: HashSet<_> = self.ids().collect();
+        let descendants = self.client.descendants(&|id| members.contains(id)).await?;
+        self.client.count_attached(self.ids().collect(), &descendants).await
     }
 
     /// Keeps only the first `count` sagas.
@@ -157,8 +148,32 @@ impl SagaSelection {
             ));
         }
         let ids: Vec<_> = self.ids().collect();
-        selection::apply(self.client.store(), &ids, options, |index| self.repair_one(index, repair))
-            .await
+        let parents = Mutex::new(HashSet::new());
+        let repair_one = |index: usize| {
+            let (parents, id) = (&parents, ids[index]);
+            async move {
+                let step = self.repair_one(index, repair).await;
+                // The detached children of a saga that has just ended must pause too. One that refuses a cancellation needs its children.
+                if matches!(step, Ok(Step::Done(_))) || !matches!(repair, SagaRepair::Cancel(_)) {
+                    lock(parents).insert(id);
+                }
+                step
+            }
+        };
+        let mut report = selection::apply(self.client.store(), &ids, options, repair_one).await?;
+        if self.repairs_children && report.failure.is_none() {
+            let is_parent = |id: &str| lock(&parents).contains(id);
+            let options = options.without_progress();
+            match self.client.repair_descendants(&is_parent, repair, &options).await {
+                Ok(children) => {
+                    report.children = children.done;
+                    report.left += children.left;
+                    report.failure = children.failure;
+                }
+                Err(error) => report.failure = Some(error),
+            }
+        }
+        Ok(report)
     }
 
     async fn repair_one(&self, index: usize, repair: &SagaRepair) -> Result<Step> {
@@ -180,15 +195,7 @@ impl SagaSelection {
             SagaRepair::Restart => return self.restart(&info).await,
             SagaRepair::Delete => client.delete(id).await?,
         }
-        let children = match self.repairs_children {
-            true => client.repair_children_except(id, repair, &|id| self.contains(id)).await?,
-            false => 0,
-        };
-        Ok(Step::Done(if children > 0 {
-            format!("stored, also for {children} children")
-        } else {
-            "stored".to_owned()
-        }))
+        Ok(Step::Done("stored".to_owned()))
     }
 
     async fn restart(&self, info: &SagaInfo) -> Result<Step> {

@@ -60,6 +60,10 @@ impl RepairOptions {
         self.progress = Some(Arc::new(progress));
         self
     }
+
+    pub(super) fn without_progress(&self) -> Self {
+        Self { progress: None, ..self.clone() }
+    }
 }
 
 impl fmt::Debug for RepairOptions {
@@ -77,6 +81,8 @@ impl fmt::Debug for RepairOptions {
 pub struct RepairReport {
     /// The number of changed members.
     pub done: u64,
+    /// The number of descendants that were changed [with them](super::SagaSelection::with_children).
+    pub children: u64,
     /// The members that were left as they are, because the repair does not apply to them.
     pub skipped: Vec<Skipped>,
     /// The number of members that were not reached because of a stop or a failure. Those with a failure may be changed.

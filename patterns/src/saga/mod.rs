@@ -135,9 +135,12 @@ mod inbox;
 
 mod worker;
 
-pub(crate) use self::worker::SagaWatch;
 #[doc(hidden)]
 pub use self::{client::within_handler, worker::StepCommit};
+pub(crate) use self::{
+    client::{Descendant, Roots},
+    worker::SagaWatch,
+};
 pub use self::{
     client::{
         SagaClient, SagaCounts, SagaDetails, SagaFilter, SagaPage, SagaQuery, SagaRef, SagaTrouble,

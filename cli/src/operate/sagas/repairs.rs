@@ -1,10 +1,12 @@
 //! The commands that change one saga, or a selection.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind,
     operations::{Attached, ChangeRecord, SagaRepair, explain, shell_word},
-    saga::{SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
+    saga::{Action, Cause, Progress, SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
 };
 use serde_json::Value;
 
@@ -156,7 +158,7 @@ impl Repair {
             }
             Self::Restart(target) => (
                 target,
-                "restart",
+                "restart, without the signals that they have received",
                 SagaFilter::Status(SagaStatus::Compensated),
                 SagaRepair::Restart,
             ),
@@ -165,18 +167,12 @@ impl Repair {
             }
         };
         let Target { saga, conditions, bulk } = target;
-        let is_pause = repair == SagaRepair::Pause;
         if let Some(saga) = saga {
             let mut more = String::new();
             let change = async |id: &str| {
-                let text = apply(sagas, id, step, &repair).await?;
-                if with_children {
-                    let count = sagas.repair_children(id, &repair).await?;
-                    more += &format!("children changed: {count}\n");
-                }
-                if is_pause {
-                    more += &goes_on(sagas.attached(id).await?);
-                }
+                let applied = apply(sagas, id, step, &repair).await;
+                let (text, notes) = follow_up(sagas, id, &repair, with_children, applied).await?;
+                more = notes;
                 Ok(text)
             };
             return Ok(change_one(sagas, &saga, ids, change).await? + &more);
@@ -192,28 +188,95 @@ impl Repair {
         let apply = async |options: &_| selection.repair(&repair, options).await;
         let report = bulk.run(verb, selection.ids().collect(), record, apply).await;
         // A busy service nearly always has a saga that ends meanwhile, and the command then fails.
-        if is_pause && report.as_ref().err().is_none_or(|error| error.is::<Incomplete>()) {
-            let goes_on = goes_on(selection.attached().await?);
+        if leaves_children(&repair)
+            && report.as_ref().err().is_none_or(|error| error.is::<Incomplete>())
+        {
+            let left = describe_left(&repair, selection.attached().await?);
             return match report {
-                Ok(text) => Ok(text + &goes_on),
-                Err(error) => crate::print(&goes_on).and(Err(error)),
+                Ok(text) => Ok(text + &left),
+                Err(error) => crate::print(&left).and(Err(error)),
             };
         }
         report
     }
 }
 
-/// Says what a pause has not stopped.
-fn goes_on(Attached { children, tasks, .. }: Attached) -> String {
-    let mut text = String::new();
-    if children > 0 {
-        text +=
-            &format!("children that go on: {children}; add --with-children to pause them too\n");
+const fn leaves_children(repair: &SagaRepair) -> bool {
+    matches!(repair, SagaRepair::Pause | SagaRepair::Resume | SagaRepair::Cancel(_))
+}
+
+/// Repairs the children of one saga if asked to. Returns the output of the repair, and lines about what is attached to the saga.
+async fn follow_up(
+    sagas: &SagaClient,
+    id: &str,
+    repair: &SagaRepair,
+    with_children: bool,
+    applied: postrider::Result<Option<String>>,
+) -> postrider::Result<(Option<String>, String)> {
+    let text = match applied {
+        // An operator who has resumed it without its children repeats the command with the option.
+        Err(error)
+            if with_children
+                && *repair == SagaRepair::Resume
+                && error.kind() == ErrorKind::Invalid
+                && sagas.attached(id).await?.paused_children > 0 =>
+        {
+            Some(format!("{id} was not paused"))
+        }
+        applied => applied?,
+    };
+    let mut notes = String::new();
+    if with_children {
+        notes += &format!("children changed: {}\n", sagas.repair_children(id, repair).await?);
     }
-    if tasks > 0 {
-        text += &format!("tasks that go on: {tasks}; only a pause of their workers stops them\n");
+    if leaves_children(repair) {
+        notes += &describe_left(repair, sagas.attached(id).await?);
+    } else if *repair == SagaRepair::Restart {
+        // Scripts read the new ID from the standard output.
+        eprint!("{}", describe_signals(sagas, id).await?);
     }
-    text
+    Ok((text, notes))
+}
+
+/// Says what a pause has not stopped, or what another repair has left paused.
+fn describe_left(repair: &SagaRepair, attached: Attached) -> String {
+    let Attached { children, paused_children, tasks, .. } = attached;
+    let lines = match repair {
+        SagaRepair::Pause => vec![
+            (
+                children,
+                "children that go on",
+                "repeat the command with --with-children to pause them",
+            ),
+            (tasks, "tasks that go on", "only a pause of their workers stops them"),
+        ],
+        _ => vec![(
+            paused_children,
+            "children that stay paused",
+            "continue them with `postrider sagas resume`",
+        )],
+    };
+    let lines = lines.into_iter().filter(|(count, ..)| *count > 0);
+    lines.map(|(count, what, advice)| format!("{what}: {count}; {advice}\n")).collect()
+}
+
+/// Names the signals that a restart lacks, and may wait for.
+async fn describe_signals(sagas: &SagaClient, id: &str) -> postrider::Result<String> {
+    let Some(saga) = sagas.details(id).await? else { return Ok(String::new()) };
+    let steps = saga.journal.iter().collect::<Progress>().steps;
+    let read = saga.journal.iter().filter_map(|entry| match &entry.cause {
+        Cause::Replied(step, _) => match &steps[*step].request.action {
+            Action::Signal(name) => Some(&**name),
+            _ => None,
+        },
+        _ => None,
+    });
+    let names: BTreeSet<_> = read.chain(saga.info.unread_signals().map(|(name, _)| name)).collect();
+    let names = printable(&names.into_iter().collect::<Vec<_>>().join(", "));
+    Ok(match names.is_empty() {
+        true => names,
+        false => format!("the old saga has these signals, which are not sent again: {names}\n"),
+    })
 }
 
 /// Returns the output, unless an instance has to act.

@@ -28,11 +28,7 @@ impl SagaClient {
     }
 
     /// Returns the first `max` unfinished children of a saga, including detached ones.
-    pub(crate) async fn unfinished_children(
-        &self,
-        saga: &SagaInfo,
-        max: usize,
-    ) -> Result<Vec<SagaInfo>> {
+    async fn unfinished_children(&self, saga: &SagaInfo, max: usize) -> Result<Vec<SagaInfo>> {
         let mut children = Vec::new();
         for (step, action, id) in self.open_steps(saga).await? {
             if matches!(action, Action::Child(_))
@@ -46,7 +42,8 @@ impl SagaClient {
         Ok(children)
     }
 
-    pub(crate) async fn count_unfinished_tasks(&self, saga: &SagaInfo) -> Result<u64> {
+    pub(crate) async fn count_unfinished_tasks(&self, saga_id: &str) -> Result<u64> {
+        let Some(saga) = &self.status(saga_id).await? else { return Ok(0) };
         let tasks = Tasks::new(&self.store);
         let mut count = 0;
         for (_, action, id) in self.open_steps(saga).await? {

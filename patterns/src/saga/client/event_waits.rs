@@ -24,7 +24,7 @@ use crate::{
 /// The first event usually matches.
 const EVENT_PAGE: usize = 4;
 
-/// An event that has arrived after the start of a saga, and has expired before the saga began to wait.
+/// An event that has arrived after the start of a saga or its parent, and has expired before the saga began to wait.
 pub(crate) struct LateEvent {
     pub(crate) saga: SagaInfo,
     pub(crate) arrived: Arrived,
@@ -125,8 +125,8 @@ impl SagaClient {
         let saga = self.status(&wait.of.saga).await?;
         let is_judged = |saga: &SagaInfo| saga.run_id() == wait.of.run_id && saga.remembers(topic);
         let Some(saga) = saga.filter(is_judged) else { return Ok(None) };
-        let before_start = saga.started_at.timestamp_micros() - 1;
-        let after = wait.after.max(saga.last_event(topic)).max(before_start);
+        let begin = Box::pin(self.events_begin_after(&saga, topic)).await?;
+        let after = wait.after.max(saga.last_event(topic)).max(begin);
         let Some((position, arrived)) = self.expired_after(wait, after).await? else {
             return Ok(None);
         };

@@ -2,10 +2,12 @@
 
 mod attendance;
 mod children;
+mod descendants;
 mod ended;
 mod event_offers;
 mod event_waits;
 mod failed_steps;
+mod inherited_events;
 mod local;
 mod open_saga;
 mod outcomes;
@@ -33,6 +35,7 @@ use serde_json::Value;
 
 pub(crate) use self::{
     attendance::{Attendance, PROGRAM},
+    descendants::{Descendant, Roots},
     event_waits::LateEvent,
     local::LocalInstance,
     open_saga::OpenSaga,

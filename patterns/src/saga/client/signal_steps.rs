@@ -1,5 +1,7 @@
 //! Sends the signal of a step to another saga, and withdraws or undoes it. The key of the step is that of the signal.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use postrider_core::{Error, ErrorKind, Result};
 use uuid::Uuid;
 
@@ -19,6 +21,9 @@ use crate::{
     },
     store::{Changes, Expected, kinds::SAGA_RECEIPT},
 };
+
+/// The usual time from the start of a step until its signal has started a saga, with a difference of clocks.
+const SENDING_TIME: Duration = Duration::from_secs(10);
 
 impl SagaClient {
     fn step_message(&self, call: &Call, key: &str, step: StepSignal) -> Result<SignalMessage> {
@@ -85,7 +90,7 @@ impl SagaClient {
             Some(SagaStatus::Compensated) => Ok(()),
             Some(_) => Err(not_found(
                 &recipient.id,
-                "the saga has ended, and has used the first signal for good",
+                "the saga has ended. Unless it has left the first signal unread, take that back by hand",
             )),
             None => Err(not_found(
                 &recipient.id,
@@ -115,7 +120,17 @@ impl SagaClient {
             Some(saga) => saga,
             None => self.status(id).await?.ok_or_else(|| not_found(id, NO_SAGA))?,
         };
-        Ok((Recipient::new(id, &saga), message.receipt(&saga)))
+        let receipt = message.receipt(&saga);
+        // One that has started much later has the signal only if it has its own receipt.
+        if saga.started_at > signal.started_at + SENDING_TIME
+            && (message.starts_again || !self.is_repeat(receipt, &BTreeSet::new()).await?)
+        {
+            return Err(not_found(
+                id,
+                "another saga may have had this ID when it got the first signal",
+            ));
+        }
+        Ok((Recipient::new(id, &saga), receipt))
     }
 
     /// Returns whether the signal was stored. Otherwise its receipt makes the saga ignore it, if it still arrives.
@@ -137,7 +152,9 @@ impl SagaClient {
                 match &next {
                     Some(restart) => message = message.for_restart(&restart.id),
                     None => {
-                        self.store.commit(Changes::new().item(put.expect(Expected::Absent))).await?
+                        self.store
+                            .commit(Changes::new().item(put.expect(Expected::Absent)))
+                            .await?;
                     }
                 }
             }

@@ -287,7 +287,11 @@ impl SagaClient {
         Ok(Some(SagaInfo::from_item(&item).map(|info| Target::Finished(item.clone(), info))?))
     }
 
-    async fn is_repeat(&self, receipt: Option<Uuid>, new: &BTreeSet<Uuid>) -> Result<bool> {
+    pub(super) async fn is_repeat(
+        &self,
+        receipt: Option<Uuid>,
+        new: &BTreeSet<Uuid>,
+    ) -> Result<bool> {
         let Some(id) = receipt else { return Ok(false) };
         Ok(new.contains(&id) || self.store.item(SAGA_RECEIPT, &id.to_string()).await?.is_some())
     }

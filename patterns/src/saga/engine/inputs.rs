@@ -3,6 +3,7 @@
 use std::mem;
 
 use chrono::{DateTime, Utc};
+use uuid::Uuid;
 
 use super::{
     Engine,
@@ -12,8 +13,17 @@ use super::{
 };
 use crate::{
     error::{ErrorClass, HandlerError},
-    saga::format::{Cause, Input, JournalEntry, Receipt, SagaInfo},
+    saga::format::{
+        Action, Cause, End, Input, JournalEntry, LEVELS_IN_STATE, Receipt, SagaInfo, StepId,
+        storable,
+    },
 };
+
+/// The successful results in turns that were not stored.
+pub(crate) struct UnstoredResults {
+    run_id: Uuid,
+    results: Vec<(StepId, End)>,
+}
 
 impl Engine {
     pub(crate) fn take_over(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) {
@@ -62,6 +72,30 @@ impl Engine {
             self.receive(input, now);
         }
         true
+    }
+
+    /// Returns what a copy that is dropped knows about its calls and local steps.
+    pub(crate) fn unstored_results(&self) -> UnstoredResults {
+        let result = |entry: &JournalEntry| {
+            let Cause::Replied(step, Ok(value)) = &entry.cause else { return None };
+            let value = storable(value.clone(), LEVELS_IN_STATE).ok()?;
+            matches!(self.step(*step).request.action, Action::Call(_) | Action::Run(_))
+                .then(|| (*step, End::settled(Ok(value), entry.at)))
+        };
+        let results = self.pending.entries.iter().filter_map(result).collect();
+        UnstoredResults { run_id: self.info.run_id(), results }
+    }
+
+    /// Keeps the results whose turns a pause has overtaken, so that their steps are not repeated after it.
+    pub(super) fn recover(&mut self, unstored: UnstoredResults, now: DateTime<Utc>) {
+        if !self.info.is_paused() || self.info.run_id() != unstored.run_id {
+            return;
+        }
+        for (step, end) in unstored.results {
+            if self.progress().is_running(step) && self.info.result_of(step).is_none() {
+                self.receive(Input::Ended(step, Box::new(end)), now);
+            }
+        }
     }
 
     /// Whether turns that are not stored yet have ignored an input that came before them.

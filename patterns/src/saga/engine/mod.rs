@@ -48,6 +48,7 @@ pub(crate) use self::{
     custody::Room,
     effects::{AttemptWait, AttemptWaits, Done},
     failures::Failures,
+    inputs::UnstoredResults,
     judge::{Command, Ruling, can_be_undone, judge},
     next::{MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings},
     other_waits::has_timer,
@@ -102,6 +103,8 @@ pub(crate) enum Trigger<'a> {
     StateRead(Box<SagaInfo>, u64),
     /// Its only child offers an end that is not stored yet. [`Engine::carries_child`] tells whether the saga has taken it.
     ChildEnded(&'a StepAddress, End),
+    /// It was loaded again, after a copy with these results was dropped.
+    Reloaded(UnstoredResults),
     Stored,
     NotStored(&'a Error),
     CaughtUp(CaughtUp),
@@ -126,6 +129,7 @@ impl Engine {
             Trigger::AttemptFailed(effect, error) => self.failures.add(effect, &error, now),
             Trigger::StateRead(info, version) => self.take_over(*info, version, now),
             Trigger::ChildEnded(to, end) => self.take_end(to, end, now),
+            Trigger::Reloaded(results) => self.recover(results, now),
             Trigger::Stored => self.end_commit(),
             Trigger::NotStored(error) => self.fail_commit(error, now),
             Trigger::CaughtUp(caught_up) => {

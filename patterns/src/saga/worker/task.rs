@@ -46,6 +46,7 @@ pub(super) async fn run(
 ) {
     let (mut saga, family) = saga.unzip();
     let mut family = family.unwrap_or_default();
+    let mut unstored = None;
     loop {
         let loaded = match saga.take() {
             Some(saga) => Some(saga),
@@ -62,8 +63,12 @@ pub(super) async fn run(
                 effects: RunningEffects::default(),
                 sample: None,
             };
+            if let Some(results) = unstored.take() {
+                task.handle(Trigger::Reloaded(results));
+            }
             match task.run().instrument(span).await {
                 Need::Reload(closures) => {
+                    unstored = Some(task.saga.unstored_results());
                     task.family.leave_child();
                     Box::pin(task.effects.end(closures)).await;
                     continue;

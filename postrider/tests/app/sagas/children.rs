@@ -1,5 +1,5 @@
 use futures_util::future::try_join_all;
-use postrider::saga::SagaStatus;
+use postrider::{operations::SagaRepair, saga::SagaStatus};
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -210,4 +210,77 @@ async fn the_wait_of_a_new_run_for_a_child_past_its_pivot_is_reported() {
     assert!(trouble(&world).await.contains("has passed its pivot"));
     sleep(10 * MINUTE).await;
     assert_eq!(trouble(&world).await, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repair_finds_the_children_of_earlier_runs_and_of_finished_children() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("tree")]
+    enum Tree {
+        FirstRun,
+        SecondRun,
+        Child,
+    }
+
+    async fn tree(saga: Saga, stage: Tree) -> Result<(), HandlerError> {
+        let slow = Part { seconds: 1_000, ..quick("slow") };
+        match stage {
+            Tree::FirstRun => {
+                saga.child(&slow).id(format!("chosen by {}", saga.id())).detached().await;
+                return saga.continue_as(&Tree::SecondRun).await;
+            }
+            Tree::SecondRun => {
+                saga.child(&Tree::Child).await?;
+                saga.sleep(DAY).await;
+            }
+            Tree::Child => drop(saga.child(&slow).detached().await),
+        }
+        Ok(())
+    }
+
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(tree).saga_fn(part)).await;
+    for id in ["a", "b"] {
+        world.post.saga(id).start(&Tree::FirstRun).await.unwrap();
+    }
+    sleep(5 * SECOND).await;
+    let client = world.post.saga_client().unwrap();
+    assert_eq!(client.repair_children("a", &SagaRepair::Pause).await.unwrap(), 2);
+    for (id, counts) in [("a", (0, 2)), ("b", (2, 0))] {
+        let attached = client.attached(id).await.unwrap();
+        assert_eq!((attached.children, attached.paused_children), counts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_keeps_the_result_of_a_step_before_the_end_or_a_child() {
+    for has_child in [false, true] {
+        let world = World::new();
+        let operator = world.post.clone();
+        let step = move |log: State<Log>, line: String| {
+            let operator = operator.clone();
+            async move {
+                operator.saga_client()?.pause("1").await?;
+                note(log, line).await
+            }
+        };
+        let whole = move |saga: Saga, _: Whole| {
+            let step = step.clone();
+            async move {
+                saga.step("own", step, "do own".to_owned()).await?;
+                if has_child {
+                    saga.child(&quick("a")).await?;
+                }
+                Ok::<_, HandlerError>(String::new())
+            }
+        };
+        let _service = world.start(|it| it.saga_fn(whole).saga_fn(part)).await;
+        let saga = world.post.saga("1");
+        saga.start(&Whole).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(world.log.lines(), ["do own"]);
+        world.post.saga_client().unwrap().resume("1").await.unwrap();
+        in_time(saga.result()).await.unwrap();
+        assert_eq!(world.log.lines().len(), 1 + usize::from(has_child));
+    }
 }

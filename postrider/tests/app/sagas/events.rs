@@ -151,6 +151,23 @@ async fn count_later(saga: Saga, Dawdle(pause): Dawdle) -> Result<Vec<u32>, Hand
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_child_gets_an_expired_event_of_its_parent_unless_a_sibling_has_had_it() {
+    let world = World::new();
+    let parent = async |saga: Saga, Dawdle(pause): Dawdle| {
+        saga.sleep(pause).await;
+        let first = saga.child(&Follow(0)).await?;
+        let second = saga.child(&Follow(0)).await?;
+        Ok::<_, HandlerError>([first, vec![0], second].concat())
+    };
+    let _service =
+        world.start(|it| it.saga_fn(parent).saga_fn(count).saga_event::<Moved>(SECOND)).await;
+    let saga = world.post.saga("a");
+    saga.start(&Dawdle(2 * MINUTE)).await.unwrap();
+    world.post.publish(&Moved(1, 7)).await.unwrap();
+    assert_eq!(in_time(saga.result()).await.unwrap(), [7, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_deadline_passes_in_place_of_a_deleted_event() {
     for is_answered in [false, true] {
         let world = World::new();

@@ -1,0 +1,107 @@
+//! Finds all unfinished descendants of sagas.
+//!
+//! Only a child names its parent: the journals of earlier runs are gone. So this reads the state of each unfinished saga.
+
+use std::collections::HashMap;
+
+use chrono::{DateTime, Utc};
+use postrider_core::Result;
+use uuid::Uuid;
+
+use super::SagaClient;
+use crate::{
+    saga::format::{Action, PAGE, SagaInfo, StepAddress, UNFINISHED},
+    store::{ItemQuery, Scan},
+};
+
+/// Selects sagas by their IDs.
+pub(crate) type Roots<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+
+pub(crate) struct Descendant {
+    pub(crate) id: String,
+    pub(crate) is_paused: bool,
+}
+
+#[derive(Clone)]
+struct Node {
+    parent: Option<Box<StepAddress>>,
+    run_id: Uuid,
+    started_at: DateTime<Utc>,
+    has_earlier_runs: bool,
+}
+
+/// The sagas that were read, by their IDs. `None` for one that does not exist.
+type Nodes = HashMap<String, Option<Node>>;
+
+impl Node {
+    fn new(saga: SagaInfo) -> Self {
+        Self {
+            run_id: saga.run_id(),
+            started_at: saga.started_at,
+            has_earlier_runs: saga.earlier_runs > 0,
+            parent: saga.parent,
+        }
+    }
+
+    /// Otherwise the child is left from another saga that has had this ID.
+    fn has_started(&self, child: &Self, step: &StepAddress) -> bool {
+        self.run_id == step.run_id || (self.has_earlier_runs && self.started_at <= child.started_at)
+    }
+}
+
+impl SagaClient {
+    /// If not, the search can be saved.
+    pub(crate) async fn may_have_children(&self, saga_id: &str) -> Result<bool> {
+        let Some(saga) = self.status(saga_id).await? else { return Ok(false) };
+        let steps = self.progress_of(&saga).await?.steps;
+        let has_child = steps.iter().any(|step| matches!(step.request.action, Action::Child(_)));
+        Ok(has_child || saga.earlier_runs > 0)
+    }
+
+    /// Returns the unfinished descendants that are no roots themselves, each parent before its children.
+    pub(crate) async fn descendants(&self, is_root: Roots<'_>) -> Result<Vec<Descendant>> {
+        let mut nodes = Nodes::new();
+        let mut children = Vec::new();
+        let mut pages = Scan::new(ItemQuery::new(UNFINISHED, PAGE), PAGE);
+        while let Some(page) = pages.next(&*self.store).await? {
+            for item in page {
+                let saga = SagaInfo::describe(&item, false);
+                if saga.parent.is_some() && !is_root(&item.key) {
+                    children.push(Descendant { id: item.key.clone(), is_paused: saga.is_paused() });
+                }
+                nodes.insert(item.key, Some(Node::new(saga)));
+            }
+        }
+        let mut found = Vec::new();
+        for child in children {
+            let depth = self.depth_below(&child.id, is_root, &mut nodes).await?;
+            found.extend(depth.map(|depth| (depth, child)));
+        }
+        found.sort_by_key(|(depth, _)| *depth);
+        Ok(found.into_iter().map(|(_, child)| child).collect())
+    }
+
+    /// Returns the number of generations between a saga and the nearest root above it.
+    async fn depth_below(
+        &self,
+        id: &str,
+        is_root: Roots<'_>,
+        nodes: &mut Nodes,
+    ) -> Result<Option<usize>> {
+        let mut next = nodes[id].clone();
+        let mut depth = 0;
+        // The limit ends a circle of reused IDs.
+        while let Some(child) = next.filter(|_| depth <= nodes.len()) {
+            let Some(step) = &child.parent else { break };
+            if !nodes.contains_key(&step.saga) {
+                nodes.insert(step.saga.clone(), self.status(&step.saga).await?.map(Node::new));
+            }
+            next = nodes[&step.saga].clone().filter(|parent| parent.has_started(&child, step));
+            depth += 1;
+            if next.is_some() && is_root(&step.saga) {
+                return Ok(Some(depth));
+            }
+        }
+        Ok(None)
+    }
+}
