@@ -5,7 +5,7 @@
 //! | question | module |
 //! |---|---|
 //! | in which order a saga does what, and what a pause stops | [`next`] |
-//! | whether it can still be undone, and which commands it accepts | [`judge`] |
+//! | whether it can still be undone, and which commands it accepts | [`mod@judge`] |
 //! | what its next commit holds | [`pending`] |
 //! | when it leaves the memory, and when it is stuck | [`custody`] |
 //! | which failures wait for a repair | [`holding`] |

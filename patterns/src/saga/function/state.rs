@@ -220,7 +220,7 @@ impl State {
         }
     }
 
-    /// Stops a new turn whose `value` has infinity or NaN; see [`encoded`](super::encoded).
+    /// Stops a new turn whose `value` has infinity or NaN; see `encoded`.
     pub(super) fn refuse_lossy(&mut self, value: String) {
         if !self.is_replay {
             self.turn.stuck.get_or_insert(StuckReason::NotFinite { value });

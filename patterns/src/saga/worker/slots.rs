@@ -173,7 +173,7 @@ impl Drop for Slot {
 
 const SAMPLES_PER_FUNCTION: usize = 4;
 
-/// Places in memory for a few sagas of each function whose waits are [hidden](crate::saga::engine::OtherWait::Hidden).
+/// Places in memory for a few sagas of each function whose waits are hidden (`OtherWait::Hidden`).
 ///
 /// A hidden wait for a channel shows only when it ends. The mistake is in the function, so a few of its sagas reveal it.
 #[derive(Debug)]

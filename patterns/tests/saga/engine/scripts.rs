@@ -82,7 +82,7 @@ impl Script {
         self.bench.notify(&mut self.saga).await;
     }
 
-    async fn cancel(&mut self) {
+    async fn cancel(&self) {
         self.bench.client.cancel(ID, "planned").await.unwrap();
     }
 }

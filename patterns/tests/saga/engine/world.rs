@@ -219,7 +219,7 @@ impl<'a> World<'a> {
         } else if info.needs_help() && (due.is_none() || self.random.chance(0.3)) {
             self.counts.add("retried");
             self.bench.client.retry(ID).await.unwrap();
-        } else if !(self.random.chance(0.7) && self.send_input().await) && !self.command().await {
+        } else if !(self.random.chance(0.7) && self.send_input().await || self.command().await) {
             sleep(due.and_then(|due| (due - self.bench.now()).to_std().ok()).unwrap_or_default())
                 .await;
         }
