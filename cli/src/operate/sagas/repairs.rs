@@ -187,7 +187,7 @@ impl Repair {
         let verb = if with_children { &format!("{verb}, with their children") } else { verb };
         let apply = async |options: &_| selection.repair(&repair, options).await;
         let report = bulk.run(verb, selection.ids().collect(), record, apply).await;
-        // A busy service nearly always has a saga that ends meanwhile, and the command then fails.
+        // The counts also matter after a failure, because sagas often end during the command and are skipped.
         if leaves_children(&repair)
             && report.as_ref().err().is_none_or(|error| error.is::<Incomplete>())
         {
@@ -214,7 +214,7 @@ async fn follow_up(
     applied: postrider::Result<Option<String>>,
 ) -> postrider::Result<(Option<String>, String)> {
     let text = match applied {
-        // An operator who has resumed it without its children repeats the command with the option.
+        // The saga may have been resumed earlier, without its children.
         Err(error)
             if with_children
                 && *repair == SagaRepair::Resume

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
 use uuid::Uuid;
 
@@ -15,8 +16,8 @@ use crate::{
     saga::{
         engine::Withdrawn,
         format::{
-            Call, Receipt, Recipient, SagaStatus, SentSignal, SignalMessage, StepAddress,
-            StepSignal,
+            Call, Cause, JournalEntry, Receipt, Recipient, SagaInfo, SagaStatus, SentSignal,
+            SignalMessage, StepAddress, StepSignal, read_journal,
         },
     },
     store::{Changes, Expected, kinds::SAGA_RECEIPT},
@@ -113,24 +114,43 @@ impl SagaClient {
             let sent = SentSignal::read(store, &sent.receipt.to_string()).await?.unwrap_or(sent);
             return Ok((sent.recipient, Some(sent.receipt)));
         }
-        // An earlier release has sent it, so the first saga that has run since then has it.
-        let id = &message.saga;
-        let ended = self.ended_sagas(id, |saga| saga.ended_at >= Some(signal.started_at)).await?;
-        let saga = match ended.into_iter().min_by_key(|saga| saga.ended_at) {
-            Some(saga) => saga,
-            None => self.status(id).await?.ok_or_else(|| not_found(id, NO_SAGA))?,
-        };
-        let receipt = message.receipt(&saga);
+        self.search_recipient(&message, signal.started_at).await
+    }
+
+    /// An earlier release has left no record. So the first saga that has run since then has the signal, unless it has passed it on.
+    async fn search_recipient(
+        &self,
+        signal: &SignalMessage,
+        sent_at: DateTime<Utc>,
+    ) -> Result<(Recipient, Option<Uuid>)> {
+        let id = &signal.saga;
+        let mut sagas = self.ended_sagas(id, |saga| saga.ended_at >= Some(sent_at)).await?;
+        sagas.sort_by_key(|saga| saga.ended_at);
+        sagas.extend(self.status(id).await?);
+        let first = sagas.first().ok_or_else(|| not_found(id, NO_SAGA))?;
+        let receipt = signal.receipt(first);
         // One that has started much later has the signal only if it has its own receipt.
-        if saga.started_at > signal.started_at + SENDING_TIME
-            && (message.starts_again || !self.is_repeat(receipt, &BTreeSet::new()).await?)
+        if first.started_at <= sent_at + SENDING_TIME
+            || (!signal.starts_again && self.is_repeat(receipt, &BTreeSet::new()).await?)
         {
-            return Err(not_found(
-                id,
-                "another saga may have had this ID when it got the first signal",
-            ));
+            for saga in &sagas {
+                if self.may_have(saga, signal).await? {
+                    return Ok((Recipient::new(id, saga), receipt));
+                }
+            }
         }
-        Ok((Recipient::new(id, &saga), receipt))
+        Err(not_found(id, "another saga may have had this ID when it got the first signal"))
+    }
+
+    async fn may_have(&self, saga: &SagaInfo, signal: &SignalMessage) -> Result<bool> {
+        let is_unread =
+            saga.unread_signals().any(|unread| unread == (&*signal.name, &signal.value));
+        if is_unread || saga.earlier_runs > 0 {
+            return Ok(true);
+        }
+        let journal = read_journal(&*self.store, &saga.id, &saga.journal()).await?;
+        let is_read = |entry: &JournalEntry| matches!(&entry.cause, Cause::Replied(_, Ok(value)) if *value == signal.value);
+        Ok(journal.iter().any(is_read))
     }
 
     /// Returns whether the signal was stored. Otherwise its receipt makes the saga ignore it, if it still arrives.

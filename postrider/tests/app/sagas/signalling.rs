@@ -1,5 +1,6 @@
 //! Signals from one saga to another.
 
+use postrider::store::{ItemChange, ItemQuery};
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -103,18 +104,57 @@ async fn deposit(saga: Saga, _: Deposit) -> Result<(), HandlerError> {
 
 #[tokio::test(start_paused = true)]
 async fn an_undo_follows_a_new_run_but_reaches_no_later_saga() {
-    for (next, is_stuck) in [(Entry::Continue, false), (Entry::Close, true), (Entry::Fail, false)] {
+    for (case, has_record) in (0..3).flat_map(|case| [(case, true), (case, false)]) {
+        let (next, is_stuck) =
+            &[(Entry::Continue, false), (Entry::Close, true), (Entry::Fail, false)][case];
         let world = World::new();
         let _service = world.start(|it| it.saga_fn(ledger).saga_fn(deposit)).await;
         let (sender, ledger) = (world.post.saga("a"), world.post.saga::<Ledger>("l"));
         sender.start(&Deposit).await.unwrap();
         sleep(SECOND).await;
-        ledger.signal(&next).await.unwrap();
+        if !has_record {
+            forget_recipients(&world).await;
+        }
+        ledger.signal(next).await.unwrap();
         sleep(SECOND).await;
         world.post.saga("l").or_start_again(&Ledger(0)).signal(&Entry::Add(5)).await.unwrap();
         sender.cancel("no").await.unwrap();
         let ended = in_time(sender.result()).await;
-        assert_eq!(matches!(ended, Err(SagaError::Stuck(_))), is_stuck, "{ended:?}");
+        assert_eq!(matches!(ended, Err(SagaError::Stuck(_))), *is_stuck, "{ended:?}");
+        assert_eq!(in_time(ledger.ask(&Entry::Close)).await.unwrap(), 5);
+    }
+}
+
+/// As if 0.1.5 had sent the signals.
+async fn forget_recipients(world: &World) {
+    const KIND: &str = "postrider.sent_signal";
+    for item in world.store.items(&ItemQuery::new(KIND, 10)).await.unwrap() {
+        world.store.commit(Changes::new().item(ItemChange::delete(KIND, item.key))).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_follows_a_signal_that_was_passed_on_to_the_next_saga() {
+    for has_record in [true, false] {
+        let world = World::new();
+        let slow = async |saga: Saga, input: Ledger| {
+            if input.0 == 0 {
+                return ledger(saga, input).await;
+            }
+            saga.sleep(MINUTE).await;
+            Ok(input.0)
+        };
+        let _service = world.start(|it| it.saga_fn(slow).saga_fn(deposit)).await;
+        let (sender, ledger) = (world.post.saga("a"), world.post.saga("l"));
+        ledger.start(&Ledger(1)).await.unwrap();
+        sender.start(&Deposit).await.unwrap();
+        sleep(2 * MINUTE).await;
+        if !has_record {
+            forget_recipients(&world).await;
+        }
+        assert_eq!(in_time(ledger.ask(&Entry::Add(5))).await.unwrap(), 100);
+        sender.cancel("no").await.unwrap();
+        assert!(matches!(in_time(sender.result()).await, Err(SagaError::Failed(_))));
         assert_eq!(in_time(ledger.ask(&Entry::Close)).await.unwrap(), 5);
     }
 }
