@@ -13,6 +13,7 @@ use super::{
     record::{Outcome, Record},
     records::Records,
     run::outcome,
+    step_task,
 };
 use crate::{
     background::Backoff,
@@ -50,10 +51,20 @@ pub(in crate::work_queue) fn topology(naming: &Naming, queue: &str) -> Topology 
 
 #[derive(Debug)]
 enum Notice {
-    Dead { error: HandlerError, redrives: u64 },
-    Redriven { redrives: u64 },
+    /// `attempts` is known for a step of a saga whose handler has failed.
+    Dead {
+        error: HandlerError,
+        redrives: u64,
+        attempts: Option<u32>,
+    },
+    Redriven {
+        redrives: u64,
+    },
     Completed(Outcome),
-    Reported { attempt: u32, status: TaskStatus },
+    Reported {
+        attempt: u32,
+        status: TaskStatus,
+    },
 }
 
 /// Records a message of a status queue, and acknowledges it. Waits while the store fails.
@@ -89,8 +100,11 @@ impl Notice {
         let message = delivery.message();
         let redrives = marks::redrives(message);
         if let Some(id) = marks::stored_id(message) {
-            let error = cause(&DeadMessage::new(Arc::clone(delivery.envelope())));
-            return Some((id, Self::Dead { error, redrives }));
+            let dead = DeadMessage::new(Arc::clone(delivery.envelope()));
+            let attempts = dead
+                .attempts()
+                .filter(|_| step_task::is_step(id) && dead.reason() == DeadReason::Failed);
+            return Some((id, Self::Dead { error: cause(&dead), redrives, attempts }));
         }
         let notice = match message.message_type.as_deref()? {
             REDRIVE_NOTICE => Self::Redriven { redrives },
@@ -119,7 +133,18 @@ impl Notice {
     /// Notices can be late, repeated and out of order.
     fn apply(&self, record: &Record, now: DateTime<Utc>) -> Option<Record> {
         let (attempt, status) = match self {
-            Self::Dead { error, redrives } => return record.fail(error, *redrives, now),
+            // Its worker died before it acknowledged the task, which runs again. The saga must not undo it meanwhile.
+            Self::Dead { redrives, attempts: Some(attempts), .. }
+                if record.status == StoredStatus::Running
+                    && record.holder.is_some()
+                    && record.redrives == *redrives
+                    && record.attempt > *attempts =>
+            {
+                // Only the record keeps a redrive of that dead letter from running the task after its undo.
+                let retention_seconds = marks::MAX_RETENTION.as_secs();
+                return Some(Record { retention_seconds, ..record.clone() });
+            }
+            Self::Dead { error, redrives, .. } => return record.fail(error, *redrives, now),
             Self::Redriven { redrives } => return record.redrive(*redrives, now),
             // Even if it was cancelled, because the worker did not know that.
             Self::Completed(outcome) => {
@@ -178,4 +203,25 @@ fn cause(dead: &DeadMessage) -> HandlerError {
         }
     };
     HandlerError::new(class, why.to_owned()).with_code(code.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::{super::record::Holder, *};
+    use crate::store::Tenant;
+
+    #[test]
+    fn a_dead_letter_does_not_end_a_later_attempt() {
+        let now = DateTime::UNIX_EPOCH;
+        let holder = Holder { worker: Uuid::nil(), run: 1 };
+        let queued = Record::queued(&Message::new(""), &Tenant::default(), "jobs", now);
+        let error = HandlerError::invalid("no");
+        let dead = Notice::Dead { error, redrives: 0, attempts: Some(2) };
+        for (attempt, status) in [(2, StoredStatus::Failed), (3, StoredStatus::Running)] {
+            let running = queued.running(attempt, Some(holder), now);
+            assert_eq!(dead.apply(&running, now).unwrap().status, status);
+        }
+    }
 }
