@@ -77,7 +77,8 @@ pub(crate) async fn run(
     operator.read_ended_accounts().await;
 
     let started_at = world.started_at;
-    let holds_results = world.plan.deploy_at.is_some() && !world.plan.hold_time.is_zero();
+    let holds_results = world.plan.deploy_at.is_some()
+        && (!world.plan.hold_time.is_zero() || world.plan.broker_loss_at.is_some());
     let mut ledger = world.ledger();
     let judge =
         Judge { ledger: &ledger, outcomes: &outcomes, faults: &faults, started_at, holds_results };

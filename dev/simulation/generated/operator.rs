@@ -24,6 +24,9 @@ use super::{
     promises::NO_SILENT_WAIT,
 };
 
+/// The holds of a plan are shorter.
+const LONG_HOLD: Duration = Duration::from_secs(24 * 60 * 60);
+
 pub(super) struct Operator<'a> {
     pub(super) world: &'a World,
     pub(super) post: &'a Postrider,
@@ -51,6 +54,10 @@ impl Operator<'_> {
             } else if saga.problem.iter().any(|it| it.contains("after its pivot")) {
                 self.world.note_applied(NO_SILENT_WAIT);
                 self.help_after_pivot(&saga, &progress).await;
+            } else if saga.held_until() > Some(self.world.now() + LONG_HOLD)
+                && self.world.plan.broker_loss_at.is_some()
+            {
+                self.answer_undecodable(&saga, &progress).await;
             } else if saga.problem.iter().any(|it| it.contains(UNDO_REFUSED)) {
                 self.world.note_applied(NO_SILENT_WAIT);
                 self.world.ledger().are_undos_repaired = true;
@@ -91,6 +98,16 @@ impl Operator<'_> {
                 let _late = self.post.saga::<Root>(id).signal(&Ping::<3>(number)).await;
             }
             _ => {}
+        }
+    }
+
+    /// The hold of a lost task lasts for days, and goes on if its new result cannot be decoded.
+    async fn answer_undecodable(&self, saga: &SagaInfo, progress: &Progress) {
+        for (step, it) in progress.steps.iter().enumerate() {
+            let cause = format!("step {step} (task job) has failed: {}", codes::UNDECODABLE);
+            if saga.problem.iter().any(|problem| problem.contains(&cause)) {
+                self.answer(&saga.id, step, &it.request, &1).await;
+            }
         }
     }
 
