@@ -120,7 +120,10 @@ impl Operator<'_> {
         match request.action {
             Action::Child(_) => self.answer(&saga.id, step, request, &[0; 0]).await,
             _ if is_undecodable => self.answer(&saga.id, step, request, &1).await,
-            Action::Task(_) if self.world.plan.prefers_answers => {
+            // The broker may have lost a redriven task, which then has no dead letter.
+            Action::Task(_)
+                if self.world.plan.prefers_answers || self.world.plan.broker_loss_at.is_some() =>
+            {
                 self.answer(&saga.id, step, request, &1).await;
             }
             Action::Task(_) => self.redrive().await,
