@@ -30,10 +30,19 @@ impl Event for Job {
     const TYPE: &'static str = "job.done";
 }
 
+/// Those of a stopped worker expire after 3 seconds. On a busy machine, that is before the import reaches their bindings.
+fn without_control_queues(mut definitions: Value) -> Value {
+    for (list, field) in [("queues", "name"), ("bindings", "destination")] {
+        let is_lasting = |it: &Value| !it[field].as_str().unwrap().starts_with("labels.control.");
+        definitions[list].as_array_mut().unwrap().retain(is_lasting);
+    }
+    definitions
+}
+
 async fn finish(version: &str, host: &VirtualHost) {
     let path = format!("{}/fixtures/{version}.json", env!("CARGO_MANIFEST_DIR"));
     let fixture: Value = serde_json::from_slice(&fs::read(&path).expect(&path)).unwrap();
-    host.import(&fixture["definitions"]);
+    host.import(&without_control_queues(fixture["definitions"].clone()));
     fixture["messages"].as_array().unwrap().iter().for_each(|message| host.publish(message));
 
     let transport = host.connect().await;
