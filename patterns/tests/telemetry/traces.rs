@@ -295,5 +295,6 @@ async fn a_saga_continues_its_trace_and_baggage_on_another_instance(world: &Worl
     for span in [("request", "saga order"), ("saga order", "call rpc_bank")] {
         assert_eq!(spans.iter().filter(|it| **it == span).count(), 2, "{spans:?}");
     }
+    sleep(24 * HOUR).await;
     assert_eq!(store.count_items(KIND).await.unwrap(), 0);
 }
