@@ -102,7 +102,8 @@ pub(crate) fn judge(command: Command, info: Option<&SagaInfo>, progress: &Progre
             Some(info) if info.condition() == Condition::Normal => {
                 Ruling::Needless("the saga is not stuck")
             }
-            Some(info) if info.holds_only_tasks() => {
+            // A broken saga has another problem, such as a refused undo, which only a retry ends.
+            Some(info) if info.holds_only_tasks() && info.condition() != Condition::Broken => {
                 Ruling::Needless("the saga waits for a failed task; redrive that, or rerun it")
             }
             _ => Ruling::Accepted,
