@@ -306,6 +306,9 @@ impl DeadLetterWriter {
             reason.set(headers::FIRST_FAILED_AT, format_time(time));
         }
         reason.set(headers::DEAD_LETTERED_AT, format_time(now));
+        if envelope.message.headers.get(headers::STORED).is_some() {
+            reason.set(headers::WAS_DEAD, true);
+        }
 
         let mut message = envelope.message.republished(&reason, self.transport.capabilities());
         // Optional headers may remain from an earlier dead letter, or be forged.

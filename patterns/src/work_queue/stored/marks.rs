@@ -44,6 +44,10 @@ pub(super) fn redrives(message: &Message) -> u64 {
     number(message, headers::REDRIVES).unwrap_or(0)
 }
 
+pub(super) fn was_dead(message: &Message) -> bool {
+    message.headers.get(headers::WAS_DEAD).is_some()
+}
+
 pub(super) fn generation(message: &Message) -> u64 {
     number(message, headers::GENERATION).unwrap_or(0)
 }

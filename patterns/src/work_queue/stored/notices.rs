@@ -56,6 +56,7 @@ enum Notice {
         error: HandlerError,
         redrives: u64,
         attempts: Option<u32>,
+        is_marked: bool,
     },
     Redriven {
         redrives: u64,
@@ -104,7 +105,8 @@ impl Notice {
             let attempts = dead
                 .delivery_attempt()
                 .filter(|_| step_task::is_step(id) && dead.reason() == DeadReason::Failed);
-            return Some((id, Self::Dead { error: cause(&dead), redrives, attempts }));
+            let is_marked = marks::was_dead(message);
+            return Some((id, Self::Dead { error: cause(&dead), redrives, attempts, is_marked }));
         }
         let notice = match message.message_type.as_deref()? {
             REDRIVE_NOTICE => Self::Redriven { redrives },
@@ -144,7 +146,9 @@ impl Notice {
                 let retention_seconds = marks::MAX_RETENTION.as_secs();
                 return Some(Record { retention_seconds, ..record.clone() });
             }
-            Self::Dead { error, redrives, .. } => return record.fail(error, *redrives, now),
+            Self::Dead { error, redrives, is_marked, .. } => {
+                return Some(record.fail(error, *redrives, now)?.with_marked_letter(*is_marked));
+            }
             Self::Redriven { redrives } => return record.redrive(*redrives, now),
             // Even if it was cancelled, because the worker did not know that.
             Self::Completed(outcome) => {
@@ -218,7 +222,7 @@ mod tests {
         let holder = Holder { worker: Uuid::nil(), run: 1 };
         let queued = Record::queued(&Message::new(""), &Tenant::default(), "jobs", now);
         let error = HandlerError::invalid("no");
-        let dead = Notice::Dead { error, redrives: 0, attempts: Some(2) };
+        let dead = Notice::Dead { error, redrives: 0, attempts: Some(2), is_marked: true };
         for (attempt, status) in [(2, StoredStatus::Failed), (3, StoredStatus::Running)] {
             let running = queued.running(attempt, Some(holder), now);
             assert_eq!(dead.apply(&running, now).unwrap().status, status);

@@ -82,6 +82,9 @@ pub(super) struct Record {
     /// The [line](super::line) that waits for its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) line: Option<Uuid>,
+    /// Whether the dead letter of the failed task is [marked](marks::was_dead). Those of a broker or an earlier release are not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_letter_marked: bool,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -161,6 +164,7 @@ impl Record {
             failures: Vec::new(),
             checkpoint: None,
             line: None,
+            is_letter_marked: false,
         }
     }
 
@@ -211,6 +215,11 @@ impl Record {
             && self.error.as_ref().is_some_and(|error| error.code() == codes::MESSAGE_LOST)
     }
 
+    /// Whether the task has failed with a dead letter.
+    pub(super) fn is_dead(&self) -> bool {
+        self.status == StoredStatus::Failed && !self.is_lost()
+    }
+
     /// The message reaches its queue `delay` after the last change.
     pub(super) fn expected_after(self, delay: Duration) -> Self {
         let delay = TimeDelta::from_std(delay).ok();
@@ -227,6 +236,7 @@ impl Record {
             error: None,
             copy: None,
             edit: None,
+            is_letter_marked: false,
             checkpoint: self.checkpoint.clone().filter(|_| !status.is_final()),
             ..self.clone()
         }
@@ -343,8 +353,7 @@ impl Record {
         redrives: u64,
         now: DateTime<Utc>,
     ) -> Option<Self> {
-        let is_known = self.status == StoredStatus::Failed && redrives == self.redrives;
-        if (is_known && !self.is_lost()) || redrives < self.redrives {
+        if (self.is_dead() && redrives == self.redrives) || redrives < self.redrives {
             return None;
         }
         if self.status.is_final() || self.has_cancellation {
@@ -356,6 +365,10 @@ impl Record {
         let error = error.abridged(|text| shorten(text).to_owned());
         let failed = self.with_status(StoredStatus::Failed, now).with_failure(&error);
         Some(Self { error: Some(error), redrives, ..failed })
+    }
+
+    pub(super) fn with_marked_letter(self, is_marked: bool) -> Self {
+        Self { is_letter_marked: is_marked && self.is_dead(), ..self }
     }
 
     /// The message is gone without a trace.

@@ -239,6 +239,7 @@ impl Recorder {
             record
                 .fail(error, marks::redrives(message), now)
                 .filter(|_| !record.is_outdated(message))
+                .map(|failed| failed.with_marked_letter(true))
         };
         let update = || self.shared.records.update(id, fail);
         if let Err(error) = patiently(&mut wait.limited(), update).await {

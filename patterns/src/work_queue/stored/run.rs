@@ -350,6 +350,10 @@ impl DurableKey for Inner {
             let why = "the task was cancelled, or has been completed already";
             return Err(HandlerError::new(ErrorClass::Cancelled, why));
         };
+        if record.is_dead() && record.line.is_some() {
+            // Another delivery has failed meanwhile, so later commands may have run. The next start knows a redrive from a duplicate.
+            return Err(HandlerError::postpone(Duration::ZERO));
+        }
         Ok(Some(Box::new(move |reply| {
             let within =
                 |(body, _): (Body, _)| Output::within(codec, body.bytes, shared.max_result_bytes);

@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::Message;
 
 use super::{
-    StoredStatus,
+    StoredStatus, marks,
     record::{Holder, Record},
     step_task,
 };
@@ -86,8 +86,7 @@ impl Delivery<'_> {
         if self.failures_of_successor(record).is_some() {
             return (None, Start::Replace);
         }
-        let is_dead = record.status == StoredStatus::Failed && record.redrives == fresh.redrives;
-        if is_dead && self.is_redelivered && !record.is_lost() {
+        if record.is_dead() && self.is_repetition(record) {
             return (None, Start::End(self.ending(Some(record))));
         }
         let running = record.running(self.attempt, Some(self.holder), now);
@@ -97,6 +96,15 @@ impl Delivery<'_> {
             Some(Record { tenant, queue, redrives, excerpt, generation, checkpoint, ..running }),
             Start::Run,
         )
+    }
+
+    /// Whether this is the message of a dead task once more, and no redrive of it.
+    fn is_repetition(&self, dead: &Record) -> bool {
+        // Not all tools count their redrives. Without a mark in the dead letter, such a redrive looks like a duplicate, and runs
+        // unless that could break the order of a line.
+        let looks_new = self.fresh.redrives == 0 && !marks::was_dead(self.message);
+        (self.is_redelivered && dead.redrives == self.fresh.redrives)
+            || (looks_new && (dead.is_letter_marked || dead.line.is_some()))
     }
 
     /// For a record that is finished or missing.
@@ -142,7 +150,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::store::Tenant;
+    use crate::{message::headers, store::Tenant};
 
     const NOW: DateTime<Utc> = DateTime::UNIX_EPOCH;
     const OWN: Holder = Holder { worker: Uuid::nil(), run: 1 };
@@ -173,14 +181,23 @@ mod tests {
         let again = || Delivery { is_redelivered: true, ..first() };
         let error = HandlerError::invalid("no");
         let failed = queued.fail(&error, 0, NOW);
+        let marked = failed.clone().map(|it| it.with_marked_letter(true));
+        let lined = failed.clone().map(|it| Record { line: Some(Uuid::nil()), ..it });
+        let letter = Message::new("").with_header(headers::WAS_DEAD, true);
+        let dead = || End(DeadLetter(error.clone()));
         let stopping = |holder| queued.running(1, Some(holder), NOW).cancel(NOW);
         let cancelled = Some(StoredStatus::Cancelled);
         let table = [
             (first(), Some(queued.clone()), Some(Running), Run),
             (again(), Some(queued.running(1, Some(OTHER), NOW)), Some(Running), Run),
             (again(), queued.lose(NOW), Some(Running), Run),
-            (again(), failed.clone(), None, End(DeadLetter(error))),
-            (Delivery { fresh: &redriven, ..first() }, failed, Some(Running), Run),
+            (again(), failed.clone(), None, dead()),
+            (first(), failed, Some(Running), Run),
+            (first(), lined, None, dead()),
+            (first(), marked.clone(), None, dead()),
+            (first(), marked.clone().map(|it| Record { redrives: 1, ..it }), None, dead()),
+            (Delivery { message: &letter, ..first() }, marked.clone(), Some(Running), Run),
+            (Delivery { fresh: &redriven, ..first() }, marked, Some(Running), Run),
             (again(), Some(queued.done(&Ok(None), NOW)), None, End(Done)),
             (again(), queued.end(StoredStatus::Duplicate, NOW), None, End(Duplicate)),
             (first(), queued.cancel(NOW), cancelled, End(Cancelled)),

@@ -126,8 +126,17 @@ async fn failed_task_runs_again_only_after_a_redrive(world: &World) {
         (setup.get(&id).await.status, running.stats().dead_lettered),
         (StoredStatus::Failed, 1)
     );
-    // Earlier releases redrive the message as it was.
-    publish(&*setup.transport, address, envelope.message).await;
+    // An outbox repeats a message whose confirm it has missed.
+    publish(&*setup.transport, address.clone(), envelope.message).await;
+    sleep(SECOND).await;
+    assert_eq!(
+        (setup.get(&id).await.status, running.stats().dead_lettered),
+        (StoredStatus::Failed, 2)
+    );
+    // Earlier releases and other tools do not count their redrives.
+    let dead_letters = world.dead_letters(&setup.transport, running.queue());
+    let dead = wait_for_dead_letters(&dead_letters, 3).await.remove(0);
+    publish(&*setup.transport, address, dead.original()).await;
     assert_eq!(setup.wait_for(&id, StoredStatus::Done).await.result::<u32>().unwrap(), 8);
 }
 

@@ -2,6 +2,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use postrider::{
     CancelOutcome, ChangeOutcome,
+    core::{Address, Envelope, PublisherExt, PublisherOptions},
     dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
     error::codes,
 };
@@ -87,6 +88,32 @@ async fn a_retry_holds_its_line_and_any_end_frees_it() -> anyhow::Result<()> {
     assert_eq!(timeout(SECOND, post.result(&ids[4])).await??, 48);
     sleep(600 * SECOND).await;
     assert_no_lines(&post).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_delivery_records_nothing_after_its_line_has_moved_on() -> anyhow::Result<()> {
+    let post = connect();
+    let runs = Arc::new(AtomicU32::new(0));
+    let slow = move |post: Postrider, context: Context, command: Book| {
+        let run = runs.fetch_add(1, SeqCst);
+        async move {
+            if run == 0 {
+                let queue = Address::queue("book");
+                let publisher = post.transport().publisher(PublisherOptions::default()).await?;
+                publisher.publish(Envelope::new(queue, context.message().clone())).await?;
+            }
+            sleep(if run == 1 { 5 * SECOND } else { SECOND }).await;
+            post.entities::<Account>()?.update_in(&context, "7", |it| book(it, &command)).await
+        }
+    };
+    let _service = post.service("bank").kept_command(slow).start().await?;
+    let withdrawal = post.send_kept("7", &Book(-5)).await?;
+    post.send_kept("7", &Book(9)).await?;
+    sleep(60 * SECOND).await;
+    assert_eq!(amounts(&post, "7").await, [9]);
+    let task = post.status(&withdrawal).await?;
+    assert_eq!((task.status, task.error.unwrap().code()), (StoredStatus::Failed, "NO_MONEY"));
     Ok(())
 }
 
