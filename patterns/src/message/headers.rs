@@ -90,7 +90,7 @@ pub const STORED: &str = "postrider-stored";
 pub const RETENTION_SECONDS: &str = "postrider-retention-seconds";
 /// How often a stored task was redriven.
 pub const REDRIVES: &str = "postrider-redrives";
-/// True in a stored task that a consumer has dead-lettered. It stays in a redrive, which then differs from a duplicate.
+/// True in a stored task that a consumer has dead-lettered. A redrive has this header, and a duplicate lacks it.
 pub(crate) const WAS_DEAD: &str = "postrider-was-dead";
 /// In a stored task that was changed while it waited: a number that is higher in each later message of that task.
 pub const GENERATION: &str = "postrider-generation";

@@ -351,7 +351,7 @@ impl DurableKey for Inner {
             return Err(HandlerError::new(ErrorClass::Cancelled, why));
         };
         if record.is_dead() && record.line.is_some() {
-            // Another delivery has failed meanwhile, so later commands may have run. The next start knows a redrive from a duplicate.
+            // A duplicate was dead-lettered during this run, and the next command may have started. A commit would be out of order.
             return Err(HandlerError::postpone(Duration::ZERO));
         }
         Ok(Some(Box::new(move |reply| {

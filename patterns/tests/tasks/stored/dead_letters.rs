@@ -126,7 +126,7 @@ async fn failed_task_runs_again_only_after_a_redrive(world: &World) {
         (setup.get(&id).await.status, running.stats().dead_lettered),
         (StoredStatus::Failed, 1)
     );
-    // An outbox repeats a message whose confirm it has missed.
+    // Without a confirm, the outbox publishes the message again.
     publish(&*setup.transport, address.clone(), envelope.message).await;
     sleep(SECOND).await;
     assert_eq!(
