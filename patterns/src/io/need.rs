@@ -68,7 +68,9 @@ impl Need {
 
     pub(crate) const SAGA_CALLS: Self = Self::new("a call of a saga", &[TemporaryQueues]);
     pub(crate) const SAGA_EVENTS: Self = Self::bindings("an event of a saga");
-    pub(crate) const SAGA_REQUESTS: Self = Self::declaring("accepting sagas", DEAD_LETTERS);
+    /// All steps of a requested saga are calls.
+    pub(crate) const SAGA_REQUESTS: Self =
+        Self { pattern: "accepting sagas", to_declare: DEAD_LETTERS, ..Self::SAGA_CALLS };
     pub(crate) const STREAM_SENDER: Self = Self::new("a stream sender", &[TemporaryQueues]);
     pub(crate) const STREAM_RECEIVER: Self = Self::new("a stream receiver", &[TemporaryQueues]);
     pub(crate) const DISCOVERY: Self = Self::new("discovery", BROADCASTS);

@@ -110,6 +110,10 @@ pub(super) async fn run(Stage { transport, store, .. }: Stage) -> Outcome {
 
     let broker = transport.capabilities();
     let has_calls = broker.has(Capability::TemporaryQueues);
+    if !has_calls {
+        let refusal = Sagas::new(&transport, &store).accept_requests(true).start().await.err();
+        assert!(refusal.is_some_and(|it| it.message().contains("`temporary_queues`")));
+    }
     for (last, capability, is_supported) in [
         ("first_call", "temporary_queues", has_calls),
         ("call", "temporary_queues", has_calls),

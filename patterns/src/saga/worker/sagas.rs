@@ -283,6 +283,7 @@ impl Sagas {
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] if two functions have the same name, or if an option is out of range
+    /// - [`ErrorKind::Unsupported`] if requests are accepted, but the transport cannot make calls
     /// - the errors of [`RpcClient::new`](crate::RpcClient::new) and [`EventBus::new`](crate::EventBus::new), and
     ///   of [`Transport::declare`] if requests are accepted
     pub async fn start(self) -> Result<RunningSagas> {
