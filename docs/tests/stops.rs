@@ -170,11 +170,13 @@ async fn repeats_nothing_on_postgres() {
 #[ignore = "needs servers"]
 async fn a_rolling_restart_of_nats_repeats_nothing() {
     let cluster = Cluster::start_with(HELM_CHART).await;
+    // A busy server can fail to hand over its streams. The lease must then outlast an election.
+    let url = format!("{}?heartbeat=10", cluster.url());
     with_database(async |store| {
-        let post = Postrider::connect_with_store(&cluster.url(), &store).await.unwrap();
+        let post = Postrider::connect_with_store(&url, &store).await.unwrap();
         let invoiced = Arc::new(Mutex::new(Vec::new()));
         let audit = post.service("audit").state(invoiced.clone()).event(record).without_outbox();
-        let (audit, program) = (audit.start().await.unwrap(), start(&[], &cluster.url(), &store));
+        let (audit, program) = (audit.start().await.unwrap(), start(&[], &url, &store));
         let (process, ending) = (program.id().unwrap(), tokio::spawn(program.wait_with_output()));
         let submit = async |number: usize| {
             post.submit(&WriteInvoice { number: number.to_string(), cents: 1_250 }).await.unwrap()
