@@ -158,8 +158,9 @@ impl Buckets {
             let (is_stored, renew_at) = {
                 let (mut holdings, held) = (self.holdings(), holding.state());
                 let lease = held.limit.as_ref().map_or(DEFAULT_LEASE, |it| it.bounds.lease);
-                // What is not stored by then has expired.
-                let has_expired = failing_since.is_some_and(|since| self.env.now() > since + lease);
+                // What is not stored by then has expired. A turn can have granted a new permit since the first failure.
+                let since = failing_since.map(|since| held.leased_at.unwrap_or(since).max(since));
+                let has_expired = since.is_some_and(|since| self.env.now() > since + lease);
                 if held.turns == 0 && held.renew_at().is_none() && (held.is_stored() || has_expired)
                 {
                     holdings.remove(&bucket);

@@ -23,6 +23,7 @@ tests! {
         a_task_that_keeps_crashing_is_dead_lettered,
         a_task_that_keeps_crashing_spares_its_neighbours,
         a_resumed_task_runs_once_despite_a_long_outage,
+        the_first_start_after_an_outage_counts,
         random_crashes_and_outages;
 }
 
@@ -153,6 +154,27 @@ async fn a_resumed_task_runs_once_despite_a_long_outage(_: &World) {
         instances.iter().for_each(|(_, link)| link.state().status = Status::Up);
         sleep(100 * SECOND).await;
         assert_eq!(billing.runs.numbers("a"), [0, 1], "{time} {outage}");
+    }
+}
+
+async fn the_first_start_after_an_outage_counts(_: &World) {
+    // About one lease, after which a worker gives up storing its usage.
+    for outage in (14_000..16_000).step_by(100) {
+        let billing = Billing::new(&World::in_memory()).await;
+        let (_running, link) =
+            billing.start(billing.worker(MILLI).limit(Limit::per(2, 10 * SECOND))).await;
+        billing.submit("a", [0]).await;
+        while billing.runs.of("a").is_empty() {
+            sleep(MILLI).await;
+        }
+        link.state().status = Status::Down;
+        sleep(outage * MILLI).await;
+        link.state().status = Status::Up;
+        billing.submit("a", [1]).await;
+        sleep(2 * SECOND).await;
+        billing.submit("a", [2, 3]).await;
+        billing.wait_for(4).await;
+        assert_eq!(billing.runs.most_within("a", 10 * SECOND), 2, "after {outage} ms");
     }
 }
 
