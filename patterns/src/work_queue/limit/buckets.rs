@@ -158,7 +158,7 @@ impl Buckets {
             let (is_stored, renew_at) = {
                 let (mut holdings, held) = (self.holdings(), holding.state());
                 let lease = held.limit.as_ref().map_or(DEFAULT_LEASE, |it| it.bounds.lease);
-                // What is not stored by then has expired. A turn can have granted a new permit since the first failure.
+                // Keep the usage until the last lease ends. The store may have granted a permit after the first failure.
                 let since = failing_since.map(|since| held.leased_at.unwrap_or(since).max(since));
                 let has_expired = since.is_some_and(|since| self.env.now() > since + lease);
                 if held.turns == 0 && held.renew_at().is_none() && (held.is_stored() || has_expired)
