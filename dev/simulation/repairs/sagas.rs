@@ -64,6 +64,8 @@ struct Shop(Arc<Mutex<Books>>);
 #[derive(Default)]
 struct Books {
     bug: Option<Bug>,
+    /// Whether the retries of a call outlast all faults. Three retries do not: a clock can be wrong for longer.
+    is_patient: bool,
     /// The idempotency keys that the bank has seen, for each order.
     charges: BTreeMap<u32, BTreeSet<String>>,
     refunds: Vec<u32>,
@@ -138,13 +140,14 @@ async fn order(
     saga: Saga,
     Order(order): Order,
 ) -> Result<(), HandlerError> {
-    saga.request(&Charge(order)).undo(&Refund(order)).await?;
+    let retries = if shop.books().is_patient { 10 } else { 3 };
+    saga.request(&Charge(order)).retries(retries).undo(&Refund(order)).await?;
     saga.sleep(order * SECOND).await;
     saga.task(&Pack(order)).await?;
     if shop.books().bug == Some(Bug::ResultIsUndecodable) {
         return saga.call_named::<u32>("shop", "ship", &order).await.map(drop);
     }
-    saga.call_named::<String>("shop", "ship", &order).await.map(drop)
+    saga.call_named::<String>("shop", "ship", &order).retries(retries).await.map(drop)
 }
 
 async fn start_orders(post: &Postrider) {
@@ -235,6 +238,8 @@ fn sagas_submit_the_tasks_that_a_broker_has_lost() {
         let (shop, post) = (Shop::default(), observer(&site));
         let idle = async |Pack(order): Pack| Ok::<_, HandlerError>(order);
         post.service("depot").task(idle).start().await.unwrap().stop().await;
+        // Only the declaration may hold a saga here, so a call without retries left would undo it.
+        shop.books().is_patient = true;
         shop.serve(&site, Duration::ZERO).await;
         start_orders(&post).await;
         dawdle(&Env::simulated(site.seed()), DURATION / 2).await;
