@@ -8,6 +8,7 @@ releases=(
     0.1.3=64b48062
     0.1.4=a90f13be
     0.1.5=c3a34a0a
+    0.1.6=5a51fd52
 )
 # shellcheck disable=SC2034 # For the scripts that source this file.
 last_release=${releases[-1]%=*}
