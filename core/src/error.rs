@@ -21,7 +21,7 @@ pub enum ErrorKind {
     NotFound,
     /// The queue or exchange exists with different arguments.
     Mismatch,
-    /// The queue is exclusive to another connection or consumer.
+    /// The queue is exclusive to another connection or consumer, or a running instance prevents the migration of a store.
     Locked,
     /// The data was changed by another writer in the meantime.
     Conflict,

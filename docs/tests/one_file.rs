@@ -78,7 +78,7 @@ fn the_file_alone_holds_everything_after_main() {
     });
     assert!(!folder.path().join("shop.db-wal").exists());
     fs::copy(&path, &copy).unwrap();
-    let sql = "select count(*) from postrider_items where kind = 'postrider.task'";
+    let sql = "select count(*) from postrider_store_items where kind = 'postrider.task'";
     let tasks = Connection::open(&copy).unwrap().query_row(sql, [], |row| row.get::<_, u32>(0));
     assert_eq!(tasks.unwrap(), 10);
 }

@@ -37,6 +37,10 @@ const SETTINGS: [&str; 8] = [
     "statement_timeout = '30s'",
 ];
 
+/// The format in which this release writes the tables of a store. Their triggers refuse a connection that names another one, or
+/// none. A transport writes the records of tasks too.
+pub const STORE_FORMAT: u32 = 7;
+
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often each connection needs a [ping](Connection::ping).
@@ -114,7 +118,10 @@ impl Connection {
         let rows = client.query_typed(sql, &[]).await.map_err(failed)?;
         let row = rows.first().ok_or_else(|| Failure::cannot_connect("its answer is empty"))?;
         check_encoding(row.get(3))?;
-        let settings = |set: &str| SETTINGS.map(|setting| format!("{set} {setting};")).concat();
+        let settings = |set: &str| {
+            let common = SETTINGS.map(|setting| format!("{set} {setting};")).concat();
+            format!("{common}{set} postrider.store_format = {STORE_FORMAT};")
+        };
         let session = if is_pooled(&client, row.get(0)).await {
             let begin = format!("begin isolation level read committed; {}", settings("set local"));
             Session::Shared { begin, sending: Mutex::default() }

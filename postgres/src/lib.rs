@@ -20,7 +20,7 @@ mod url;
 mod value;
 
 pub use self::{
-    connection::{Connection, PING_INTERVAL, ServerId},
+    connection::{Connection, PING_INTERVAL, STORE_FORMAT, ServerId},
     error::Failure,
     hosts::Hosts,
     migrations::Migrations,

@@ -55,7 +55,8 @@ impl Migrations<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`applied`](Self::applied), and `Unauthorized` if the user may not change the tables.
+    /// Those of [`applied`](Self::applied), `Unauthorized` if the user may not change the tables, and `Locked` if a script
+    /// needs the stop of a running instance.
     pub async fn apply(&self, client: &mut Client, schema: &Schema) -> Result<()> {
         self.apply_within(client, schema, u32::MAX).await
     }
@@ -86,6 +87,10 @@ impl Migrations<'_> {
                     attempts -= 1;
                     tracing::warn!("an open transaction delays the migration; retrying");
                     sleep(PAUSE).await;
+                }
+                // A script has found an instance that must stop first.
+                Err(Failure::Rejected(SqlState::OBJECT_IN_USE, reason)) => {
+                    return Err(Error::new(ErrorKind::Locked, "migrate", reason));
                 }
                 Err(Failure::Rejected(SqlState::DUPLICATE_TABLE, cause)) => {
                     let reason = format!(
@@ -218,8 +223,7 @@ impl Migrations<'_> {
 struct Version {
     /// The number of the last migration.
     applied: usize,
-    /// The number of the last migration that is not additive. Releases without additive migrations read only this
-    /// maximum, which is why the others are negative.
+    /// The number of the last migration that is not additive.
     required: usize,
 }
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The released versions and their commits, oldest first. docs/upgrading.md has the same table for users.
+# The released versions and their commits, oldest first. CHANGELOG.md has the same commits for users.
 
 releases=(
     0.1.0=276e62b

@@ -56,8 +56,7 @@ impl Migrations {
 struct Version {
     /// The number of the last migration.
     applied: usize,
-    /// The number of the last migration that is not additive. Releases without additive migrations read only this
-    /// maximum, which is why the others are negative.
+    /// The number of the last migration that is not additive.
     required: usize,
 }
 

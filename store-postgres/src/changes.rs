@@ -2,6 +2,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use chrono::{DateTime, SecondsFormat, Utc};
 use postrider_core::Result;
 use postrider_patterns::store::{Changes, EventRecord, Expected, ItemChange, encode_envelope};
+use postrider_postgres::STORE_FORMAT;
 use serde_json::{Value, json};
 
 /// Converts changes to the argument of the SQL function `postrider.commit`, of the type `jsonb`. With
@@ -13,7 +14,9 @@ use serde_json::{Value, json};
 pub fn to_json(changes: &Changes) -> Result<Value> {
     changes.check()?;
     let envelopes = changes.messages.iter().map(|message| encode_envelope(&message.envelope));
-    Ok(encode(changes, &envelopes.collect::<Result<Vec<_>>>()?))
+    let mut json = encode(changes, &envelopes.collect::<Result<Vec<_>>>()?);
+    json["format"] = STORE_FORMAT.into();
+    Ok(json)
 }
 
 /// `envelopes` has the encoded envelope of each message.

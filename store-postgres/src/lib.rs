@@ -209,11 +209,14 @@ pub struct PostgresStore {
 impl PostgresStore {
     /// Connects to a database, and updates its tables.
     ///
+    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes.
+    ///
     /// # Errors
     ///
     /// - `Invalid` if the URL is invalid, or has a parameter that is not supported.
     /// - `Unavailable` if no host can be reached, or none of several accepts writes.
     /// - `Unauthorized` if the server rejects the login, or the user lacks a permission.
+    /// - `Locked` if an instance of 0.1 still uses the store. Nothing is migrated then.
     /// - `Unsupported` if the encoding of the database is not UTF8, or a newer version of this crate has applied
     ///   a migration that is not [additive](MIGRATIONS), or if the schema was renamed or restored in part.
     pub async fn connect(url: &str) -> Result<Self> {

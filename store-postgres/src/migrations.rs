@@ -4,13 +4,16 @@ use postrider_postgres::{Migrations, Url};
 /// The SQL that creates and updates the schema `postrider`, in order. Each script records its number, from 1, in the
 /// table `postrider.migrations`. Run each in a transaction of its own.
 ///
-/// An additive script records the negative of its number. Older releases, which do not know it, still start. They
-/// refuse to start after an unknown script with a positive number.
+/// An additive script records the negative of its number, and a program that does not know it still starts. A program
+/// refuses to start after an unknown script with a positive number. Script 3 fails while an instance of Postrider 0.1 writes.
 ///
 /// If another user runs them, for example with `psql`, the user of the store needs `usage` of the schema, and `select`,
 /// `insert`, `update` and `delete` on its tables. [`migration_scripts`] returns them for another schema.
-pub const MIGRATIONS: &[&str] =
-    &[include_str!("../migrations/1.sql"), include_str!("../migrations/2.sql")];
+pub const MIGRATIONS: &[&str] = &[
+    include_str!("../migrations/1.sql"),
+    include_str!("../migrations/2.sql"),
+    include_str!("../migrations/3.sql"),
+];
 
 pub(crate) const TABLES: Migrations<'static> =
     Migrations { scripts: MIGRATIONS, function: "commit_all" };

@@ -38,13 +38,13 @@ pub(crate) async fn write(
         add_event(db, event).await?;
     }
     for stream in &changes.erased_streams {
-        db.write("delete from postrider_events where stream = ?1", &[text(stream)]).await?;
+        db.write("delete from postrider_store_events where stream = ?1", &[text(stream)]).await?;
     }
     for entry in &changes.appends {
         append(db, entry).await?;
     }
     for journal in &changes.deleted_journals {
-        db.write("delete from postrider_journal where name = ?1", &[text(journal)]).await?;
+        db.write("delete from postrider_store_journal where name = ?1", &[text(journal)]).await?;
     }
     for change in &changes.items {
         clock::before_change(db, change, now.timestamp_micros()).await?;
@@ -52,23 +52,25 @@ pub(crate) async fn write(
     }
     for message in &changes.messages {
         let data = encode_envelope(&message.envelope)?;
-        let sql = "insert into postrider_outbox (key, data, tenant) values (?1, ?2, ?3)";
+        let sql = "insert into postrider_store_outbox (key, data, tenant) values (?1, ?2, ?3)";
         db.write(sql, &[text(&message.key), Blob(&data), text(message.tenant.as_str())]).await?;
     }
     for id in &changes.published {
-        db.write("delete from postrider_outbox where id = ?1", &[Integer(to_integer(*id))]).await?;
+        db.write("delete from postrider_store_outbox where id = ?1", &[Integer(to_integer(*id))])
+            .await?;
     }
     Ok(())
 }
 
 async fn stream_version(db: &mut impl Statements, stream: &str) -> Result<u64> {
-    let sql = "select version, 0, 0, 0 from postrider_events where stream = ?1 order by version desc limit 1";
+    let sql = "select version, 0, 0, 0 from postrider_store_events where stream = ?1 order by version desc limit 1";
     Ok(db.find(sql, &[text(stream)]).await?.map_or(0, |[version, ..]| version.unsigned_abs()))
 }
 
 async fn add_event(db: &mut impl Statements, event: &EventRecord) -> Result<()> {
     event.check_version(stream_version(db, &event.stream).await?)?;
-    let sql = "insert into postrider_events (stream, version, id, type, type_version, time, data)
+    let sql =
+        "insert into postrider_store_events (stream, version, id, type, type_version, time, data)
         values (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     let EventRecord { stream, version, id, event_type, type_version, time, data } = event;
     let (version, type_version) = (Integer(to_integer(*version)), Integer((*type_version).into()));
@@ -89,10 +91,10 @@ async fn add_event(db: &mut impl Statements, event: &EventRecord) -> Result<()> 
 }
 
 async fn append(db: &mut impl Statements, entry: &Append) -> Result<()> {
-    let last = "select number, 0, 0, 0 from postrider_journal where name = ?1 order by number desc limit 1";
+    let last = "select number, 0, 0, 0 from postrider_store_journal where name = ?1 order by number desc limit 1";
     let next = db.find(last, &[text(&entry.journal)]).await?.map_or(0, |[number, ..]| number) + 1;
     entry.check_number(next.unsigned_abs())?;
-    let sql = "insert into postrider_journal (name, number, data) values (?1, ?2, ?3)";
+    let sql = "insert into postrider_store_journal (name, number, data) values (?1, ?2, ?3)";
     db.write(sql, &[text(&entry.journal), Integer(next), Blob(&entry.data)]).await
 }
 
@@ -105,7 +107,7 @@ async fn change_item(db: &mut impl Statements, change: &ItemChange) -> Result<()
         lane.as_ref().map_or((Null, Null), |it| (text(it.tenant.as_str()), text(&it.name)));
     let sql = "select rowid, version, due is ?3,
             owner is ?4 and tenant = coalesce(?5, tenant) and lane = coalesce(?6, lane)
-        from postrider_items where kind = ?1 and key = ?2";
+        from postrider_store_items where kind = ?1 and key = ?2";
     let found = db.find(sql, &[kind, key, due, owner, tenant, lane]).await?;
     change.check_version(found.map(|[_, version, ..]| version.unsigned_abs()))?;
     // SQLite rewrites the indexes of all columns that a statement sets, also if their values stay the same.
@@ -113,25 +115,24 @@ async fn change_item(db: &mut impl Statements, change: &ItemChange) -> Result<()
         (None, None) => Ok(()),
         (None, Some(data)) => {
             let sql =
-                "insert into postrider_items (kind, key, version, data, due, owner, tenant, lane)
+                "insert into postrider_store_items (kind, key, version, data, due, owner, tenant, lane)
                 values (?1, ?2, 1, ?3, ?4, ?5, coalesce(?6, ''), coalesce(?7, ''))";
             db.write(sql, &[kind, key, data, due, owner, tenant, lane]).await
         }
         (Some([row, ..]), None) => {
-            db.write("delete from postrider_items where rowid = ?1", &[Integer(row)]).await
+            db.write("delete from postrider_store_items where rowid = ?1", &[Integer(row)]).await
         }
         (Some([row, _, 1, 1]), Some(data)) => {
-            let sql =
-                "update postrider_items set version = version + 1, data = ?2 where rowid = ?1";
+            let sql = "update postrider_store_items set version = version + 1, data = ?2 where rowid = ?1";
             db.write(sql, &[Integer(row), data]).await
         }
         (Some([row, _, _, 1]), Some(data)) => {
-            let sql = "update postrider_items set version = version + 1, data = ?2, due = ?3 where rowid = ?1";
+            let sql = "update postrider_store_items set version = version + 1, data = ?2, due = ?3 where rowid = ?1";
             db.write(sql, &[Integer(row), data, due]).await
         }
         (Some([row, ..]), Some(data)) => {
             let sql =
-                "update postrider_items set version = version + 1, data = ?2, due = ?3, owner = ?4,
+                "update postrider_store_items set version = version + 1, data = ?2, due = ?3, owner = ?4,
                 tenant = coalesce(?5, tenant), lane = coalesce(?6, lane) where rowid = ?1";
             db.write(sql, &[Integer(row), data, due, owner, tenant, lane]).await
         }

@@ -38,25 +38,25 @@ const LATEST: &str = "";
 const CHECKED: &str = "checked";
 const AHEAD: &str = "ahead";
 
-const RECORD: &str = "insert into postrider_items (kind, key, version, data, due)
+const RECORD: &str = "insert into postrider_store_items (kind, key, version, data, due)
     values ('postrider.clock', ?1, 1, x'', ?2) on conflict (kind, key) do update set due = excluded.due";
 
 const TIMES: &str = "select
-    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = ''), 0),
-    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = 'checked'), 0),
-    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = 'ahead'), 0), 0";
+    ifnull((select due from postrider_store_items where kind = 'postrider.clock' and key = ''), 0),
+    ifnull((select due from postrider_store_items where kind = 'postrider.clock' and key = 'checked'), 0),
+    ifnull((select due from postrider_store_items where kind = 'postrider.clock' and key = 'ahead'), 0), 0";
 
 /// The latest end of a lease that is taken now (`?1`), given the grace (`?2`).
 macro_rules! latest_end {
     () => {
-        "(?1 + max(?2, ifnull((select due from postrider_items longest
+        "(?1 + max(?2, ifnull((select due from postrider_store_items longest
             where longest.kind = 'postrider.clock' and longest.key = 'lease/' || lease.kind), 0)))"
     };
 }
 
 /// Moves leases back by the step of the clock (`?3`).
 const MOVE_BACK: &str = concat!(
-    "update postrider_items as lease indexed by postrider_items_owner set due = max(due - ?3, ",
+    "update postrider_store_items as lease indexed by postrider_items_owner set due = max(due - ?3, ",
     latest_end!(),
     ") where owner is not null and kind <> ?4 and due > ",
     latest_end!()
@@ -64,9 +64,9 @@ const MOVE_BACK: &str = concat!(
 
 /// Shortens leases that are too long by more than `?3`, or that end after the time of a clock that was ahead (`?4`).
 pub(crate) const SHORTEN: &str = concat!(
-    "update postrider_items as lease indexed by postrider_items_owner set due = ",
+    "update postrider_store_items as lease indexed by postrider_items_owner set due = ",
     latest_end!(),
-    " where kind in (select substr(key, 7) from postrider_items where kind = 'postrider.clock' and key glob 'lease/*')
+    " where kind in (select substr(key, 7) from postrider_store_items where kind = 'postrider.clock' and key glob 'lease/*')
     and owner is not null and due - iif(due < ?4, ?3, 0) > ",
     latest_end!()
 );
@@ -142,8 +142,8 @@ pub(crate) async fn before_renewal(
     now: i64,
     end: i64,
 ) -> Result<()> {
-    let sql = "select exists (select 1 from postrider_items where kind = ?1 and owner < ?2)
-        or exists (select 1 from postrider_items where kind = ?1 and owner > ?2), 0, 0, 0";
+    let sql = "select exists (select 1 from postrider_store_items where kind = ?1 and owner < ?2)
+        or exists (select 1 from postrider_store_items where kind = ?1 and owner > ?2), 0, 0, 0";
     // Without other owners, no longer lease remains. Its record would only delay a recovery.
     if longest(db, kind).await? > Some(end - now)
         && !is_true(db.find(sql, &[text(kind), Blob(owner.as_bytes())]).await?)
@@ -165,7 +165,8 @@ pub(crate) async fn before_change(
     };
     let end = end.timestamp_micros();
     if end - now > GRACE && longest(db, kind).await? < Some(end - now) {
-        let sql = "select owner is ?3, 0, 0, 0 from postrider_items where kind = ?1 and key = ?2";
+        let sql =
+            "select owner is ?3, 0, 0, 0 from postrider_store_items where kind = ?1 and key = ?2";
         // A signal to a saga, for example, writes the lease as it has read it.
         let may_be_copied = end >= read_times(db).await?.suspect_from(now)
             && is_true(db.find(sql, &[text(kind), text(key), Blob(owner.as_bytes())]).await?);
@@ -182,8 +183,7 @@ async fn read_times(db: &mut impl Statements) -> Result<Times> {
 
 /// Returns the length of the longest lease of a kind.
 async fn longest(db: &mut impl Statements, kind: &str) -> Result<Option<i64>> {
-    let sql =
-        "select due, 0, 0, 0 from postrider_items where kind = 'postrider.clock' and key = ?1";
+    let sql = "select due, 0, 0, 0 from postrider_store_items where kind = 'postrider.clock' and key = ?1";
     Ok(db.find(sql, &[text(&key_of(kind))]).await?.map(|[length, ..]| length))
 }
 

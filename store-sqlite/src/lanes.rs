@@ -5,16 +5,16 @@ use rusqlite::{Connection, OptionalExtension, Result, Row, params};
 
 use crate::to_integer;
 
-pub(crate) const DUE: &str = "select due, key from postrider_items
+pub(crate) const DUE: &str = "select due, key from postrider_store_items
     where kind = ?1 and due <= ?2 and (due <= ?4 or owner is null) order by due, key limit ?3";
 
-const DUE_IN_LANE: &str = "select due, key from postrider_items
+const DUE_IN_LANE: &str = "select due, key from postrider_store_items
     where kind = ?1 and due <= ?2 and (due <= ?4 or owner is null) and tenant = ?5 and lane = ?6
     order by due, key limit ?3";
 
 /// SQLite uses a partial index only if the statement repeats its condition literally.
 pub(crate) const DUE_SAGAS_IN_LANE: &str =
-    "select due, key from postrider_items indexed by postrider_items_lane
+    "select due, key from postrider_store_items indexed by postrider_items_lane
     where kind = 'saga' and due <= ?2 and (due <= ?4 or owner is null) and tenant = ?5 and lane = ?6
     order by due, key limit ?3";
 
@@ -57,16 +57,16 @@ pub(crate) fn due_keys(
 }
 
 pub(crate) fn lane(connection: &Connection, kind: &str, key: &str) -> Result<Lane> {
-    let sql = "select tenant, lane from postrider_items where kind = ?1 and key = ?2";
+    let sql = "select tenant, lane from postrider_store_items where kind = ?1 and key = ?2";
     let lane = connection.prepare_cached(sql)?.query_row([kind, key], read_lane).optional()?;
     Ok(lane.unwrap_or_default())
 }
 
 pub(crate) fn backlog(connection: &Connection, kind: &str) -> Result<Vec<Backlog>> {
     let sql = if kind == "outbox" {
-        "select tenant, '', count(*) from postrider_outbox where ?1 is not null group by tenant"
+        "select tenant, '', count(*) from postrider_store_outbox where ?1 is not null group by tenant"
     } else {
-        "select tenant, lane, count(*) from postrider_items where kind = ?1 group by tenant, lane"
+        "select tenant, lane, count(*) from postrider_store_items where kind = ?1 group by tenant, lane"
     };
     connection.prepare_cached(sql)?.query_map([kind], read_backlog)?.collect()
 }
@@ -78,9 +78,8 @@ pub(crate) fn read_backlog(row: &Row<'_>) -> Result<Backlog> {
 
 /// Returns the number of moved items and messages.
 pub(crate) fn reassign(connection: &Connection, from: &Tenant, to: &Tenant) -> Result<u64> {
-    let items =
-        "update postrider_items set tenant = ?2 where tenant = ?1 and (?1 <> '' or kind = 'saga')";
-    let messages = "update postrider_outbox set tenant = ?2 where tenant = ?1";
+    let items = "update postrider_store_items set tenant = ?2 where tenant = ?1 and (?1 <> '' or kind = 'saga')";
+    let messages = "update postrider_store_outbox set tenant = ?2 where tenant = ?1";
     let tenants = [from.as_str(), to.as_str()];
     Ok((connection.execute(items, tenants)? + connection.execute(messages, tenants)?) as u64)
 }

@@ -195,11 +195,14 @@ pub struct SqliteStore {
 impl SqliteStore {
     /// Opens or creates a file, and updates its tables.
     ///
+    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes.
+    ///
     /// # Errors
     ///
     /// - `Invalid` if the file cannot be opened, or is no SQLite database.
     /// - `Unauthorized` if the process may not write to the file or its folder.
     /// - `Unsupported` if a newer version of this crate has applied a migration that is not [additive](MIGRATIONS).
+    /// - `Locked` if an instance of 0.1 still uses the store. Nothing is migrated then.
     /// - `Unavailable` if another process locks the file for more than 5 seconds, or the disk is full.
     pub async fn open(path: impl AsRef<Path> + Send) -> Result<Self> {
         Self::open_in(path, Env::system()).await
@@ -212,7 +215,7 @@ impl SqliteStore {
         postrider_sqlite::check_version();
         readers::run_blocking("open", move || {
             let connection = Handle::open_for_writing(&path)?;
-            TABLES.apply(&connection)?;
+            migrations::migrate(&connection)?;
             let encoding = Encoding::of(&connection).map_err(|error| explain("open", &error))?;
             let file = Arc::clone(connection.file());
             let watchdog = Watchdog::start(Arc::clone(&file))?;
@@ -323,7 +326,7 @@ impl Store for SqliteStore {
         };
         let order = if newest_first { "desc" } else { "asc" };
         let sql = format!(
-            "select * from postrider_events where {condition} and {number} > ?2
+            "select * from postrider_store_events where {condition} and {number} > ?2
             order by {number} {order} limit ?3"
         );
         self.readers
@@ -337,7 +340,7 @@ impl Store for SqliteStore {
 
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
         let (name, from, max) = (name.to_owned(), to_integer(from), to_integer(max as u64));
-        let sql = "select data from postrider_journal where name = ?1 and number >= ?2 order by number limit ?3";
+        let sql = "select data from postrider_store_journal where name = ?1 and number >= ?2 order by number limit ?3";
         self.readers
             .read(move |connection| {
                 let mut statement = connection.prepare_cached(sql)?;
@@ -354,7 +357,7 @@ impl Store for SqliteStore {
 
     async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>> {
         let values = [kind.to_owned(), key.to_owned()];
-        let sql = "select key, version, data, due, owner from postrider_items where kind = ?1 and key = ?2";
+        let sql = "select key, version, data, due, owner from postrider_store_items where kind = ?1 and key = ?2";
         let find = move |connection: &rusqlite::Connection| {
             connection.prepare_cached(sql)?.query_row(values, read_item).optional()
         };
@@ -363,7 +366,7 @@ impl Store for SqliteStore {
 
     async fn count_items(&self, kind: &str) -> Result<u64> {
         let kind = kind.to_owned();
-        let sql = "select count(*) from postrider_items where kind = ?1";
+        let sql = "select count(*) from postrider_store_items where kind = ?1";
         let count = move |connection: &rusqlite::Connection| {
             connection.prepare_cached(sql)?.query_row([kind], |row| row.get::<_, i64>(0))
         };

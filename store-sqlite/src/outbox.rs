@@ -12,20 +12,21 @@ pub(crate) fn messages(
     after: u64,
     max: usize,
 ) -> Result<Vec<OutboxMessage>> {
-    let sql = "select id, key, data from postrider_outbox where id > ?1 order by id limit ?2";
+    let sql = "select id, key, data from postrider_store_outbox where id > ?1 order by id limit ?2";
     let values = [to_integer(after), to_integer(max as u64)];
     connection.prepare_cached(sql)?.query_map(values, read_message)?.collect()
 }
 
 // Each statement reads one tenant, so that the backlog of another costs nothing. `?3` is a list in JSON.
-pub(crate) const OF_ALL_KEYS: &str = "select id, key, data from postrider_outbox indexed by postrider_outbox_tenant
+pub(crate) const OF_ALL_KEYS: &str = "select id, key, data from postrider_store_outbox indexed by postrider_outbox_tenant
     where tenant = ?1 and id > ?2 and key not in (select value from json_each(?3)) and ?4 is null order by id limit ?5";
-pub(crate) const OF_ONE_KEY: &str = "select id, key, data from postrider_outbox indexed by postrider_outbox_key
+pub(crate) const OF_ONE_KEY: &str = "select id, key, data from postrider_store_outbox indexed by postrider_outbox_key
     where tenant = ?1 and id > ?2 and key not in (select value from json_each(?3)) and key = ?4 order by id limit ?5";
 pub(crate) const PREVIOUS: &str =
-    "select max(id) from postrider_outbox indexed by postrider_outbox_key
+    "select max(id) from postrider_store_outbox indexed by postrider_outbox_key
     where tenant = ?1 and key = ?2 and id < ?3";
-pub(crate) const NEXT_TENANT: &str = "select min(tenant) from postrider_outbox where tenant > ?1";
+pub(crate) const NEXT_TENANT: &str =
+    "select min(tenant) from postrider_store_outbox where tenant > ?1";
 
 pub(crate) fn select(connection: &Connection, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
     let snapshot = connection.unchecked_transaction()?;

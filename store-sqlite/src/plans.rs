@@ -71,7 +71,7 @@ fn stuck_and_undone_sagas_are_found_without_reading_the_others() {
 fn searches_begin_at_their_position_and_sort_only_running_work() {
     let connection = Connection::open_in_memory().unwrap();
     TABLES.apply(&connection).unwrap();
-    let owned = "insert into postrider_items (kind, key, version, data, owner) values ('postrider.task', '', 1, x'', x'01')";
+    let owned = "insert into postrider_store_items (kind, key, version, data, owner) values ('postrider.task', '', 1, x'', x'01')";
     connection.execute(owned, []).unwrap();
     let due = |owner| Selection::Due { owner, is_descending: false };
     let task = "postrider.task";

@@ -16,10 +16,11 @@ pub(crate) fn source(group: Option<SagaGroup>, encoding: Encoding) -> String {
         Some(SagaGroup::Undone) => 1,
         Some(SagaGroup::Stuck) => 0,
         Some(_) => {
-            return encoding
-                .with_utf8_bytes(&format!("postrider_items where {STATUS} in {forward} and"));
+            return encoding.with_utf8_bytes(&format!(
+                "postrider_store_items where {STATUS} in {forward} and"
+            ));
         }
-        None => return "postrider_items where".to_owned(),
+        None => return "postrider_store_items where".to_owned(),
     };
     let index = match encoding {
         Encoding::Utf8 => "indexed by postrider_items_saga_group",
@@ -27,7 +28,7 @@ pub(crate) fn source(group: Option<SagaGroup>, encoding: Encoding) -> String {
     };
     // SQLite uses a partial index only if the statement repeats its condition literally.
     encoding.with_utf8_bytes(&format!(
-        "postrider_items {index}
+        "postrider_store_items {index}
         where (kind = 'saga' or kind = 'finished_saga') and {STATUS} not in {forward}
         and ({STATUS} = cast('compens' as blob)) = {is_undone} and"
     ))

@@ -26,7 +26,7 @@ const SAGAS_BY_TIME: &str = "postrider_items_saga_newest where kind = ?1
 const OWNED: &str = "postrider_items_owner where kind = ?1 and owner is not null";
 
 const WAITING_KINDS: [&str; 3] = ["saga", "postrider.parked_task", "postrider.task_dispatch"];
-const WAITING: &str = "postrider_items indexed by postrider_items_waiting where kind = ?1 and owner is null
+const WAITING: &str = "postrider_store_items indexed by postrider_items_waiting where kind = ?1 and owner is null
     and case kind when 'saga' then 1 when 'postrider.parked_task' then 1 when 'postrider.task_dispatch' then 1 else 0 end";
 
 /// One statement of a search.
@@ -121,14 +121,15 @@ fn statement(search: &ItemSearch, encoding: Encoding, source: &str) -> String {
         false => "data".to_owned(),
     };
     encoding.with_utf8_bytes(&format!(
-        "select key, version, {data}, due, owner from postrider_items indexed by {source} {after}
+        "select key, version, {data}, due, owner from postrider_store_items indexed by {source} {after}
         order by {first} {key} {direction} limit ?6"
     ))
 }
 
 /// Returns the owners of a kind, with one look into the index for each.
 fn owners(connection: &Connection, kind: &str) -> Result<Vec<Vec<u8>>> {
-    let sql = format!("select min(owner) from postrider_items indexed by {OWNED} and owner > ?2");
+    let sql =
+        format!("select min(owner) from postrider_store_items indexed by {OWNED} and owner > ?2");
     let mut next = connection.prepare_cached(&sql)?;
     let mut owners = Vec::<Vec<u8>>::new();
     loop {
@@ -154,7 +155,7 @@ pub(crate) fn counting_statements() -> [String; 4] {
             "select count(*) from (select 1 from {WAITING} and tenant = ?2 and lane = ?3 limit ?4)"
         ),
         format!(
-            "select tenant, lane, count(*) from postrider_items indexed by {OWNED} group by tenant, lane"
+            "select tenant, lane, count(*) from postrider_store_items indexed by {OWNED} group by tenant, lane"
         ),
     ]
 }

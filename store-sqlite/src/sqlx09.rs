@@ -41,9 +41,12 @@ impl SqliteStore {
         check_open(connection).await?;
         let mut savepoint = connection.begin().await.map_err(explain)?;
         // A write comes first, because SQLite does not wait for the lock in a transaction that has read.
-        let locked =
-            Statements::write(&mut *savepoint, "delete from postrider_outbox where false", &[])
-                .await;
+        let locked = Statements::write(
+            &mut *savepoint,
+            "delete from postrider_store_outbox where false",
+            &[],
+        )
+        .await;
         let sql = "select file, secure_delete from pragma_database_list, pragma_secure_delete where name = 'main'";
         let (file, overwrites): (String, bool) =
             sqlx::query_as(sql).fetch_one(&mut *savepoint).await.map_err(explain)?;
@@ -80,8 +83,9 @@ impl SqliteStore {
     ) -> Result<Option<Vec<u8>>> {
         // It checks the file, and takes the lock before the reading.
         self.apply_in(transaction, &Changes::new()).await?;
-        let query =
-            sqlx::query_scalar("select data from postrider_items where kind = ?1 and key = ?2");
+        let query = sqlx::query_scalar(
+            "select data from postrider_store_items where kind = ?1 and key = ?2",
+        );
         query.bind(kind).bind(key).fetch_optional(&mut **transaction).await.map_err(explain)
     }
 }

@@ -108,7 +108,7 @@ impl<'a> Transaction<'a> {
         let leases_end = now - i64::try_from(stalled_for.as_micros()).unwrap_or_default();
         let keys = lanes::due_keys(self, kind, lanes, lanes::Due { now, leases_end }, max);
         let owner = owner.into_bytes();
-        let sql = "update postrider_items set version = version + 1, due = ?3, owner = ?4
+        let sql = "update postrider_store_items set version = version + 1, due = ?3, owner = ?4
             where kind = ?1 and key = ?2 returning key, version, data, due, owner";
         let keys = keys.map_err(|error| explain("claim", &error))?;
         self.count_write();
@@ -124,7 +124,7 @@ impl<'a> Transaction<'a> {
     pub(crate) fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
         let (now, due) = self.lease_from_now(lease);
         at_once(clock::before_renewal(&mut &*self, kind, owner, now, due))?;
-        let sql = "update postrider_items set due = ?3 where kind = ?1 and owner = ?2";
+        let sql = "update postrider_store_items set due = ?3 where kind = ?1 and owner = ?2";
         self.write(sql, params![kind, owner.into_bytes(), due])
     }
 

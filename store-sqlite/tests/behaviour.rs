@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 
 /// From then on, one of 1,000 new events rolls back the transaction, as a full disk does.
 const FAILURES: &str = "
-    create trigger if not exists fail before insert on postrider_events when random() % 1000 = 0
+    create trigger if not exists fail before insert on postrider_store_events when random() % 1000 = 0
     begin select raise(rollback, 'forced'); end";
 
 struct File(TempDir);

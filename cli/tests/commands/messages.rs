@@ -26,7 +26,7 @@ impl World {
         let path = folder.path().join("shop.db");
         let url = format!("sqlite:{}", path.display());
         let store = postrider::store(&url).await.unwrap();
-        let damaged = "insert into postrider_outbox (key, data) values ('order 6', x'00')";
+        let damaged = "insert into postrider_store_outbox (key, data) values ('order 6', x'00')";
         Connection::open(&path).unwrap().execute(damaged, []).unwrap();
         for order in ["7", "8"] {
             let changes = Changes::new().publish(format!("order {order}"), reminder(order));

@@ -250,6 +250,9 @@ async fn commits_in_groups_have_the_same_effects_as_single_ones() {
     let database = TestDatabase::create().await;
     drop(database.open().await);
     let mut client = connect(&database.url).await;
+    // `postrider.commit` would take it from the changes.
+    let format = &to_json(&Changes::new()).unwrap()["format"];
+    client.batch_execute(&format!("set postrider.store_format = {format}")).await.unwrap();
     let mut together = 0;
     for seed in 0..400 {
         let env = Env::simulated(seed);

@@ -64,7 +64,7 @@ impl Site {
 
     /// Renews all leases of a kind as 0.1.5, which records neither their length nor its clock.
     fn renew_as_earlier_release(&self, kind: &str, end: i64) {
-        let sql = "update postrider_items set owner = ?1, due = ?2 * 1000000 where kind = ?3";
+        let sql = "update postrider_store_items set owner = ?1, due = ?2 * 1000000 where kind = ?3";
         let values = (OWNER.into_bytes(), self.seconds.load(Relaxed) + end, kind);
         Connection::open(self.folder.path().join("shop.db")).unwrap().execute(sql, values).unwrap();
     }

@@ -45,7 +45,7 @@ async fn adds_its_tables_to_an_existing_database_once() {
     };
     assert_eq!(count("orders").unwrap(), 1);
     assert_eq!(count("postrider_migrations").unwrap(), MIGRATIONS.len() as i64);
-    assert_eq!(count("postrider_journal").unwrap(), 2);
+    assert_eq!(count("postrider_store_journal").unwrap(), 2);
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn refuses_tables_of_a_newer_version() {
 async fn a_damaged_message_does_not_hide_the_others() {
     let (_folder, path) = file();
     let store = SqliteStore::open(&path).await.unwrap();
-    let insert = "insert into postrider_outbox (key, data) values ('a', x'c1')";
+    let insert = "insert into postrider_store_outbox (key, data) values ('a', x'c1')";
     Connection::open(&path).unwrap().execute(insert, []).unwrap();
     let message = Envelope::new(Address::queue("q"), Message::new("1"));
     store.commit(Changes::new().publish("a", message.clone())).await.unwrap();

@@ -22,7 +22,7 @@ const TABLES: &str = "
     create table closed (id integer);
     create trigger closed before insert on closed begin select raise(rollback, 'it is closed'); end";
 
-const JOURNALS: &str = "select cast(name as integer) from postrider_journal order by 1";
+const JOURNALS: &str = "select cast(name as integer) from postrider_store_journal order by 1";
 
 /// Statements that end or spoil the whole transaction, and a part of their error.
 const FATAL: [(&str, &str); 8] = [
@@ -85,7 +85,9 @@ impl File {
         let others: Vec<_> = (0..CALLS).filter(|number| *number != guilty).collect();
         assert_eq!(self.numbers("select id from orders order by 1"), others);
         assert_eq!(self.numbers(JOURNALS), others);
-        self.connection.execute_batch("delete from orders; delete from postrider_journal").unwrap();
+        self.connection
+            .execute_batch("delete from orders; delete from postrider_store_journal")
+            .unwrap();
     }
 }
 
@@ -137,7 +139,8 @@ async fn commits_share_a_transaction_and_pass_waiting_transactions() {
     let file = File::new().await;
     let (store, path) = (&file.store, &file.path);
     let count = |connection: &Connection| -> Result<u32, AnyError> {
-        Ok(connection.query_row("select count(*) from postrider_journal", [], |row| row.get(0))?)
+        Ok(connection
+            .query_row("select count(*) from postrider_store_journal", [], |row| row.get(0))?)
     };
     let other = Connection::open(path).unwrap();
     let calls = async {
@@ -172,9 +175,9 @@ async fn only_the_guilty_commit_fails() {
     for (sql, reason) in [FATAL[0], FATAL[2], FATAL[4]] {
         let triggers = format!(
             "drop trigger if exists each; drop trigger if exists guilty;
-            create trigger each after insert on postrider_journal
+            create trigger each after insert on postrider_store_journal
                 begin insert into orders values (new.name); end;
-            create trigger guilty after insert on postrider_journal when new.name = '7' begin {sql}; end"
+            create trigger guilty after insert on postrider_store_journal when new.name = '7' begin {sql}; end"
         );
         file.connection.execute_batch(&triggers).unwrap();
         let calls = (0..CALLS).map(async |number| Ok(file.store.commit(journal(number)).await?));

@@ -199,13 +199,14 @@ impl Obstacles {
                 self.add(FOR_MESSAGE, format!("{} in {place}: {why}", name_of(&envelope)));
             }
         };
-        let mut select = file.prepare("select data from postrider_outbox order by id")?;
+        let mut select = file.prepare("select data from postrider_store_outbox order by id")?;
         for data in select.query_map([], |row| row.get::<_, Vec<u8>>(0))? {
             if let Some(envelope) = relocation::message_of_outbox(&data?, transport) {
                 check(envelope, "the outbox");
             }
         }
-        let mut select = file.prepare("select key, data from postrider_items where kind = ?1")?;
+        let mut select =
+            file.prepare("select key, data from postrider_store_items where kind = ?1")?;
         for (kind, place) in relocation::KINDS {
             let mut rows = select.query([kind])?;
             while let Some(row) = rows.next()? {

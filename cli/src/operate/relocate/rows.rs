@@ -111,7 +111,7 @@ impl Table {
             format!("{} {}", self.columns[index].0, short(&value.unwrap_or_default()))
         });
         format!(
-            "PostgreSQL cannot take the row of postrider_{} with {first} and {second}: {cause}. Nothing was copied. Correct \
+            "PostgreSQL cannot take the row of postrider_store_{} with {first} and {second}: {cause}. Nothing was copied. Correct \
              or delete that row in the file, and repeat this command",
             self.name
         )
@@ -219,7 +219,7 @@ pub(super) fn check_tables(file: &Connection) -> Result<()> {
 pub(super) fn digest_of_file(file: &Connection) -> Result<Digest> {
     let mut digest = Digest::default();
     for table in &TABLES {
-        let mut select = file.prepare(&table.select("postrider_"))?;
+        let mut select = file.prepare(&table.select("postrider_store_"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
             digest.add(&table.read_sqlite(row)?);
@@ -231,8 +231,8 @@ pub(super) fn digest_of_file(file: &Connection) -> Result<Digest> {
 /// Returns the text by which 0.1.4 has recognized the store of a file.
 pub(super) fn summary(file: &Connection) -> Result<String> {
     let sql = "select format('%s %s %s %s',
-        (select count(*) || '/' || total(version) from postrider_items), (select count(*) from postrider_journal),
-        (select count(*) from postrider_outbox),
-        (select total(seq) from sqlite_sequence where name in ('postrider_events', 'postrider_outbox')))";
+        (select count(*) || '/' || total(version) from postrider_store_items), (select count(*) from postrider_store_journal),
+        (select count(*) from postrider_store_outbox),
+        (select total(seq) from sqlite_sequence where name in ('postrider_store_events', 'postrider_store_outbox')))";
     Ok(file.query_row(sql, [], |row| row.get(0))?)
 }

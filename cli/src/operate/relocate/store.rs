@@ -155,7 +155,7 @@ impl Target {
         let sink = transaction.copy_in(&self.in_schema(&sql)).await?;
         let types: Vec<_> = columns.iter().map(|(_, kind)| kind.clone()).collect();
         let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
-        let mut select = file.prepare(&table.select("postrider_"))?;
+        let mut select = file.prepare(&table.select("postrider_store_"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
             let values = table.read_sqlite(row)?;
@@ -165,7 +165,7 @@ impl Target {
         writer.finish().await?;
         let Some(column) = sequence else { return Ok(()) };
         let sql = format!(
-            "select ifnull(max(seq), 0) + 1 from sqlite_sequence where name = 'postrider_{name}'"
+            "select ifnull(max(seq), 0) + 1 from sqlite_sequence where name = 'postrider_store_{name}'"
         );
         let next: i64 = file.query_row(&sql, [], |row| row.get(0))?;
         let sql = format!("alter table postrider.{name} alter {column} restart with {next}");
@@ -181,7 +181,8 @@ fn name_row(error: Box<dyn Error>, file: &Connection, table: &Table) -> Box<dyn 
         // The context is "COPY items, line 7", in the language of the server.
         let mut numbers = cause.where_()?.split(|it: char| !it.is_ascii_digit());
         let line = numbers.find_map(|it| it.parse::<u64>().ok())?;
-        let sql = format!("{} limit 1 offset {}", table.select("postrider_"), line.checked_sub(1)?);
+        let sql =
+            format!("{} limit 1 offset {}", table.select("postrider_store_"), line.checked_sub(1)?);
         file.query_row(&sql, [], |row| Ok(table.refusal(row, &cause.message()))).ok()
     };
     named().map_or(error, Into::into)

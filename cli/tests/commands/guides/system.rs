@@ -153,13 +153,13 @@ impl System {
         }
         if command.contains("reassign") {
             // The guide says to stop the tenant first.
-            let sql = "delete from postrider_items where kind in ('postrider.member', 'postrider.presence', 'postrider.scheduler')";
+            let sql = "delete from postrider_store_items where kind in ('postrider.member', 'postrider.presence', 'postrider.scheduler')";
             Connection::open(self.folder().join("shop.db")).unwrap().execute(sql, []).unwrap();
         }
         if command.starts_with("postrider projections remove") {
             // The guide says that a release has replaced it.
-            let sql = "delete from postrider_items where kind = 'postrider.projection_instance';
-                update postrider_items set owner = null where kind = 'projection_lease/sales'";
+            let sql = "delete from postrider_store_items where kind = 'postrider.projection_instance';
+                update postrider_store_items set owner = null where kind = 'projection_lease/sales'";
             Connection::open(self.folder().join("shop.db")).unwrap().execute_batch(sql).unwrap();
         }
         if command.contains("dead-letters") {

@@ -127,16 +127,16 @@ async fn names_a_row_that_postgres_refuses() {
     let (folder, file) = file();
     on_file(&file, async |old| add_numbers(old, 0..1, Duration::ZERO).await).await;
     let execute = |sql| Connection::open(folder.path().join("shop.db")).unwrap().execute_batch(sql);
-    let rows = "insert into postrider_items (kind, key, version, data, due) values
+    let rows = "insert into postrider_store_items (kind, key, version, data, due) values
         ('order', 'never', 1, x'', 9223372036854775807), ('order', 'overdue', 1, x'', -9223372036854775807),
         ('order', 'with' || char(0), 2, x'', null)";
     execute(rows).unwrap();
     in_new_database(async |url| {
         let command = ["move", &file, "--store", url, "--broker", url];
-        assert_refused(&command, &["postrider_items with kind 'order' and key 'with\\0'"]);
+        assert_refused(&command, &["postrider_store_items with kind 'order' and key 'with\\0'"]);
         let post = Postrider::open(url).await.unwrap();
         assert_eq!(counts(&**post.transport(), "numbers").await.0, 0);
-        execute("delete from postrider_items where version = 2").unwrap();
+        execute("delete from postrider_store_items where version = 2").unwrap();
         run(&command);
         for key in ["never", "overdue"] {
             assert!(post.store().unwrap().item("order", key).await.unwrap().unwrap().due.is_some());

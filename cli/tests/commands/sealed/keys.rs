@@ -131,7 +131,8 @@ async fn an_erased_key_leaves_no_trace_in_the_files() {
     let post = shop.client(&shop.root_key).await;
     post.subject(10).seal(&10).await.unwrap();
     let database = shop.database();
-    let sql = "select cast(data as text) from postrider_items where kind = 'postrider.subject_key'";
+    let sql =
+        "select cast(data as text) from postrider_store_items where kind = 'postrider.subject_key'";
     let records: Vec<String> = database
         .prepare(sql)
         .unwrap()

@@ -132,7 +132,7 @@ async fn send_marker(is_sealed: bool) -> Texts {
     // While it reads, SQLite keeps each written page in its log.
     let reader = Connection::open(folder.path().join("shop.db")).unwrap();
     reader.execute_batch("begin").unwrap();
-    reader.query_row("select count(*) from postrider_items", [], |_| Ok(())).unwrap();
+    reader.query_row("select count(*) from postrider_store_items", [], |_| Ok(())).unwrap();
 
     let stuck = Stuck::default();
     let service = shop::start(&post, &stuck).await;

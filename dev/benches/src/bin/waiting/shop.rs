@@ -95,7 +95,8 @@ async fn copy(url: &str, kinds: &str, count: u32) -> Result {
         where kind in ({kinds})"
     );
     if let Some(path) = url.strip_prefix("sqlite:") {
-        return Ok(Connection::open(path)?.execute_batch(&sql.replace("ITEMS", "postrider_items"))?);
+        return Ok(Connection::open(path)?
+            .execute_batch(&sql.replace("ITEMS", "postrider_store_items"))?);
     }
     let server = connect(url).await?;
     server.batch_execute(&sql.replace("ITEMS", "postrider.items")).await?;

@@ -5,6 +5,7 @@ mod clock;
 mod database;
 mod fields;
 mod file;
+mod forgotten;
 mod migrations;
 mod nats;
 mod postgres;

@@ -81,20 +81,20 @@ fn sqlite_broker_scripts_are_unchanged() {
 }
 
 #[test]
-fn broker_scripts_after_the_first_are_recorded_as_additive() {
-    for (sql, number) in transport_postgres::MIGRATIONS.iter().zip(1..).skip(1) {
-        let record = format!("values (-{number});");
-        assert!(sql.contains(&record), "script {number} must record itself with: {record}");
-    }
-}
-
-#[test]
-fn scripts_after_the_first_are_recorded_as_additive() {
-    for scripts in [sqlite::MIGRATIONS, postgres::MIGRATIONS, transport_sqlite::MIGRATIONS] {
+fn each_script_records_its_number() {
+    for scripts in [
+        sqlite::MIGRATIONS,
+        postgres::MIGRATIONS,
+        transport_sqlite::MIGRATIONS,
+        transport_postgres::MIGRATIONS,
+    ] {
         for (sql, number) in scripts.iter().zip(1..) {
-            let recorded = if number == 1 { number } else { -number };
-            let end = format!("migrations (version) values ({recorded});");
-            assert!(sql.trim_end().ends_with(&end), "script {number} must end with: {end}");
+            let record = |number: i32| format!(" values ({number});");
+            assert!(
+                sql.contains(&record(number)) || sql.contains(&record(-number)),
+                "script {number} must record itself with: {}",
+                record(number)
+            );
         }
     }
 }
