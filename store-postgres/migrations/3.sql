@@ -23,6 +23,16 @@ begin
     end loop;
 end $$;
 
+-- A stored wait for a task can lack the notice of that task's end. It is checked once.
+update postrider.items set due = 'epoch' where kind = 'postrider.saga_mail' and key like 'task/%' and due is null;
+
+-- An erasure can have left the origins of its events, which have personal data. An origin is a MessagePack map that begins with
+-- the 16 bytes of `event_id`. No index has these, and a store's connection would compare each origin with each event.
+set local enable_hashjoin = on;
+delete from postrider.items origin
+where kind = 'postrider.event_origin' and substr(data, 1, 12) = decode('82a86576656e745f6964c410', 'hex')
+    and not exists (select from postrider.events where uuid_send(id) = substr(origin.data, 13, 16));
+
 -- An instance of 0.1 checks the version of the tables only at its start. It takes this code for an outage, and keeps its
 -- messages.
 create function postrider.refuse_old_writer() returns trigger language plpgsql as $$

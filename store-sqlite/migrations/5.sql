@@ -20,4 +20,15 @@ create trigger postrider_journal_delete instead of delete on postrider_journal b
 create trigger postrider_outbox_delete instead of delete on postrider_outbox begin select * from postrider_items; end;
 create trigger postrider_outbox_insert instead of insert on postrider_outbox begin select * from postrider_items; end;
 
+-- A stored wait for a task can lack the notice of that task's end. It is checked once.
+update postrider_store_items set due = 0 where kind = 'postrider.saga_mail' and key glob 'task/*' and due is null;
+
+-- An erasure can have left the origins of its events, which have personal data. An origin is a MessagePack map that begins with
+-- the 16 bytes of `event_id`.
+delete from postrider_store_items
+where kind = 'postrider.event_origin' and substr(data, 1, 12) = x'82a86576656e745f6964c410'
+    and substr(data, 13, 16) not in (select id from postrider_store_events);
+
+delete from postrider_store_items where kind = 'postrider.clock' and key = 'checked';
+
 insert into postrider_migrations (version) values (5);
