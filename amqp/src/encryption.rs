@@ -48,7 +48,7 @@ impl Encryption {
     }
 }
 
-pub(crate) fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
+fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
     let provider = CryptoProvider::get_default().cloned();
     #[allow(deprecated, reason = "the other provider needs a large build of C code")]
     let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
@@ -69,7 +69,7 @@ pub(crate) fn client_config(tls: &Tls) -> Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>> {
+fn server_name(host: &str) -> Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned())
         .map_err(|_| invalid("the host name is invalid for a TLS certificate"))
 }

@@ -136,8 +136,6 @@ mod connection_url;
 mod consumer;
 mod credentials;
 pub mod delay;
-#[doc(hidden)]
-pub mod deprecated;
 #[cfg_attr(not(feature = "tls"), path = "no_encryption.rs")]
 mod encryption;
 mod endpoint;

@@ -6,7 +6,7 @@ use postrider_core::{
     connection::{Callback, Login, REFUSAL_TIMEOUT, SecretSources},
 };
 
-use crate::{Credentials, Tls, deprecated::AnyProfile};
+use crate::{Credentials, Tls};
 
 /// Connection options. Those in the URL take precedence.
 #[derive(Debug, Clone)]
@@ -47,7 +47,6 @@ pub struct Options {
     /// The broker's setting `max_message_size`, in bytes. Clients cannot read it. A larger message is refused without
     /// being sent. Default: RabbitMQ's default of 16 MiB. In the URL: `max_message_size`.
     pub max_message_size: Option<u64>,
-    pub(crate) profile: Option<Arc<dyn AnyProfile>>,
 }
 
 impl Default for Options {
@@ -66,7 +65,6 @@ impl Default for Options {
             max_reconnect_pause: Duration::from_secs(5),
             provisioned: false,
             max_message_size: None,
-            profile: None,
         }
     }
 }

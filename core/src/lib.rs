@@ -47,7 +47,6 @@ mod consumer;
 #[doc(hidden)]
 pub mod deaths;
 mod delivery;
-mod deprecated;
 mod env;
 mod error;
 mod escaped;

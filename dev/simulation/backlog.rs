@@ -10,9 +10,10 @@ use std::{
 
 use futures_util::future::try_join_all;
 use postrider::{
-    MessageId, RunningService, Store, StoredStatus, Tasks, Transport,
+    RunningService, Store, StoredStatus, Tasks, Transport,
     app::ServiceBuilder,
     core::Env,
+    message::MessageId,
     operations::Fleet,
     prelude::*,
     saga::{SagaClient, SagaFilter, SagaQuery},

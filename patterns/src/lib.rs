@@ -77,7 +77,6 @@ pub mod consumer;
 pub mod cqrs;
 pub mod dead_letters;
 pub mod decoder;
-mod deprecated;
 pub mod discovery;
 pub mod error;
 pub mod event_sourcing;
@@ -111,8 +110,6 @@ pub use cqrs::{CommandBus, QueryBus, QueryCache};
 pub use dead_letters::{
     DeadLetterFilter, DeadLetterReport, DeadLetters, DeadMessage, DeadReason, Death, RedriveOptions,
 };
-#[doc(hidden)]
-pub use deprecated::paths::root::*;
 pub use discovery::{Announcement, Announcer, Pick, Registry};
 pub use error::{
     DomainError, ErrorClass, HandlerError, PublishError, RpcError, SagaError, StreamError, codes,

@@ -16,7 +16,7 @@ pub(crate) struct Options {
 }
 
 /// The URL schemes that this build supports.
-pub(crate) const SCHEMES: &[&str] = &[
+const SCHEMES: &[&str] = &[
     #[cfg(feature = "inmemory")]
     "memory",
     #[cfg(feature = "amqp091")]

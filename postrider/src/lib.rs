@@ -263,7 +263,6 @@ pub mod app;
 mod connect;
 #[cfg(any(feature = "nats", feature = "postgres"))]
 mod connect_other;
-mod deprecated;
 mod open;
 pub mod prelude;
 
@@ -321,6 +320,3 @@ pub use postrider_patterns::{
 #[cfg(feature = "sealed")]
 #[doc(inline)]
 pub use postrider_patterns::sealed;
-
-#[doc(hidden)]
-pub use self::deprecated::*;

@@ -9,12 +9,6 @@ use postrider_core::{Error, ErrorKind, Result, Transport};
 
 use crate::{proxy::FaultProxy, raw::RawLogin};
 
-// Unless their hidden path is deprecated, cargo-semver-checks takes these traits for sealed.
-#[doc(hidden)]
-#[deprecated]
-#[allow(deprecated, reason = "old names")]
-pub use crate::deprecated::{Harness, Route, Wire};
-
 /// Clock and runtime of the tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Clock {
@@ -106,13 +100,6 @@ pub trait BrokerHarness: fmt::Debug + Send + Sync + 'static {
     /// Tolerance for delays and expiry. Default: 5 milliseconds on a virtual clock, 1 second on a
     /// real one.
     fn timing_tolerance(&self) -> Duration {
-        #[allow(deprecated, reason = "implementations may override the old name")]
-        self.lateness()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `timing_tolerance`")]
-    fn lateness(&self) -> Duration {
         match self.clock() {
             Clock::Virtual => Duration::from_millis(5),
             Clock::Real => Duration::from_secs(1),
@@ -143,14 +130,7 @@ pub trait TestBroker: Send + Sync {
     async fn connect(&self) -> Result<Connection>;
 
     /// Opens a connection with other settings, for [`Fault::Network`] and [`Fault::Refusal`].
-    #[allow(deprecated, reason = "implementations may override the old name")]
-    async fn connect_with(&self, options: &ConnectOptions) -> Result<Connection> {
-        self.connect_by(options).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `connect_with`")]
-    async fn connect_by(&self, _options: &ConnectOptions) -> Result<Connection> {
+    async fn connect_with(&self, _options: &ConnectOptions) -> Result<Connection> {
         Err(unsupported("connect", "connection settings"))
     }
 

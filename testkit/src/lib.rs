@@ -46,7 +46,6 @@ use postrider_core::sync::lock;
 pub mod behaviour;
 mod context;
 pub mod corpus;
-mod deprecated;
 #[cfg(feature = "rabbitmq")]
 pub mod differential;
 #[cfg(feature = "patterns")]

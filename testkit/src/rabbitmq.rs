@@ -41,10 +41,6 @@ use crate::{
     raw::RawLogin,
 };
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "old names")]
-pub use crate::deprecated::compare;
-
 const BROKERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/brokers");
 
 const ALARM: &str = "{resource_limit, memory, node()}";

@@ -66,7 +66,6 @@ mod admin;
 mod codec;
 mod connection;
 mod consumer;
-mod deprecated;
 mod dialect;
 mod error;
 mod exclusive_queues;
@@ -131,8 +130,7 @@ impl Amqp10 {
     ///
     /// See [`connect`](Self::connect).
     pub async fn connect_with(url: &str, options: Options) -> Result<AmqpTransport> {
-        let profile = postrider_amqp::deprecated::profile::<Profile>(&options).cloned();
-        Self::connect_to(url, profile.unwrap_or_default(), options).await
+        Self::connect_to(url, Profile::default(), options).await
     }
 
     /// Connects to a broker with a [`Profile`], which the options of the URL override.

@@ -71,7 +71,7 @@ pub fn take_count(headers: &mut Headers, name: &str) -> Option<u32> {
 }
 
 /// Removes and returns the time of the first failure. Ignored on a first delivery, because any client can set it.
-pub fn take_first_failed(headers: &mut Headers, redelivered: bool) -> Option<DateTime<Utc>> {
+pub(crate) fn take_first_failed(headers: &mut Headers, redelivered: bool) -> Option<DateTime<Utc>> {
     let millis = headers.remove(FIRST_FAILED)?.as_int()?;
     DateTime::from_timestamp_millis(millis).filter(|_| redelivered)
 }
@@ -114,7 +114,7 @@ pub(super) fn add_death(
 }
 
 /// Removes the `x-death` entries of delay queues.
-pub fn remove_delay_deaths(headers: &mut Headers) {
+pub(crate) fn remove_delay_deaths(headers: &mut Headers) {
     let deaths = deaths(headers);
     if deaths.iter().any(is_in_delay_queue) {
         let left = deaths.iter().filter(|death| !is_in_delay_queue(death)).cloned().collect();

@@ -64,8 +64,5 @@ pub(crate) mod queues;
 pub(crate) mod retry;
 pub(crate) mod strays;
 
-pub use headers::{
-    Counts, DELIVERY_TIME, FIRST_FAILED, remove_delay_deaths, take_count, take_counts,
-    take_first_failed, was_delayed,
-};
+pub use headers::{Counts, DELIVERY_TIME, FIRST_FAILED, take_count, take_counts, was_delayed};
 pub use levels::topology;

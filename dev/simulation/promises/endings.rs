@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use postrider::{
-    StoredStatus, codes,
+    StoredStatus,
+    error::codes,
     reexports::chrono::TimeDelta,
     service::{ProblemKind, Severity},
 };

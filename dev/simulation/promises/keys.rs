@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider::{StoredStatus, codes};
+use postrider::{StoredStatus, error::codes};
 use postrider_testkit::simulation::Fault;
 
 use super::Case;

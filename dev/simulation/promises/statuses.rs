@@ -3,8 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use postrider::{
-    CancelOutcome, StoredStatus, TaskInfo, codes,
+    CancelOutcome, StoredStatus, TaskInfo,
     dead_letters::DeadReason,
+    error::codes,
     reexports::chrono::{DateTime, Utc},
     saga::SagaStatus,
 };

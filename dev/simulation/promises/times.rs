@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider::{codes, dead_letters::DeadReason};
+use postrider::{dead_letters::DeadReason, error::codes};
 use postrider_testkit::simulation::Fault;
 
 use super::Case;

@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     background::spawn_boxed,
-    deprecated::Overrides,
     io::{BackgroundPublisher, BroadcastListener, Need},
     message::check_name_part,
     middleware::Defaults,
@@ -65,7 +64,6 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Config<T> {
             checks: Vec::new(),
             instance: None,
             refresh: Duration::from_secs(60),
-            overrides: Overrides::default(),
         }
     }
 }
@@ -122,7 +120,6 @@ pub struct ConfigBuilder<T> {
     checks: Vec<Arc<Check<T>>>,
     instance: Option<String>,
     refresh: Duration,
-    pub(crate) overrides: Overrides,
 }
 
 impl<T> fmt::Debug for ConfigBuilder<T> {
@@ -176,7 +173,6 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ConfigBuilder<T> {
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Config<T>> {
         const REFRESH: std::ops::RangeInclusive<Duration> =
             Duration::from_secs(1)..=Duration::from_secs(24 * 60 * 60);
-        let transport = &self.overrides.on(transport);
         let Defaults { naming, codec, .. } = Defaults::of(transport);
         let setting = Setting::new(self.service, self.name, naming)?;
         let instance = self.instance.unwrap_or_else(|| transport.env().new_id().to_string());

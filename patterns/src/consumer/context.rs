@@ -15,7 +15,6 @@ use uuid::Uuid;
 
 use super::{Format, KeySource, Received, TaskResult, store_wait::Pauses};
 use crate::{
-    deprecated::TraceSlot,
     error::HandlerError,
     message::{derived_id, headers, tick_of},
     telemetry::forward_trace,
@@ -53,7 +52,6 @@ struct Inner {
     /// Whether the reply to a query comes from a cache.
     is_cached: AtomicBool,
     pauses: Pauses,
-    trace: TraceSlot,
 }
 
 impl Context {
@@ -118,7 +116,6 @@ impl Context {
             entity_versions: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
             pauses: Pauses::default(),
-            trace: TraceSlot::default(),
         }))
     }
 
@@ -391,16 +388,7 @@ impl Context {
         if let Some(id) = self.conversation_id() {
             message.correlation_id = Some(id.to_owned().into());
         }
-        self.forward_trace(message);
-    }
-
-    pub(crate) fn forward_trace(&self, message: &mut Message) {
         forward_trace(self.message(), message);
-        self.0.trace.write(message);
-    }
-
-    pub(crate) fn trace_slot(&self) -> &TraceSlot {
-        &self.0.trace
     }
 }
 

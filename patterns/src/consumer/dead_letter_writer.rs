@@ -20,9 +20,11 @@ use super::{
 };
 use crate::{
     background::Backoff,
-    deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER},
     error::{HandlerError, truncate},
-    message::{Naming, format_time, headers},
+    message::{
+        Naming, format_time, headers,
+        parked::{PARKED_KEY, PARKED_NUMBER},
+    },
 };
 
 const MAX_CODE_BYTES: usize = 128;

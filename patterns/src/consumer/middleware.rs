@@ -49,13 +49,6 @@ pub trait Middleware: fmt::Debug + Send + Sync + 'static {
     /// Identifies a resource that a message can hold only once, such as a permit. Two such
     /// middleware in one stack would deadlock, and are refused. Default: none.
     fn resource_id(&self) -> Option<usize> {
-        #[allow(deprecated, reason = "implementations may override the old name")]
-        self.held()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `resource_id`")]
-    fn held(&self) -> Option<usize> {
         None
     }
 }
@@ -76,10 +69,6 @@ impl<M: Middleware + ?Sized> Middleware for Arc<M> {
 
     fn resource_id(&self) -> Option<usize> {
         (**self).resource_id()
-    }
-
-    fn held(&self) -> Option<usize> {
-        self.resource_id()
     }
 }
 

@@ -10,8 +10,8 @@ use std::{
 use chrono::{DateTime, Utc};
 use postrider_core::HeaderValue;
 
-use super::{DeadMessage, DeadReason, Fingerprint};
-use crate::{deprecated::dead_letters::current_code, error::ErrorClass};
+use super::{DeadMessage, DeadReason, Fingerprint, message::current_code};
+use crate::error::ErrorClass;
 
 /// Selects dead letters that meet all conditions.
 ///

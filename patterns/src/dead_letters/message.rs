@@ -10,9 +10,11 @@ use super::{
 };
 use crate::{
     codec::{ReadableBody, search},
-    deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
-    message::{UNHANDLED_SUFFIX, header_text, headers},
+    message::{
+        UNHANDLED_SUFFIX, header_text, headers,
+        parked::{KEY_PARKED, PARKED_KEY, PARKED_NUMBER},
+    },
 };
 
 const BROKER_HEADERS: [&str; 9] = [
@@ -299,6 +301,11 @@ impl fmt::Display for DeadMessage {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the error code for which that of a stored dead letter stands.
+pub(super) fn current_code(code: &str) -> &str {
+    if code == KEY_PARKED { codes::KEY_BLOCKED } else { code }
 }
 
 #[cfg(test)]

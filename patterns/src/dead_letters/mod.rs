@@ -117,11 +117,11 @@ use crate::{
 /// operation ends before it has read all of them, or the broker is RabbitMQ 4.0.
 #[derive(Debug, Clone)]
 pub struct DeadLetters {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     naming: Naming,
-    pub(crate) source_queue: String,
+    source_queue: String,
     queue: String,
-    pub(crate) window: u16,
+    window: u16,
     is_whole_queue: bool,
     /// Whether `queue` has the originals of edited dead letters.
     is_originals: bool,

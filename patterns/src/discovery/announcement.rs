@@ -14,7 +14,6 @@ use crate::{
     background::spawn_boxed,
     codec::Codec,
     consumer::{ConsumerPlan, Settings},
-    deprecated::Overrides,
     io::{BackgroundPublisher, BroadcastListener, Need},
     message::check_name_part,
     middleware::Defaults,
@@ -31,7 +30,6 @@ pub struct Announcement {
     health: InstanceHealth,
     heartbeat: Duration,
     lease: Duration,
-    pub(crate) overrides: Overrides,
 }
 
 impl Announcement {
@@ -45,7 +43,6 @@ impl Announcement {
             health: InstanceHealth::Healthy,
             heartbeat: Duration::from_secs(5),
             lease: DEFAULT_LEASE,
-            overrides: Overrides::default(),
         }
     }
 
@@ -90,7 +87,6 @@ impl Announcement {
     /// - [`ErrorKind::Invalid`] for a name, lease or heartbeat out of range, or an announcement over 16 KiB.
     /// - Errors of [`Transport::declare`], [`Transport::consumer`] and [`Transport::publisher`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Announcer> {
-        let transport = &self.overrides.on(transport);
         self.check()?;
         let Defaults { naming, codec, .. } = Defaults::of(transport);
         let id = transport.env().new_id().to_string();
@@ -128,7 +124,6 @@ impl Announcement {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.overrides.on(transport);
         self.check()?;
         let Defaults { naming, codec, .. } = Defaults::of(transport);
         let first = self.first(ConsumerPlan::ID.to_owned());

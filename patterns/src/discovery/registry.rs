@@ -169,7 +169,7 @@ impl Registry {
 #[derive(Debug, Clone)]
 #[must_use = "call start"]
 pub struct RegistryBuilder {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     services: Vec<String>,
     bounds: Bounds,
 }

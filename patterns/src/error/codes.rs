@@ -69,7 +69,5 @@ pub const WITHDRAWN: &str = "WITHDRAWN";
 /// Another saga has the same ID.
 pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 
-#[doc(hidden)]
-pub use crate::deprecated::paths::codes::*;
 /// The saga has ended without reading the signal.
 pub const SIGNAL_UNREAD: &str = "SIGNAL_UNREAD";

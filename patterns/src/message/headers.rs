@@ -129,6 +129,3 @@ pub const INCOMPLETE: &str = "postrider-incomplete";
 pub const ECHO: &str = "postrider-echo";
 /// The version of a configuration value.
 pub const CONFIG_VERSION: &str = "postrider-config-version";
-
-#[doc(hidden)]
-pub use crate::deprecated::paths::headers::*;

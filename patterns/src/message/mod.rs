@@ -17,6 +17,7 @@ pub mod headers;
 mod id;
 mod key_hash;
 mod naming;
+pub(crate) mod parked;
 mod route;
 mod time;
 

@@ -147,10 +147,6 @@ impl Middleware for CircuitBreaker {
     fn resource_id(&self) -> Option<usize> {
         Some(Arc::as_ptr(&self.shared).addr())
     }
-
-    fn held(&self) -> Option<usize> {
-        self.resource_id()
-    }
 }
 
 impl Shared {

@@ -51,8 +51,4 @@ impl Middleware for ConcurrencyLimit {
     fn resource_id(&self) -> Option<usize> {
         Some(Arc::as_ptr(&self.0).addr())
     }
-
-    fn held(&self) -> Option<usize> {
-        self.resource_id()
-    }
 }

@@ -13,7 +13,6 @@ use postrider_core::{Escaped, HeaderValue};
 use super::{ClaimedKey, Middleware, Next, complete_key};
 use crate::{
     consumer::{Context, KeySource, StoreWait},
-    deprecated::key_stores::MessageKeys,
     error::{ErrorClass, HandlerError},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
@@ -58,7 +57,6 @@ pub struct Deduplicate {
     durable_keys: Option<DurableIdempotencyStore>,
     retention: Option<Duration>,
     duplicates: Arc<AtomicU64>,
-    pub(crate) old_keys: Option<MessageKeys>,
 }
 
 impl Deduplicate {
@@ -100,7 +98,6 @@ impl Deduplicate {
             durable_keys: None,
             retention: None,
             duplicates: Arc::default(),
-            old_keys: None,
         }
     }
 
@@ -229,9 +226,7 @@ impl Middleware for Deduplicate {
         let of_tenant = if keys.is_none() { self.store.for_tenant(stack.tenant()) } else { None };
         let store = of_tenant.as_deref().unwrap_or(&*self.store);
         let store = keys.as_ref().map_or(store, |keys| keys as &dyn IdempotencyStore);
-        let seen =
-            self.old_keys.as_ref().zip(key.as_ref()).map(|(keys, key)| keys.store(context, key));
-        let mut guard = ClaimGuard::new(seen.as_deref().unwrap_or(store), claim);
+        let mut guard = ClaimGuard::new(store, claim);
         let mut wait = stack.store_wait();
         let is_duplicate = loop {
             match next.wait_for(guard.acquire()).await? {
@@ -277,10 +272,6 @@ impl Middleware for Deduplicate {
     fn resource_id(&self) -> Option<usize> {
         let keys = self.durable_keys.as_ref();
         Some(keys.map_or(Arc::as_ptr(&self.store).addr(), DurableIdempotencyStore::store_address))
-    }
-
-    fn held(&self) -> Option<usize> {
-        self.resource_id()
     }
 }
 

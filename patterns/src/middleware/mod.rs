@@ -55,6 +55,3 @@ pub use crate::{
     },
     io::PublisherMiddleware,
 };
-
-#[doc(hidden)]
-pub use crate::deprecated::paths::middleware::*;

@@ -104,6 +104,3 @@ pub use set::{EventSet, EventVariant};
 pub(crate) use set::{all_types, has_type};
 pub use subscription::Subscription;
 pub use tap::{EventTap, Tapped};
-
-#[doc(hidden)]
-pub use crate::deprecated::paths::pubsub::*;

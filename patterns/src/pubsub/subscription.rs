@@ -11,7 +11,6 @@ use super::{
 use crate::{
     consumer::{Batching, Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
     decoder::{Decoder, Decoding},
-    deprecated::Overrides,
     error::{HandlerError, codes},
 };
 
@@ -32,7 +31,7 @@ pub struct Subscription {
     pub(super) settings: Settings,
     pub(super) retry: RetryPolicy,
     pub(super) delivery_limit: u32,
-    pub(crate) ignores_unknown: bool,
+    pub(super) ignores_unknown: bool,
     pub(super) decoding: Decoding,
     pub(super) shares_queue: bool,
     pub(super) on_gap: Option<GapHandler>,
@@ -40,7 +39,6 @@ pub struct Subscription {
     /// Number of queues over which events are distributed by key.
     pub(super) partitions: Option<u32>,
     pub(super) key_failure: KeyFailure,
-    pub(crate) overrides: Overrides,
 }
 
 pub(super) enum Kind {
@@ -80,7 +78,6 @@ impl Subscription {
             middleware: MiddlewareStack::default(),
             partitions: None,
             key_failure: KeyFailure::default(),
-            overrides: Overrides::default(),
         }
     }
 

@@ -198,7 +198,6 @@ impl Aggregator {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.input.overrides.on(transport);
         let input = self.checked(&**transport)?;
         let held = self.timeout.saturating_add(input.retry.max_total_delay());
         Ok(input.plan(true, transport).held(held))
@@ -244,7 +243,6 @@ impl Aggregator {
     /// [`ErrorKind::Invalid`] for conflicting or zero limits, an invalid field or route, and errors of
     /// [`Worker::start`](crate::Worker::start).
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Flow> {
-        let transport = &self.input.overrides.on(transport);
         self.input = self.checked(&**transport)?;
         let bounds = self.bounds;
         let publisher = transport.publisher(PublisherOptions::default()).await?;

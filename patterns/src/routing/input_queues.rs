@@ -10,7 +10,6 @@ use crate::{
         ConsumerPlan, Counters, DeadLetterWriter, HandlerRunner, Process, RetryMode, RetryPolicy,
         Runner, Running, Settings,
     },
-    deprecated::Overrides,
     io::{Need, declare},
     message::{Naming, Route, RouteKind, dead_letter_topology, dead_lettering_queue},
     middleware::Defaults,
@@ -45,7 +44,6 @@ pub struct InputQueues {
     pub(super) max_hops: u32,
     delivery_limit: u32,
     declared_elsewhere: bool,
-    pub(crate) overrides: Overrides,
 }
 
 impl InputQueues {
@@ -58,7 +56,6 @@ impl InputQueues {
             max_hops: MAX_HOPS,
             delivery_limit: Queue::DEFAULT_DELIVERY_LIMIT,
             declared_elsewhere: false,
-            overrides: Overrides::default(),
         }
     }
 

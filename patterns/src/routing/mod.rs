@@ -100,5 +100,3 @@ pub use splitter::Splitter;
 pub use table::{Matching, Otherwise, RoutingTable, Rule};
 
 pub use crate::codec::value::Value;
-#[doc(hidden)]
-pub use crate::deprecated::paths::routing::*;

@@ -151,7 +151,6 @@ impl Router {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults, &**transport)?;
         let stores = self.middleware.stores(&defaults.middleware);
@@ -173,7 +172,6 @@ impl Router {
     /// - [`ErrorKind::Unavailable`] if the stored table cannot be loaded.
     /// - Errors of [`Worker::start`](crate::Worker::start).
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Flow> {
-        let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults, &**transport)?;
         let Self {

@@ -110,7 +110,6 @@ impl Splitter {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults, &**transport)?;
         Ok(self.input.plan(false, transport).using(self.middleware.stores(&defaults.middleware)))
@@ -130,7 +129,6 @@ impl Splitter {
     /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid) for an invalid field or route, and errors of
     /// [`Worker::start`](crate::Worker::start).
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Flow> {
-        let transport = &self.input.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults, &**transport)?;
         let Self { input, split, to, max_parts, middleware, .. } = self;

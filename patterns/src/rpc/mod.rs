@@ -107,9 +107,6 @@ pub use client::{
 pub use request::{Request, SentTo};
 pub use server::{Completion, MethodDescription, RpcServer, ServiceDescription};
 
-#[doc(hidden)]
-pub use crate::deprecated::paths::rpc::*;
-
 fn check_limits(operation: &'static str, limits: Limits) -> Result<()> {
     if limits.max_body_bytes > 0 {
         return Ok(());

@@ -384,7 +384,7 @@ impl Inner {
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct WorkQueueBuilder {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     max_handles: usize,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
     store: Option<Arc<dyn Store>>,

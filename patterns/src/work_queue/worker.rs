@@ -31,7 +31,6 @@ use crate::{
         MiddlewareStack, RetryMode, RetryPolicy, Runner, Running, Settings,
     },
     decoder::{Decoder, Decoding},
-    deprecated::Overrides,
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
     io::{BackgroundPublisher, Need, declare, if_permitted},
@@ -64,7 +63,6 @@ pub struct Worker {
     problems: Vec<String>,
     /// A type that needs the store.
     stored_type: Option<&'static str>,
-    pub(crate) overrides: Overrides,
 }
 
 impl Worker {
@@ -87,7 +85,6 @@ impl Worker {
             rules: Rules::default(),
             problems: Vec::new(),
             stored_type: None,
-            overrides: Overrides::default(),
         }
     }
 
@@ -357,7 +354,6 @@ impl Worker {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.overrides.on(transport);
         let (defaults, capabilities) = (Defaults::of(transport), transport.capabilities());
         self.check(&defaults, &**transport)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID, capabilities);
@@ -420,7 +416,6 @@ impl Worker {
     /// - [`ErrorKind::Mismatch`] if the queue exists as a stream. Other existing queues are adopted.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
-        let transport = &self.overrides.on(transport);
         let capabilities = transport.capabilities();
         let defaults = Defaults::of(transport);
         self.check(&defaults, &**transport)?;

@@ -11,7 +11,6 @@ mod middleware;
 mod missing_dead_letter_queue;
 mod missing_resources;
 mod old_messages;
-mod old_programs;
 mod postponing;
 mod retries;
 mod rolling_deploy;

@@ -1,4 +1,4 @@
-//! Queues and messages that 0.1.0 has left in a broker.
+//! The oldest forms of queues and messages that a broker can hold.
 
 use postrider_core::{Address, Message, Queue, Transport};
 use postrider_patterns::{

@@ -48,8 +48,7 @@ fn check_directory(root: &Path, directory: &Path, violations: &mut Vec<String>) 
 
 fn check_file(path: &Path, source: &str, violations: &mut Vec<String>) {
     let module = path.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
-    // `deprecated` holds the old names of all layers.
-    if module == "lib" || module == "deprecated" {
+    if module == "lib" {
         return;
     }
     let file = path.display();
@@ -62,7 +61,7 @@ fn check_file(path: &Path, source: &str, violations: &mut Vec<String>) {
     }
     for (line, import) in imports(source, "crate::") {
         let reason = match layer_of(&import) {
-            _ if import == module || import == "deprecated" => continue,
+            _ if import == module => continue,
             Some(layer) if layer < own => continue,
             Some(layer) => {
                 format!("'{module}' is in layer {}, '{import}' in layer {}", own + 1, layer + 1)

@@ -85,13 +85,11 @@ async fn reports_health_readiness_and_metrics_until_the_service_has_stopped(worl
         assert_eq!((&part["part"], &part["queue"]), (&"worker job".into(), &"job".into()));
         assert_eq!((&part["state"], &part["error"]), (&"consuming".into(), &Value::Null));
         assert_eq!((&part["unsettled"], &part["acked"]), (&1.into(), &0.into()));
-        assert_eq!((&part["in_hand"], &part["completed"]), (&1.into(), &0.into()));
     }
     let (status, text) = get(address, "/metrics").await.unwrap();
     assert_eq!(status, 200);
     let line = r#"postrider_messages_unsettled{service="mail",part="worker job",queue="job"} 1"#;
     assert!(text.contains(line), "{text}");
-    assert!(text.contains(&line.replace("unsettled", "in_hand")), "{text}");
 
     let stopping = tokio::spawn(running.stop());
     assert_eq!(wait_for_status(address, "/ready", 503).await["phase"], "draining");

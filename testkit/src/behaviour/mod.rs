@@ -88,8 +88,7 @@ pub fn main_with_list(harnesses: &[Arc<dyn BrokerHarness>], list: &str) -> ExitC
     runner::main(harnesses, Some(list))
 }
 
-#[doc(hidden)]
-pub struct Behaviour {
+pub(crate) struct Behaviour {
     name: String,
     needs: Vec<Need>,
     rule: Option<&'static str>,

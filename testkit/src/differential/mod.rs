@@ -18,7 +18,3 @@ mod run;
 mod shrink;
 
 pub use run::{Protocol, run, run_on};
-
-#[doc(hidden)]
-#[allow(deprecated, reason = "old names")]
-pub use crate::deprecated::differences::{DIFFERENCES, KnownDifference};

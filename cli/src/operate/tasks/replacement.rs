@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal};
 use postrider::{
     StoredStatus, TaskInfo, Tasks,
     codec::ReadableBody,
-    codes,
+    error::codes,
     message::MessageId,
     operations::{RepairOptions, TaskSelection},
     reexports::tokio_util::sync::CancellationToken,

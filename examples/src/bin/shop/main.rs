@@ -12,7 +12,6 @@
 //! Run one shop at a time per broker, because the queue names are fixed.
 
 mod customers;
-mod deprecated;
 mod live;
 mod output;
 mod processes;
@@ -32,7 +31,6 @@ use postrider_examples::{
 
 use crate::{
     customers::{Results, place_orders, wait_for_records},
-    deprecated::WithOldKeys,
     output::{RunInfo, Summary},
     processes::Processes,
     services::{
@@ -142,8 +140,6 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     let elapsed = env.now() - started;
     let done = bar.position();
     bar.finish_and_clear();
-    let parts = services.iter().flat_map(|service| service.monitor().health().parts);
-    let duplicates = parts.map(|part| part.stats.replayed).sum();
     for service in services.into_iter().rev() {
         service.stop().await;
     }
@@ -163,7 +159,7 @@ async fn run(args: Args) -> Result<ExitCode, Box<dyn Error>> {
     };
     let summary = Summary::read(&**post.store()?, &run_id, &results, info).await?;
     let text = match args.json {
-        true => serde_json::to_string(&WithOldKeys::new(&summary, args.codec, duplicates))? + "\n",
+        true => serde_json::to_string(&summary)? + "\n",
         false => summary.table(),
     };
     std::io::stdout().write_all(text.as_bytes())?;

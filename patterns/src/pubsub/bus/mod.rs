@@ -364,7 +364,7 @@ impl Inner {
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct EventBusBuilder {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     source: Option<String>,
     cloud_events: Option<CloudEventsMode>,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,

@@ -158,7 +158,7 @@ impl Inner {
         warn_of_unused_conversions(&subscription.handlers, &queue);
         subscription.start_batches(settings);
         let counters = Arc::new(Counters::on(&*self.transport, &queue));
-        let limits = subscription.overrides.limits.unwrap_or(self.limits);
+        let limits = self.limits;
         let process = Subscriber {
             handlers: subscription.handlers,
             ignores_unknown: subscription.ignores_unknown

@@ -29,9 +29,8 @@ use crate::{
     dead_letters::{
         DeadLetterFilter, DeadLetters, DeadMessage, MAX_BLOCKING_LETTERS, is_drain_request,
     },
-    deprecated::dead_letters::PARKED_NUMBER,
     error::HandlerError,
-    message::headers,
+    message::{headers, parked::PARKED_NUMBER},
 };
 
 /// Dead letters that are missing longer were deleted, unless another reader holds them.

@@ -32,7 +32,7 @@ use crate::{
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct RpcClientBuilder {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     name: String,
     timeout: Duration,
     max_in_flight: usize,

@@ -38,6 +38,7 @@ use crate::{
     io::{ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
     rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
+    telemetry::forward_trace,
     telemetry::{Operation, System},
 };
 
@@ -162,7 +163,7 @@ impl Inner {
             if let Some(conversation) = context.conversation_id() {
                 message.headers.set(headers::CONVERSATION_ID, conversation.to_owned());
             }
-            context.forward_trace(&mut message);
+            forward_trace(context.message(), &mut message);
         }
         Ok(message)
     }

@@ -34,7 +34,6 @@ use crate::{
         ConsumerPlan, Context, Counters, DeadLetterWriter, Middleware, MiddlewareStack,
         RequestQueue, Runner, Running, Settings, request_queue,
     },
-    deprecated::{Overrides, key_stores::RequestKeys},
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
     io::{Need, if_permitted, keep_bound},
@@ -84,8 +83,6 @@ pub struct RpcServer {
     methods: HandlerTable<Method>,
     duplicates: Vec<String>,
     middleware: MiddlewareStack,
-    pub(crate) overrides: Overrides,
-    pub(crate) old_keys: RequestKeys,
 }
 
 impl RpcServer {
@@ -110,8 +107,6 @@ impl RpcServer {
             methods: HandlerTable::new(),
             duplicates: Vec::new(),
             middleware: MiddlewareStack::default(),
-            overrides: Overrides::default(),
-            old_keys: RequestKeys::default(),
         }
     }
 
@@ -324,7 +319,6 @@ impl RpcServer {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let topology = self.topology(&defaults.naming, ConsumerPlan::ID);
@@ -418,7 +412,6 @@ impl RpcServer {
     ///   was added twice but [must not be](Middleware::resource_id), or if an option is out of range
     /// - the errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`]
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
-        let transport = &self.overrides.on(transport);
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let Defaults { naming, limits, middleware, .. } = &defaults;
@@ -486,7 +479,6 @@ impl RpcServer {
             replies,
             idempotency_store,
             durable_keys,
-            old_keys: self.old_keys,
             calls,
             instance,
             clock_tolerance: self.clock_tolerance,
@@ -555,11 +547,6 @@ impl RpcServer {
         if !self.duplicates.is_empty() {
             let names = self.duplicates.join(", ");
             return invalid(format!("these methods were added twice: {names}"));
-        }
-        for name in &self.old_keys.methods {
-            if !self.methods.contains(name) || self.streams(name) {
-                return invalid(format!("the idempotent method '{name}' is missing or streams"));
-            }
         }
         if self.bus.is_some() {
             for name in self.methods.names() {

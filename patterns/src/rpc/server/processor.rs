@@ -22,7 +22,6 @@ use crate::{
         AttemptTimer, Context, Count, Disposition, Format, KeySource, MiddlewareStack, Process,
         Received, catch_panic,
     },
-    deprecated::key_stores::RequestKeys,
     error::{ErrorClass, HandlerError, codes},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
@@ -50,7 +49,6 @@ pub(super) struct Processor {
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     /// The same store, if it is durable.
     pub(super) durable_keys: Option<DurableIdempotencyStore>,
-    pub(super) old_keys: RequestKeys,
     pub(super) calls: Arc<ActiveCalls>,
     pub(super) instance: Instance,
     pub(super) clock_tolerance: Duration,
@@ -185,22 +183,15 @@ impl Processor {
     ) -> Option<IdempotencyKey> {
         match self.replies.bus {
             None => {
-                let (caller, key) = self.caller_and_key(request)?;
+                let text = |name| request.message.headers.get(name).and_then(HeaderValue::as_text);
+                let key = text(headers::IDEMPOTENCY_KEY)?;
+                let caller = text(headers::CALLER).unwrap_or_default();
                 Some(request_key(&self.service, method, caller, rule(key)?))
             }
             Some(Bus::Commands) => {
                 Some(command_key(&self.service, method, rule(request.command_id?)?))
             }
             Some(Bus::Queries) => None,
-        }
-    }
-
-    fn caller_and_key<'a>(&self, request: &Request<'a>) -> Option<(&'a str, &'a str)> {
-        let Request { message, method, .. } = *request;
-        let text = |name| message.headers.get(name).and_then(HeaderValue::as_text);
-        match text(headers::IDEMPOTENCY_KEY) {
-            Some(key) => Some((text(headers::CALLER).unwrap_or_default(), key)),
-            None => Some(("", self.old_keys.message_id(method, message)?)),
         }
     }
 
@@ -300,11 +291,7 @@ impl Run<'_> {
     /// Returns the stored reply to a repeated request. Otherwise calls the handler and stores its
     /// reply.
     async fn reply_once(&self, handler: &Handler<Body>, claim: Claim) -> Disposition {
-        let Self { server, request, .. } = self;
-        let key = || server.caller_and_key(request);
-        let inbox = server.old_keys.store(&server.service, request.method, key);
-        let store = inbox.as_deref().unwrap_or(&*server.idempotency_store);
-        let mut claim = ClaimGuard::new(store, claim);
+        let mut claim = ClaimGuard::new(&*self.server.idempotency_store, claim);
         let remaining = self.context.remaining().unwrap_or(Duration::MAX);
         let stored = tokio::select! {
             biased;

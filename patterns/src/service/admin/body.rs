@@ -1,10 +1,7 @@
 use postrider_core::{ConnectionState, MissingResource};
 use serde_json::{Value, json};
 
-use crate::{
-    deprecated::admin::with_old_keys,
-    service::{PartHealth, PartState, ServiceHealth},
-};
+use crate::service::{PartHealth, PartState, ServiceHealth};
 
 pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
     json!({
@@ -20,7 +17,7 @@ pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
         "missing": health.missing.iter().map(missing).collect::<Vec<_>>(),
         "vanished": health.vanished,
         "problems": health.problems,
-        "parts": health.parts.iter().map(part).map(with_old_keys).collect::<Vec<_>>(),
+        "parts": health.parts.iter().map(part).collect::<Vec<_>>(),
     })
 }
 

@@ -11,7 +11,6 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 use super::gauges::{self, escaped, head};
 use crate::{
-    deprecated,
     service::{PartHealth, PartState, ServiceHealth, ServiceSnapshot},
     telemetry::{self, metrics::without_id},
 };
@@ -67,12 +66,6 @@ fn write(text: &mut String, service: &str, health: &ServiceHealth) -> fmt::Resul
     head(text, "messages_unsettled", "Messages that are being handled.")?;
     for part in &health.parts {
         part_line(text, "messages_unsettled", &service, part, part.unsettled)?;
-    }
-    for (name, kind, value) in deprecated::admin::SERIES {
-        writeln!(text, "# HELP postrider_{name} Deprecated.\n# TYPE postrider_{name} {kind}")?;
-        for part in &health.parts {
-            part_line(text, name, &service, part, value(part))?;
-        }
     }
     head(text, "part_up", "Whether the part consumes (1 or 0).")?;
     for part in &health.parts {
@@ -138,7 +131,7 @@ mod tests {
         assert!(text.contains(&format!("postrider_part_up{} 0\n", labels("b"))));
         assert!(text.contains("postrider_service_ready{service=\"mail\"} 0\n"));
         let count = |what: &str| text.lines().filter(|line| line.starts_with(what)).count();
-        assert_eq!((count("# HELP "), count("# TYPE ")), (15, 15));
-        assert_eq!(count("postrider_"), 13 * 2 + 2);
+        assert_eq!((count("# HELP "), count("# TYPE ")), (4, 4));
+        assert_eq!(count("postrider_"), 2 * 2 + 2);
     }
 }

@@ -16,7 +16,6 @@ use crate::{
     consumer::{
         self, ConsumerPlan, Context, Counters, LoopControl, RequestQueue, Running, request_queue,
     },
-    deprecated::Overrides,
     error::HandlerError,
     io::{Need, declare},
     message::{Route, RouteKind},
@@ -45,7 +44,6 @@ pub struct StreamReceiver {
     queue_kind: QueueKind,
     handler: Option<Handler>,
     sweeps: Vec<(PathBuf, Duration)>,
-    pub(crate) overrides: Overrides,
 }
 
 impl StreamReceiver {
@@ -66,7 +64,6 @@ impl StreamReceiver {
             queue_kind: QueueKind::Classic,
             handler: None,
             sweeps: Vec::new(),
-            overrides: Overrides::default(),
         }
     }
 
@@ -145,7 +142,6 @@ impl StreamReceiver {
     }
 
     pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let transport = &self.overrides.on(transport);
         self.checked()?;
         let settings = consumer::Settings {
             concurrency: self.settings.concurrency,
@@ -178,7 +174,6 @@ impl StreamReceiver {
     /// directory that cannot be swept, and errors of [`Transport::declare`], [`Transport::publisher`] and
     /// [`Transport::consumer`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
-        let transport = &self.overrides.on(transport);
         Need::STREAM_RECEIVER.check(&**transport)?;
         let (handler, budget) = self.checked()?;
         let Self { service, mut settings, queue_kind, sweeps, .. } = self;

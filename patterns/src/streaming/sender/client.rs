@@ -51,9 +51,9 @@ struct Inner {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Settings {
-    pub(crate) naming: Naming,
-    pub(crate) codec: Codec,
+pub(super) struct Settings {
+    pub(super) naming: Naming,
+    pub(super) codec: Codec,
     chunk_size: u32,
     window: u32,
     memory: u64,
@@ -167,7 +167,7 @@ impl StreamSender {
 pub struct StreamSenderBuilder {
     transport: Arc<dyn Transport>,
     name: String,
-    pub(crate) settings: Settings,
+    settings: Settings,
 }
 
 impl StreamSenderBuilder {

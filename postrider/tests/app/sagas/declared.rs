@@ -1,6 +1,6 @@
 //! What a saga declares, the IDs of children, the options of tasks, and the way from each ID to its result.
 
-use postrider::{codes, saga::SagaStatus};
+use postrider::{error::codes, saga::SagaStatus};
 use serde::{Deserialize, Serialize};
 
 use super::*;
