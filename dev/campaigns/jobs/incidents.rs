@@ -3,7 +3,7 @@
 use std::{env, sync::Arc, time::Duration};
 
 use postrider::{
-    MessageId, Store, StoredStatus, SubmitOptions, Tasks, Transport, WorkQueue,
+    Store, StoredStatus, SubmitOptions, Tasks, Transport, WorkQueue, message::MessageId,
     work_queue::ParkedTasks,
 };
 use postrider_compat_jobs::{

@@ -9,9 +9,10 @@ use std::{
 };
 
 use postrider::{
-    DeadLetterFilter, DeadLetters, ErrorClass, Event, EventBus, HandlerError, Options, OutboxRelay,
-    Service, Store, SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker,
+    DeadLetters, ErrorClass, Event, EventBus, HandlerError, Options, OutboxRelay, Service, Store,
+    SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker,
     core::{Address, ConsumerOptions, Queue},
+    dead_letters::DeadLetterFilter,
 };
 use postrider_patterns::{outbox::UnpublishedMessage, store::InMemoryStore};
 use serde::{Deserialize, Serialize};
