@@ -6,19 +6,16 @@ use postrider_core::{Address, Envelope, HeaderValue, Headers, Message};
 use serde::{Deserialize, Serialize};
 
 use super::DeadMessage;
-use crate::{
-    codec::{
-        ReadableBody,
-        notation::{self, encode_hex},
-    },
-    store::nulls::{has_null, without_nulls},
+use crate::codec::{
+    ReadableBody,
+    notation::{self, encode_hex},
 };
 
-// These properties are saved as headers, because older versions reject unknown fields of a fixture.
+// A fixture has these properties as headers.
 const CONTENT_ENCODING: &str = "postrider-content-encoding";
 const APP_ID: &str = "postrider-app-id";
 
-// For the same reason, these are headers too. They are only for people and scripts, and are dropped when read.
+// These headers are only for people and scripts, and are dropped when read.
 const DERIVED_ID: &str = "postrider-derived-id";
 const READABLE_BODY: &str = "postrider-body";
 
@@ -73,8 +70,8 @@ struct Header {
     name: String,
     #[serde(flatten)]
     value: Value,
-    /// Replaces `value`, in which older versions would reject a null. They ignore this field.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Exported files can have the complete value here, and one without nulls in `value`.
+    #[serde(skip_serializing)]
     with_nulls: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none", skip_deserializing)]
     json: Option<ReadableBody>,
@@ -180,22 +177,7 @@ fn take_text(headers: &mut Headers, name: &str) -> Option<Cow<'static, str>> {
 }
 
 fn write_header((name, value): (&str, &HeaderValue)) -> Header {
-    Header {
-        name: name.to_owned(),
-        value: write_value(&without_nulls(value).unwrap_or_else(|| "".into())),
-        with_nulls: has_null(value).then(|| write_value(value)),
-        json: None,
-    }
-}
-
-fn write_map(headers: &Headers) -> Vec<Header> {
-    let write = |(name, value): (&str, &HeaderValue)| Header {
-        name: name.to_owned(),
-        value: write_value(value),
-        with_nulls: None,
-        json: None,
-    };
-    headers.iter().map(write).collect()
+    Header { name: name.to_owned(), value: write_value(value), with_nulls: None, json: None }
 }
 
 fn write_value(value: &HeaderValue) -> Value {
@@ -207,7 +189,7 @@ fn write_value(value: &HeaderValue) -> Value {
         HeaderValue::Bytes(bytes) => Value::Bytes(encode_hex(bytes)),
         HeaderValue::Timestamp(time) => Value::Timestamp(*time),
         HeaderValue::List(items) => Value::List(items.iter().map(write_value).collect()),
-        HeaderValue::Map(headers) => Value::Map(write_map(headers)),
+        HeaderValue::Map(headers) => Value::Map(headers.iter().map(write_header).collect()),
         HeaderValue::Null => Value::Null,
         other => Value::Text(format!("{other:?}")),
     }
@@ -298,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_only_fields_and_values_that_older_versions_accept() {
+    fn writes_nulls_and_saves_two_properties_as_headers() {
         let message = Message::new("")
             .with_app_id("shop")
             .with_content_encoding("gzip")
@@ -310,16 +292,28 @@ mod tests {
             "body": {"text": ""},
             "durable": true,
             "headers": [
-                {"name": "a", "text": "", "with_nulls": "null"},
-                {"name": "b", "list": [], "with_nulls": {"list": ["null"]}},
+                {"name": "a", "null": null},
+                {"name": "b", "list": ["null"]},
                 {"name": "postrider-content-encoding", "text": "gzip"},
                 {"name": "postrider-app-id", "text": "shop"},
             ],
         });
         assert_eq!(serde_json::to_value(&dead).unwrap(), expected);
 
-        let unknown = r#"{"name": "a", "text": "", "unknown": "null"}"#;
-        assert_eq!(serde_json::from_str::<Header>(unknown).unwrap().name, "a");
+        let read: DeadMessage = serde_json::from_value(expected).unwrap();
+        assert_eq!(read.message(), dead.message());
+    }
+
+    #[test]
+    fn reads_nulls_that_are_saved_beside_the_value() {
+        let json = r#"{"body": {"text": ""}, "headers": [
+            {"name": "a", "text": "", "with_nulls": "null"},
+            {"name": "b", "list": [], "with_nulls": {"list": ["null"]}}]}"#;
+        let read: DeadMessage = serde_json::from_str(json).unwrap();
+        let message = Message::new("")
+            .with_header("a", HeaderValue::Null)
+            .with_header("b", vec![HeaderValue::Null]);
+        assert_eq!(*read.message(), message);
     }
 
     #[test]

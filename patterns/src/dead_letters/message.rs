@@ -56,10 +56,9 @@ const POSTRIDER_HEADERS: [&str; 20] = [
 ///
 /// Unknown values are `None`.
 ///
-/// The serde form is readable, for test fixtures. It differs from the message in three ways:
+/// The serde form is readable, for test fixtures. It differs from the message in two ways:
 ///
 /// - `content_encoding` and `app_id` appear as the headers `postrider-content-encoding` and `postrider-app-id`.
-/// - If a header contains a null, the field `with_nulls` has the complete value.
 /// - The command line adds the header `postrider-body`, with a valid body as JSON. For a message without an ID, it also adds
 ///   `postrider-derived-id`, which it derives from the contents. Reading the file drops these two headers.
 ///

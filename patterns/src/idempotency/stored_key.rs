@@ -10,10 +10,7 @@ use uuid::Uuid;
 use super::{Claim, KeyState, StoredReply, key_state::KeyResult};
 use crate::{
     error::HandlerError,
-    store::{
-        Changes, Expected, Item, ItemChange, Tenant, Tenants, encode, kinds::IDEMPOTENCY_KEY,
-        nulls::headers_without_nulls,
-    },
+    store::{Changes, Expected, Item, ItemChange, Tenant, Tenants, encode, kinds::IDEMPOTENCY_KEY},
 };
 
 /// The default time after the last change until a key is deleted, and the minimum while it is claimed.
@@ -22,7 +19,7 @@ pub(super) const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// A century, so that each database can represent the time of the deletion.
 pub(super) const MAX_RETENTION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// Older releases read the first three fields as the [`KeyState`] of all tenants, and drop the others.
+/// A stored record can have only the first three fields, which are then the [`KeyState`] of all tenants.
 #[derive(Serialize, Deserialize)]
 struct Record {
     owner: Uuid,
@@ -79,7 +76,7 @@ impl StoredKey {
         let state = KeyState { owner, leased_until, leased_at, result };
         self.entries.insert(0, Entry { tenant, state, expires });
         let now = since_epoch(self.env.timestamp());
-        // Older releases let a key expire during a long lease.
+        // A stored key can expire before the end of a long lease.
         self.entries.retain(|entry| {
             entry.expires.is_none_or(|expires| now < expires) || entry.state.is_leased(now)
         });
@@ -180,14 +177,14 @@ impl StoredKey {
     }
 }
 
-/// Returns a reply that can be read again, also by older releases, which reject nulls.
+/// Returns a reply that can be read again.
 ///
 /// Fails if no message can have its headers.
 pub(super) fn storable(mut reply: StoredReply) -> Result<StoredReply, HandlerError> {
     let mut message = Message::new("");
     message.headers = reply.headers;
     message.check("store a reply")?;
-    reply.headers = headers_without_nulls(&message.headers);
+    reply.headers = message.headers;
     Ok(reply)
 }
 

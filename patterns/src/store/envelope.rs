@@ -3,15 +3,13 @@ use std::time::Duration;
 use postrider_core::{Address, Envelope, Error, ErrorKind, Headers, Message, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::nulls::{has_null, headers_without_nulls};
-
-/// The fields of an [`Envelope`], and one that older versions ignore.
-#[derive(Serialize, Deserialize)]
+/// The fields of a stored [`Envelope`].
+#[derive(Deserialize)]
 struct StoredEnvelope {
     address: Address,
     message: Message,
     delay: Duration,
-    /// Replaces the headers of `message`, which have no nulls.
+    /// Stored envelopes can have their complete headers here, and only those without nulls in `message`.
     #[serde(default)]
     headers_with_nulls: Option<Headers>,
 }
@@ -23,13 +21,7 @@ struct StoredEnvelope {
 /// [`ErrorKind::Invalid`] if headers are nested too deeply. [`Changes::check`](super::Changes::check) rejects them
 /// earlier.
 pub fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>> {
-    let headers = &envelope.message.headers;
-    if !headers.iter().any(|(_, value)| has_null(value)) {
-        return encode(envelope);
-    }
-    let Envelope { address, mut message, delay, .. } = envelope.clone();
-    message.headers = headers_without_nulls(headers);
-    encode(&StoredEnvelope { address, message, delay, headers_with_nulls: Some(headers.clone()) })
+    encode(envelope)
 }
 
 pub(crate) fn decode_envelope(data: &[u8]) -> Result<Envelope> {
@@ -43,7 +35,7 @@ pub(crate) fn decode_envelope(data: &[u8]) -> Result<Envelope> {
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     // From nothing, it would grow about seven times for the record of a task.
     let mut bytes = Vec::with_capacity(1_024);
-    // With the names of fields, so that processes with another version of this library can decode it.
+    // With the names of fields, so that a record can gain fields.
     rmp_serde::encode::write_named(&mut bytes, value).map_err(|error| {
         Error::new(ErrorKind::Invalid, "encode", "the message cannot be encoded").with_source(error)
     })?;
@@ -76,6 +68,7 @@ mod tests {
     fn headers() -> Headers {
         let time = DateTime::from_timestamp(-1, 999_999_999).unwrap();
         let values = [
+            HeaderValue::Null,
             HeaderValue::Bool(true),
             HeaderValue::Int(i64::MIN),
             HeaderValue::Int(i64::MAX),
@@ -115,17 +108,23 @@ mod tests {
     }
 
     #[test]
-    fn restores_nulls_and_hides_them_from_older_versions() {
-        let map = Headers::from_iter([("null", HeaderValue::Null)]);
-        let message = Message::new("")
-            .with_header("null", HeaderValue::Null)
-            .with_header("list", vec![HeaderValue::Null, map.into()]);
-        let envelope = Envelope::new(Address::queue("q"), message).after(Duration::from_secs(1));
-        assert_restored(&envelope);
+    fn reads_headers_with_nulls_that_are_stored_beside_the_message() {
+        #[derive(Serialize)]
+        struct Stored {
+            address: Address,
+            message: Message,
+            delay: Duration,
+            headers_with_nulls: Headers,
+        }
 
-        let older: Envelope = decode(&encode_envelope(&envelope).unwrap()).unwrap();
-        let list = vec![HeaderValue::Map(Headers::new())];
-        assert_eq!(older.message.headers, Headers::from_iter([("list", list)]));
+        let stored = Stored {
+            address: Address::queue("q"),
+            message: Message::new("").with_header("list", Vec::<HeaderValue>::new()),
+            delay: Duration::ZERO,
+            headers_with_nulls: Headers::from_iter([("list", vec![HeaderValue::Null])]),
+        };
+        let read = decode_envelope(&encode(&stored).unwrap()).unwrap();
+        assert_eq!(read.message.headers, stored.headers_with_nulls);
     }
 
     #[test]

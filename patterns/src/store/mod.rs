@@ -47,7 +47,6 @@ pub(crate) mod kinds;
 mod lease;
 mod members;
 mod message;
-pub(crate) mod nulls;
 mod outbox_backlog;
 mod outlook;
 mod pages;
