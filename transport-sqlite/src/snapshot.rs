@@ -120,20 +120,6 @@ impl Snapshot {
     pub fn next(&self, cursor: &mut Cursor) -> Result<Option<Waiting>> {
         self.read(|db| cursor.next(db))
     }
-
-    /// Returns the text by which 0.1.4 has recognized the queues of a file. It differs after a message was added or has moved.
-    pub fn version(&self) -> Result<String> {
-        let mut version = (0_i64, 0_i64);
-        for queue in self.topology()?.queues.into_iter().filter(waiting::is_lasting) {
-            let sql = "select position, ready + 3 * delayed + 7 * kept + 11 * turn from postrider_broker_queues where name = ?1";
-            let (position, counts): (i64, i64) = self
-                .read(|db| db.row(sql, [&queue.name], |row| row.try_into()))?
-                .unwrap_or_default();
-            version =
-                (version.0 + position, version.1 + counts + self.count(&queue.name)?.cast_signed());
-        }
-        Ok(format!("{version:?}"))
-    }
 }
 
 fn log_of(file: &Path) -> PathBuf {

@@ -13,7 +13,7 @@ use super::{
 use crate::format;
 
 /// Whether a queue stays without its consumers.
-pub(crate) const fn is_lasting(queue: &Queue) -> bool {
+const fn is_lasting(queue: &Queue) -> bool {
     !queue.exclusive && !queue.auto_delete && queue.expires.is_none()
 }
 

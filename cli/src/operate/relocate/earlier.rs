@@ -2,21 +2,17 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use postrider::{
-    Store, Transport, core::QueueInfo, store::ItemQuery, transport_sqlite::snapshot::Cursor,
-};
+use postrider::{Store, Transport, core::QueueInfo};
 
 use super::{
     OnDifference, count_of_messages,
     inspection::{MAX_INSPECTED, fingerprint, inspect},
-    ledger::{BATCH, Entry, Ledger, Ledgers, held, now},
-    marker::{self, Earlier},
+    ledger::{Ledger, Ledgers, now},
     reader::{Found, Source},
 };
 use crate::Result;
 
 const MAX_NAMED: usize = 5;
-const PAGE: usize = 100;
 
 /// What an attempt will do about the earlier ones. Nothing is written until [`apply`](Self::apply).
 pub(super) struct Review(BTreeMap<String, Copies>);
@@ -35,8 +31,6 @@ struct Copies {
     has_others: bool,
     /// Whether it has seen all ready messages.
     is_inspected: bool,
-    /// How many 0.1.4 has copied, if it is no longer known which.
-    unknown: u64,
     /// Whether the stored ledger must be replaced.
     is_changed: bool,
     is_purged: bool,
@@ -47,7 +41,6 @@ impl Review {
     pub(super) async fn of(
         source: &Source,
         store: &dyn Store,
-        earlier: Option<&Earlier>,
         transport: &dyn Transport,
         on_difference: OnDifference,
     ) -> Result<Self> {
@@ -55,10 +48,6 @@ impl Review {
         let mut review = Self(
             ledgers.map(|(name, ledger)| (name, Copies { ledger, ..Copies::default() })).collect(),
         );
-        if let Some(Earlier::Summarized { queues, .. }) = earlier {
-            let is_file_same = *queues == source.file.version()?;
-            review.add_counted(source, store, transport.url(), is_file_same).await?;
-        }
         review.find_stale(source)?;
         for (name, copies) in &mut review.0 {
             copies.info = transport.queue_info(name).await?;
@@ -68,40 +57,6 @@ impl Review {
         }
         review.resolve(transport.url(), on_difference)?;
         Ok(review)
-    }
-
-    /// 0.1.4 has recorded only how many messages of a queue it has copied, from the first one.
-    async fn add_counted(
-        &mut self,
-        source: &Source,
-        store: &dyn Store,
-        broker: &str,
-        is_file_same: bool,
-    ) -> Result<()> {
-        let mut query = ItemQuery::new(marker::KIND, PAGE);
-        loop {
-            let page = store.items(&query).await?;
-            for item in page.iter().filter(|it| !it.key.is_empty()) {
-                let count: u64 = str::from_utf8(&item.data)?.parse()?;
-                let ledger = Ledger::new(&item.key, broker);
-                let mut copies = Copies { ledger, is_changed: true, ..Copies::default() };
-                copies.ledger.record.sent = count + BATCH as u64;
-                match source.topology.queues.iter().find(|it| is_file_same && it.name == item.key) {
-                    None => copies.unknown = count,
-                    Some(queue) => {
-                        let mut cursor = Cursor::new(&queue.name);
-                        for _ in 0..count {
-                            let waiting = source.file.next(&mut cursor)?.filter(|it| !it.is_dead);
-                            let found = waiting.map(|it| Found::new(queue, &it));
-                            copies.ledger.entries.extend(found.map(|it| (it.id, Entry::of(&it))));
-                        }
-                    }
-                }
-                self.0.insert(item.key.clone(), copies);
-            }
-            let Some(last) = page.get(PAGE - 1) else { return Ok(()) };
-            query.after.clone_from(&last.key);
-        }
     }
 
     fn find_stale(&mut self, source: &Source) -> Result<()> {
@@ -156,7 +111,7 @@ impl Review {
                 OnDifference::Restart => {
                     let has_delays =
                         info.delayed.map_or(trusts_delays, |_| copies.is_complete(broker));
-                    copies.restart(&info, broker, has_delays)?;
+                    copies.restart(&info, has_delays)?;
                 }
                 OnDifference::Skip => copies.skip(),
             }
@@ -224,7 +179,7 @@ impl Copies {
         on_difference: OnDifference,
     ) -> Result<()> {
         let record = &self.ledger.record;
-        let is_own = record.broker == transport.url() && !record.was_used && self.unknown == 0;
+        let is_own = record.broker == transport.url() && !record.was_used;
         let Some(info) = self.info.as_ref().filter(|it| is_own && it.consumers == 0) else {
             return Ok(());
         };
@@ -247,13 +202,11 @@ impl Copies {
     }
 
     fn difference(&self, info: &QueueInfo, broker: &str, trusts_delays: bool) -> Option<String> {
-        let Self { ledger, stale, unknown, .. } = self;
+        let Self { ledger, stale, .. } = self;
         let shortage = ledger.shortage(info);
         let uncountable = ledger.uncountable(info);
         Some(if ledger.record.broker != broker && !ledger.entries.is_empty() {
             format!("was filled at {}", ledger.record.broker)
-        } else if *unknown > 0 {
-            format!("has received {}, and the file has changed since", count_of_messages(*unknown))
         } else if !stale.is_empty() {
             format!(
                 "has received {} that the file no longer has",
@@ -290,11 +243,9 @@ impl Copies {
         self.is_changed = true;
     }
 
-    fn restart(&mut self, info: &QueueInfo, broker: &str, has_delays: bool) -> Result<()> {
+    fn restart(&mut self, info: &QueueInfo, has_delays: bool) -> Result<()> {
         let record = &self.ledger.record;
-        // Of the copies of 0.1.4, only the number is known.
-        let is_counted = self.unknown > 0 && record.broker == broker && held(info) <= record.sent;
-        let is_own = is_counted || (self.is_inspected && !self.has_others);
+        let is_own = self.is_inspected && !self.has_others;
         if info.consumers > 0 || (info.ready > 0 && !is_own) {
             return Err(format!(
                 "queue '{}' has consumers, messages that this move has not copied, or more than {MAX_INSPECTED}, so --restart \
@@ -320,11 +271,5 @@ impl Copies {
 
     fn skip(&mut self) {
         self.ledger.entries.values_mut().for_each(|it| it.is_skipped = true);
-        if self.unknown > 0 {
-            let copied = count_of_messages(self.unknown);
-            self.note = Some(format!(
-                "is copied again, because it is unknown which {copied} it has received"
-            ));
-        }
     }
 }

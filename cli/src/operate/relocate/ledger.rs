@@ -12,7 +12,7 @@ use postrider::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{digest, inspection::fingerprint, marker, reader::Found};
+use super::{digest, inspection::fingerprint, reader::Found};
 use crate::Result;
 
 /// A hash of the name of a queue is the key of its [`Record`]. With a `/` and a number, it is that of a batch of entries.
@@ -174,7 +174,7 @@ impl Ledger {
         Ok(store.commit(Changes::new().item(self.put_batch(entries))).await?)
     }
 
-    /// Replaces all that is stored about the queue, also by 0.1.4.
+    /// Replaces all that is stored about the queue.
     pub(super) async fn rewrite(&mut self, store: &dyn Store) -> Result<()> {
         let old_batches = std::mem::take(&mut self.batches);
         let entries: Vec<_> = self.entries.iter().map(|(id, entry)| (*id, *entry)).collect();
@@ -184,9 +184,6 @@ impl Ledger {
         }
         for number in self.batches..old_batches {
             changes = changes.item(ItemChange::delete(KIND, self.batch_key(number)));
-        }
-        if !self.record.queue.contains('\0') {
-            changes = changes.item(ItemChange::delete(marker::KIND, &*self.record.queue));
         }
         Ok(store.commit(changes).await?)
     }

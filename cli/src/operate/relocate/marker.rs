@@ -6,11 +6,10 @@ use serde::{Deserialize, Serialize};
 use super::{
     OnDifference,
     rows::{self, Digest},
-    store::Contents,
 };
 use crate::Result;
 
-/// The item with the empty key is the marker. 0.1.4 has also counted the copied messages under the name of each queue.
+/// The item with the empty key is the marker.
 pub(super) const KIND: &str = "postrider.move";
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -23,35 +22,22 @@ pub(super) struct Marker {
     pub(super) is_finished: bool,
 }
 
-/// What an earlier attempt has left.
-pub(super) enum Earlier {
-    Marked(Marker),
-    /// By 0.1.4: the [summary](rows::summary) of the store, and the [version](Snapshot::version) of the queues.
-    Summarized {
-        store: String,
-        queues: String,
-    },
-}
-
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Keep,
     Copy,
 }
 
-impl Earlier {
+impl Marker {
+    /// Returns that of an earlier attempt.
     pub(super) async fn read(store: &dyn Store) -> Result<Option<Self>> {
         let Some(item) = store.item(KIND, "").await? else { return Ok(None) };
-        if let Ok(marker) = serde_json::from_slice(&item.data) {
-            return Ok(Some(Self::Marked(marker)));
-        }
-        let text = String::from_utf8_lossy(&item.data);
-        let (store, queues) = text.split_at(text.find('(').unwrap_or(0));
-        Ok(Some(Self::Summarized { store: store.trim().to_owned(), queues: queues.to_owned() }))
+        let reason = "this store was filled by the `postrider move` of 0.1.4, which has not recorded what it has copied, so \
+                      that move cannot be continued. If it has succeeded, nothing is left to do. Otherwise move the file to \
+                      an empty database and broker";
+        Ok(Some(serde_json::from_slice(&item.data).map_err(|_| reason)?))
     }
-}
 
-impl Marker {
     pub(super) fn of(file: &Snapshot) -> Result<Self> {
         let rows = rows::digest_of_file(file.connection())?;
         Ok(Self { file: file.path().display().to_string(), rows, is_finished: false })
@@ -68,12 +54,11 @@ impl Marker {
     /// Decides what becomes of the rows that were `found` in the new store.
     pub(super) fn follow(
         &mut self,
-        earlier: Option<&Earlier>,
-        file: &Snapshot,
-        found: &Contents,
+        earlier: Option<&Self>,
+        found: &Digest,
         on_difference: OnDifference,
     ) -> Result<Step> {
-        if let Some(Earlier::Marked(Self { file, rows, .. })) = earlier
+        if let Some(Self { file, rows, .. }) = earlier
             && *file != self.file
             && (on_difference == OnDifference::Restart || *rows != self.rows)
         {
@@ -84,26 +69,21 @@ impl Marker {
             .into());
         }
         let (is_intact, is_file_same, is_unfinished) = match earlier {
-            None if found.rows.is_empty() => return Ok(Step::Copy),
+            None if found.is_empty() => return Ok(Step::Copy),
             None => {
                 let reason = "the new store is not empty, and its data would be mixed with that of the file. Use another \
                               database, or add `?schema=` to its URL";
                 return Err(reason.into());
             }
-            Some(Earlier::Marked(it)) => (
-                it.rows == found.rows,
-                it.rows == self.rows,
-                !it.is_finished && it.file == self.file,
-            ),
-            Some(Earlier::Summarized { store, .. }) => {
-                (*store == found.summary, *store == rows::summary(file.connection())?, false)
+            Some(it) => {
+                (it.rows == *found, it.rows == self.rows, !it.is_finished && it.file == self.file)
             }
         };
-        if found.rows == self.rows || (is_file_same && on_difference == OnDifference::Skip) {
+        if *found == self.rows || (is_file_same && on_difference == OnDifference::Skip) {
             self.is_finished = !is_unfinished;
             return Ok(Step::Keep);
         }
-        let is_replaceable = is_intact || found.rows.is_empty();
+        let is_replaceable = is_intact || found.is_empty();
         if (is_intact && is_unfinished)
             || (is_replaceable && on_difference == OnDifference::Restart)
         {

@@ -23,7 +23,7 @@ use postrider::{Store, Transport, operations::explain, transport_sqlite::snapsho
 
 use self::{
     earlier::Review,
-    marker::{Earlier, Marker, Step},
+    marker::{Marker, Step},
     reader::Source,
     store::Target,
 };
@@ -98,14 +98,14 @@ async fn relocate(
 ) -> Result<String> {
     let target = Target::new(store_url)?;
     let _turn = target.lock().await?;
-    let earlier = Earlier::read(store).await?;
+    let earlier = Marker::read(store).await?;
     let found = target.contents().await?;
     let mut marker = Marker::of(&source.file)?;
-    let step = marker.follow(earlier.as_ref(), &source.file, &found, on_difference)?;
+    let step = marker.follow(earlier.as_ref(), &found, on_difference)?;
     let mut output = String::new();
     let mut queues = None;
     if let Some(transport) = transport {
-        let review = Review::of(&source, store, earlier.as_ref(), transport, on_difference).await?;
+        let review = Review::of(&source, store, transport, on_difference).await?;
         let missing = fitting::missing_topology(&source.topology, transport).await?;
         obstacles::check(&source, &missing, &review, transport).await?;
         // Before the declaration, after which nothing shows that a queue was missing.

@@ -227,12 +227,3 @@ pub(super) fn digest_of_file(file: &Connection) -> Result<Digest> {
     }
     Ok(digest)
 }
-
-/// Returns the text by which 0.1.4 has recognized the store of a file.
-pub(super) fn summary(file: &Connection) -> Result<String> {
-    let sql = "select format('%s %s %s %s',
-        (select count(*) || '/' || total(version) from postrider_items), (select count(*) from postrider_journal),
-        (select count(*) from postrider_outbox),
-        (select total(seq) from sqlite_sequence where name in ('postrider_events', 'postrider_outbox')))";
-    Ok(file.query_row(sql, [], |row| row.get(0))?)
-}

@@ -20,12 +20,6 @@ const NO_TIME_LIMITS: &str =
 /// The new store.
 pub(super) struct Target(Url);
 
-pub(super) struct Contents {
-    pub(super) rows: Digest,
-    /// As [`summary`](super::rows::summary).
-    pub(super) summary: String,
-}
-
 impl Target {
     pub(super) fn new(url: &str) -> Result<Self> {
         Ok(Self(Url::parse(url)?))
@@ -72,12 +66,8 @@ impl Target {
         })
     }
 
-    pub(super) async fn contents(&self) -> Result<Contents> {
-        self.in_transaction(async |transaction| {
-            let rows = self.digest(transaction).await?;
-            Ok(Contents { rows, summary: self.summary(transaction).await? })
-        })
-        .await
+    pub(super) async fn contents(&self) -> Result<Digest> {
+        self.in_transaction(async |transaction| self.digest(transaction).await).await
     }
 
     async fn digest(&self, transaction: &Transaction<'_>) -> Result<Digest> {
@@ -93,24 +83,10 @@ impl Target {
         Ok(digest)
     }
 
-    async fn summary(&self, transaction: &Transaction<'_>) -> Result<String> {
-        let last =
-            |name| format!("(select last_value - (not is_called)::int from postrider.{name})");
-        let sql = format!(
-            "select format('%s %s %s %s.0',
-                (select count(*) || '/' || coalesce(sum(version), 0) || '.0' from postrider.items where {NOT_OF_MOVE}),
-                (select count(*) from postrider.journal), (select count(*) from postrider.outbox), {} + {})",
-            last("events_position_seq"),
-            last("outbox_id_seq"),
-        );
-        let rows = transaction.query_typed(&self.in_schema(&sql), &[]).await?;
-        Ok(rows.first().ok_or("the store has returned no row")?.try_get(0)?)
-    }
-
     /// Replaces the rows that were `found` with those of the file and its marker. Returns the number of rows.
     pub(super) async fn replace(
         &self,
-        found: &Contents,
+        found: &Digest,
         file: &Connection,
         marker: &Marker,
         bar: &ProgressBar,
@@ -120,7 +96,7 @@ impl Target {
             for Table { name, .. } in &TABLES {
                 transaction.batch_execute(&self.in_schema(&format!("lock table postrider.{name}"))).await?;
             }
-            if self.digest(transaction).await? != found.rows {
+            if self.digest(transaction).await? != *found {
                 return Err("another process is writing to the new store; stop it, and repeat this command".into());
             }
             for table in &TABLES {

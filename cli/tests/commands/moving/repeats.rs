@@ -136,38 +136,20 @@ async fn a_message_that_becomes_due_in_the_file_is_not_copied_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
-async fn continues_a_move_that_0_1_4_has_begun() {
-    for is_changed in [false, true] {
-        let (_folder, file) = file();
-        let order = |key| Changes::new().item(ItemChange::put("order", key, "2 books"));
-        on_file(&file, async |old| {
-            add_numbers(old, 0..4, Duration::ZERO).await;
-            old.commit(order("7")).await.unwrap();
-        })
-        .await;
-        in_new_database(async |url| {
-            let new = Postrider::open(url).await.unwrap();
-            add_numbers(&new, 0..2, Duration::ZERO).await;
-            let rows = "insert into postrider.items (kind, key, version, data) values ('order', '7', 1, '2 books'),
-                ('postrider.move', '', 1, '1/1.0 0 0 0.0 (4, 8)'), ('postrider.move', 'numbers', 1, '2')";
-            execute(url, rows).await;
-            let mut command = vec!["move", &file, "--store", url, "--broker", url];
-            let mut expected = vec!["0", "1", "2", "3"];
-            if is_changed {
-                on_file(&file, async |old| {
-                    take(&**old.transport(), "numbers", 1).await;
-                    old.commit(order("8")).await.unwrap();
-                })
-                .await;
-                assert_refused(&command, &["has run on the file since", "--restart"]);
-                command.push("--restart");
-                expected.remove(0);
-            }
-            run(&command);
-            assert_eq!(counts(&**new.transport(), "numbers").await.0, expected.len() as u64);
-            assert_eq!(take(&**new.transport(), "numbers", expected.len()).await, expected);
-            assert_eq!(new.store().unwrap().item("order", "8").await.unwrap().is_some(), is_changed);
-        })
-        .await;
-    }
+async fn refuses_a_marker_without_a_record_of_the_copies() {
+    let (_folder, file) = file();
+    on_file(&file, async |old| add_numbers(old, 0..4, Duration::ZERO).await).await;
+    in_new_database(async |url| {
+        let new = Postrider::open(url).await.unwrap();
+        add_numbers(&new, 0..2, Duration::ZERO).await;
+        let rows = "insert into postrider.items (kind, key, version, data) values
+            ('postrider.move', '', 1, '0/0.0 0 0 0.0 (4, 8)'), ('postrider.move', 'numbers', 1, '2')";
+        execute(url, rows).await;
+        let command = ["move", &file, "--store", url, "--broker", url];
+        for command in [command.to_vec(), with(&command, "--restart")] {
+            assert_refused(&command, &["0.1.4", "an empty database and broker"]);
+        }
+        assert_eq!(counts(&**new.transport(), "numbers").await.0, 2);
+    })
+    .await;
 }
