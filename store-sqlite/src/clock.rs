@@ -6,7 +6,7 @@
 //! Processes with different clocks take turns, so a lease can also be from the right clock. The file therefore records the
 //! longest lease of each kind, and no lease is shortened to less than that.
 //!
-//! Earlier releases record no lengths, and no time when they renew a lease. A regular check finds their leases.
+//! A commit can write a wrong lease back as it has read it. So a regular check also shortens each lease that exceeds the longest one.
 
 use postrider_core::Result;
 use postrider_patterns::store::ItemChange;
@@ -27,15 +27,11 @@ const PRECISION: i64 = 15 * SECOND;
 /// The owners of shortened leases have at least this long to renew them.
 const GRACE: i64 = 15 * SECOND;
 
-/// A lease that exceeds the longest one by more comes from a wrong clock, and not from other settings of an earlier release.
-const IMPLAUSIBLE: i64 = 3_600 * SECOND;
-
 /// The owner of a stored task stands for its queue, and its due time is no lease.
 const TASK: &str = "postrider.task";
 
 // The records are items of the kind `postrider.clock`, with their value as the due time. No pattern claims them.
 const LATEST: &str = "";
-const CHECKED: &str = "checked";
 const AHEAD: &str = "ahead";
 
 const RECORD: &str = "insert into postrider_items (kind, key, version, data, due)
@@ -43,8 +39,7 @@ const RECORD: &str = "insert into postrider_items (kind, key, version, data, due
 
 const TIMES: &str = "select
     ifnull((select due from postrider_items where kind = 'postrider.clock' and key = ''), 0),
-    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = 'checked'), 0),
-    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = 'ahead'), 0), 0";
+    ifnull((select due from postrider_items where kind = 'postrider.clock' and key = 'ahead'), 0), 0, 0";
 
 /// The latest end of a lease that is taken now (`?1`), given the grace (`?2`).
 macro_rules! latest_end {
@@ -62,33 +57,31 @@ const MOVE_BACK: &str = concat!(
     latest_end!()
 );
 
-/// Shortens leases that are too long by more than `?3`, or that end after the time of a clock that was ahead (`?4`).
+/// Shortens leases that are too long by more than `?3`.
 pub(crate) const SHORTEN: &str = concat!(
     "update postrider_items as lease indexed by postrider_items_owner set due = ",
     latest_end!(),
     " where kind in (select substr(key, 7) from postrider_items where kind = 'postrider.clock' and key glob 'lease/*')
-    and owner is not null and due - iif(due < ?4, ?3, 0) > ",
+    and owner is not null and due - ?3 > ",
     latest_end!()
 );
 
 /// The recorded times. Each is 0 before its first record.
 #[derive(Clone, Copy)]
 struct Times {
-    /// Of the last call of any release.
+    /// Of the last call.
     latest: i64,
-    /// Of the last regular check.
-    checked: i64,
     /// Of the last clock that was found to be ahead.
     ahead: i64,
 }
 
 impl Times {
-    const fn of([latest, checked, ahead, _]: [i64; 4]) -> Self {
-        Self { latest, checked, ahead }
+    const fn of([latest, ahead, ..]: [i64; 4]) -> Self {
+        Self { latest, ahead }
     }
 
     const fn are_recent(self, now: i64) -> bool {
-        (now - self.latest).abs() <= PRECISION && (now - self.checked).abs() <= PRECISION
+        (now - self.latest).abs() <= PRECISION
     }
 
     /// The clock that was ahead can have written the leases that end from then on.
@@ -106,19 +99,17 @@ pub(crate) fn is_recorded(connection: &Connection, now: i64) -> rusqlite::Result
 
 /// Records the time, and shortens the leases of a clock that was ahead.
 pub(crate) async fn observe(db: &mut impl Statements, now: i64) -> Result<()> {
-    let mut times = read_times(db).await?;
+    let times = read_times(db).await?;
     if times.are_recent(now) {
         return Ok(());
     }
     let step = times.latest - now;
     if step > PRECISION {
         db.write(MOVE_BACK, &[Integer(now), Integer(GRACE), Integer(step), text(TASK)]).await?;
-        times.ahead = times.latest;
-        record(db, AHEAD, times.ahead).await?;
+        record(db, AHEAD, times.latest).await?;
     }
-    db.write(SHORTEN, &[now, GRACE, IMPLAUSIBLE, times.suspect_from(now)].map(Integer)).await?;
-    record(db, LATEST, now).await?;
-    record(db, CHECKED, now).await
+    db.write(SHORTEN, &[now, GRACE, PRECISION].map(Integer)).await?;
+    record(db, LATEST, now).await
 }
 
 /// Call it before a claim of leases that last until `end`.

@@ -62,8 +62,8 @@ impl Site {
         is_due
     }
 
-    /// Renews all leases of a kind as 0.1.5, which records neither their length nor its clock.
-    fn renew_as_earlier_release(&self, kind: &str, end: i64) {
+    /// Stores leases for which the file has neither a length nor the time of their clock.
+    fn store_unrecorded_lease(&self, kind: &str, end: i64) {
         let sql = "update postrider_items set owner = ?1, due = ?2 * 1000000 where kind = ?3";
         let values = (OWNER.into_bytes(), self.seconds.load(Relaxed) + end, kind);
         Connection::open(self.folder.path().join("shop.db")).unwrap().execute(sql, values).unwrap();
@@ -74,7 +74,7 @@ impl Site {
 async fn no_lease_outlives_a_clock_that_was_set_back() {
     let mut outliving = Vec::new();
     for error in [10 * MINUTE, DAY] {
-        for last_write in ["claim", "renewal", "release", "commit", "earlier release"] {
+        for last_write in ["claim", "renewal", "release", "commit"] {
             let site = Site::with_error(error).await;
             let Site { right, ahead, .. } = &site;
             site.add("k", "").await;
@@ -88,7 +88,6 @@ async fn no_lease_outlives_a_clock_that_was_set_back() {
                     let item = item.due_at(ahead.timestamp() + LEASE);
                     ahead.commit(Changes::new().item(item)).await.unwrap();
                 }
-                "earlier release" => site.renew_as_earlier_release("k", error + 10),
                 _ => {}
             }
             assert!(!site.is_free_after("k", 5).await, "{last_write}: its owner may be running");
@@ -112,10 +111,10 @@ async fn a_commit_that_keeps_a_wrong_lease_does_not_confirm_it() {
 }
 
 #[tokio::test]
-async fn a_lease_ends_that_earlier_releases_have_left_a_day_ahead() {
+async fn a_stored_lease_without_a_recorded_length_ends() {
     let site = Site::with_error(0).await;
     site.add("k", "").await;
-    site.renew_as_earlier_release("k", DAY);
+    site.store_unrecorded_lease("k", DAY);
     site.right.claim("k", OTHER, LEASE, 1).await.unwrap();
     assert!(site.is_free_after("k", 40).await);
 }
@@ -150,15 +149,6 @@ async fn a_long_lease_keeps_its_length() {
             assert_eq!(due, Some(end), "{kind}, beside a clock that is {error} s ahead");
         }
     }
-}
-
-#[tokio::test]
-async fn an_earlier_release_keeps_a_longer_lease_than_this_one_uses() {
-    let site = Site::with_error(0).await;
-    site.add("k", "").await;
-    site.renew_as_earlier_release("k", HOUR);
-    site.right.claim("k", OTHER, LEASE, 1).await.unwrap();
-    assert!(!site.is_free_after("k", HOUR - 1).await);
 }
 
 #[tokio::test]
