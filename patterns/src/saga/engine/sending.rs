@@ -15,8 +15,8 @@ use crate::{
     work_queue::step_task,
 };
 
-/// The first look at a task, in case its worker sends no notice.
-const FIRST_LOOK: Duration = Duration::from_secs(30);
+/// The delay of a look at a task after a rerun. A redrive may have ended it while the saga had no watch for the notice.
+const LOOK_AFTER_RERUN: Duration = Duration::from_secs(30);
 
 impl Engine {
     /// Returns the queues of the tasks that the next commit submits.
@@ -42,9 +42,8 @@ impl Engine {
         if matches!(action, Action::Task(_)) {
             return InboxMessage::Watch(by, Watch::Cancellation).post(step_task::watch_key(&id));
         }
-        let is_chosen = action.payload().is_some_and(|child| child.id.is_some());
         let key = format!("recall/{}/{step}", self.info.run_id());
-        InboxMessage::CancelChild { child: id, by, is_chosen }.post(key)
+        InboxMessage::CancelChild { child: id, by }.post(key)
     }
 
     /// Submits failed tasks again, and watches held ones for a redrive.
@@ -71,7 +70,7 @@ impl Engine {
                 true if self.is_held(step) => {
                     Some(InboxMessage::Watch(self.info.address(step), Watch::Success).post(key))
                 }
-                true => self.wait_for(step, now),
+                true => self.wait_for(step, now).map(|watch| watch.due_at(now + LOOK_AFTER_RERUN)),
                 false => Some(inbox::deletion(key)),
             });
         }
@@ -141,7 +140,8 @@ impl Engine {
                 let watch =
                     if self.progress().is_after_pivot(step) { Watch::Success } else { Watch::End };
                 let key = step_task::watch_key(&self.info.started_id(step, action)?);
-                Some(InboxMessage::Watch(of, watch).post(key).due_at(now + FIRST_LOOK))
+                // The notice of the task makes the delivery read it.
+                Some(ItemChange { due: None, ..InboxMessage::Watch(of, watch).post(key) })
             }
             Action::Event { name, key } => {
                 let topic = inbox::topic(name, key);

@@ -50,17 +50,15 @@ pub(crate) const SIGNALS: &str = "signal/";
 pub(crate) const RECEIPT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum InboxMessage {
     Signal(SignalMessage),
     Ended(StepAddress, End),
+    /// Stored ones can have the further field `is_chosen`, which is ignored.
     #[serde(rename = "recall")]
     CancelChild {
         child: String,
         by: StepAddress,
-        /// Whether another saga may have the ID. Earlier releases would cancel that one, so they must refuse the message.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        is_chosen: bool,
     },
     Watch(StepAddress, Watch),
     Wait(Wait),

@@ -46,21 +46,24 @@ struct Arrival {
     messages: Vec<String>,
     /// A message that a cancellation can replace. The end then no longer counts.
     replaceable: Option<Item>,
+    /// The notice of a task. It stays if the task has ended again since it was read, for example after a redrive.
+    notice: Option<Item>,
 }
 
 impl Arrival {
     fn new(to: StepAddress, end: End, message: String) -> Self {
-        Self { to, end, messages: vec![message], replaceable: None }
+        Self { to, end, messages: vec![message], replaceable: None, notice: None }
     }
 
     fn deletions(&self) -> impl Iterator<Item = ItemChange> {
-        let unless_replaced =
-            |it: &Item| inbox::deletion(&*it.key).expect(Expected::Version(it.version));
-        self.messages
-            .iter()
-            .map(inbox::deletion)
-            .chain(self.replaceable.iter().map(unless_replaced))
+        let unless_changed = self.replaceable.iter().chain(&self.notice).map(deletion_of_version);
+        self.messages.iter().map(inbox::deletion).chain(unless_changed)
     }
+}
+
+/// Returns a deletion that conflicts if the message has changed since it was read.
+fn deletion_of_version(message: &Item) -> ItemChange {
+    inbox::deletion(&*message.key).expect(Expected::Version(message.version))
 }
 
 type Job<'a> = BoxFuture<'a, Result<Vec<Arrival>>>;
@@ -78,7 +81,7 @@ impl InboxDelivery {
         let mut topics = BTreeSet::new();
         for item in items {
             if step_task::of_notice(&item.key).is_some() {
-                jobs.push(Box::pin(self.notice(item.key)));
+                jobs.push(Box::pin(self.notice(item)));
                 continue;
             }
             match InboxMessage::from_item(&item) {
@@ -88,7 +91,7 @@ impl InboxDelivery {
                 Ok(InboxMessage::Ended(to, end)) => {
                     jobs.push(Box::pin(async { Ok(vec![Arrival::new(to, end, item.key)]) }));
                 }
-                Ok(InboxMessage::CancelChild { child, by, .. }) => {
+                Ok(InboxMessage::CancelChild { child, by }) => {
                     jobs.push(Box::pin(self.cancel_child(item, child, by)));
                 }
                 Ok(InboxMessage::Watch(of, watch)) => {
@@ -141,7 +144,7 @@ impl InboxDelivery {
 
     async fn end(&self, item: Item) -> Result<Vec<Arrival>> {
         if step_task::of_notice(&item.key).is_some() {
-            return self.notice(item.key).await;
+            return self.notice(item).await;
         }
         Ok(match InboxMessage::from_item(&item)? {
             InboxMessage::Ended(to, end) => vec![Arrival::new(to, end, item.key)],
@@ -185,6 +188,10 @@ impl InboxDelivery {
                 // Otherwise only a claim has changed its version.
                 let Some(current) = current.filter(|it| it.data == read.data) else { continue };
                 arrival.replaceable = Some(current);
+            }
+            if let Some(read) = arrival.notice.take() {
+                let current = self.client.store.item(SAGA_MAIL, &read.key).await?;
+                arrival.notice = current.filter(|current| current.version == read.version);
             }
             valid.push(arrival);
         }
@@ -236,7 +243,12 @@ impl InboxDelivery {
     async fn again(&self, item: Item, due: Option<DateTime<Utc>>) -> Result<()> {
         let put =
             ItemChange::put(SAGA_MAIL, item.key, item.data).expect(Expected::Version(item.version));
-        match self.client.store.commit(Changes::new().item(ItemChange { due, ..put })).await {
+        self.commit_unless_changed(ItemChange { due, ..put }).await
+    }
+
+    /// Commits a change that expects a version, and ignores a conflict.
+    async fn commit_unless_changed(&self, change: ItemChange) -> Result<()> {
+        match self.client.store.commit(Changes::new().item(change)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => Ok(()),
             committed => committed,
         }

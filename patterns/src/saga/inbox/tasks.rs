@@ -1,46 +1,26 @@
 //! Finds the ends of the tasks that sagas wait for, and withdraws the tasks that they have cancelled.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use postrider_core::Result;
 
-use super::{Arrival, InboxDelivery, Job};
+use super::{Arrival, InboxDelivery, deletion_of_version};
 use crate::{
     background::repeat_on_conflict,
     codec::{AnyEncoding, FiniteJson},
     error::{ErrorClass, HandlerError, codes},
-    saga::format::{
-        End, InboxMessage, LEVELS_IN_STATE, Outcome, StepAddress, Watch, inbox, storable,
-    },
-    store::{Changes, Item, ItemQuery, Restore, kinds::SAGA_MAIL},
+    saga::format::{End, InboxMessage, LEVELS_IN_STATE, Outcome, StepAddress, Watch, storable},
+    store::{Item, Restore, kinds::SAGA_MAIL},
     work_queue::{StoredStatus, TaskError, TaskInfo, step_task},
 };
 
 /// Between two looks at a task that is being cancelled.
 const CANCELLATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The number of tasks in one [search](InboxDelivery::search_ends).
-const SLICE: usize = 25;
-
 impl InboxDelivery {
-    /// Looks at the next few tasks that sagas wait for, in case a worker of an earlier release has sent no notice. So it costs the
-    /// same however many wait. `after` is the position for the next call.
-    pub(crate) async fn search_ends(&self, after: &mut String) -> Result<()> {
-        let query = ItemQuery::new(SAGA_MAIL, SLICE).with_prefix(step_task::watch_key(""));
-        let items = self.client.store.items(&query.with_after(mem::take(after))).await?;
-        *after = items.get(SLICE - 1).map(|last| last.key.clone()).unwrap_or_default();
-        let look = |item: Item| match InboxMessage::from_item(&item) {
-            Ok(InboxMessage::Watch(of, watch)) if item.due.is_none() => {
-                Some(Box::pin(self.watch(item, of, watch)) as Job<'_>)
-            }
-            _ => None,
-        };
-        self.deliver_all(items.into_iter().filter_map(look).collect()).await
-    }
-
-    pub(super) async fn notice(&self, key: String) -> Result<Vec<Arrival>> {
-        let watch = step_task::watch_key(step_task::of_notice(&key).unwrap_or_default());
+    pub(super) async fn notice(&self, notice: Item) -> Result<Vec<Arrival>> {
+        let watch = step_task::watch_key(step_task::of_notice(&notice.key).unwrap_or_default());
         let mut arrivals = Vec::new();
         if let Some(item) = self.client.store.item(SAGA_MAIL, &watch).await?
             && let InboxMessage::Watch(of, watch) = InboxMessage::from_item(&item)?
@@ -48,8 +28,8 @@ impl InboxDelivery {
             arrivals = self.watch(item, of, watch).await?;
         }
         match arrivals.first_mut() {
-            Some(arrival) => arrival.messages.push(key),
-            None => self.client.store.commit(Changes::new().item(inbox::deletion(key))).await?,
+            Some(arrival) => arrival.notice = Some(notice),
+            None => self.commit_unless_changed(deletion_of_version(&notice)).await?,
         }
         Ok(arrivals)
     }
@@ -82,8 +62,13 @@ impl InboxDelivery {
         let awaits_redrive = watch == Watch::Success
             && may_be_redriven
             && self.client.open(&to.saga).await?.is_some_and(|it| it.info.run_id() == to.run_id);
-        let mut arrival =
-            end.map(|end| Arrival { to, end, messages: Vec::new(), replaceable: None });
+        let mut arrival = end.map(|end| Arrival {
+            to,
+            end,
+            messages: Vec::new(),
+            replaceable: None,
+            notice: None,
+        });
         match arrival.as_mut().filter(|_| !awaits_redrive) {
             Some(arrival) if may_be_redriven => arrival.replaceable = Some(item),
             Some(arrival) => arrival.messages.push(item.key),
@@ -119,4 +104,46 @@ fn outcome_of(task: &TaskInfo) -> Outcome {
         other => HandlerError::invalid(other.to_string()).with_code(codes::UNDECODABLE),
     })?;
     storable(result, LEVELS_IN_STATE)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::{
+        saga::client::SagaClient,
+        store::{Changes, InMemoryStore, ItemChange, Store},
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn a_notice_stays_if_its_task_has_ended_again_since_it_was_read() {
+        for is_awaited in [false, true] {
+            let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+            let commit = async |change| store.commit(Changes::new().item(change)).await.unwrap();
+            let step = StepAddress { saga: "7".to_owned(), run_id: Uuid::nil(), step: 0 };
+            let task = step_task::id(step.run_id, step.step);
+            if is_awaited {
+                commit(InboxMessage::Watch(step, Watch::End).post(step_task::watch_key(&task)))
+                    .await;
+            }
+            let key = format!("{}0", step_task::notice_prefix(Uuid::nil()));
+            let notice = ItemChange::put(SAGA_MAIL, &*key, "");
+            let read = async || store.item(SAGA_MAIL, &key).await.unwrap();
+            let delivery = InboxDelivery::new(SagaClient::new(&store));
+            let deliver = async |item| {
+                delivery.deliver_all(vec![Box::pin(delivery.notice(item))]).await.unwrap();
+            };
+
+            commit(notice.clone()).await;
+            let first = read().await.unwrap();
+            commit(notice).await;
+            deliver(first).await;
+            assert_eq!(store.count_items(SAGA_MAIL).await.unwrap(), 1);
+            deliver(read().await.unwrap()).await;
+            assert_eq!(store.count_items(SAGA_MAIL).await.unwrap(), 0);
+        }
+    }
 }

@@ -1,5 +1,4 @@
-//! Deletes finished sagas after their retention, and the items beside them. Also looks for tasks that have ended
-//! without a notice.
+//! Deletes finished sagas after their retention, and the items beside them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +9,12 @@ use crate::{
     saga::{
         client::SagaClient,
         format::{FINISHED, SentSignal, failing, trace},
-        inbox::InboxDelivery,
     },
     store::{
-        Board, Duty, Reporter,
+        Duty,
         kinds::{
-            CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, SAGA_MAIL, SAGA_RECEIPT,
-            SAGA_TRACE, SENT_SIGNAL, STEP_RESULT,
+            CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, SAGA_RECEIPT, SAGA_TRACE,
+            SENT_SIGNAL, STEP_RESULT,
         },
     },
 };
@@ -41,7 +39,6 @@ impl Instance {
             sagas.run(&self.stop, || sagas.sweep_with(next_check, |it| client.expiry(it))),
             signals.run(&self.stop, || SentSignal::sweep(&signals)),
             events.run(&self.stop, || events.sweep(INTERVAL)),
-            self.stop.run_until_cancelled(self.search_ended_tasks()),
             receipts.run(&self.stop, || receipts.sweep(INTERVAL)),
             changes.run(&self.stop, || changes.sweep(INTERVAL)),
             results.run(&self.stop, || step_commits::sweep(&results)),
@@ -49,17 +46,5 @@ impl Instance {
             marks.run(&self.stop, || failing::sweep_marks(&marks)),
             attempts.run(&self.stop, || failing::sweep_attempts(&attempts, self.options.retention)),
         );
-    }
-
-    async fn search_ended_tasks(self: &Arc<Self>) {
-        let reporter = Reporter::new(&self.store, "ends of the tasks of sagas not searched");
-        let delivery = InboxDelivery::new(self.client());
-        let mut after = String::new();
-        loop {
-            if Board::of(&self.store).may_have(SAGA_MAIL).await {
-                reporter.check(Box::pin(delivery.search_ends(&mut after)).await);
-            }
-            sleep(INTERVAL).await;
-        }
     }
 }

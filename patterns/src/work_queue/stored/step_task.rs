@@ -1,7 +1,6 @@
 //! Notifies a saga of the end of a task that is one of its steps.
 //!
-//! The ID marks such a task, because a worker of an earlier release would drop a field of the record. Such a worker sends no
-//! notice either, so the saga also looks at its tasks from time to time.
+//! The ID marks such a task. The commit that finishes its record also has the notice.
 
 use chrono::DateTime;
 use postrider_core::Result;
