@@ -199,7 +199,7 @@ async fn a_rebuild_clears_tables_and_a_removal_leaves_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shows_an_erasure_by_an_earlier_release() {
+async fn shows_an_incomplete_erasure() {
     let (_folder, url) = file();
     let post = Postrider::open(&url).await.unwrap();
     let tool = |command: &str| run(&with_store(command, &url));
@@ -219,7 +219,7 @@ async fn shows_an_erasure_by_an_earlier_release() {
     project::<1>(&post).await;
     for command in ["projections list", "status --broker memory://"] {
         let text = tool(command);
-        assert!(text.contains("an entity that an earlier release has erased"), "{text}");
+        assert!(text.contains("an entity whose erasure was incomplete"), "{text}");
     }
     assert!(tool("projections skip statements.v1 --missed").starts_with("it keeps any rows"));
 }

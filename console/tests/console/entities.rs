@@ -116,7 +116,7 @@ async fn says_what_happens_to_the_tables_of_a_projection() {
 }
 
 #[tokio::test]
-async fn shows_an_erasure_by_an_earlier_release() {
+async fn shows_an_incomplete_erasure() {
     let (post, site) = start().await;
     open(&post, 7).await;
     project::<1>(&post).await;
@@ -132,5 +132,5 @@ async fn shows_an_erasure_by_an_earlier_release() {
     };
     store.commit(Changes::new().event(erasure)).await.unwrap();
     project::<1>(&post).await;
-    site.get("/projections").await.assert_has("an entity that an earlier release has erased");
+    site.get("/projections").await.assert_has("an entity whose erasure was incomplete");
 }

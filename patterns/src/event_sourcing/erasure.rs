@@ -109,7 +109,7 @@ impl<A: Aggregate> Repository<A> {
         mut changes: Changes,
         definitions: &BTreeMap<String, Definition>,
     ) -> Result<Vec<String>> {
-        let event = self.erasure_event(!definitions.is_empty());
+        let event = self.erasure_event();
         let stream = A::stream(id);
         let mut notified = Vec::new();
         for (name, definition) in
@@ -163,7 +163,7 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// Projections that pass this event have also passed the erased positions, which ends the waits for those.
-    fn erasure_event(&self, has_notices: bool) -> EventRecord {
+    fn erasure_event(&self) -> EventRecord {
         let id = self.env.new_id();
         EventRecord {
             stream: format!("{ERASURE}/{id}"),
@@ -172,7 +172,7 @@ impl<A: Aggregate> Repository<A> {
             event_type: ERASURE.to_owned(),
             type_version: 1,
             time: self.env.timestamp().trunc_subsecs(6),
-            data: Bytes::from_static(if has_notices { erasures::WITH_NOTICES } else { b"{}" }),
+            data: Bytes::from_static(erasures::WITH_NOTICES),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The author and the cause of each event.
 //!
-//! An event has no room for this, because its record and its data are released formats. So each has an item beside it.
+//! The record of an event has no field for this, so each event has an item beside it.
 
-use std::{borrow::Cow, collections::HashSet, sync::Arc};
+use std::{borrow::Cow, sync::Arc};
 
 use futures_util::future::try_join_all;
 use postrider_core::{ErrorKind, Result};
@@ -19,8 +19,6 @@ use crate::{
         encode, kinds::EVENT_ORIGIN, visit_items,
     },
 };
-
-const EVENTS_PAGE: usize = 1_000;
 
 /// The message and the metadata with which an event was recorded.
 ///
@@ -51,7 +49,7 @@ pub struct HistoryEntry<E> {
 
 #[derive(Serialize, Deserialize)]
 struct Record<'a> {
-    /// An earlier release erases an entity without its origins, and the version may then be that of another event.
+    /// An origin can outlast the erasure of its event for a moment, and the version may then be that of another event.
     event_id: Uuid,
     origin: Cow<'a, Origin>,
 }
@@ -95,30 +93,6 @@ impl Origin {
             {
                 rest.commit(store).await?;
             }
-        }
-        Ok(())
-    }
-
-    /// Deletes those of all events that an earlier release has erased. It reads all origins twice, and all events once.
-    pub(super) async fn delete_orphans(store: &dyn Store) -> Result<()> {
-        let (all, mut erased) = (ItemQuery::new(EVENT_ORIGIN, 0), HashSet::new());
-        // Before the events, because an origin is committed together with its event.
-        visit_items(store, all.clone(), |item| erased.extend(Deletion::of(item).event_id)).await?;
-        let mut after = 0;
-        while !erased.is_empty() {
-            let events = store.events(&EventQuery::all(EVENTS_PAGE).with_after(after)).await?;
-            let Some(last) = events.last() else { break };
-            after = last.position;
-            events.iter().for_each(|event| _ = erased.remove(&event.id));
-        }
-        let mut orphans = Vec::new();
-        if !erased.is_empty() {
-            let is_orphan = |it: &Deletion| it.event_id.is_some_and(|id| erased.contains(&id));
-            let add = |item| orphans.extend(Some(Deletion::of(item)).filter(is_orphan));
-            visit_items(store, all, add).await?;
-        }
-        for orphan in orphans {
-            orphan.commit(store).await?;
         }
         Ok(())
     }

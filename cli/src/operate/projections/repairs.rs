@@ -34,7 +34,7 @@ pub(super) async fn skip_missed(store: &Arc<dyn Store>, name: &str) -> Result<St
     Ok(match &Projection::skip_missed(store, name).await?[..] {
         [] => "the projection has missed no events\n".to_owned(),
         _ if status.has_missed_erasure() => {
-            "it keeps any rows of the entities that an earlier release has erased\n".to_owned()
+            "it keeps any rows of the entities whose erasure was incomplete\n".to_owned()
         }
         types => format!(
             "its rows stay without the earlier events of: {}\n",

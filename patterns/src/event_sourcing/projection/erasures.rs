@@ -10,7 +10,7 @@ use crate::store::{
     kinds::{ERASURE, ERASURE_NOTICE},
 };
 
-/// The data of the event if the erasure has taken care of all projections with a [definition](super::Definition).
+/// The data of the event. It shows that the erasure takes care of all projections with a [definition](super::Definition).
 pub(crate) const WITH_NOTICES: &[u8] = br#"{"notices":true}"#;
 
 pub(super) fn kind(projection: &str) -> String {
@@ -39,7 +39,7 @@ pub(super) async fn take(
     }))
 }
 
-/// Whether this is an erasure by a release that writes no notices.
+/// Stored erasures can lack the mark. Such a one may have left the rows of a projection that has begun before it.
 pub(super) fn is_unannounced(event: &EventRecord) -> bool {
     event.event_type == ERASURE && event.data != WITH_NOTICES
 }

@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use super::{Checkpoint, Projection, erasures, instances::Announced, unknown_projection};
 use crate::{
     background::Conflicts,
-    event_sourcing::Origin,
     store::{
         ItemChange, Store, StoredEvent, decode, encode,
         kinds::{ERASURE, PROJECTION_HISTORY},
@@ -46,7 +45,7 @@ impl History {
         Self { is_uncleared: true, begun_at, ..Self::default() }
     }
 
-    /// As [`after`](Self::after), for a projection of entities. It misses only the erasures of earlier releases.
+    /// As [`after`](Self::after), for a projection of entities. It misses only stored erasures that have no notices.
     pub(super) fn after_of_entities(&self, events: &[StoredEvent]) -> Option<Self> {
         let mut changed = Self { is_uncleared: false, ..self.clone() };
         if let Some(erasure) = events
@@ -66,14 +65,6 @@ impl History {
 
     pub(super) fn put(&self, projection: &str) -> Result<ItemChange> {
         Ok(ItemChange::put(PROJECTION_HISTORY, projection, encode(self)?))
-    }
-
-    /// Call this before the problem of an erasure by an earlier release is cleared, because nothing else reports its origins.
-    pub(super) async fn complete_erasures(store: &dyn Store, projection: &str) -> Result<()> {
-        if Self::read(store, projection).await?.skipped.contains_key(ERASURE) {
-            Origin::delete_orphans(store).await?;
-        }
-        Ok(())
     }
 
     /// Returns whether this would be the first skipped event of its type, for a handler that lacks that type.
@@ -126,7 +117,6 @@ impl Projection {
     ///
     /// [`ErrorKind::NotFound`] if no projection with this name has run, and the errors of the store.
     pub async fn skip_missed(store: &Arc<dyn Store>, name: &str) -> Result<Vec<String>> {
-        History::complete_erasures(&**store, name).await?;
         let mut conflicts = Conflicts::new();
         loop {
             let checkpoint = Checkpoint::read(&**store, name).await?;

@@ -1,6 +1,6 @@
 //! Starts a projection again from the first event.
 //!
-//! A view may be too large for one commit. So the checkpoint is first replaced by a mark, with which no release handles
+//! A view may be too large for one commit. So the checkpoint is first replaced by a mark, with which no instance handles
 //! events. Each later commit expects the version of that mark, so that any number of processes can finish the rebuild.
 
 use std::{sync::Arc, time::Duration};
@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use postrider_core::{Error, ErrorKind, Result};
 use tokio::time::sleep;
 
-use super::{Checkpoint, Projection, ProjectionFailure, history::History, unknown_projection};
+use super::{Checkpoint, Projection, ProjectionFailure, unknown_projection};
 use crate::store::{
     Changes, ItemChange, ItemQuery, Store, decode, encode,
     kinds::{CONTRIBUTION, LAST_REBUILD, REBUILD, VIEW},
@@ -78,7 +78,6 @@ pub(super) async fn clear(
     for view in &views {
         rows += store.count_items(&format!("{VIEW}{view}")).await?;
     }
-    History::complete_erasures(store, name).await?;
     let begin = Checkpoint::begin_rebuild(name)
         .item(ItemChange::put(REBUILD, name, encode(&views)?))
         .item(ProjectionFailure::delete(name))

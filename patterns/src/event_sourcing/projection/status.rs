@@ -61,7 +61,7 @@ impl ProjectionStatus {
         }
     }
 
-    /// For the tools: whether it has [missed](Self::missed) only an erasure by an earlier release.
+    /// For the tools: whether it has [missed](Self::missed) only a stored erasure that has not reached its rows.
     #[doc(hidden)]
     #[must_use]
     pub fn has_missed_erasure(&self) -> bool {
@@ -73,7 +73,7 @@ impl ProjectionStatus {
     pub fn describe_missed(&self) -> Option<String> {
         if self.has_missed_erasure() {
             return Some(
-                "may keep the rows of an entity that an earlier release has erased; run `postrider projections rebuild` after the deploy".to_owned(),
+                "may keep the rows of an entity whose erasure was incomplete; run `postrider projections rebuild`".to_owned(),
             );
         }
         let (first, others) = self.missed.split_first()?;

@@ -93,7 +93,7 @@ async fn change<R: ViewRow>(
     steps: Vec<Step<R>>,
 ) -> Result<ItemChange, Error> {
     let shared = R::KEY.0;
-    // A row from before the first event is that of an entity that an earlier release has erased.
+    // The first event needs no read, and must not build on a row that an incomplete erasure has left.
     let is_new = shared.is_none() && matches!(&steps[0], Step::Event(event) if event.version == 1);
     let mut row = if is_new { None } else { view.get(&key).await?.map(|stored| stored.row) };
     let mut after = None;

@@ -65,7 +65,42 @@ async fn an_erasure_reaches_the_rows_of_stopped_projections_and_the_origins() ->
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_erasure_by_an_earlier_release_is_reported_until_a_rebuild() -> anyhow::Result<()> {
+async fn an_erasure_reaches_projections_that_start_during_it() -> anyhow::Result<()> {
+    let post = connect();
+    let store = Arc::clone(post.store()?);
+    // An erasure reads the definitions, and then waits for this projection.
+    let slow = Projection::new("slow", &store).on(move |_: Vec<Recorded<Booked>>, checkpoint| {
+        let store = Arc::clone(&store);
+        async move {
+            sleep(4 * SECOND).await;
+            Ok(store.commit(checkpoint).await?)
+        }
+    });
+    save(&post, "ben", 5).await;
+    save(&post, "ann", 5).await;
+    let _slow = slow.start().await?;
+    sleep(SECOND).await;
+
+    let accounts = post.entities::<Account>()?;
+    let starting = async {
+        sleep(SECOND).await;
+        let service = post.service("bank").rows::<Balance>().rows::<Payers>().start().await?;
+        assert_eq!(payers(&post).await?, r#"5:{"ann", "ben"}"#);
+        assert_eq!(balances(&post).await.len(), 2);
+        anyhow::Ok(service)
+    };
+    let (erased, service) = tokio::join!(accounts.erase("ann", Changes::new()), starting);
+    let _service = service?;
+    erased?;
+
+    assert_eq!(payers(&post).await?, r#"5:{"ben"}"#);
+    assert_eq!(balances(&post).await, [("ben".into(), 5)]);
+    assert!(Projection::list(post.store()?).await?.iter().all(|status| status.missed.is_empty()));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_erasure_without_notices_is_reported_until_a_rebuild() -> anyhow::Result<()> {
     let post = connect();
     let store = post.store()?;
     let rows = post.rows::<Balance>()?;
@@ -98,12 +133,10 @@ async fn an_erasure_by_an_earlier_release_is_reported_until_a_rebuild() -> anyho
     assert!(
         Projection::list(store).await?[0]
             .describe_missed()
-            .is_some_and(|text| text.contains("erased"))
+            .is_some_and(|text| text.contains("erasure was incomplete"))
     );
     Projection::rebuild(store, rows.name(), &[]).await?;
     assert_eq!(balances(&post).await, [("ann".into(), 1), ("cat".into(), 7)]);
     assert!(Projection::list(store).await?[0].missed.is_empty());
-    assert_eq!(count(&post, "postrider.event_origin").await, 1);
-    assert!(post.entities::<Account>()?.history("cat", 0, 1).await?[0].origin.is_some());
     Ok(())
 }
