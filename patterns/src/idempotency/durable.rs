@@ -67,9 +67,8 @@ impl DurableIdempotencyStore {
 
     /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn with_env(mut self, env: Env) -> Self {
-        self.env = with_clock_of(&self.store, &env);
+    pub fn with_env(mut self, env: &Env) -> Self {
+        self.env = with_clock_of(&self.store, env);
         self
     }
 
@@ -270,7 +269,7 @@ mod tests {
     async fn keeps_replies_for_a_week() {
         let env = Env::simulated(1);
         let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env.clone()));
-        let keys = DurableIdempotencyStore::new(&store).with_env(env);
+        let keys = DurableIdempotencyStore::new(&store).with_env(&env);
         let mut error = Headers::new();
         error.set(headers::ERROR_CLASS, "REJECTED");
         let reply = StoredReply::new("application/json", Bytes::from_static(b"{}"), error);

@@ -163,7 +163,7 @@ impl Deduplicate {
     }
 
     fn durable_keys(&self, context: &Context, tenant: &Tenant) -> Option<DurableIdempotencyStore> {
-        let keys = self.durable_keys.clone()?.with_env(context.env().clone()).with_tenant(tenant);
+        let keys = self.durable_keys.clone()?.with_env(context.env()).with_tenant(tenant);
         Some(match self.retention {
             Some(retention) => keys.with_retention(retention),
             None => keys,

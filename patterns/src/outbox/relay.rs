@@ -141,7 +141,7 @@ impl OutboxRelay {
             hold.release();
         }
         let env = with_clock_of(&store, transport.env());
-        let tenants = Tenants::new(&store).with_env(env.clone());
+        let tenants = Tenants::new(&store).with_env(&env);
         let lanes = [Lane::new(tenant.clone(), "")];
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());
         let outlet = Arc::new(Outlet::new(transport, publisher, &env).await);

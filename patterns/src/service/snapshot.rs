@@ -261,12 +261,11 @@ pub enum ProblemKind {
     /// A schedule fails or does not run, or instances define it differently.
     Schedule,
     /// An instance has rejected the newest value of a setting.
-    Setting = 13,
+    Setting,
     /// A kept command holds up the later ones of its entity, or no relay publishes them.
-    Entity = 14,
+    Entity,
     /// A kind of a later version.
-    // Serde needs it last, and released programs may have cast it to its number.
     #[default]
     #[serde(other)]
-    Unknown = 12,
+    Unknown,
 }

@@ -34,7 +34,7 @@ pub struct Restore {
     pub restored: Restored,
     /// The time of the declaration, by the clock of the store.
     pub declared_at: DateTime<Utc>,
-    /// 0.1.5 ignores it, and uses the time of the declaration.
+    /// Without it, the time of the declaration counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lost_at: Option<DateTime<Utc>>,
 }
@@ -124,20 +124,16 @@ impl Restore {
 mod tests {
     use super::*;
 
-    /// The record of 0.1.5.
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Released {
-        restored: Restored,
-        declared_at: DateTime<Utc>,
-    }
-
     #[test]
-    fn the_last_release_and_this_one_read_each_others_declarations() {
-        let restored = Restored::Broker;
+    fn a_declaration_without_the_time_of_the_loss_counts_from_its_own_time() {
+        #[derive(Serialize)]
+        struct Stored {
+            restored: Restored,
+            declared_at: DateTime<Utc>,
+        }
+
         let declared_at = DateTime::UNIX_EPOCH + HOLD;
-        let released = Released { restored, declared_at };
-        let late = Restore { restored, declared_at, lost_at: Some(DateTime::UNIX_EPOCH) };
-        assert_eq!(decode::<Released>(&encode(&late).unwrap()).unwrap(), released);
-        assert_eq!(decode::<Restore>(&encode(&released).unwrap()).unwrap().lost_at(), declared_at);
+        let stored = encode(&Stored { restored: Restored::Broker, declared_at }).unwrap();
+        assert_eq!(decode::<Restore>(&stored).unwrap().lost_at(), declared_at);
     }
 }

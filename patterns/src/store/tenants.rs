@@ -112,9 +112,8 @@ impl Tenants {
 
     /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn with_env(mut self, env: Env) -> Self {
-        self.env = with_clock_of(&self.store, &env);
+    pub fn with_env(mut self, env: &Env) -> Self {
+        self.env = with_clock_of(&self.store, env);
         self
     }
 

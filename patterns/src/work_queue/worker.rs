@@ -327,7 +327,7 @@ impl Worker {
         let keys = match (&self.idempotency_store, &self.store) {
             (Some(keys), _) => Arc::clone(keys),
             (None, Some(store)) => {
-                Arc::new(DurableIdempotencyStore::new(store).with_env(transport.env().clone()))
+                Arc::new(DurableIdempotencyStore::new(store).with_env(transport.env()))
             }
             (None, None) => Arc::new(InMemoryIdempotencyStore::default()),
         };

@@ -164,7 +164,7 @@ async fn a_lease_that_is_no_longer_used_does_not_delay_the_recovery() {
 #[tokio::test]
 async fn a_key_that_a_wrong_clock_has_claimed_can_be_withdrawn() {
     let site = Site::with_error(DAY).await;
-    let keys = |store: &Arc<dyn Store>| DurableIdempotencyStore::new(store).with_env(store.env());
+    let keys = |store: &Arc<dyn Store>| DurableIdempotencyStore::new(store).with_env(&store.env());
     let key = IdempotencyKey::new(["key"]);
     keys(&site.ahead).claim(&Claim::new(key, OWNER), LEASE).await.unwrap();
     assert_eq!(keys(&site.right).withdraw(key).await.unwrap(), Withdrawal::Handled);

@@ -4,9 +4,6 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use super::Need;
 
-/// Earlier releases print this reason for nearly all behaviours. Their lists stay valid.
-const NEEDS_TOPOLOGY: &str = "needs Topology";
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Unsupported,
@@ -90,9 +87,7 @@ impl<'a> Exceptions<'a> {
             let is_optional =
                 is(Kind::Optional) && missing.iter().all(|need| matches!(need, Need::Fault(_)));
             let listed = self.find(Kind::Unsupported, name);
-            if missing.is_empty() && listed.is_some_and(|entry| entry.reason == NEEDS_TOPOLOGY) {
-                eprintln!("{name} needs no topology; remove it from the list, so that it runs");
-            } else if missing.is_empty() && listed.is_some() {
+            if missing.is_empty() && listed.is_some() {
                 let _ = writeln!(report, "{name} is listed as unsupported, but applies");
             } else if !(is_optional || is(Kind::Unsupported) || is(Kind::Skipped))
                 && let Some(need) = missing.first()
@@ -156,12 +151,6 @@ skipped: too slow
         assert!(compare("three", &[], &[]).unwrap_err().contains("direct::first"));
         let report = Exceptions::parse(LIST, "two").unwrap().compare(&[]).unwrap_err();
         assert_eq!(report, "direct::* is listed, but does not exist\n");
-    }
-
-    #[test]
-    fn accepts_a_list_from_before_a_behaviour_ran_without_topology() {
-        let list = Exceptions::parse("[a]\nunsupported: needs Topology\n  closing::*", "a");
-        assert_eq!(list.unwrap().compare(&[("closing::waits", Vec::new())]), Ok(()));
     }
 
     #[test]

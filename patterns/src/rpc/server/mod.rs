@@ -494,7 +494,7 @@ impl RpcServer {
 
     fn durable_keys(&self, transport: &Arc<dyn Transport>) -> Option<DurableIdempotencyStore> {
         let keys = DurableIdempotencyStore::new(self.store.as_ref()?)
-            .with_env(transport.env().clone())
+            .with_env(transport.env())
             .with_tenant(&Tenant::of(transport));
         Some(match self.retention {
             Some(retention) => keys.with_retention(retention),

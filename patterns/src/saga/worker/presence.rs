@@ -41,7 +41,7 @@ impl Survey {
 
 impl Instance {
     fn tenants(&self) -> Tenants {
-        Tenants::new(&self.store).with_env(self.env.clone())
+        Tenants::new(&self.store).with_env(&self.env)
     }
 
     /// Runs until the instance stops.

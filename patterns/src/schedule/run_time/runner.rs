@@ -83,7 +83,7 @@ impl Runner {
 
     async fn stay_present(&self) -> Infallible {
         let (store, lanes) = (&self.shared.clients.store, slice::from_ref(&self.lane));
-        let tenants = Tenants::new(store).with_env(self.shared.env.clone());
+        let tenants = Tenants::new(store).with_env(&self.shared.env);
         // A store in memory ends with its process, so one record is enough.
         if !needs_polling(&**store)
             && tenants.record_presence(RUN_TIME_SCHEDULE, lanes).await.is_ok()

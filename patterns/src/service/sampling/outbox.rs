@@ -92,7 +92,7 @@ impl Sampler {
 
     pub(in crate::service) fn absent_tenants(&mut self, store: &Arc<dyn Store>) -> Sample<()> {
         let (env, own) = (with_clock_of(store, self.transport.env()), Tenant::of(&self.transport));
-        let tenants = Tenants::new(store).with_env(env.clone());
+        let tenants = Tenants::new(store).with_env(&env);
         let (has_tenants, store) = (store.supports(StoreFeature::Tenants), Arc::clone(store));
         self.add(|output| async move {
             if !has_tenants {

@@ -89,7 +89,7 @@ impl Candidate {
         };
         Self {
             store: Arc::clone(store),
-            tenants: Tenants::new(store).with_env(identity.env.clone()),
+            tenants: Tenants::new(store).with_env(&identity.env),
             key: identity.tenant.item_key(&name),
             identity,
             offer,

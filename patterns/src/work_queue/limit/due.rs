@@ -92,7 +92,7 @@ async fn stay_present(limiter: &Limiter) -> Infallible {
     if limiter.rules.is_empty() || !needs_polling(&**store) {
         return pending().await;
     }
-    let tenants = Tenants::new(store).with_env(limiter.buckets.env.clone());
+    let tenants = Tenants::new(store).with_env(&limiter.buckets.env);
     tenants.stay_present(PARKED_TASK, slice::from_ref(&limiter.parking.lane)).await
 }
 

@@ -100,7 +100,7 @@ async fn tasks_wait_without_using_up_retries_or_timeouts(world: &World) {
 
 async fn unique_tasks_wait_and_stay_unique(world: &World) {
     let setup = Setup::new(world).await;
-    let keys = DurableIdempotencyStore::new(&setup.store).with_env(setup.transport.env().clone());
+    let keys = DurableIdempotencyStore::new(&setup.store).with_env(setup.transport.env());
     let tasks = world.work_queue(&setup.transport).await;
     for number in [1, 2] {
         tasks.submit_with(&Job { number }, SubmitOptions::default().unique("7")).await.unwrap();

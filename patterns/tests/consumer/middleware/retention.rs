@@ -45,7 +45,7 @@ async fn messages_are_duplicates_for_the_retention(world: &World) {
 async fn replies_are_kept_for_the_retention(world: &World) {
     let transport = world.transport().await;
     let (_, store) = Database::new(transport.env());
-    let keys = DurableIdempotencyStore::new(&store).with_env(transport.env().clone());
+    let keys = DurableIdempotencyStore::new(&store).with_env(transport.env());
     let client = RpcClient::new(&transport).await.unwrap();
     for (name, server) in [
         ("a", RpcServer::new("a").idempotency_retention(HOUR)),
@@ -73,7 +73,7 @@ fn claim(owner: u128) -> Claim {
 async fn a_short_retention_does_not_end_a_claim(world: &World) {
     let env = world.transport().await.env().clone();
     for retention in [Duration::ZERO, Duration::MAX] {
-        let keys = DurableIdempotencyStore::new(&Database::new(&env).1).with_env(env.clone());
+        let keys = DurableIdempotencyStore::new(&Database::new(&env).1).with_env(&env);
         let keys = keys.with_retention(retention);
         keys.claim(&claim(1), HOUR).await.unwrap();
         sleep(HOUR / 2).await;

@@ -67,7 +67,7 @@ impl Bank {
 async fn each_tenant_has_its_own_replies(_: &World) {
     let env = Env::simulated(1);
     let (_, store) = Database::new(&env);
-    let keys = Arc::new(DurableIdempotencyStore::new(&store).with_env(env.clone()));
+    let keys = Arc::new(DurableIdempotencyStore::new(&store).with_env(&env));
     let tenants = [("a", "", "first"), ("b", "", "second"), ("a", "staging.", "third")];
     for (tenant, prefix, name) in tenants {
         let server = RpcServer::new("bank").idempotent_with(&store);
@@ -119,7 +119,7 @@ async fn each_tenant_handles_a_message_once(world: &World) {
 
 async fn each_tenant_has_its_own_unique_tasks(_: &World) {
     let (env, log) = (Env::simulated(1), Log::default());
-    let keys = Arc::new(DurableIdempotencyStore::new(&Database::new(&env).1).with_env(env.clone()));
+    let keys = Arc::new(DurableIdempotencyStore::new(&Database::new(&env).1).with_env(&env));
     let mut workers = Vec::new();
     for tenant in ["a", "b"] {
         let (transport, log) = (connect(&env, tenant, ""), log.clone());
