@@ -110,8 +110,8 @@ pub(crate) fn short_json(json: &str, max_chars: usize) -> String {
     short(&(text + rest), max_chars)
 }
 
-/// Shortens each call in the problem of a saga, such as `stock.release {"id":7}`, to `stock.release(…)`. Only problems
-/// that earlier releases have stored have arguments.
+/// Shortens each call in the problem of a saga, such as `stock.release {"id":7}`, to `stock.release(…)`. Stored problems can have
+/// such arguments.
 pub(crate) fn without_arguments(problem: &str) -> String {
     let (mut text, mut rest) = (String::new(), problem);
     while let Some((word, after)) = rest.split_once(' ') {

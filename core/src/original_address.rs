@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::{Address, Capabilities, Envelope, Headers, MAX_NAME_BYTES, Message};
 
-/// Routers of older versions forward all headers, so the address applies only in this queue.
+/// Other programs may forward all headers, so the address applies only in this queue.
 const QUEUE: &str = "postrider-copy-queue";
 const EXCHANGE: &str = "postrider-copy-exchange";
 const KEY: &str = "postrider-copy-key";

@@ -270,22 +270,22 @@ async fn a_dropped_handler_is_noticed_behind_many_other_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purged_task_is_found_after_a_long_delay_whichever_release_has_stored_it() {
+async fn a_purged_task_is_found_after_a_long_delay_even_if_stored_without_a_due_time() {
     let shop @ Shop { post, store, .. } = &Shop::new();
     let submit = |minutes| post.submit_with(&CHORE, stored().with_delay(minutes * MINUTE));
     let later = try_join_all((0..30).map(|_| submit(600))).await.unwrap();
-    let (own, earlier) = (submit(10).await.unwrap(), submit(10).await.unwrap());
-    let item = store.item(TASK, earlier.as_str()).await.unwrap().unwrap();
+    let (own, without_due) = (submit(10).await.unwrap(), submit(10).await.unwrap());
+    let item = store.item(TASK, without_due.as_str()).await.unwrap().unwrap();
     let undated = ItemChange::put(TASK, item.key, item.data).owned_by(item.owner.unwrap());
     store.commit(Changes::new().item(undated)).await.unwrap();
     sleep(MINUTE).await;
-    assert_eq!(store.item(TASK, earlier.as_str()).await.unwrap().unwrap().due, item.due);
+    assert_eq!(store.item(TASK, without_due.as_str()).await.unwrap().unwrap().due, item.due);
     sleep(9 * MINUTE + SECOND).await;
     post.transport().purge("chore").await.unwrap();
     sleep(2 * MINUTE).await;
     let with = |status| shop.list(TaskQuery::default().with_status(status));
     let lost = with(StoredStatus::Failed).await;
-    assert!(lost.len() == 2 && lost.contains(&own) && lost.contains(&earlier), "{lost:?}");
+    assert!(lost.len() == 2 && lost.contains(&own) && lost.contains(&without_due), "{lost:?}");
     assert_eq!(with(StoredStatus::Queued).await.len(), later.len());
 }
 

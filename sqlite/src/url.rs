@@ -17,7 +17,7 @@ pub fn path_of(url: &str) -> Result<&Path> {
 
 /// Returns the file of a URL, with escapes such as `%20` decoded.
 ///
-/// If a file or its folder has the escapes in its name, it is preferred, because earlier releases did not decode them.
+/// If a file or its folder has the escapes in its name, it is preferred, because an existing database can have such a name.
 pub fn file_of(url: &str) -> Result<PathBuf> {
     let Url { path, must_exist } = parse(url)?;
     let decoded = percent_decode_str(path).decode_utf8().ok().filter(|it| !it.contains('\0'));

@@ -1,6 +1,6 @@
 //! The indexes of searches and limited counts, and the statements that use them.
 //!
-//! The indexes call no function of the schema, which the users of other releases might not be allowed to.
+//! The indexes call no function of the schema, which other database users might not be allowed to.
 //!
 //! A plan for a small table takes any index that fits, and is kept while the table grows. So these indexes have expressions such
 //! as `kind || ''` in place of columns, and no other index fits their statements.

@@ -15,7 +15,7 @@ pub const SUBJECT: &str = "nats-subject";
 
 pub(crate) const EVENT_EXCHANGE: &str = "event_bus";
 
-/// The catalog keeps an import as an unused exchange, which all releases can read. Its name is this, and the fields as JSON.
+/// The catalog keeps an import as an unused exchange. Its name is this, and the fields as JSON.
 const MARK: &str = "postrider.nats.import";
 
 /// Copies the messages of another program's stream to subscriptions or to a worker.

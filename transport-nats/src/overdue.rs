@@ -38,7 +38,7 @@ const MAX_READ: usize = 2_000;
 struct Search {
     /// All earlier slots are empty.
     slot: Option<u64>,
-    /// The messages without a slot, which earlier releases write, are read once. This is the sequence number of the last one.
+    /// Stored messages can lack a slot. Those are read once. This is the sequence number of the last one.
     read: u64,
     /// When they are due, with their sequence numbers.
     unslotted: BTreeSet<(DateTime<Utc>, u64)>,

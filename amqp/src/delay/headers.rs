@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 use postrider_core::{Address, HeaderValue, Headers};
 
-/// The start of the names of all delay queues. Earlier releases also recognize retries by it.
+/// The start of the names of all delay queues.
 pub(crate) const PREFIX: &str = "postrider.delay.";
 
 /// The start of the headers that select the delay queues of a message.

@@ -161,7 +161,7 @@ pub(crate) async fn run_recorded(command: super::Command, matches: &ArgMatches) 
         Err(error) => Err(error.downcast_ref().map_or_else(|| error.to_string(), explain)),
     });
     let recorded = finish(log, &record, changed).await;
-    // Released scripts run these commands also with a store that is down or read-only.
+    // These commands must also work with a store that is down or read-only.
     if let (Ok(_), Err(error)) = (&output, recorded) {
         eprintln!("warning: the change is not recorded: {}", printable(&error.to_string()));
     }

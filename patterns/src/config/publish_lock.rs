@@ -59,7 +59,7 @@ impl PublishLock {
             // Before declaring, which over AMQP 1.0 waits for the node of an existing queue.
             if env.now() >= probe_at {
                 let bound = Address::exchange(binding.exchange.clone(), binding.key.clone());
-                // Earlier releases do not bind their locks.
+                // A lock has no binding if its node has failed before that, or if the binding was refused.
                 if is_stranded(env, publisher, bound).await
                     || (is_held && is_stranded(env, publisher, direct.clone()).await)
                 {

@@ -116,7 +116,7 @@ impl DeadLetterTarget {
         declare_quietly(&*self.transport, &self.naming, &self.topology).await
     }
 
-    /// Does not declare the queue: that fails first for the queues of earlier releases, and each failure uses up a channel
+    /// Does not declare the queue: that fails first for an existing queue with other arguments, and each failure uses up a channel
     /// number of AMQP 0.9.1.
     async fn find_missing(&self) -> Result<Option<String>> {
         let queue = format!("queue '{}'", self.queue);

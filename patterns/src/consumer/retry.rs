@@ -264,8 +264,7 @@ impl RetryPolicy {
         is_delayed && capabilities.delayed_retry == Delay::None
     }
 
-    /// Refuses unchecked bindings. Without delayed retries it only warns, because earlier releases start such programs, and
-    /// they work if the bindings exist.
+    /// Refuses unchecked bindings. Without delayed retries it only warns, because such programs work if the bindings exist.
     pub(crate) fn check_bindings(
         &self,
         transport: &dyn Transport,

@@ -227,7 +227,7 @@ impl DeadMessage {
         } else {
             Address::exchange(exchange, key)
         };
-        // For a retried or redriven message, the broker and older versions record its queue.
+        // For a retried or redriven message, the recorded address can be that of its queue.
         self.message().original_address(&address).or(Some(address))
     }
 

@@ -1,4 +1,4 @@
-//! Protects dead letters in the queues that earlier releases declared on RabbitMQ 3.
+//! Protects dead letters in existing queues with the delivery limit -1 on RabbitMQ 3.
 
 use postrider_core::{Difference, Error, ErrorKind, Overflow, Queue, Result, Topology};
 

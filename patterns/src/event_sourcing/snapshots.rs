@@ -22,7 +22,7 @@ pub(super) struct Snapshot<S> {
     snapshot_version: u32,
     pub(super) version: u64,
     pub(super) state: S,
-    /// The ID of the event with this version. Older releases store none.
+    /// The ID of the event with this version. Stored snapshots can lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     event_id: Option<Uuid>,
     /// The fields of the state that its encoding leaves out. Otherwise a new one would look like an empty one.

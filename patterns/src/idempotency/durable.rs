@@ -27,7 +27,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Keeps idempotency keys and replies in a [`Store`], by default for a week. They survive a restart, and several processes
 /// can share them. Without a [clock of the store](Store::clock), those of the processes should differ by less than 3 seconds.
 ///
-/// Each [`Tenant`] has its own keys. Keys without a tenant, such as those of earlier releases, count for all.
+/// Each [`Tenant`] has its own keys. Stored keys without a tenant count for all.
 ///
 /// RPC servers create it in [`idempotent_with`](crate::RpcServer::idempotent_with), and the middleware `Deduplicate` in
 /// [`durable`](crate::Deduplicate::durable).

@@ -15,7 +15,7 @@ use crate::{
     store::{Changes, Expected, ItemChange, Store, kinds::IDEMPOTENCY_KEY},
 };
 
-/// A witness that a crash has left expires as an idempotency key does, also in older releases.
+/// A witness that a crash has left expires as an idempotency key does.
 const RETENTION: TimeDelta = TimeDelta::days(1);
 
 tokio::task_local! {

@@ -15,7 +15,7 @@ const MAX_SKEW: Duration = Duration::from_secs(60);
 pub(crate) struct KeyState {
     pub(super) owner: Uuid,
     pub(super) leased_until: Option<Duration>,
-    /// Tells a long lease from one of a clock that was ahead. Older releases do not record it.
+    /// Tells a long lease from one of a clock that was ahead. Stored keys can lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) leased_at: Option<Duration>,
     /// The last result and its time.

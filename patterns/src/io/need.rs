@@ -80,7 +80,7 @@ impl Need {
     pub(crate) const IMPORTING_DEAD_LETTERS: Self =
         Self::declaring("importing dead letters", &[LengthLimits]);
 
-    /// The need of a pattern that earlier releases start without bindings, in some configurations.
+    /// The need of a pattern that, in some configurations, only [warns](Self::warn) if it cannot check its bindings.
     pub(crate) const fn bindings(pattern: &'static str) -> Self {
         Self::new(pattern, &[Bindings])
     }
@@ -102,7 +102,7 @@ impl Need {
         self.missing(capabilities).next().is_none()
     }
 
-    /// Logs what [`check`](Self::check) would return, for a pattern that earlier releases start without the capability.
+    /// Logs what [`check`](Self::check) would return, for a pattern that can work without the capability.
     pub(crate) fn warn(self, transport: &dyn Transport) {
         if let Err(error) = self.check(transport) {
             tracing::warn!(reason = error.message(), "messages can be lost without an error");

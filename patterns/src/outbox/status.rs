@@ -79,7 +79,7 @@ impl OutboxStatus {
         let (waiting, tenants) = selected(outbox_backlog(store).await?);
         let (unpublished, _) = selected(store.backlog(UNPUBLISHED_MESSAGE).await?);
         let oldest = store.outbox(&OutboxQuery::new(tenants.clone(), 1)).await?.pop();
-        // A relay of an earlier release publishes the messages of all tenants.
+        // A relay whose store does not support tenants publishes the messages of all tenants.
         let is_for_all = common.as_ref().and_then(|it| it.owner).is_some_and(|it| !is_marked(it));
         let mut has_relay = common.is_some() || !tenants.is_empty();
         for tenant in tenants.iter().filter(|_| !is_for_all) {

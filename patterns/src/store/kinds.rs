@@ -41,8 +41,7 @@ pub(crate) const TASK: &str = "postrider.task";
 /// a debounced task ends.
 pub const TASK_DISPATCH: &str = "postrider.task_dispatch";
 
-/// A committed task with `unique_until_started` or `debounce`, until a relay has checked its key. The keys sort by time. Relays
-/// of earlier releases do not read it, as they would ignore the option.
+/// A committed task with `unique_until_started` or `debounce`, until a relay has checked its key. The keys sort by time.
 pub(crate) const TASK_MERGE: &str = "postrider.task_merge";
 
 /// A kept command that waits for earlier ones of its entity. The key is the line, the time of sending, and an ID.
@@ -57,8 +56,8 @@ pub(crate) const LINE_CHECK: &str = "postrider.line_check";
 /// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
 pub(crate) const TASK_KEY: &str = "postrider.task_key";
 
-/// Lets a [`TASK_KEY`] be deleted as soon as no task needs it, under the same key. Earlier releases delete each due key
-/// without a look at its task, so that is due only when no task can need it.
+/// Lets a [`TASK_KEY`] be deleted as soon as no task needs it, under the same key. A due key is deleted without a look at its
+/// task, so the key itself is due only when no task can need it.
 pub(crate) const TASK_KEY_END: &str = "postrider.task_key_end";
 
 /// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.

@@ -1,7 +1,7 @@
 //! Records which tenants have used only in-memory brokers, and which of their parts are running.
 //!
 //! Each running part of such a tenant has an item, which stays after its end. Any other tenant has one permanent item. A
-//! [`Presence`](super::Presence) cannot hold these facts: instances share it, and earlier releases drop its new fields.
+//! [`Presence`](super::Presence) cannot hold these facts, because instances share it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,7 +3,7 @@
 /// Sagas that a store can distinguish without decoding them, so that a few can be found among many.
 ///
 /// The state of a saga is JSON, in an item of the kind `saga` or `finished_saga`. The seven bytes after its first
-/// `,"status":"` decide the group. That holds for the sagas of all releases.
+/// `,"status":"` decide the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SagaGroup {

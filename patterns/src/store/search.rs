@@ -1,6 +1,6 @@
 //! The question of [`Store::search`](super::Store::search), and the rules by which all stores answer it.
 //!
-//! Indexes read the status and the time from the bytes of a record, so they also hold what an earlier release has written.
+//! Indexes read the status and the time from the bytes of a record.
 //! The SQL of each store repeats the functions at the end of this file.
 
 use bytes::Bytes;

@@ -40,8 +40,8 @@ pub(crate) async fn stranded(
     Ok(listed)
 }
 
-/// Returns lanes with parked tasks that no worker has looked at in time, at least until they `suffice`. Workers of earlier
-/// releases record no presence.
+/// Returns lanes with parked tasks that no worker has looked at in time, at least until they `suffice`. Stored tasks can be in a
+/// lane without a presence.
 pub(super) async fn with_late_tasks(
     store: &dyn Store,
     now: DateTime<Utc>,

@@ -18,7 +18,7 @@ use super::{
 /// A count above this number may stand for any larger one.
 pub const MANY: u64 = 1_000;
 
-/// Operators and earlier releases change items too. So a stored count expires after this time for each item.
+/// Operators change items too. So a stored count expires after this time for each item.
 const LIFE_PER_ITEM: Duration = Duration::from_millis(100);
 
 /// How far to count.

@@ -34,7 +34,7 @@ impl Tenant {
         &self.0
     }
 
-    /// Whether this marks work without a tenant: that of earlier releases, and messages of
+    /// Whether this marks work without a tenant: stored work that has none, and messages of
     /// [`Changes::publish`](super::Changes::publish).
     #[must_use]
     pub fn is_none(&self) -> bool {

@@ -85,7 +85,7 @@ pub(crate) struct Presence {
     pub(crate) lane: Lane,
     pub(crate) first_seen: DateTime<Utc>,
     pub(crate) last_seen: DateTime<Utc>,
-    /// Whether all of these instances were [members](super::members). Earlier releases drop the field.
+    /// Whether all of these instances were [members](super::members). Stored records can lack this field.
     #[serde(default)]
     pub(crate) has_members: bool,
 }

@@ -366,7 +366,7 @@ impl Inner {
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
-            // Workers without a store, also those of earlier releases, report there.
+            // Workers without a store report there.
             let has_status_queue = Need::TASK_NOTICES.is_met(self.transport.capabilities());
             message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }

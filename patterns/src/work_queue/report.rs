@@ -46,7 +46,7 @@ struct ReportBody<'a, R> {
     error: Option<ErrorBody<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<&'a R>,
-    /// Qualifies `Running`, because earlier releases cannot read new states.
+    /// Qualifies `Running`, which is the state of a postponed task on the wire.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     postponed: bool,
 }

@@ -295,7 +295,7 @@ async fn undecodable_messages_do_not_stop_the_relay(world: &World) {
     assert_eq!(receive(&mut consumer).await, ("a".to_owned(), 2));
     let [unpublished] = &unpublished(&*store).await[..] else { panic!("one message") };
     assert!(unpublished.reason.contains("newer version"), "{unpublished:?}");
-    // An older program cannot publish it either, and does not lose it.
+    // An attempt to publish it again fails too, and does not lose it.
     for _ in 0..2 {
         assert_eq!(unpublished.publish(&*store).await.unwrap_err().kind(), ErrorKind::Invalid);
     }

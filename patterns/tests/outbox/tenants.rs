@@ -210,7 +210,6 @@ async fn messages_with_and_without_a_tenant_stay_in_order(world: &World) {
     assert_eq!([first.stats().acked, second.stats().acked], [5, 5]);
 }
 
-/// The last release behaves as the relay on a store without tenants does.
 async fn relays_wait_while_one_without_tenants_is_active(world: &World) {
     let [host] = Program::new(world, ["host"]).await;
     let (plain, mut queue) = (RemoteStore::new(&host.store) as Arc<dyn Store>, host.queue().await);

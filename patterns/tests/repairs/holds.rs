@@ -22,7 +22,7 @@ async fn a_missing_service_or_method_holds_until_it_is_deployed() {
     let _fixed = world.serve("depot", &["ship"]).await;
     assert_eq!(world.reaches("a", Completed).await.held_until(), None);
     assert_eq!(["charge", "refund", "ship"].map(|it| world.shop.runs(it).len()), [1, 0, 1]);
-    // Earlier releases refuse a state with that field.
+    // An empty field is not stored.
     let state = world.store.item("finished_saga", "a").await.unwrap().unwrap();
     assert!(!String::from_utf8_lossy(&state.data).contains("holds"));
 }

@@ -247,7 +247,7 @@ async fn waiting_calls_fail_soon_or_are_repeated(world: &World) {
 
 async fn a_rejection_by_a_dead_node_is_not_throttling(world: &World) {
     let (cluster, transport) = Cluster::start(world).await;
-    // As a server of an earlier release, it opens no standby queue.
+    // This server opens no standby queue.
     let _server = start_server(&world.transport().await).await;
     let client = client(&transport).await;
     client.call("math", &double(1)).await.unwrap();

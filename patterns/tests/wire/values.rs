@@ -29,7 +29,7 @@ fn assert_arrives<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T
         assert_eq!(transfer(codec, value).as_ref(), Ok(value));
         assert_eq!(transfer(codec, &json!(value)).as_ref(), Ok(value), "as text");
     }
-    // Earlier releases read and write these bytes.
+    // Stored messages have the plain encoding of serde.
     assert_eq!(Codec::MessagePack.encode(value).unwrap(), rmp_serde::to_vec_named(value).unwrap());
     assert_eq!(Codec::Json.encode(value).unwrap(), serde_json::to_vec(value).unwrap());
 }

@@ -142,7 +142,7 @@ mod lost_files {
             fs::write(beside(path, "-wal"), "").unwrap();
         }];
         if cfg!(target_os = "linux") {
-            // As an earlier release, which moves the pages that the reader allows.
+            // As another program, which moves the pages that the reader allows.
             meanwhile.push(|_, handle| assert!(log::checkpoint(handle).unwrap().is_some()));
         }
         for event in meanwhile {

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::support::{TestDatabase, connect, execute, server_url};
 
-/// With the tables of an earlier release.
+/// With the tables alone.
 async fn without_indexes() -> TestDatabase {
     let database = TestDatabase::create().await;
     execute(&database.url, &MIGRATIONS.concat()).await;

@@ -59,7 +59,7 @@ async fn listing_keeps_dead_letters() {
 }
 
 #[tokio::test]
-async fn workers_use_the_queues_of_earlier_releases_but_readers_refuse_them() {
+async fn workers_use_queues_with_a_negative_limit_but_readers_refuse_them() {
     let management = Management::new(&variable("POSTRIDER_AMQP_MANAGEMENT_URL_310"));
     let default_size = Naming::default().dead_letter_max_bytes();
     for size in [None, Some(default_size), Some(77_777)] {

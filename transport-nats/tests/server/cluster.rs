@@ -15,7 +15,7 @@ mod tag_disruptive {
         topology, works,
     };
 
-    /// As earlier releases do.
+    /// An existing namespace can have such streams.
     async fn create_streams_in_memory(cluster: &Cluster) {
         // Waits until the cluster places streams.
         Nats::connect(&format!("{}/first", cluster.url()))

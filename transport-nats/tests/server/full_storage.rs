@@ -30,7 +30,7 @@ async fn fill(transport: &Nats) -> usize {
     accepted
 }
 
-/// As earlier releases do.
+/// Stored messages can lack a slot.
 async fn delay_without_a_slot(url: &str) {
     let (client, mut headers) = (
         async_nats::connect(url.split(',').next().unwrap()).await.unwrap(),

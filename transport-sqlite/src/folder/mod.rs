@@ -37,7 +37,7 @@ impl Folder {
                     .and_then(|parent| fs::set_permissions(&self.path, parent.permissions()));
             }
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            // An earlier release may have left it to root.
+            // An existing folder may have been left to root.
             Err(_) if belongs_to_root(&self.path) => {}
             Err(_) => return Ok(()),
         }

@@ -168,7 +168,7 @@ async fn rerun(
     Ok(stored("the rerun", &id))
 }
 
-/// The page of a saga asks for a question about its children. Other clients get none, as in earlier releases.
+/// The page of a saga asks for a question about its children. Other clients get none.
 fn may_ask(change: &Change) -> bool {
     change.field("ask") == "yes" && !change.is_confirmed()
 }

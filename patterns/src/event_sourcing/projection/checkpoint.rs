@@ -2,7 +2,7 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use crate::store::{Changes, Expected, Item, ItemChange, Store, kinds::PROJECTION};
 
-/// Stands for the position while a rebuild deletes rows. Earlier releases cannot read it, so they wait too.
+/// Stands for the position while a rebuild deletes rows.
 const REBUILDING: &str = "rebuilding";
 
 /// The position up to which a projection has handled all events.

@@ -53,7 +53,7 @@ impl ProjectionFailure {
         }
     }
 
-    /// Returns the stored failure. It may be outdated: earlier releases pass the event without deleting it.
+    /// Returns the stored failure. It may be outdated, because it is deleted only after the commit that passes its event.
     pub(super) async fn read(store: &dyn Store, projection: &str) -> Result<Option<Self>> {
         let item = store.item(PROJECTION_FAILURE, projection).await?;
         Ok(item.and_then(|item| decode(&item.data).ok()))

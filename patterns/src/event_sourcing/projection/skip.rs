@@ -23,7 +23,7 @@ impl Projection {
             Some(Some(failure)) => return Self::skip(store, name, failure.position).await,
             Some(None) => (
                 ErrorKind::Invalid,
-                "the projection reports no failing event. If an earlier release runs it, pass the position from its log",
+                "the projection reports no failing event. To skip another event, pass its position",
             ),
             None => (ErrorKind::NotFound, "no projection has this name"),
         };

@@ -201,7 +201,7 @@ impl ProjectionTask {
         };
         let mut fence = checkpoint.move_to(checkpoint.position, &self.name);
         let mut history = match known.take() {
-            // Here and not in the rebuild, which an earlier release may have begun.
+            // The history begins with the first event, also after a rebuild.
             _ if checkpoint.position == 0 => {
                 let new = definition.map_or_else(History::default, |_| History::of_entities(end));
                 fence = fence.item(new.put(&self.name)?);

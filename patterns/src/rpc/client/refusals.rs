@@ -49,8 +49,7 @@ impl Refusals {
 
 /// Returns whether a server has refused the request before it has called the function of the user.
 ///
-/// A handler can pass on the same codes from a call of its own, after it has had an effect. In the replies of released servers,
-/// only the text shows the difference.
+/// A handler can pass on the same codes from a call of its own, after it has had an effect. Only the text shows the difference.
 pub(super) fn is_refusal(error: &RpcError, method: &str) -> bool {
     let RpcError::Failed { code, message, .. } = error else { return false };
     match code.as_str() {

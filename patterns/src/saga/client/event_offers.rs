@@ -28,7 +28,7 @@ const POSITION_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// For so long after an event has expired, a saga that has missed it is reported.
 const ARRIVAL_TIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The mark against the repeat of an event. Earlier releases only ask whether it exists, and write another value.
+/// The mark against the repeat of an event. Stored marks can have another value, and then only their existence counts.
 #[derive(Serialize, Deserialize)]
 struct Offered {
     position: i64,

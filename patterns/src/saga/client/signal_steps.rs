@@ -117,7 +117,8 @@ impl SagaClient {
         self.search_recipient(&message, signal.started_at).await
     }
 
-    /// An earlier release has left no record. So the first saga that has run since then has the signal, unless it has passed it on.
+    /// A stored signal can lack its record. Then the first saga that has run since its sending has the signal, unless it has
+    /// passed it on.
     async fn search_recipient(
         &self,
         signal: &SignalMessage,

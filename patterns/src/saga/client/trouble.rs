@@ -176,7 +176,7 @@ impl Survey<'_> {
                 Some(last) if page.len() == query.max => {
                     (query.after, query.max) = (last.key.clone(), PAGE);
                 }
-                // The lanes do not show whose the sagas of earlier releases are, but their names do.
+                // Stored sagas can lack a lane. Only their names show whose they are.
                 _ => return Ok((sagas.len() as u64, sagas)),
             }
         }

@@ -74,7 +74,7 @@ impl Engine {
             .then_some(step)
     }
 
-    /// Records that the undo of a step has nothing to do. All releases understand this entry.
+    /// Records that the undo of a step has nothing to do.
     pub(super) fn skip_undo(&mut self, step: StepId, at: DateTime<Utc>) {
         if let Some(entry) = self.execution.undone(step, at) {
             self.add(entry);

@@ -7,7 +7,7 @@
 //! | the trace of the start | the stored journal is empty, and the program exports traces |
 //! | failed attempts, and the mark as failing | they have changed. Alone, they only need a [report](super::Need::ReportFailures) |
 //! | receipts | the function has read or answered a signal, or cannot decode one |
-//! | cancellations of children and tasks | the entries have made them necessary, or an earlier release may have ignored them |
+//! | cancellations of children and tasks | the entries have made them necessary, or the saga was loaded with an unsettled step |
 //! | reruns and watches of tasks | an operator has rerun a task, or its hold has begun or ended |
 //! | children, tasks and events, and the waits for them | the entries have started or ended their steps. A child with a taken ID gets an error instead |
 //! | its end for its parent; its unread signals for the next saga with its ID, or their refusals | the saga has ended |

@@ -79,7 +79,7 @@ impl Engine {
         let progress = saga.execution.progress();
         saga.may_have_failures = stored.holds.is_holding()
             || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
-        // An earlier release may have ignored the cancellation of an unsettled step, so that is sent again.
+        // The cancellation of an unsettled step may have had no effect on a stored saga, so it is sent again.
         let cancelled = progress.recalls().into_iter().filter(|step| !progress.is_unsettled(*step));
         saga.steps.set_stored(progress, cancelled.collect());
         let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);

@@ -1,7 +1,7 @@
 //! Whether a saga needs help, and how its state stores that.
 //!
-//! The state has one status, `Stuck`, for all conditions but the normal one, and a text for the operator. A released version compares
-//! that text with the one that it would write for a retried hold. So [`HELD`] and [`retried`] are part of the stored format.
+//! The state has one status, `Stuck`, for all conditions but the normal one, and a text for the operator. The condition is read
+//! from that text, so [`HELD`] and [`retried`] are part of the stored format.
 
 use chrono::{DateTime, Utc};
 

@@ -1,6 +1,6 @@
 //! Values that a saga function passes to its journal.
 //!
-//! Journals of earlier releases have null for infinity and NaN. If the function received an error for them, it would take
+//! Stored journals can have null for infinity and NaN. If the function received an error for them, it would take
 //! another path than it has recorded. So it continues, and only a turn that is not stored yet is refused.
 
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! The failed attempts of steps, which are stored beside their saga. A saga without any stores and reads nothing here.
 //!
-//! Earlier releases neither update nor delete these items. So readers compare them with the saga, and instances
+//! These items can be outdated, and can outlast their saga. So readers compare them with the saga, and instances
 //! [sweep](sweep_marks) them.
 
 use std::time::Duration;

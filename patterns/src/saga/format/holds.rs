@@ -1,6 +1,6 @@
 //! Keeps a saga from going on: the holds of its failures, and the pause of an operator.
 //!
-//! Earlier releases refuse a state with this field, and so leave the saga alone. It is absent once it is empty.
+//! The stored state has this field only while it is not empty.
 
 use std::{collections::BTreeMap, ops::Not, time::Duration};
 

@@ -12,7 +12,7 @@
 //! | `wait/TOPIC/RUN/STEP` | the wait for an event |
 //! | `event/TOPIC/POSITION` | an event, while it is kept |
 //!
-//! Earlier releases refuse a message with a new field, so further data about events is among the receipts:
+//! Further data about events is among the receipts:
 //!
 //! | key | receipt |
 //! |---|---|

@@ -1,6 +1,4 @@
 //! What waits in the state of a saga until that receives it.
-//!
-//! Earlier releases refuse a state with a kind of command that they do not know, but drop unknown fields of signals.
 
 use chrono::{
     DateTime, Utc,
@@ -23,7 +21,7 @@ pub(crate) enum Input {
     Signal {
         name: String,
         value: Value,
-        /// Earlier releases ignore this field, and drop it when they write the state.
+        /// Stored signals can lack it.
         #[serde(default, with = "ts_milliseconds_option", skip_serializing_if = "Option::is_none")]
         sent_at: Option<DateTime<Utc>>,
         /// The input of the saga that gets the signal if this one ends without reading it.
@@ -42,7 +40,7 @@ pub(crate) enum Input {
         #[serde(with = "ts_milliseconds")]
         sent_at: DateTime<Utc>,
         receipt: Uuid,
-        /// The receipt of the signal that this one undoes. Earlier releases drop it.
+        /// The receipt of the signal that this one undoes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         undoes: Option<Uuid>,
         #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{encoded::Encoded, payload::Payload};
 use crate::{error::HandlerError, rpc::Request};
 
-/// The service of a call that is a command. Earlier releases would reject a journal with another kind of step.
+/// The service of a call that is a command.
 const COMMANDS: &str = "postrider.commands";
 
 /// The service of a call that is a signal.
@@ -50,8 +50,7 @@ pub type Outcome = Result<Value, HandlerError>;
 
 /// One turn of a saga function: the result that it received, and everything that it decided until it waited again.
 ///
-/// Entries are stored as JSON and outlive releases. An older release rejects an entry with a field that it does not
-/// know.
+/// Entries are stored as JSON, and are never rewritten. An entry with an unknown field is rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -246,8 +245,7 @@ pub struct Call {
     pub(crate) addressee: Option<Box<Addressee>>,
 }
 
-/// Precedes the version in a stored method. Earlier releases would reject a new field, and must not send the call as
-/// version 1.
+/// Precedes the version in a stored method.
 const VERSION_MARK: &str = "#postrider-version=";
 
 #[derive(Serialize, Deserialize)]
@@ -256,7 +254,7 @@ struct StoredCall<T, P> {
     service: T,
     method: T,
     params: P,
-    /// Earlier releases reject it, so they do not send the signal as a call.
+    /// Set if the call stands for a signal to this saga.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     saga: Option<Box<Addressee>>,
 }

@@ -123,8 +123,8 @@ impl Lanes {
         !lane.tenant.is_none() && lane.tenant != self.tenant
     }
 
-    /// Whether the problems of the sagas in a lane are those of this instance. Sagas of earlier releases have no lane, so
-    /// their `function` decides, if it is known.
+    /// Whether the problems of the sagas in a lane are those of this instance. Stored sagas can lack a lane. Then their
+    /// `function` decides, if it is known.
     pub(crate) fn is_responsible(&self, lane: &Lane, function: Option<&str>) -> bool {
         if self.is_foreign(lane) {
             return false;

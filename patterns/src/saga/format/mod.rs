@@ -1,7 +1,6 @@
 //! What a saga stores, and what follows from that without its function.
 //!
-//! Earlier releases reject unknown fields in journals, states and inbox messages. Give new data its own kind of item. These
-//! stored values look like something else, so that those releases read or refuse them correctly:
+//! These values are stored in the form of something else. A replay compares journals, so their forms must not change:
 //!
 //! | value | stored as |
 //! |---|---|

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Precedes the name in the second mark of a retired patch. Releases that do not know it see only the first mark.
+/// Precedes the name in the second mark of a retired patch.
 const RETIRED: &str = "postrider.retired/";
 
-/// Marks an entry with a result that does not show what its task or child has done, or may still do. Earlier releases take it
-/// for a retired patch, and so ignore it.
+/// Marks an entry with a result that does not show what its task or child has done, or may still do. It has the form of a retired
+/// patch.
 pub(crate) const UNSETTLED: &str = "postrider.retired/#unsettled";
 
 #[derive(Default)]

@@ -27,7 +27,7 @@ pub struct Payload {
     /// The [version](crate::version) of the type, unless it is 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
-    /// The [chosen ID](crate::saga::Step::id) of a child. Earlier releases reject it, so they do not look for a derived one.
+    /// The [chosen ID](crate::saga::Step::id) of a child.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) id: Option<String>,
     /// A replay also accepts these in the journal.

@@ -1,7 +1,6 @@
 //! Continues the trace and the baggage of the code that has started a saga, on any instance.
 //!
-//! They are in an item of their own, because older releases reject unknown fields in the state of a saga. Those releases do
-//! not delete the item, so it has its own cleanup.
+//! They are in an item beside the saga. A stored item can outlast its saga, so it has its own cleanup.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -73,7 +73,7 @@ impl InboxDelivery {
             // Unless another instance has just reopened it.
             let absent = ItemChange::delete(UNFINISHED, child).expect(Expected::Absent);
             store.commit(Changes::new().item(absent)).await?;
-            tracing::error!(child = %Escaped(&child), "child not undone; an earlier release has deleted it");
+            tracing::error!(child = %Escaped(&child), "child not undone; it has been deleted");
             return Ok(Some(Ok(Value::Null)));
         };
         let mut info = SagaInfo::from_item(&item)?;

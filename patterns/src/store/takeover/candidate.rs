@@ -206,7 +206,7 @@ impl Candidate {
                 changes = changes.item(ItemChange::delete(MEMBER, &earlier.item.key));
             }
         }
-        // The workers of earlier releases leave no other trace, and may have used a real broker.
+        // Stored parked tasks can be the only trace of workers, which may have used a real broker.
         if self.record.is_in_memory
             && members.0.is_empty()
             && self.store.backlog(PARKED_TASK).await?.iter().any(|it| it.lane.tenant == *tenant)

@@ -60,7 +60,7 @@ impl Tasks {
     /// - [`ErrorKind::NotFound`] if the task is not stored or its retention has ended
     /// - [`ErrorKind::Invalid`] if the time is more than 366 days ahead
     /// - [`ErrorKind::Unsupported`] for a debounced task that has not started, and for an earlier time if the body exceeds
-    ///   256 KiB or an earlier release has delayed the task
+    ///   256 KiB or the store has no copy of the message for another reason
     /// - the errors of the store
     pub async fn reschedule(&self, id: &MessageId, time: DateTime<Utc>) -> Result<ChangeOutcome> {
         let now = self.records().now();

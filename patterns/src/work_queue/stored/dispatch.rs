@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub(super) const LEASE: Duration = Duration::from_secs(30);
-/// Precedes the queue in the lane of changed tasks. A keeper of an earlier release would delete the copy of one that has started.
+/// Precedes the queue in the lane of changed tasks. Their copies are needed even if the task has started.
 const CHANGED: &str = "postrider.changed/";
 
 /// The copies that are published at the same time.

@@ -80,7 +80,7 @@ impl Record {
         }
         if self.excerpt.is_none() {
             return refuse(
-                "the task is debounced, or an old release has stored it; submit it again instead",
+                "the task is debounced, or its record lacks the payload; submit it again instead",
             );
         }
         let is_due = |time: Option<DateTime<Utc>>| time.is_some_and(|it| it <= now);
@@ -94,7 +94,7 @@ impl Record {
         if edit.run_at.is_some_and(|time| self.expected_at.is_none_or(|it| time.max(now) < it)) {
             return refuse(
                 "the task cannot run earlier, because the store has no copy of its message. Its body exceeds 256 KiB, it \
-                 waits for the end of an outage, or an earlier release or a worker without the store has delayed it",
+                 waits for the end of an outage, or it was delayed without a copy, as by a worker without the store",
             );
         }
         let earlier = self.edit.clone().unwrap_or_default();
@@ -121,7 +121,7 @@ impl Record {
         task.delay = Duration::from_millis(task.delay.as_nanos().div_ceil(1_000_000) as u64);
         let message = &mut task.message;
         edit.payload.iter().for_each(|it| it.apply(message));
-        // The time keeps it rising after a restore, and after an earlier release has dropped the field.
+        // The time keeps it rising after a restore, and for a stored record that lacks the field.
         let generation = now.timestamp_millis().unsigned_abs().max(self.generation + 1);
         marks::set_generation(message, generation);
         for name in

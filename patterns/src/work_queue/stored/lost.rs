@@ -119,7 +119,7 @@ impl Search<'_> {
         let queue = self.queue;
         let reason = format!(
             "the messages of {tasks} stored tasks may be lost, such as that of '{}', but a process has not said whether it \
-             holds or delays them; give all workers the store and this release, or cancel the tasks",
+             holds or delays them; give all workers the store, or cancel the tasks",
             Escaped(example)
         );
         if is_new {

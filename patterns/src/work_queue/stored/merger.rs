@@ -63,7 +63,7 @@ pub(in crate::work_queue) fn postpone(
         Merge::Debounce { times, .. } => times.record(task, tenant)?,
         _ => Submission(&from_outbox(task.clone(), clock)).record(tenant)?,
     };
-    // Until it is merged, the search for lost tasks of an earlier release must not find it.
+    // Until it is merged, it has no message, so the search for lost tasks must not find it.
     record.owner = None;
     let name = SubmissionKey::name(tenant, task, merge, first_name);
     let (envelope, first_name) = (encode_envelope(task)?.into(), first_name.map(str::to_owned));

@@ -65,7 +65,7 @@ pub(super) struct Record {
     pub(super) result: Option<Output>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) excerpt: Option<Box<Excerpt>>,
-    // Earlier releases drop the following fields when they write. The task then runs as its messages say, from its beginning.
+    // Stored records can lack the following fields. The task then runs as its messages say, from its beginning.
     /// That of the current message; see [`edit`](super::edit).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) generation: u64,
@@ -82,7 +82,8 @@ pub(super) struct Record {
     /// The [line](super::line) that waits for its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) line: Option<Uuid>,
-    /// Whether the dead letter of the failed task is [marked](marks::was_dead). Those of a broker or an earlier release are not.
+    /// Whether the dead letter of the failed task is [marked](marks::was_dead). Those of a broker are not, and stored ones can
+    /// lack the mark.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_letter_marked: bool,
 }

@@ -18,7 +18,7 @@ use crate::{
     store::{Changes, Expected, ItemChange, decode, encode, kinds::TASK_KEY},
 };
 
-/// The stored form. It has the kind of the keys, so that earlier releases delete it too.
+/// The stored form. It has the kind of the keys, so that their cleanup deletes it too.
 #[derive(Debug, Serialize, Deserialize)]
 struct Spare {
     task: String,

@@ -112,7 +112,7 @@ impl Delivery<'_> {
         match record.map(|record| (record.status, &record.error)) {
             Some((StoredStatus::Done, _)) => Ending::Done,
             Some((StoredStatus::Duplicate, _)) => Ending::Duplicate,
-            // Not acknowledged, because this may be the only copy: one that an earlier release has redriven.
+            // Not acknowledged, because this may be the only copy: one that another tool has redriven without counting that.
             Some((_, Some(error))) => Ending::DeadLetter(error.clone()),
             // It has ended long ago. As a dead letter, it could be redriven after its undo.
             None if step_task::is_step(self.id)

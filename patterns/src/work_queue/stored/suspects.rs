@@ -94,7 +94,7 @@ impl Suspects {
         Ok(found)
     }
 
-    /// Returns changes that give a due time to the delayed tasks of earlier releases.
+    /// Returns changes that give a due time to the stored delayed tasks that lack one.
     async fn add(
         &mut self,
         records: &Records,
@@ -123,7 +123,7 @@ impl Suspects {
             self.next = Some(self.next.map_or(overdue_at, |next| next.min(overdue_at)));
             if item.due.is_none() && record.delayed_until() > Some(now + waiting::LONG) {
                 let put = record.put(&item.key, Some(version))?;
-                // With the stored data, which may have fields of a later release.
+                // The stored data stays as it is.
                 unmarked.push(ItemChange { data: Some(item.data), ..put });
             }
         }

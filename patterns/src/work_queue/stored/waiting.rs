@@ -1,6 +1,6 @@
 //! Keeps the tasks that wait long out of the search for lost ones.
 //!
-//! Their items have a due time, by which an index sorts them. Each release deletes a due task, so that time lies far ahead.
+//! Their items have a due time, by which an index sorts them. The cleanup deletes a due task, so that time lies far ahead.
 
 use std::time::Duration;
 

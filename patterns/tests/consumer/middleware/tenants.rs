@@ -152,16 +152,16 @@ async fn keys_move_with_their_tenant(_: &World) {
     }
 }
 
-/// A key as the last release reads and writes it.
+/// A stored key without a tenant.
 #[derive(Serialize, Deserialize)]
-struct ReleasedKey {
+struct KeyWithoutTenant {
     owner: Uuid,
     leased_until: Option<Duration>,
-    result: Option<(ReleasedResult, Duration)>,
+    result: Option<(StoredResult, Duration)>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum ReleasedResult {
+enum StoredResult {
     Completed(Option<postrider_patterns::idempotency::StoredReply>),
 }
 
@@ -172,10 +172,10 @@ async fn keys_without_a_tenant_count_for_all(_: &World) {
         Bank::of(&env, &store, tenant, tenant).await.pay().await;
     }
     let item = store.items(&ItemQuery::new("idempotency_key", 9)).await.unwrap().remove(0);
-    let released: ReleasedKey = rmp_serde::from_slice(&item.data).unwrap();
-    let released = rmp_serde::to_vec_named(&released).unwrap();
-    let released = ItemChange::put("idempotency_key", item.key, released).due_at(item.due.unwrap());
-    store.commit(Changes::new().item(released)).await.unwrap();
+    let stored: KeyWithoutTenant = rmp_serde::from_slice(&item.data).unwrap();
+    let stored = rmp_serde::to_vec_named(&stored).unwrap();
+    let stored = ItemChange::put("idempotency_key", item.key, stored).due_at(item.due.unwrap());
+    store.commit(Changes::new().item(stored)).await.unwrap();
 
     assert_eq!(Bank::of(&env, &store, "c", "c").await.pay().await, "a");
     // The reply may be that of another tenant, which must keep it.

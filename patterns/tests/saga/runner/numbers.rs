@@ -45,7 +45,7 @@ fn a_new_turn_with_such_a_number_is_not_stored() {
 
 #[test]
 fn turns_that_were_stored_with_null_replay() {
-    // Earlier releases stored infinity as they store `None`.
+    // Stored journals can have infinity in the form of `None`.
     let (journal, _) = run(&using([None; 4]));
     let function = using([INFINITY; 4]);
     assert!(Execution::replay(&function, "saga", &journal).unwrap().progress().is_finished());

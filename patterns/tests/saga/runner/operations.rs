@@ -111,7 +111,7 @@ async fn an_answer_ends_the_report_and_a_mark_that_remains_is_ignored() {
     wait_for(&sagas, "7", SagaStatus::Completed).await;
     assert_eq!(world.store.count_items(MARK).await.unwrap(), 0);
 
-    // An earlier release finishes the saga without deleting the mark.
+    // A store can have the mark of a finished saga.
     let left = ItemChange::put(MARK, "7", mark.data).due_at(mark.due.unwrap());
     world.store.commit(Changes::new().item(left)).await.unwrap();
     assert_eq!(sagas.trouble(9).await.unwrap().failing, 0);

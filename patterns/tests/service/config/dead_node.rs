@@ -47,7 +47,7 @@ fn classic_binding(world: &World) -> Topology {
     ))
 }
 
-/// Retains version 7 as the last release does.
+/// Retains version 7 without a replicated queue.
 async fn retain_in_classic_queue(world: &World, transport: &dyn Transport) {
     let topology = Topology::new()
         .exchange(Exchange::direct(world.naming().config_exchange()))
@@ -93,7 +93,7 @@ async fn instances_start_and_values_are_published_without_the_classic_queue(worl
     wait_for_value(&config, 2, 20).await;
     assert_eq!(current(&start(&transport, "b").await), Some((2, 20)));
 
-    // The last release reads only the classic queue.
+    // The classic queue catches up after its node returns.
     restart_node(world, &test).await;
     sleep(70 * SECOND).await;
     assert_eq!(int(&take(&*transport, &retained_queue(world)).await, VERSION), Some(2));

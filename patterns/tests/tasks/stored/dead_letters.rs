@@ -133,7 +133,7 @@ async fn failed_task_runs_again_only_after_a_redrive(world: &World) {
         (setup.get(&id).await.status, running.stats().dead_lettered),
         (StoredStatus::Failed, 2)
     );
-    // Earlier releases and other tools do not count their redrives.
+    // Other tools do not count their redrives.
     let dead_letters = world.dead_letters(&setup.transport, running.queue());
     let dead = wait_for_dead_letters(&dead_letters, 3).await.remove(0);
     publish(&*setup.transport, address, dead.original()).await;

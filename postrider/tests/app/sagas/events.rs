@@ -188,7 +188,7 @@ async fn no_deadline_passes_in_place_of_a_deleted_event() {
     }
 }
 
-/// As the passing of their time does, or an earlier release.
+/// As the passing of their time does.
 async fn delete_expired_events(world: &World) {
     const KIND: &str = "postrider.expired_saga_event";
     let [event] = world.store.items(&ItemQuery::new(KIND, 2)).await.unwrap().try_into().unwrap();

@@ -125,7 +125,7 @@ async fn an_undo_follows_a_new_run_but_reaches_no_later_saga() {
     }
 }
 
-/// As if 0.1.5 had sent the signals.
+/// Stored signals can lack these records.
 async fn forget_recipients(world: &World) {
     const KIND: &str = "postrider.sent_signal";
     for item in world.store.items(&ItemQuery::new(KIND, 10)).await.unwrap() {

@@ -141,7 +141,7 @@ async fn other_patterns_name_what_they_need() {
     let bus = EventBus::new(transport).await.unwrap();
     let subscription = || Subscription::durable("mail", "jobs").on(handle);
     assert_refused(bus.subscribe(subscription()).await, "subscription needs bindings");
-    // The last release starts this one.
+    // Without delayed retries, it only warns.
     bus.subscribe(subscription().retry(RetryPolicy::never())).await.unwrap().stop(TIMEOUT).await;
     assert_refused(router.start(transport).await, "routing needs bindings");
     assert_refused(server.start(transport).await, "RPC server");

@@ -54,7 +54,7 @@ pub(crate) fn id_parts(child_id: &str) -> Option<(&str, u32)> {
 
 /// The state of a saga.
 ///
-/// It outlives releases. An older release rejects a state with a field that it does not know.
+/// A stored state with an unknown field is rejected, because writing it back would drop that field.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]

@@ -172,7 +172,7 @@ impl Shape {
     }
 }
 
-/// Earlier releases took 0 and 0.0 for the same.
+/// Stored journals can have 0 in place of 0.0, and the reverse.
 fn is_zero(value: &Value) -> bool {
     value.as_f64() == Some(0.0)
 }

@@ -46,7 +46,7 @@ impl Channels {
         Defaults::of(transport).codec(Codec::Json).on(transport)
     }
 
-    /// Where calls work, earlier releases publish events also without bindings, and only warn.
+    /// Where calls work, events are also published if their bindings cannot be checked. That only causes a warning.
     pub(in crate::saga::worker) fn check_events(transport: &dyn Transport) -> Result<()> {
         Need::SAGA_CALLS.check(transport).or_else(|_| Need::SAGA_EVENTS.check(transport))
     }

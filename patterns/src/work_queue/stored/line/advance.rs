@@ -30,7 +30,8 @@ const LEASE: Duration = Duration::from_secs(10);
 /// A head that takes this long is a problem, if it has started or others wait for it.
 const PATIENCE: TimeDelta = TimeDelta::minutes(1);
 
-/// The pauses between the checks of a head double within these limits. A worker of an earlier release does not report its end.
+/// The pauses between the checks of a head double within these limits. The checks find a head that is late, or whose end was not
+/// reported.
 const MIN_PAUSE: TimeDelta = TimeDelta::seconds(4);
 const MAX_PAUSE: TimeDelta = TimeDelta::minutes(15);
 
