@@ -369,10 +369,6 @@ impl TestBroker for Broker {
         self.connect_with(&ConnectOptions::default()).await
     }
 
-    async fn connect_by(&self, options: &ConnectOptions) -> Result<Connection> {
-        self.connect_with(options).await
-    }
-
     async fn connect_with(&self, options: &ConnectOptions) -> Result<Connection> {
         let user = format!("test-{}", Env::system().new_id());
         match self.management.make_user(&user).await {

@@ -1,7 +1,7 @@
 //! The two queues that retain the value of a setting.
 //!
-//! The classic queue is unavailable while its node is down. The replicated queue has
-//! the same binding. Either can miss a value, so the higher version counts, and readers copy it to the other queue.
+//! The classic queue is unavailable while its node is down. The replicated queue has the same binding. Either can miss a value,
+//! so the higher version counts, and readers copy it to the other queue.
 //!
 //! The replicated queue is declared only while the classic one can be read. Otherwise it would hide a value that only the
 //! classic queue has.

@@ -164,7 +164,7 @@ async fn unattended_work(store: &Arc<dyn Store>, link: &Link) -> Result<Vec<Flee
     let Link { transport, naming } = link;
     let mut own = Tenant::of(&Defaults::of(transport).naming(naming.clone()).on(transport));
     let env = &with_clock_of(store, transport.env());
-    let listed = Tenants::new(store).with_env(&env).list_with(Counting::UpToMany).await?;
+    let listed = Tenants::new(store).with_env(env).list_with(Counting::UpToMany).await?;
     // The in-memory broker of a tool is never that of a program.
     let running: Vec<_> = listed.iter().filter(|it| it.is_running).collect();
     if let ([only], "memory://") = (&running[..], transport.url()) {

@@ -139,7 +139,7 @@ struct Takeover {
     definition: Arc<Definition>,
     /// The newest position at some time. If it was reached soon after, a read will not wait long either.
     end: Option<(u64, tokio::time::Instant)>,
-    /// The position and the attempts of a failure when it was first seen. It may be that of an earlier release.
+    /// The position and the attempts of a failure when it was first seen. It may be from before the deploy.
     first_failure: Option<(u64, u64)>,
 }
 

@@ -51,9 +51,9 @@ struct Inner {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
-    pub(super) naming: Naming,
-    pub(super) codec: Codec,
+struct Settings {
+    naming: Naming,
+    codec: Codec,
     chunk_size: u32,
     window: u32,
     memory: u64,
