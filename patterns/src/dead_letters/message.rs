@@ -10,9 +10,11 @@ use super::{
 };
 use crate::{
     codec::{ReadableBody, search},
-    deprecated::dead_letters::{PARKED_KEY, PARKED_NUMBER, current_code},
     error::{ErrorClass, codes},
-    message::{UNHANDLED_SUFFIX, header_text, headers},
+    message::{
+        UNHANDLED_SUFFIX, header_text, headers,
+        parked::{KEY_PARKED, PARKED_KEY, PARKED_NUMBER},
+    },
 };
 
 const BROKER_HEADERS: [&str; 9] = [
@@ -54,10 +56,9 @@ const POSTRIDER_HEADERS: [&str; 20] = [
 ///
 /// Unknown values are `None`.
 ///
-/// The serde form is readable, for test fixtures. It differs from the message in three ways:
+/// The serde form is readable, for test fixtures. It differs from the message in two ways:
 ///
 /// - `content_encoding` and `app_id` appear as the headers `postrider-content-encoding` and `postrider-app-id`.
-/// - If a header contains a null, the field `with_nulls` has the complete value.
 /// - The command line adds the header `postrider-body`, with a valid body as JSON. For a message without an ID, it also adds
 ///   `postrider-derived-id`, which it derives from the contents. Reading the file drops these two headers.
 ///
@@ -226,7 +227,7 @@ impl DeadMessage {
         } else {
             Address::exchange(exchange, key)
         };
-        // For a retried or redriven message, the broker and older versions record its queue.
+        // For a retried or redriven message, the recorded address can be that of its queue.
         self.message().original_address(&address).or(Some(address))
     }
 
@@ -299,6 +300,11 @@ impl fmt::Display for DeadMessage {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the error code for which that of a stored dead letter stands.
+pub(super) fn current_code(code: &str) -> &str {
+    if code == KEY_PARKED { codes::KEY_BLOCKED } else { code }
 }
 
 #[cfg(test)]

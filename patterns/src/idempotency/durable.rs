@@ -27,7 +27,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Keeps idempotency keys and replies in a [`Store`], by default for a week. They survive a restart, and several processes
 /// can share them. Without a [clock of the store](Store::clock), those of the processes should differ by less than 3 seconds.
 ///
-/// Each [`Tenant`] has its own keys. Keys without a tenant, such as those of earlier releases, count for all.
+/// Each [`Tenant`] has its own keys. Stored keys without a tenant count for all.
 ///
 /// RPC servers create it in [`idempotent_with`](crate::RpcServer::idempotent_with), and the middleware `Deduplicate` in
 /// [`durable`](crate::Deduplicate::durable).
@@ -67,9 +67,8 @@ impl DurableIdempotencyStore {
 
     /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn with_env(mut self, env: Env) -> Self {
-        self.env = with_clock_of(&self.store, &env);
+    pub fn with_env(mut self, env: &Env) -> Self {
+        self.env = with_clock_of(&self.store, env);
         self
     }
 
@@ -270,7 +269,7 @@ mod tests {
     async fn keeps_replies_for_a_week() {
         let env = Env::simulated(1);
         let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env.clone()));
-        let keys = DurableIdempotencyStore::new(&store).with_env(env);
+        let keys = DurableIdempotencyStore::new(&store).with_env(&env);
         let mut error = Headers::new();
         error.set(headers::ERROR_CLASS, "REJECTED");
         let reply = StoredReply::new("application/json", Bytes::from_static(b"{}"), error);

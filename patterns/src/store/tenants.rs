@@ -85,7 +85,7 @@ pub(crate) struct Presence {
     pub(crate) lane: Lane,
     pub(crate) first_seen: DateTime<Utc>,
     pub(crate) last_seen: DateTime<Utc>,
-    /// Whether all of these instances were [members](super::members). Earlier releases drop the field.
+    /// Whether all of these instances were [members](super::members). Stored records can lack this field.
     #[serde(default)]
     pub(crate) has_members: bool,
 }
@@ -112,9 +112,8 @@ impl Tenants {
 
     /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
-    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
-    pub fn with_env(mut self, env: Env) -> Self {
-        self.env = with_clock_of(&self.store, &env);
+    pub fn with_env(mut self, env: &Env) -> Self {
+        self.env = with_clock_of(&self.store, env);
         self
     }
 

@@ -366,7 +366,7 @@ impl Inner {
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
-            // Workers without a store, also those of earlier releases, report there.
+            // Workers without a store report there.
             let has_status_queue = Need::TASK_NOTICES.is_met(self.transport.capabilities());
             message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }
@@ -384,7 +384,7 @@ impl Inner {
 #[derive(Debug, Clone)]
 #[must_use = "call connect"]
 pub struct WorkQueueBuilder {
-    pub(crate) transport: Arc<dyn Transport>,
+    transport: Arc<dyn Transport>,
     max_handles: usize,
     middleware: Vec<Arc<dyn PublisherMiddleware>>,
     store: Option<Arc<dyn Store>>,
