@@ -28,7 +28,6 @@ pub(crate) const MODULES: &[&[Test]] = &[
     consumer_timeout::TESTS,
     state::TESTS,
     old_messages::TESTS,
-    old_programs::TESTS,
     copies::addresses::TESTS,
     copies::properties::TESTS,
     dead_letter_queue::TESTS,

@@ -144,11 +144,11 @@ impl Behaviour {
         }
     }
 
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    pub fn needs(&self) -> &[Need] {
+    pub(crate) fn needs(&self) -> &[Need] {
         &self.needs
     }
 
@@ -174,8 +174,7 @@ fn all_needing(capabilities: &[Capability], behaviours: Vec<Behaviour>) -> Vec<B
     behaviours.into_iter().map(|behaviour| behaviour.needing(capabilities)).collect()
 }
 
-#[doc(hidden)]
-pub fn behaviours() -> Vec<Behaviour> {
+pub(crate) fn behaviours() -> Vec<Behaviour> {
     [
         base::behaviours(),
         publishing::behaviours(),
