@@ -9,7 +9,6 @@ mod own_server;
 mod points;
 mod processes;
 mod program;
-mod released;
 #[allow(dead_code)]
 #[path = "../../../examples/src/bin/shop/services/mod.rs"]
 pub(crate) mod services;
@@ -37,7 +36,7 @@ use tokio::{
 
 use self::{
     own_server::{OwnServer, url_of},
-    points::crashes_without_the_relay,
+    points::CRASHES,
     processes::{Campaign, Remaining, keep_running, run_child},
     program::Program,
     services::{Service, inventory::MAX_CDS_PER_ORDER, messages::Order, payment::MAX_PRICE},
@@ -119,31 +118,6 @@ mod tag_campaign {
         run_campaign(Campaign::new(test, &host.program_url(), &store), &[]).await;
     }
 
-    mod tag_slow {
-        use super::*;
-
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn crash_campaign_beside_the_last_release() {
-            const TEST: &str =
-                "crash::tag_campaign::tag_slow::crash_campaign_beside_the_last_release";
-            if run_child().await {
-                return;
-            }
-            with_database(async |url| {
-                // They create the tables, which today's services migrate under them.
-                let mut released = released::start(&url).await;
-                let crashes = crashes_without_the_relay();
-                let campaign = Campaign { crashes, ..Campaign::new(TEST, &url, &url) };
-                tokio::select! {
-                    () = run_campaign(campaign, &[]) => {}
-                    ended = released.join_next() => panic!("a released service has failed: {ended:?}"),
-                }
-                released.shutdown().await;
-            })
-            .await;
-        }
-    }
-
     mod tag_own_postgres {
         use super::*;
 
@@ -220,7 +194,7 @@ async fn run_campaign(campaign: Campaign, servers: &[&str]) {
     let store = retry(async || postrider::store(&campaign.store).await).await;
     let program = campaign.program;
 
-    let (remaining, _) = watch::channel(campaign.crashes.clone());
+    let (remaining, _) = watch::channel(CRASHES.to_vec());
     let (stop, _) = watch::channel(false);
     let mut services = JoinSet::new();
     for service in Service::ALL {

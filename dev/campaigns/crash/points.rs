@@ -30,11 +30,6 @@ pub(crate) const CRASHES: &[(Service, &str)] = &[
     (Service::Notification, "after effect"),
 ];
 
-/// The points that are certain beside released services. One of those usually has the lease of the relay.
-pub(crate) fn crashes_without_the_relay() -> Vec<(Service, &'static str)> {
-    CRASHES.iter().copied().filter(|(_, point)| !point.ends_with("published events")).collect()
-}
-
 /// Describes what a service or a saga commits.
 pub(crate) fn describe(changes: &Changes) -> Result<&'static str> {
     Program::from_env().check_is_own(changes);

@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::crash::{
     crashes::{CRASH_AT, CRASH_COUNT, CRASHED, Crash, CrashingCommits, CrashingTransport},
-    points::{CRASHES, describe},
+    points::describe,
     program::{PROGRAM, Program},
     retry,
     services::{Service, checkout, messages::Order},
@@ -28,7 +28,7 @@ const SERVICE: &str = "POSTRIDER_CAMPAIGN_SERVICE";
 const BROKER: &str = "POSTRIDER_CAMPAIGN_BROKER";
 const STORE: &str = "POSTRIDER_CAMPAIGN_STORE";
 
-/// The points of [`CRASHES`] that were not reached yet.
+/// The points of [`CRASHES`](super::points::CRASHES) that were not reached yet.
 pub(crate) type Remaining = watch::Sender<Vec<(Service, &'static str)>>;
 
 /// A process is killed after a random time up to this one, unless it crashes earlier.
@@ -41,14 +41,12 @@ pub(crate) struct Campaign {
     pub(crate) program: Program,
     pub(crate) broker: String,
     pub(crate) store: String,
-    /// It ends only after each of these has happened.
-    pub(crate) crashes: Vec<(Service, &'static str)>,
 }
 
 impl Campaign {
     pub(crate) fn new(test: &'static str, broker: &str, store: &str) -> Self {
         let (broker, store) = (broker.to_owned(), store.to_owned());
-        Self { test, program: Program(0), broker, store, crashes: CRASHES.to_vec() }
+        Self { test, program: Program(0), broker, store }
     }
 }
 

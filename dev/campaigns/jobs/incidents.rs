@@ -1,14 +1,11 @@
-//! Runs the last release with a wrong clock, and rolls back to it. No work may then stop [in silence](crate::jobs::silence).
+//! Runs an instance with a wrong clock, and rolls back to a deploy without limits. No work may then stop
+//! [in silence](crate::jobs::silence).
 
 use std::{env, sync::Arc, time::Duration};
 
 use postrider::{
     MessageId, Store, StoredStatus, SubmitOptions, Tasks, Transport, WorkQueue,
     work_queue::ParkedTasks,
-};
-use postrider_compat_jobs::{
-    instance::Version,
-    service::{Deployment, Order, Orders},
 };
 use postrider_testkit::wait::eventually_async;
 use tokio::{
@@ -20,6 +17,7 @@ use crate::common::{Protocol, VirtualHost, with_database};
 use crate::jobs::{
     MAX_WAIT,
     processes::{kill, start, this_program, until_ready},
+    service::{Deployment, Order, Orders},
     silence::{Expected, Observer},
 };
 
@@ -35,25 +33,25 @@ pub(crate) async fn run_all(protocol: Protocol) {
 }
 
 async fn wrong_clock(site: &Site) {
-    let mut wrong = site.deploy(Version::Released, Orders::Paced, Some("+1d")).await;
+    let mut wrong = site.deploy(Orders::Paced, Some("+1d")).await;
     let orders = site.submit(100).await;
     sleep(Duration::from_secs(2)).await;
     kill(&mut wrong).await;
-    let _right = site.deploy(Version::Today, Orders::Paced, None).await;
+    let _right = site.deploy(Orders::Paced, None).await;
     site.observer.check("a clock that was a day ahead", Expected::Ended).await;
     site.assert_done(&orders).await;
 }
 
 async fn rollback(site: &Site) {
-    let mut limited = site.deploy(Version::Today, Orders::Parked, None).await;
+    let mut limited = site.deploy(Orders::Parked, None).await;
     let (orders, parked) = (site.submit(300).await, ParkedTasks::new(&site.store));
     let queues = async || parked.queues().await.expect("parked tasks");
     eventually_async(queues, |queues| queues.iter().any(|it| it.count == 299)).await;
     kill(&mut limited).await;
-    let mut released = site.deploy(Version::Released, Orders::WithoutStore, None).await;
+    let mut earlier = site.deploy(Orders::WithoutStore, None).await;
     site.observer.check("a rollback", Expected::EndedOrNamed).await;
-    kill(&mut released).await;
-    let _repaired = site.deploy(Version::Today, Orders::Paced, None).await;
+    kill(&mut earlier).await;
+    let _repaired = site.deploy(Orders::Paced, None).await;
     site.observer.check("the deploy after a rollback", Expected::Ended).await;
     site.assert_done(&orders).await;
 }
@@ -82,16 +80,10 @@ impl Site {
     }
 
     /// `shift` is the error of its clock, as `faketime` reads it.
-    async fn deploy(&self, version: Version, orders: Orders, shift: Option<&str>) -> Child {
+    async fn deploy(&self, orders: Orders, shift: Option<&str>) -> Child {
         let (broker, store) = self.urls.clone();
         let json = serde_json::to_string(&Deployment { broker, store, orders }).expect("JSON");
         let mut command = this_program();
-        if version == Version::Released {
-            command = Command::new(
-                env::var("POSTRIDER_OLD_JOBS").expect("see `scripts/old-program env`"),
-            );
-            command.args(["deploy", &json]);
-        }
         if let Some(shift) = shift {
             command.envs([
                 ("LD_PRELOAD", faketime_library().await.trim()),

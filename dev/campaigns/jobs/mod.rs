@@ -1,7 +1,8 @@
-//! Schedules and limited tasks beside the last release, which the simulation cannot run.
+//! Schedules and limited tasks in processes that have a wrong clock, or are rolled back.
 
 mod incidents;
 mod processes;
+mod service;
 mod silence;
 
 use std::time::Duration;

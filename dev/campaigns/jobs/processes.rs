@@ -2,14 +2,13 @@
 
 use std::{env, process::Stdio};
 
-use postrider_compat_jobs::service::READY;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
     time::timeout,
 };
 
-use crate::jobs::{MAX_WAIT, TEST};
+use crate::jobs::{MAX_WAIT, TEST, service::READY};
 
 pub(crate) async fn until_ready(process: &mut Child) {
     let mut lines = BufReader::new(process.stdout.as_mut().expect("its output")).lines();

@@ -9,8 +9,9 @@ use postrider::{
     store::Tenant,
     work_queue::TaskQuery,
 };
-use postrider_compat_jobs::service::BEAT;
 use tokio::time::sleep;
+
+use crate::jobs::service::BEAT;
 
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 

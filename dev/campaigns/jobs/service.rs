@@ -1,4 +1,4 @@
-//! A service that the jobs campaign deploys in both versions.
+//! The service that the campaign deploys.
 
 use std::{
     io::{read_to_string, stdin},
@@ -11,17 +11,17 @@ use postrider::{
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::support::DAY;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The name of the schedule, and of the queue of its tasks.
-pub const BEAT: &str = "beat";
+pub(crate) const BEAT: &str = "beat";
 
 /// The line that an instance prints after its start.
-pub const READY: &str = "instance is ready";
+pub(crate) const READY: &str = "instance is ready";
 
 /// A task that does nothing.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Order(pub u32);
+pub(crate) struct Order(pub(crate) u32);
 
 impl Task for Order {
     const TYPE: &'static str = "order";
@@ -36,9 +36,7 @@ impl Task for Beat {
 
 /// What an instance does with [orders](Order). Each one also has a schedule whose runs do not overlap.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub enum Orders {
-    /// It has no workers at all.
-    Ignored,
+pub(crate) enum Orders {
     /// It starts 20 in a second.
     Paced,
     /// It starts one in a day.
@@ -49,22 +47,18 @@ pub enum Orders {
 
 /// The settings of an instance.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Deployment {
+pub(crate) struct Deployment {
     /// The URL of the broker.
-    pub broker: String,
+    pub(crate) broker: String,
     /// The URL of the store.
-    pub store: String,
+    pub(crate) store: String,
     /// Its worker.
-    pub orders: Orders,
+    pub(crate) orders: Orders,
 }
 
 impl Deployment {
     /// Runs an instance until the standard input ends.
-    ///
-    /// # Panics
-    ///
-    /// If it does not start.
-    pub async fn serve(self) {
+    pub(crate) async fn serve(self) {
         let transport = postrider::connect(&self.broker).await.unwrap();
         let store = postrider::store(&self.store).await.unwrap();
         let beat = Schedule::every(BEAT, Duration::from_secs(1))
@@ -73,19 +67,14 @@ impl Deployment {
         let beats = Worker::new(BEAT).store(&store).on(|_: Beat, _| async { Ok(()) });
         let orders = Worker::new(Order::QUEUE).on(|_: Order, _| async { Ok(()) });
         let orders = match self.orders {
-            Orders::Ignored => None,
-            Orders::Paced => Some(orders.store(&store).limit(Limit::per_second(20))),
-            Orders::Parked => Some(orders.store(&store).limit(Limit::per(1, DAY))),
-            Orders::WithoutStore => Some(orders),
+            Orders::Paced => orders.store(&store).limit(Limit::per_second(20)),
+            Orders::Parked => orders.store(&store).limit(Limit::per(1, DAY)),
+            Orders::WithoutStore => orders,
         };
-        let mut clock =
-            Service::new("clock", &transport).scheduler(Scheduler::new(&store).schedule(beat));
-        let mut running = Vec::new();
-        if let Some(orders) = orders {
-            clock = clock.worker(beats);
-            running.push(Service::new("shop", &transport).worker(orders).start().await.unwrap());
-        }
-        running.push(clock.start().await.unwrap());
+        let scheduler = Scheduler::new(&store).schedule(beat);
+        let clock = Service::new("clock", &transport).scheduler(scheduler).worker(beats);
+        let _shop = Service::new("shop", &transport).worker(orders).start().await.unwrap();
+        let _clock = clock.start().await.unwrap();
         println!("{READY}");
         let _end = spawn_blocking(|| read_to_string(stdin())).await;
     }
