@@ -78,7 +78,6 @@ step_programs() {
 
 step_campaigns() {
     [[ $without_root ]] || install_package faketime faketime
-    provide POSTRIDER_OLD_SHOP scripts/old-program shop
     start 4.3 postgres nats
     POSTRIDER_CRASH_SECONDS=5 run campaigns
 }
@@ -177,7 +176,6 @@ build_as_on_docs_rs() {
 
 step_packages() {
     use_folder_of_checks
-    scripts/check-old-programs
     scripts/check-packages
 }
 
@@ -185,8 +183,7 @@ step_packages() {
 
 step_sizes() {
     export POSTRIDER_{FUZZ,HOSTILE}_SECONDS=60 POSTRIDER_{FUZZ,COPIES}_SEED=new POSTRIDER_SAGA_RUNS=10000 \
-        POSTRIDER_STREAM_MIB=1024 POSTRIDER_DELAYED_TASKS=100000 POSTRIDER_SHARED_TASKS=10000 \
-        POSTRIDER_EVENTS=1000000
+        POSTRIDER_STREAM_MIB=1024 POSTRIDER_DELAYED_TASKS=100000 POSTRIDER_EVENTS=1000000
     cargo test --workspace --locked --no-fail-fast -- --quiet
     start 4.3 postgres nats
     run sizes

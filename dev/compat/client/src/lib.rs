@@ -1,10 +1,6 @@
 //! Programs with the client `Postrider`, the derives, and NATS as the broker.
 //!
-//! This source is compiled with today's Postrider and with the releases since 0.1.3, so it uses only the API of 0.1.3. The
-//! tests call `write` in one version and `resume` in the other. See `docs/store_format.md`.
+//! A release has written each fixture with `write`, and today's code calls `resume` on it. See `dev/compat/README.md`.
 
-#![allow(deprecated, reason = "a released program keeps its names")]
-
-mod api;
 pub mod nats;
 pub mod store;

@@ -2,7 +2,6 @@
 
 use std::{env, process::ExitCode};
 
-use postrider::core::Env;
 use postrider_compat_client::{nats, store};
 
 #[tokio::main]
@@ -10,13 +9,9 @@ async fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
         ["write", url] => store::write(url).await,
-        ["resume", url] => {
-            store::resume(&postrider::store(url).await.unwrap(), &Env::system()).await;
-        }
         ["write-nats", url] => print!("{}", nats::write(url).await),
-        ["resume-nats", url] => nats::resume(url).await,
         _ => {
-            eprintln!("usage: old-client (write|resume STORE | write-nats|resume-nats BROKER)");
+            eprintln!("usage: old-client (write STORE | write-nats BROKER)");
             return ExitCode::from(2);
         }
     }

@@ -1,6 +1,6 @@
-//! A worker and a submitter, which `scripts/old-program` also builds with the released code.
+//! Writes the fixture of RabbitMQ, or measures a work queue. `scripts/old-program` also builds it with the released code.
 
-use std::{env, error::Error, io, sync::Arc, time::Duration};
+use std::{env, error::Error, sync::Arc, time::Duration};
 
 use postrider::{
     Context, Event, EventBus, HandlerError, RetryPolicy, SubmitOptions, Subscription, Task,
@@ -8,7 +8,7 @@ use postrider::{
 };
 use postrider_patterns::Jitter;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
+use tokio::{sync::Semaphore, time::sleep};
 
 type Outcome = Result<(), Box<dyn Error>>;
 
@@ -63,39 +63,6 @@ async fn write(transport: &Arc<dyn Transport>) -> Outcome {
     Ok(())
 }
 
-/// Prints the number of each completed job, until the standard input ends. A job fails up to three times, and each
-/// hundredth always.
-async fn work(transport: &Arc<dyn Transport>) -> Outcome {
-    let retry = RetryPolicy::default()
-        .with_immediate(1)
-        .with_delayed(3)
-        .with_delay(Duration::from_millis(200), 2.0, Duration::from_secs(1))
-        .with_jitter(Jitter::None);
-    let handler = |Job { number, .. }: Job, context: Context| async move {
-        if number % 100 == 99 || context.attempt() <= number % 4 {
-            return Err(HandlerError::transient("not yet"));
-        }
-        println!("{number}");
-        Ok(())
-    };
-    let worker = Worker::new("job").retry(retry).on(handler).start(transport).await?;
-    println!("ready");
-    spawn_blocking(|| io::read_to_string(io::stdin())).await??;
-    worker.stop(STOP_TIMEOUT).await;
-    Ok(())
-}
-
-/// Submits jobs with delays of 0, 1 and 2 seconds.
-async fn submit(transport: &Arc<dyn Transport>, from: u32, to: u32) -> Outcome {
-    let queue = WorkQueue::new(transport).await?;
-    // One at a time: the release declares a delay queue for each concurrent job, and the broker rejects some of them.
-    for number in from..to {
-        let options = SubmitOptions::default().with_delay(Duration::from_secs((number % 3).into()));
-        queue.submit_with(&Job::new(number), options).await?;
-    }
-    Ok(())
-}
-
 /// Prints how many jobs a second are submitted, and then handled, with default options.
 async fn speed(transport: &Arc<dyn Transport>, count: u32) -> Outcome {
     let jobs: Vec<Job> = (0..count).map(Job::new).collect();
@@ -120,15 +87,13 @@ async fn speed(transport: &Arc<dyn Transport>, count: u32) -> Outcome {
 
 #[tokio::main]
 async fn main() -> Outcome {
-    const USAGE: &str = "usage: old-queues URL (write | work | submit FROM TO | speed COUNT)";
+    const USAGE: &str = "usage: old-queues URL (write | speed COUNT)";
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let (url, command) = arguments.split_first().ok_or(USAGE)?;
     let transport = postrider::connect(url).await?;
     match command {
         ["write"] => write(&transport).await?,
-        ["work"] => work(&transport).await?,
-        ["submit", from, to] => submit(&transport, from.parse()?, to.parse()?).await?,
         ["speed", count] => speed(&transport, count.parse()?).await?,
         _ => return Err(USAGE.into()),
     }

@@ -1,17 +1,13 @@
 //! Format 5 of the stores: held sagas, changed tasks, sealed values, and projections that need a repair.
 //!
-//! This source is compiled with today's Postrider and with the releases since 0.1.5, so it uses only the API of 0.1.5. The
-//! tests call [`write()`] in one version and [`resume`] in the other. See `docs/store_format.md`.
+//! A release has written each fixture with `write`, and today's code calls `resume` on it. See `dev/compat/README.md`.
 
-#![allow(deprecated, reason = "a released program keeps its names")]
-
-mod api;
 mod entities;
 mod records;
 mod sagas;
 mod sealed;
 mod stalled;
-mod support;
+pub mod support;
 mod tasks;
 
 use std::sync::Arc;

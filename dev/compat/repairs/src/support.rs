@@ -6,19 +6,28 @@ use postrider::{Defaults, Store, Transport, core::Env, inmemory::InMemory, prelu
 use postrider_compat_jobs::support::{DAY, TIMEOUT};
 use tokio::{runtime, task::spawn_blocking, time::timeout};
 
-pub(crate) type Handled<T = ()> = Result<T, HandlerError>;
+/// The result of a handler.
+pub type Handled<T = ()> = Result<T, HandlerError>;
 
 /// A retention that outlasts the clock of every test.
-pub(crate) const CENTURY: Duration = DAY.saturating_mul(36_500);
+pub const CENTURY: Duration = DAY.saturating_mul(36_500);
 
 /// Returns a client with a new broker.
-pub(crate) fn connect(store: &Arc<dyn Store>, env: Env) -> Postrider {
+///
+/// # Panics
+///
+/// If the broker cannot be created.
+pub fn connect(store: &Arc<dyn Store>, env: Env) -> Postrider {
     let broker: Arc<dyn Transport> = Arc::new(InMemory::connect_with("memory://", env).unwrap());
     Postrider::new(&Defaults::new().tenant("billing").on(&broker)).with_store(store)
 }
 
 /// Ends the runtime of `program` when that returns, so that nothing of it can clean up.
-pub(crate) async fn crash_after(url: &str, program: impl AsyncFnOnce(Postrider) + Send + 'static) {
+///
+/// # Panics
+///
+/// If the store cannot be opened, or `program` panics.
+pub async fn crash_after(url: &str, program: impl AsyncFnOnce(Postrider) + Send + 'static) {
     let url = url.to_owned();
     let run = move || {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -29,11 +38,16 @@ pub(crate) async fn crash_after(url: &str, program: impl AsyncFnOnce(Postrider) 
     spawn_blocking(run).await.unwrap();
 }
 
-pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+/// Awaits a future.
+///
+/// # Panics
+///
+/// After [`TIMEOUT`].
+pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, future).await.expect(what)
 }
 
 /// An error with a retry delay that outlasts the test.
-pub(crate) fn bug() -> HandlerError {
+pub fn bug() -> HandlerError {
     HandlerError::invalid("the deploy is bad").with_code("BUG").with_retry_after(DAY)
 }

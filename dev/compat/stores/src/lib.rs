@@ -1,7 +1,6 @@
 //! A program that leaves every kind of data in a store, and one that continues from there.
 //!
-//! This source is compiled with today's Postrider and with the released one, so it uses only the released API. The
-//! tests call [`write()`] in one version and [`resume`] in the other. See `docs/store_format.md`.
+//! A release has written each fixture with `write`, and today's code calls `resume` on it. See `dev/compat/README.md`.
 
 mod entities;
 mod idempotency;
@@ -25,15 +24,6 @@ pub async fn write(url: &str) {
     sagas::write(&store).await;
     // Last, because the relay of the sagas would publish the messages.
     outbox::write(&store).await;
-}
-
-/// Runs the saga functions for a moment, and tries to signal each saga.
-///
-/// # Panics
-///
-/// If the store cannot be read.
-pub async fn attend(url: &str) {
-    sagas::attend(&postrider::store(url).await.unwrap()).await;
 }
 
 /// Checks everything that [`write()`] has stored, and finishes the waiting work. The clock of `env` and of the store must be

@@ -2,19 +2,13 @@
 
 use std::{env, process::ExitCode};
 
-use postrider::core::Env;
-
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    match env::args().collect::<Vec<_>>().as_slice() {
-        [_, command, url] if command == "write" => postrider_compat_stores::write(url).await,
-        [_, command, url] if command == "resume" => {
-            let store = postrider::store(url).await.unwrap();
-            postrider_compat_stores::resume(&store, &Env::system()).await;
-        }
-        [_, command, url] if command == "attend" => postrider_compat_stores::attend(url).await,
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    match *arguments.iter().map(String::as_str).collect::<Vec<_>>() {
+        ["write", url] => postrider_compat_stores::write(url).await,
         _ => {
-            eprintln!("usage: old-stores write|resume|attend STORE_URL");
+            eprintln!("usage: old-stores write STORE_URL");
             return ExitCode::from(2);
         }
     }

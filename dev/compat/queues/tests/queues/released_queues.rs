@@ -83,5 +83,5 @@ async fn finishes_the_work_of_each_release() {
         let test = async move |host: &VirtualHost| finish(version, host).await;
         spawn_blocking(move || Handle::current().block_on(on_both(test)))
     };
-    try_join_all(["0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"].map(start)).await.unwrap();
+    try_join_all(["0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.1.6"].map(start)).await.unwrap();
 }

@@ -13,7 +13,6 @@ use postrider::{
         SagaStatus::{self, Compensated, Compensating, Completed, Running, Stuck},
         steps::StepSaga,
     },
-    store::ItemQuery,
 };
 use serde_json::{Value, json};
 
@@ -109,21 +108,6 @@ pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     assert_eq!(reply.correlation_id.as_deref(), Some("request-7"));
     let report: Value = serde_json::from_slice(&reply.body).unwrap();
     assert_eq!([&report["status"], &report["steps"][1]["step_id"]], ["completed", "b"]);
-    sagas.stop(TIMEOUT).await;
-}
-
-pub(crate) async fn attend(store: &Arc<dyn Store>) {
-    let sagas = functions::register(Sagas::new(&connect(Env::system()), store), true);
-    let sagas = sagas.start().await.unwrap();
-    for item in store.items(&ItemQuery::new("saga", 100)).await.unwrap() {
-        let _refused = sagas.signal(&item.key, "paid", &0).await;
-    }
-    let has_tried_all = async || {
-        let sagas = store.items(&ItemQuery::new("saga", 100)).await.unwrap();
-        let now = Env::system().timestamp();
-        sagas.iter().all(|it| it.owner.is_none() && it.due.is_none_or(|due| due > now))
-    };
-    wait_until("all due sagas were claimed", has_tried_all).await;
     sagas.stop(TIMEOUT).await;
 }
 

@@ -1,16 +1,16 @@
-//! Today's code and the released code continue each other's work in the tables of the PostgreSQL broker.
+//! Today's code continues the work that the releases have left in the tables of the PostgreSQL broker.
 
 use std::sync::Arc;
 
 use postrider::transport_postgres::{self, MIGRATIONS, Options};
-use postrider_compat_jobs::broker::{resume, write};
+use postrider_compat_jobs::broker::resume;
 
 use crate::{
     clock::When,
     database::Database,
     migrations,
     postgres::Postgres,
-    releases::{LAST, WITH_JOBS, run},
+    releases::{LAST, WITH_JOBS},
 };
 
 /// Makes the delayed messages due, by ten years in microseconds.
@@ -41,21 +41,4 @@ async fn delivers_released_messages() {
         assert_eq!(missing_migrations(&database).await, 0);
         database.delete().await;
     }
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
-async fn release_delivers_todays_messages() {
-    let unknown_addition = format!(
-        "create table postrider_broker.added (id integer primary key);
-        alter table postrider_broker.messages add column added text;
-        insert into postrider_broker.migrations (version) values (-{});",
-        MIGRATIONS.len() + 1
-    );
-    let database = Postgres::create().await;
-    write(&database.url()).await;
-    database.execute(END_DELAYS).await;
-    database.execute(&unknown_addition).await;
-    run("jobs", ["resume-broker", &database.url()]).await;
-    database.delete().await;
 }

@@ -39,8 +39,8 @@ pub(crate) trait Database: Sized {
     /// Loads the fixture of a store, and returns the clock with which to [open](Self::open) it.
     async fn released(version: &str, fixture: &str, when: When) -> (Self, Env) {
         let database = Self::load(version, fixture).await;
-        if let When::Written = when {
-            // The crashed writer has left leases of up to a day.
+        // The crashed writers have left leases of up to a day. Those of `entities` are short, and it reads items that expire.
+        if matches!(when, When::Written) && fixture != "entities" {
             database.age().await;
         }
         (database, when.clock(&Self::dump(version, fixture)))

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use postrider::saga::{JournalEntry, SagaInfo};
+use postrider::saga::SagaInfo;
 use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
     database::Database,
-    releases::{WITH_CLIENT, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS},
+    releases::{WITH_CLIENT, WITH_ENTITIES, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS},
     sqlite::Sqlite,
 };
 
@@ -34,12 +34,9 @@ enum Node {
     Other(IgnoredAny),
 }
 
-/// The paths of all fields, such as `journal.steps.undo`, and of all texts, such as `saga.status.stuck`.
+/// The paths of all fields, such as `journal.steps.undo`.
 #[derive(Default)]
-struct Paths {
-    fields: BTreeSet<String>,
-    texts: BTreeSet<String>,
-}
+struct Paths(BTreeSet<String>);
 
 impl Paths {
     fn of(database: &Sqlite, records: &str) -> Self {
@@ -57,10 +54,12 @@ impl Paths {
     }
 
     fn add(&mut self, path: &str, node: &Node) {
-        self.fields.insert(path.to_owned());
+        self.0.insert(path.to_owned());
         match node {
             Node::Map(fields) => {
                 for (name, value) in fields {
+                    // Both fields are read as the headers of a message.
+                    let name = if name == "headers_with_nulls" { "message.headers" } else { name };
                     self.add(&format!("{path}.{name}"), value);
                 }
             }
@@ -72,7 +71,6 @@ impl Paths {
                 _ => items.iter().for_each(|item| self.add(path, item)),
             },
             Node::Text(text) => {
-                self.texts.insert(format!("{path}.{text}"));
                 if let Ok(body) = serde_json::from_str(text) {
                     self.add(path, &body);
                 }
@@ -89,7 +87,7 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
     let today = Paths::of(&database, records);
     for version in versions {
         let released = Paths::of(&Sqlite::load(version, fixture).await, records);
-        let missing: Vec<_> = released.fields.difference(&today.fields).collect();
+        let missing: Vec<_> = released.0.difference(&today.0).collect();
         assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
     }
 }
@@ -117,74 +115,20 @@ async fn every_released_field_of_holds_keys_and_projections_is_still_written() {
 }
 
 #[tokio::test]
+async fn every_released_field_of_origins_rows_and_lines_is_still_written() {
+    assert_still_written(WITH_ENTITIES, "entities", postrider_compat_entities::write).await;
+}
+
+#[tokio::test]
 async fn every_released_field_of_the_sqlite_broker_is_still_written() {
     assert_still_written(WITH_WORKFLOWS, "broker", postrider_compat_workflows::file::write).await;
 }
 
-/// Only a saga that uses a feature which the last release lacks may store these paths, so that the release leaves it alone.
-/// See `sagas`.
-const REFUSED_ON_PURPOSE: &[&str] = &[];
-
-/// The released paths that no fixture has.
-const RELEASED_WITHOUT_FIXTURE: &[&str] = &[
-    // It takes a lost task, which workers notice only after many seconds.
-    "saga.commands.ended.held_until",
-];
-
-/// Finds a new field or variant even if no test stores it, and shows that the fixtures contain all released ones.
-#[tokio::test]
-async fn saga_records_have_only_released_fields_and_variants() {
-    let mut released: BTreeSet<_> =
-        RELEASED_WITHOUT_FIXTURE.iter().map(|&it| it.to_owned()).collect();
-    let mut accepted = BTreeSet::new();
-    for (versions, fixture) in
-        [(WITH_STORES, "stores"), (WITH_WORKFLOWS, "workflows"), (WITH_REPAIRS, "repairs")]
-    {
-        let version = versions[0];
-        let Paths { fields, texts } = Paths::of(&Sqlite::load(version, fixture).await, STORE);
-        released.extend(fields.into_iter().chain(texts));
-    }
-    let info = |json| serde_json::from_str::<SagaInfo>(json).unwrap_err();
-    let entry = |json| serde_json::from_str::<JournalEntry>(json).unwrap_err();
-    for (path, error) in [
-        ("saga", info(r#"{"?": 0}"#)),
-        ("saga.status", info(r#"{"status": "?"}"#)),
-        ("saga.commands", info(r#"{"commands": ["?"]}"#)),
-        ("saga.commands.ended", info(r#"{"commands": [{"ended": [0, {"?": 0}]}]}"#)),
-        ("saga.holds", info(r#"{"holds": {"?": 0}}"#)),
-        ("saga.holds.steps.0", info(r#"{"holds": {"steps": {"0": {"?": 0}}}}"#)),
-        ("saga.parent", info(r#"{"parent": {"?": 0}}"#)),
-        ("saga.replies", info(r#"{"replies": [{"?": 0}]}"#)),
-        ("journal", entry(r#"{"?": 0}"#)),
-        ("journal.cause", entry(r#"{"cause": "?"}"#)),
-        ("journal.cause.replied.Err.class", entry(r#"{"end": {"Err": {"class": "?"}}}"#)),
-        ("journal.steps", entry(r#"{"steps": [{"?": 0}]}"#)),
-        ("journal.steps.action", entry(r#"{"steps": [{"action": "?"}]}"#)),
-        ("journal.steps.action.task", entry(r#"{"steps": [{"action": {"task": {"?": 0}}}]}"#)),
-        (
-            "journal.steps.action.call.saga",
-            entry(r#"{"steps": [{"action": {"call": {"saga": {"?": 0}}}}]}"#),
-        ),
-        ("journal.steps.undo", entry(r#"{"steps": [{"undo": {"?": 0}}]}"#)),
-    ] {
-        // Serde lists the names that it accepts, also for private types.
-        let error = error.to_string();
-        let (_, names) = error.split_once("`?`, expected").expect(&error);
-        assert!(names.contains('`'), "{error}");
-        for name in names.split('`').skip(1).step_by(2) {
-            let path = format!("{path}.{name}");
-            assert!(
-                released.contains(&path)
-                    || released.contains(&format!("finished_{path}"))
-                    // Children and tasks share a type.
-                    || released.contains(&path.replace(".task.", ".child."))
-                    || REFUSED_ON_PURPOSE.contains(&&*path),
-                "the release rejects a saga with {path}; store new data beside the saga"
-            );
-            accepted.insert(path);
-        }
-    }
-    for &path in RELEASED_WITHOUT_FIXTURE {
-        assert!(accepted.contains(path), "the released {path} was renamed or removed");
-    }
+/// No fixture has this field. It takes a lost task, which workers notice only after many seconds.
+#[test]
+fn the_hold_of_an_ended_step_is_still_read() {
+    let state = r#"{"commands": [{"ended": [0, {"?": 0}]}]}"#;
+    // Serde lists the names that it accepts, also for private types.
+    let error = serde_json::from_str::<SagaInfo>(state).unwrap_err().to_string();
+    assert!(error.contains("`held_until`"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Today's code and the released code use each other's databases. See `docs/store_format.md`.
+//! Today's code opens the databases that the releases have written. See `docs/store_format.md`.
 
 mod broker;
 mod clock;
@@ -9,7 +9,6 @@ mod migrations;
 mod nats;
 mod postgres;
 mod releases;
-mod rollback;
 mod sagas;
 mod sqlite;
 mod upgrade;

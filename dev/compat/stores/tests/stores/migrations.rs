@@ -17,6 +17,7 @@ pub(crate) const BROKER: &[&str] = &[
     "f03a99ffa991d16a885aedd16e3b17cacd88baff8f35a257d17ac30461e28c11",
     "b78ef7a3dbe5825d8e51a4957a4a7280c2393e2a49d0060072162ca86e6e9a8e",
     "b4ed3e017a2501a13aeb835719a504981fe5de412c1381bf14c6aa96a36972c2",
+    "fea758db8b5f99c8ad78da284a9851209d748ea8e45bb343814370b920e2f87a",
 ];
 pub(crate) const SQLITE_BROKER: &[&str] =
     &["6a27b8e5914efb92a8526b1eed10426dedbca745f12b51beb92a5bb0c4526e52"];

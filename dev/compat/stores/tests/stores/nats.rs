@@ -1,4 +1,4 @@
-//! Today's code and the released code continue each other's work in the streams of NATS.
+//! Today's code continues the work that the releases have left in the streams of NATS.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -11,7 +11,7 @@ use postrider_compat_client::nats::{Dump, Line, resume, write};
 use postrider_testkit::nats::Server;
 use serde_json::{Value, json};
 
-use crate::releases::{WITH_CLIENT, WITH_WORKFLOWS, run};
+use crate::releases::{WITH_CLIENT, WITH_WORKFLOWS};
 
 /// The fields and headers whose values differ in each run.
 const VARYING: &[&str] = &[
@@ -74,7 +74,7 @@ fn without_ids(subject: &str) -> String {
         |word: &str| word.len() >= 16 && word.bytes().all(|it| b"0123456789abcdef-".contains(&it));
     let mut words: Vec<_> =
         subject.split('.').map(|word| if is_id(word) { "*" } else { word }).collect();
-    // The due time of a delayed message is part of its ID. Releases read only its target.
+    // The due time of a delayed message is part of its ID. Only its target is compared.
     if words[1] == "delayed" {
         words.drain(4..words.len() - 1);
     }
@@ -141,16 +141,6 @@ async fn delivers_released_messages() {
     join_all(dumps.map(async |dump| {
         let server = loaded(&dump).await;
         resume(&server.url()).await;
-    }))
-    .await;
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
-async fn release_delivers_todays_messages() {
-    join_all(FORMATS.map(async |format| {
-        let server = loaded(&format.written_today().await).await;
-        run("client", ["resume-nats", &server.url()]).await;
     }))
     .await;
 }

@@ -1,17 +1,16 @@
-//! The last release leaves alone the sagas that it cannot understand, which lets a new feature add a field to their state.
+//! An instance leaves alone the sagas that it cannot decode, so that a repair or a later version can continue them.
 
 use postrider::{
     Store,
     prelude::*,
-    store::{ItemChange, ItemQuery},
+    store::{Item, ItemChange, ItemQuery},
 };
 use postrider_testkit::wait::eventually_async;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{database::Database, releases::run, sqlite::Sqlite};
+use crate::{database::Database, sqlite::Sqlite};
 
-/// The release has a function with this name and input, and sends each saga the signal `paid` with 0.
 #[derive(Serialize, Deserialize, Saga)]
 #[saga("remind", output = u64)]
 struct Remind(u64);
@@ -37,8 +36,7 @@ async fn set_state(store: &dyn Store, state: &Value) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs scripts/old-program")]
-async fn release_leaves_a_saga_with_an_unknown_field_alone() {
+async fn a_saga_with_an_unknown_status_is_left_alone() {
     let database = Sqlite::create().await;
     let post = Postrider::connect_with_store("memory://", &database.url()).await.unwrap();
     let store = &**post.store().unwrap();
@@ -49,13 +47,16 @@ async fn release_leaves_a_saga_with_an_unknown_field_alone() {
     eventually_async(sagas, |all| all[0].due.is_none()).await;
     running.stop().await;
     let known = state(store).await;
-    let mut extended = known.clone();
-    extended["added"] = true.into();
-    set_state(store, &extended).await;
+    let mut unknown = known.clone();
+    unknown["status"] = "added".into();
+    set_state(store, &unknown).await;
 
-    run("stores", ["attend", &database.url()]).await;
+    let running = service().await.unwrap();
+    let is_postponed = |item: &Item| item.owner.is_none() && item.due > Some(store.timestamp());
+    eventually_async(sagas, |all| is_postponed(&all[0])).await;
+    running.stop().await;
 
-    assert_eq!(state(store).await, extended);
+    assert_eq!(state(store).await, unknown);
     set_state(store, &known).await;
     let _running = service().await.unwrap();
     let saga = post.saga::<Remind>("7");

@@ -4,13 +4,16 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use postrider::{Store, core::Env};
+use postrider_compat_entities::Age;
 use postrider_compat_stores::{resume, resume_after_retention};
 
 use crate::{
     clock::When,
     database::Database,
     postgres::Postgres,
-    releases::{LAST, WITH_CLIENT, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS},
+    releases::{
+        LAST, WITH_CLIENT, WITH_ENTITIES, WITH_JOBS, WITH_REPAIRS, WITH_STORES, WITH_WORKFLOWS,
+    },
     sqlite::Sqlite,
 };
 
@@ -18,7 +21,7 @@ use crate::{
 async fn resume_each<D: Database>(
     versions: &[&str],
     fixture: &str,
-    resume: impl AsyncFn(&Arc<dyn Store>, &Env, When),
+    resume: impl AsyncFn(&D, &Arc<dyn Store>, &Env, When),
 ) {
     let cases = versions.iter().flat_map(|version| When::BOTH.map(|when| (*version, when)));
     join_all(cases.map(async |(version, when)| {
@@ -35,7 +38,7 @@ async fn resume_each<D: Database>(
             }
             _ => {}
         }
-        resume(&database.open(&clock).await, &clock, when).await;
+        resume(&database, &database.open(&clock).await, &clock, when).await;
         assert_eq!(database.missing_migrations().await, 0);
         database.delete().await;
         // A failed test shows which cases had passed.
@@ -45,7 +48,7 @@ async fn resume_each<D: Database>(
 }
 
 async fn resumes_released_data<D: Database>() {
-    resume_each::<D>(WITH_STORES, "stores", async |store, env, when| match when {
+    resume_each::<D>(WITH_STORES, "stores", async |_, store, env, when| match when {
         When::Written => resume(store, env).await,
         When::YearsLater => resume_after_retention(store, env).await,
     })
@@ -53,26 +56,37 @@ async fn resumes_released_data<D: Database>() {
 }
 
 async fn resumes_released_jobs<D: Database>() {
-    resume_each::<D>(WITH_JOBS, "jobs", async |store, env, _| {
+    resume_each::<D>(WITH_JOBS, "jobs", async |_, store, env, _| {
         postrider_compat_jobs::store::resume(store, env).await;
     })
     .await;
-    resume_each::<D>(WITH_CLIENT, "client", async |store, env, _| {
+    resume_each::<D>(WITH_CLIENT, "client", async |_, store, env, _| {
         postrider_compat_client::store::resume(store, env).await;
     })
     .await;
 }
 
 async fn resumes_released_workflows<D: Database>() {
-    resume_each::<D>(WITH_WORKFLOWS, "workflows", async |store, env, _| {
+    resume_each::<D>(WITH_WORKFLOWS, "workflows", async |_, store, env, _| {
         postrider_compat_workflows::store::resume(store, env).await;
     })
     .await;
 }
 
 async fn resumes_released_repairs<D: Database>() {
-    resume_each::<D>(WITH_REPAIRS, "repairs", async |store, env, _| {
+    resume_each::<D>(WITH_REPAIRS, "repairs", async |_, store, env, _| {
         postrider_compat_repairs::resume(store, env).await;
+    })
+    .await;
+}
+
+async fn resumes_released_entities<D: Database>() {
+    resume_each::<D>(WITH_ENTITIES, "entities", async |database, store, env, when| {
+        let age = match when {
+            When::Written => Age::Minutes,
+            When::YearsLater => Age::Years,
+        };
+        postrider_compat_entities::resume(&database.url(), store, env, age).await;
     })
     .await;
 }
@@ -128,6 +142,17 @@ async fn resumes_released_repairs_in_sqlite() {
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn resumes_released_repairs_in_postgres() {
     resumes_released_repairs::<Postgres>().await;
+}
+
+#[tokio::test]
+async fn resumes_released_entities_in_sqlite() {
+    resumes_released_entities::<Sqlite>().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn resumes_released_entities_in_postgres() {
+    resumes_released_entities::<Postgres>().await;
 }
 
 #[tokio::test]
