@@ -1,7 +1,6 @@
 //! Runs entities, commands and a rebuild, where possible beside cqrs-es. `scripts/contest --entities` starts it.
 
 mod own;
-#[cfg(feature = "newest-api")]
 mod services;
 mod workloads;
 

@@ -55,7 +55,6 @@ pub(crate) async fn run(run: &Run) -> Result<Vec<f64>> {
     }
     let post = Postrider::open(&run.url).await?;
     match &*run.workload {
-        #[cfg(feature = "newest-api")]
         "fill" | "rebuild" | "commands" | "commands-to-one" => {
             crate::services::run(run, post).await
         }

@@ -1,4 +1,4 @@
-//! The workloads of commands and rows, whose API the last release lacks.
+//! The workloads of commands and rows.
 
 use postrider::{Entity, Projection, Recorded, ViewRow, prelude::*};
 use postrider_benches::process::resident_kib;
