@@ -1,6 +1,7 @@
-//! The routes of each release in `dev/compat/interfaces` still exist.
+//! The routes in `dev/compat/interfaces` still exist, except the intended breaks.
 
-use std::fs;
+#[path = "../../../dev/compat/interfaces/lists.rs"]
+mod lists;
 
 use postrider_console::Console;
 
@@ -16,13 +17,11 @@ async fn every_released_route_is_still_served() {
     };
     assert!(!is_served("GET /lost").await && !is_served("POST /changes").await);
 
-    let releases = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/compat/interfaces"));
-    let mut releases: Vec<_> = releases.unwrap().map(|entry| entry.unwrap().path()).collect();
-    releases.retain(|path| path.is_dir());
-    assert!(!releases.is_empty());
-    for release in releases {
-        for route in fs::read_to_string(release.join("console_routes.txt")).unwrap().lines() {
-            assert!(is_served(route).await, "the released route {route} is gone");
+    let (routes, mut served) = (lists::released("console_routes.txt"), Vec::new());
+    for route in routes.lines() {
+        if is_served(route).await {
+            served.push(route);
         }
     }
+    lists::assert_kept("console_route", "console_routes.txt", |route| served.contains(&route));
 }

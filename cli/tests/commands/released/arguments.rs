@@ -1,8 +1,8 @@
-//! The help may hide deprecated arguments, so the parser checks those that it does not list.
+//! The help does not list aliases, so the parser checks the arguments that are missing there.
 
 use std::collections::BTreeMap;
 
-use super::released;
+use super::lists::assert_kept;
 use crate::output;
 
 /// The help of each command that was asked for, which saves a process for each of its flags.
@@ -42,9 +42,8 @@ fn accepts(helps: &mut Helps, line: &str) -> bool {
 
 #[test]
 fn every_released_command_and_flag_is_still_accepted() {
-    let (mut gone, mut helps) = (released("commands.txt"), Helps::new());
-    gone.retain(|line| !accepts(&mut helps, line));
-    assert!(gone.is_empty(), "released arguments are no longer accepted: {gone:#?}");
+    let mut helps = Helps::new();
+    assert_kept("command", "commands.txt", |line| accepts(&mut helps, line));
 }
 
 #[test]

@@ -7,20 +7,26 @@ use std::{
 };
 
 use postrider::{
-    Changes, DeadLetters, EventBus, Transport,
-    core::{Address, Envelope, Message},
+    Changes, DeadLetters, EventBus, Postrider, Transport,
+    core::{Address, Envelope, Message, Queue, Topology},
     dead_letters::DeadMessage,
     store::Tenant,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     errands,
     keys::Keys,
-    released,
+    lists::assert_kept,
     shop::{Paid, Shop, full_message, until},
 };
-use crate::{output, postgres::in_new_database, run};
+use crate::{
+    backlog::{Exporter, file},
+    entities::{Book, book, project},
+    output,
+    postgres::in_new_database,
+    run,
+};
 
 /// Runs a command such as `sagas show --json`, and adds its keys under that name.
 #[track_caller]
@@ -29,18 +35,33 @@ fn add(keys: &mut Keys, command: &str, arguments: &[&str]) -> Value {
 }
 
 fn add_admin_routes(keys: &mut Keys, address: &str) {
-    for route in released("admin_routes.txt") {
+    assert_kept("admin_route", "admin_routes.txt", |route| {
         let path = route.strip_prefix("GET ").unwrap();
         let request = ureq::get(format!("http://{address}{path}"));
         let mut response = request.config().http_status_as_error(false).build().call().unwrap();
-        assert!([200, 503].contains(&response.status().as_u16()), "the released {route} is gone");
+        if ![200, 503].contains(&response.status().as_u16()) {
+            return false;
+        }
         let text = response.body_mut().read_to_string().unwrap();
         match path {
-            "/asyncapi" => add_outline(keys, &route, &text),
-            _ if text.starts_with('{') => drop(keys.add(&route, &text)),
+            "/asyncapi" => add_outline(keys, route, &text),
+            _ if text.starts_with('{') => drop(keys.add(route, &text)),
             _ => {}
         }
-    }
+        true
+    });
+}
+
+/// Adds the keys of an event with its origin, and of a row.
+async fn add_entity(keys: &mut Keys) {
+    let (_folder, url) = file();
+    let post = Postrider::open(&url).await.unwrap();
+    let bank = post.service("bank").decide(book).start().await.unwrap();
+    post.with_metadata(&json!("teller")).unwrap().send("7", &Book(500)).await.unwrap();
+    bank.stop().await;
+    project::<1>(&post).await;
+    add(keys, "entities show --json", &["account", "7", "--store", &url]);
+    add(keys, "projections rows --json", &["statements", "--store", &url]);
 }
 
 /// The specification of AsyncAPI defines the rest, and other tests validate it.
@@ -100,7 +121,28 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     for message in add("messages list --waiting --json", &["--after", &after]).as_array().unwrap() {
         add("messages show", &[&message["id"].to_string()]);
     }
+    add_entity(&mut keys).await;
     keys.assert_include("json_keys.txt");
+}
+
+#[tokio::test]
+async fn the_backlog_has_every_released_route() {
+    let (_folder, url) = file();
+    let transport = postrider::connect(&url).await.unwrap();
+    transport.declare(&Topology::new().queue(Queue::durable("print"))).await.unwrap();
+    let exporter = Exporter::start(&[
+        "backlog",
+        "print",
+        "--broker",
+        &url,
+        "--no-store",
+        "--bind",
+        "127.0.0.1:0",
+    ]);
+    assert_kept("backlog_route", "backlog_routes.txt", |route| {
+        // It is unavailable until its first count.
+        [200, 503].contains(&exporter.get(route.strip_prefix("GET ").unwrap()).0)
+    });
 }
 
 async fn tail(transport: &Arc<dyn Transport>, broker: &str) -> String {
@@ -143,6 +185,7 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("status --json", &["--store", &shop.store_url, "--wait", "60000"]);
         add("backlog --json", &["print", "--store", &shop.store_url]);
         add("backlog --json --due", &["print", "--store", &shop.store_url]);
+        add("backlog --json --projection", &["sales", "print", "--store", &shop.store_url]);
         add("unhandled count --json", &["print"]);
         add("unhandled requeue --json", &["print"]);
         add("unhandled drop --json", &["print", "--all"]);

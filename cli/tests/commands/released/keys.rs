@@ -1,10 +1,10 @@
-//! Collects the keys of JSON, and compares them with those of the releases.
+//! Collects the keys of JSON, and compares them with those of the last release.
 
 use std::{collections::BTreeSet, env, fs, path::Path};
 
 use serde_json::Value;
 
-use super::released;
+use super::lists::assert_kept;
 
 /// Lines such as `sagas list: [].id`.
 #[derive(Default)]
@@ -41,7 +41,6 @@ impl Keys {
             let lines: String = self.0.into_iter().map(|line| line + "\n").collect();
             return fs::write(Path::new(&folder).join(list), lines).unwrap();
         }
-        let gone = &released(list) - &self.0;
-        assert!(gone.is_empty(), "released JSON keys were renamed or removed: {gone:#?}");
+        assert_kept("json_key", list, |key| self.0.contains(key));
     }
 }

@@ -1,20 +1,10 @@
-//! The commands, routes and JSON keys of each release in `dev/compat/interfaces` still exist.
+//! The commands, routes and JSON keys in `dev/compat/interfaces` still exist, except the intended breaks.
 
 mod arguments;
+mod breaks;
 mod errands;
 mod json;
 mod keys;
+#[path = "../../../../dev/compat/interfaces/lists.rs"]
+mod lists;
 pub(crate) mod shop;
-
-use std::{collections::BTreeSet, fs};
-
-/// Returns the lines of a list in all releases.
-fn released(list: &str) -> BTreeSet<String> {
-    let mut lines = BTreeSet::new();
-    let releases = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/compat/interfaces"));
-    for release in releases.unwrap().map(|entry| entry.unwrap().path()).filter(|it| it.is_dir()) {
-        lines.extend(fs::read_to_string(release.join(list)).expect(list).lines().map(Into::into));
-    }
-    assert!(!lines.is_empty(), "{list} is empty");
-    lines
-}
