@@ -40,20 +40,6 @@ install_mdbook() {
     ln -sf "$prefix/bin/mdbook" "$tools/bin"
 }
 
-# Each version reads the rustdoc output of a few toolchains only.
-install_semver_checks() {
-    local version=0.51.0
-    if [[ $(cargo semver-checks --version 2>/dev/null) == *" $version" ]]; then return; fi
-    echo "installing cargo-semver-checks; this takes minutes" >&2
-    # Its manifest optimizes all 400 dependencies. Only those that run the queries are worth the time.
-    local crate profile=(--config 'profile.dev.package."*".opt-level=0')
-    for crate in trustfall_core trustfall-rustdoc-adapter pest async-graphql-parser; do
-        profile+=(--config "profile.dev.package.$crate.opt-level=1")
-    done
-    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --root "$tools" "${profile[@]}" \
-        "cargo-semver-checks@$version"
-}
-
 # Sets `linters` to the folder with ruff and mypy.
 install_linters() {
     linters=$tools/linters/bin
