@@ -8,6 +8,8 @@ use crate::clock::When;
 pub(crate) trait Database: Sized {
     /// The beginning of the names of the store's tables.
     const PREFIX: &str;
+    /// The same in a fixture.
+    const RELEASED_PREFIX: &str;
     const MIGRATIONS: &[&str];
     /// The number of scripts in the last release.
     const RELEASED_MIGRATIONS: usize;
@@ -48,13 +50,14 @@ pub(crate) trait Database: Sized {
 
     /// Ends all leases, and makes everything due that waits for less than ten years.
     async fn age(&self) {
-        let sql = format!("update {}items set due = due - {}", Self::PREFIX, Self::DECADE);
+        let sql = format!("update {}items set due = due - {}", Self::RELEASED_PREFIX, Self::DECADE);
         self.execute(&sql).await;
     }
 
     /// Applies an additive migration as the next release could have it.
     async fn apply_unknown_addition(&self) {
         let (prefix, number) = (Self::PREFIX, Self::MIGRATIONS.len() + 1);
+        let migrations = format!("{}migrations", Self::RELEASED_PREFIX);
         let sql = format!(
             "create table {prefix}added (id integer primary key);
             alter table {prefix}events add column added text;
@@ -62,7 +65,7 @@ pub(crate) trait Database: Sized {
             alter table {prefix}items add column added text;
             alter table {prefix}outbox add column added text not null default '';
             create index outbox_added on {prefix}outbox (added, id);
-            insert into {prefix}migrations (version) values (-{number});"
+            insert into {migrations} (version) values (-{number});"
         );
         self.execute(&sql).await;
     }

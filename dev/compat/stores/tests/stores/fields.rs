@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// These queries return the kind and the contents of each record.
-const STORE: &str = "select kind, data from postrider_items
-    union all select 'journal', data from postrider_journal
-    union all select 'event', data from postrider_events
-    union all select 'outbox', data from postrider_outbox";
+const STORE: &str = "select kind, data from PREFIX_items
+    union all select 'journal', data from PREFIX_journal
+    union all select 'event', data from PREFIX_events
+    union all select 'outbox', data from PREFIX_outbox";
 const BROKER: &str = "select 'exchange', definition from postrider_broker_exchanges
     union all select 'queue', definition from postrider_broker_queues
     union all select 'binding', arguments from postrider_broker_bindings
@@ -84,7 +84,8 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
     let records = if fixture == "broker" { BROKER } else { STORE };
     let database = Sqlite::create().await;
     write(&database.url()).await;
-    let today = Paths::of(&database, records);
+    let today = Paths::of(&database, &records.replace("PREFIX_", Sqlite::PREFIX));
+    let records = &records.replace("PREFIX_", Sqlite::RELEASED_PREFIX);
     for version in versions {
         let released = Paths::of(&Sqlite::load(version, fixture).await, records);
         let missing: Vec<_> = released.0.difference(&today.0).collect();

@@ -37,6 +37,7 @@ impl Postgres {
 
 impl Database for Postgres {
     const PREFIX: &str = "postrider.";
+    const RELEASED_PREFIX: &str = Self::PREFIX;
     const MIGRATIONS: &[&str] = postgres::MIGRATIONS;
     const RELEASED_MIGRATIONS: usize = migrations::POSTGRES.len();
     const NAME: &str = "postgres";

@@ -22,7 +22,8 @@ impl Sqlite {
 }
 
 impl Database for Sqlite {
-    const PREFIX: &str = "postrider_";
+    const PREFIX: &str = "postrider_store_";
+    const RELEASED_PREFIX: &str = "postrider_";
     const MIGRATIONS: &[&str] = sqlite::MIGRATIONS;
     const RELEASED_MIGRATIONS: usize = migrations::SQLITE.len();
     const NAME: &str = "sqlite";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use postrider::{Store, core::Env};
+use postrider::{Store, core::Env, store::ItemQuery};
 use postrider_compat_entities::Age;
 use postrider_compat_stores::{resume, resume_after_retention};
 
@@ -91,6 +91,27 @@ async fn resumes_released_entities<D: Database>() {
     .await;
 }
 
+async fn repairs_what_no_instance_looks_for<D: Database>() {
+    let (database, clock) = D::released("0.1.6", "entities", When::Written).await;
+    // An erasure that has left its origins, and a wait for a task without a notice.
+    let damage = format!(
+        "delete from {prefix}events where stream = 'account/bob';
+        insert into {prefix}items (kind, key, version, data)
+        select 'postrider.saga_mail', 'task/7', 1, data from {prefix}events where position = 1",
+        prefix = D::RELEASED_PREFIX
+    );
+    database.execute(&damage).await;
+    let store = database.open(&clock).await;
+
+    let wait = store.item("postrider.saga_mail", "task/7").await.unwrap().unwrap();
+    assert!(wait.due.is_some_and(|due| due <= store.timestamp()), "{wait:?}");
+    let origins = store.items(&ItemQuery::new("postrider.event_origin", 10)).await.unwrap();
+    let versions: Vec<_> = origins.iter().map(|it| it.key.rsplit_once('/').unwrap()).collect();
+    assert_eq!(versions.len(), 2, "{versions:?}");
+    assert!(versions.iter().all(|(stream, _)| *stream == versions[0].0), "{versions:?}");
+    database.delete().await;
+}
+
 async fn ignores_unknown_additions<D: Database>() {
     let (database, clock) = D::released(WITH_STORES[0], "stores", When::Written).await;
     drop(postrider::store(&database.url()).await.unwrap());
@@ -153,6 +174,17 @@ async fn resumes_released_entities_in_sqlite() {
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn resumes_released_entities_in_postgres() {
     resumes_released_entities::<Postgres>().await;
+}
+
+#[tokio::test]
+async fn repairs_released_origins_and_waits_in_sqlite() {
+    repairs_what_no_instance_looks_for::<Sqlite>().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn repairs_released_origins_and_waits_in_postgres() {
+    repairs_what_no_instance_looks_for::<Postgres>().await;
 }
 
 #[tokio::test]
