@@ -17,7 +17,7 @@ fn files_in(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn folder_of_release() -> PathBuf {
     let folders = files_in(&in_repository("dev/compat/interfaces")).filter(|path| path.is_dir());
-    let [folder] = Vec::from_iter(folders).try_into().expect("the lists of one release");
+    let [folder] = folders.collect::<Vec<_>>().try_into().expect("the lists of one release");
     folder
 }
 
