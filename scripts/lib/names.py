@@ -5,6 +5,7 @@ with a `path`. In a list, each name is followed by the features that it needs.
 """
 
 import argparse
+import gc
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -22,7 +23,7 @@ IN_PROSE = "names.txt"
 # The compiler finds out whether these exist. But it has all features, so it cannot tell which a program needs.
 IN_BLOCKS = "names_in_blocks.txt"
 
-TEST_OR_COMMENT = re.compile(r"^#\[cfg\(test\)\]\nmod \w+ \{.*|^ *//[^\n]*", re.MULTILINE | re.DOTALL)
+TEST_OR_COMMENT = re.compile(r"^#\[cfg\(test\)\]\nmod \w+ \{.*|^ *(?://|#\[doc)[^\n]*", re.MULTILINE | re.DOTALL)
 
 
 def has_derives(crate: Json) -> bool:
@@ -46,14 +47,15 @@ def other_names(crate: Json) -> Iterator[tuple[str, str]]:
 
 def record(crates: list[Json], rustdoc: Path, pages: list[str], folder: Path) -> None:
     text, blocks = "\n".join(pages), "".join(block for page in pages for block in rust_blocks(page))
-    # The others serve these. Their items count where these export them.
+    # The others serve these. Their items count where these export them, but not as the whole crates of `reexports`.
     named = [
         crate
         for crate in crates
         if re.search(rf"\b{crate['name']}(?![\w-])", text) or f"{crate['name'].replace('-', '_')}::" in blocks
     ]
     roots = {crate["name"].replace("-", "_") for crate in named}
-    index = Index(name for name in api.rust_names(crates, rustdoc) if name.path.partition("::")[0] in roots)
+    names = [name for name in api.rust_names(crates, rustdoc) if name.path.partition("::")[0] in roots]
+    index = Index(name for name in names if not re.search(r"::reexports::\w+::", name.path))
     in_prose = {name for page in pages for code in uncompiled_code(page) for name in index.shown_by(code, page)}
     in_blocks = {name for page in pages for code in rust_blocks(page) for name in index.shown_by(code, page)}
     for crate in named + list(filter(has_derives, crates)):
@@ -127,6 +129,8 @@ def main() -> int:
     parser.add_argument("lists", type=Path, help="the folder with the lists of the release")
     parser.add_argument("--record", type=Path, metavar="FOLDER", help="write the lists, for the documents in this folder")
     arguments = parser.parse_args()
+    # The collector would walk the JSON of rustdoc again and again, for most of the time.
+    gc.disable()
     if not arguments.record:
         return breaks.report(problems(api.published(), arguments.rustdoc, arguments.lists))
     pages = [page.read_text(encoding="utf-8") for page in arguments.record.rglob("*.md")]
