@@ -35,7 +35,7 @@ impl Instance {
                 account.record(Booked(5));
                 accounts.save(&mut account).await?;
             }
-            "erase" => drop(post.entities::<Account>()?.erase("ann").await?),
+            "erase" => post.entities::<Account>()?.erase("ann", Changes::new()).await?,
             "join" => self.submit_in_own_transaction().await?,
             // These do not go through a commit.
             "claim" => drop(store.claim("saga", owner, lease, 1).await?),

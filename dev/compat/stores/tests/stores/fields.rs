@@ -24,6 +24,9 @@ const BROKER: &str = "select 'exchange', definition from postrider_broker_exchan
     union all select 'message', properties from postrider_broker_contents
     union all select 'session', topology from postrider_broker_sessions where topology is not null";
 
+/// Released fields that today's code ignores, and no longer writes.
+const IGNORED: &[&str] = &["postrider.saga_mail.recall.is_chosen"];
+
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -88,7 +91,8 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
     let records = &records.replace("PREFIX_", Sqlite::RELEASED_PREFIX);
     for version in versions {
         let released = Paths::of(&Sqlite::load(version, fixture).await, records);
-        let missing: Vec<_> = released.0.difference(&today.0).collect();
+        let missing: Vec<_> =
+            released.0.difference(&today.0).filter(|it| !IGNORED.contains(&it.as_str())).collect();
         assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
     }
 }
