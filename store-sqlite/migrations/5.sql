@@ -16,6 +16,7 @@ create view postrider_outbox as select * from postrider_items;
 
 -- For the writes that no read precedes.
 create trigger postrider_events_delete instead of delete on postrider_events begin select * from postrider_items; end;
+create trigger postrider_items_update instead of update on postrider_items begin select * from postrider_items; end;
 create trigger postrider_journal_delete instead of delete on postrider_journal begin select * from postrider_items; end;
 create trigger postrider_outbox_delete instead of delete on postrider_outbox begin select * from postrider_items; end;
 create trigger postrider_outbox_insert instead of insert on postrider_outbox begin select * from postrider_items; end;

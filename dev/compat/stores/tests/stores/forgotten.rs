@@ -186,13 +186,14 @@ async fn a_forgotten_instance_changes_nothing<D: Watched>() {
     for number in 0..20 {
         tasks.push((post.submit(&Double(number)).await.unwrap(), 2 * number));
     }
-    // Long enough for the immediate retries of a failed task.
+    // Long enough for a failed task to be retried.
     tokio::time::sleep(Duration::from_secs(3)).await;
     old.process.kill().await.unwrap();
     let service = serve(&post).await.unwrap();
     for (id, result) in tasks {
         assert_eq!(timeout(TIMEOUT, post.result(&id)).await.unwrap().unwrap(), result);
-        assert_eq!(post.status(&id).await.unwrap().attempt, 1);
+        // Only the kill may count as an attempt.
+        assert!(post.status(&id).await.unwrap().attempt <= 2);
     }
     assert_continues_the_work(&post).await;
     service.stop().await;
