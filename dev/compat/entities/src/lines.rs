@@ -6,7 +6,7 @@
 //! | `waiting` | four commands that no relay has seen. The second was cancelled |
 
 use postrider::{Aggregate, ChangeOutcome, Entity, operations::Fleet, prelude::*};
-use postrider_compat_jobs::support::{DAY, wait_until};
+use postrider_compat_jobs::support::{DAY, TIMEOUT, wait_until};
 use postrider_compat_repairs::support::{CENTURY, Handled, soon};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -59,7 +59,8 @@ async fn send_one<C: Request + Task>(
 
 async fn is_held_up(post: &Postrider) -> bool {
     let fleet = Fleet::new(post.transport()).store(post.store().unwrap().clone());
-    let problems = fleet.survey().await.unwrap().problems;
+    // By default, a survey gives up on a busy store after two seconds.
+    let problems = fleet.timeout(TIMEOUT).survey().await.unwrap().problems;
     problems.iter().any(|it| it.message.contains("(task held-plum) has held up its entity"))
 }
 
