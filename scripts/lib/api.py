@@ -32,7 +32,7 @@ def default_features(features: dict[str, list[str]], feature: str = "default") -
 
 
 def is_shown(item: Json) -> bool:
-    return item["deprecation"] is None and {"other": "#[doc(hidden)]"} not in item["attrs"]
+    return {"other": "#[doc(hidden)]"} not in item["attrs"]
 
 
 class Crate:
@@ -85,7 +85,7 @@ class Crate:
 
 
 class Api:
-    """The names that rustdoc shows, and that are not deprecated. It follows re-exports from one crate into another."""
+    """The names that rustdoc shows. It follows re-exports from one crate into another."""
 
     def __init__(self, crates: list[Crate]) -> None:
         self.crates = {crate.root["name"]: crate for crate in crates}

@@ -99,7 +99,7 @@ def missing_names(released: Names, current: Names, entries: list[Entry]) -> Iter
             yield entry.problem(f"`{min(kept)}` still exists; delete this entry, or give more of its path")
     if unlisted := gone - listed:
         outermost = sorted(name for name in unlisted if not any(name.startswith(f"{outer}::") for outer in unlisted))
-        what = "the documents of the last release show names that are now gone, hidden or deprecated"
+        what = "the documents of the last release show names that are now gone or hidden"
         yield breaks.unlisted(what, "\n".join(f"name {name}" for name in outermost))
 
 

@@ -26,7 +26,6 @@ mod private {
         #[cfg(feature = "default")] pub fn run() {}
         #[cfg(any(feature = "nats", feature = "routing"))] pub fn route() {}
         #[doc(hidden)] pub fn hidden() {}
-        #[deprecated] pub fn old() {}
         pub(crate) fn internal() {}
     }
 }

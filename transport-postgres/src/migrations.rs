@@ -5,7 +5,7 @@ use tokio_postgres::Client;
 /// The SQL that creates and updates the schema `postrider_broker`, in order. Each script records its number, from 1, in
 /// the table `postrider_broker.migrations`. Run each in a transaction of its own.
 ///
-/// An additive script records the negative of its number, and older releases, which do not know it, still start. A
+/// An additive script records the negative of its number, and a program that does not know it still starts. A
 /// transport needs only the first script: if it cannot apply the others, it logs a warning and works without them.
 ///
 /// If another user runs them, for example with `psql`, the user of the transport needs `usage` of the schema, and `select`,
