@@ -28,6 +28,7 @@ tests! {
         a_command_waits_for_the_restart_of_its_service,
         effects_are_committed_together_with_the_result,
         undecodable_commands_are_answered_and_dead_lettered,
+        one_id_for_commands_to_two_aggregates_is_refused,
         rejects_invalid_servers;
 }
 
@@ -221,5 +222,34 @@ async fn rejects_invalid_servers(world: &World) {
         let error = server.start(&transport).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
         assert!(error.to_string().contains(why), "{error}");
+    }
+}
+
+async fn one_id_for_commands_to_two_aggregates_is_refused(world: &World) {
+    let transport = world.transport().await;
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let server = RpcServer::commands("bank").idempotent_with(&store);
+    let server = server.method_named("book", move |commits: bool, context: Context| {
+        let store = Arc::clone(&store);
+        async move {
+            let reply = context.command()?.aggregate_id;
+            if commits {
+                store.commit(context.completion().await?.reply(&reply)?).await?;
+            }
+            Ok(reply)
+        }
+    });
+    let _server = server.start(&transport).await.unwrap();
+    let commands = command_bus(&transport).await;
+    for commits in [false, true] {
+        let send = async |aggregate| {
+            let options = CallOptions::default().with_idempotency_key(commits.to_string());
+            let reply: Result<String, _> =
+                commands.send_named("book", aggregate, &commits, &(), options).await;
+            reply.map_err(|error| error.class())
+        };
+        assert_eq!(send("ann").await, Ok("ann".to_owned()));
+        assert_eq!(send("bob").await, Err(ErrorClass::Invalid));
+        assert_eq!(send("ann").await, Ok("ann".to_owned()));
     }
 }

@@ -1,9 +1,9 @@
-use std::{cell::RefCell, future::pending, io, sync::Arc};
+use std::{cell::RefCell, future::pending, io};
 
 use postrider_core::{Address, Message, Queue};
 use postrider_patterns::{
-    CallOptions, CommandBus, Context, Event, HandlerError, RpcClient, RpcServer, Store,
-    SubmitOptions, Subscription, headers, store::InMemoryStore,
+    CallOptions, Context, Event, HandlerError, RpcClient, RpcServer, SubmitOptions, Subscription,
+    headers,
 };
 use tracing::Subscriber;
 use tracing_subscriber::{Layer, registry::LookupSpan};
@@ -15,7 +15,6 @@ use crate::support::{
 tests! {
     in_memory:
         text_of_a_message_cannot_forge_lines,
-        one_id_for_commands_to_two_aggregates_is_a_warning,
         each_line_about_a_failure_names_the_message,
         each_line_counts_the_attempts_of_copies,
         a_cancelled_handler_is_logged_with_the_consumer_timeout,
@@ -157,33 +156,5 @@ async fn a_received_trace_continues_in_all_messages_that_a_handler_causes(world:
         assert_eq!(text(&message, headers::TRACESTATE), Some("rojo=1"));
         assert_eq!(text(&message, headers::BAGGAGE), Some("plan=gold"));
         assert_eq!(text(&message, "tenant"), Some("north"));
-    }
-}
-
-async fn one_id_for_commands_to_two_aggregates_is_a_warning(world: &World) {
-    let transport = world.transport().await;
-    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
-    let server = RpcServer::commands("bank").idempotent_with(&store);
-    let server = server.method_named("book", move |commits: bool, context: Context| {
-        let store = Arc::clone(&store);
-        async move {
-            let reply = context.command()?.aggregate_id;
-            if commits {
-                store.commit(context.completion().await?.reply(&reply)?).await?;
-            }
-            Ok(reply)
-        }
-    });
-    let _server = server.start(&transport).await.unwrap();
-    let commands = CommandBus::new(&transport).await.unwrap();
-    for commits in [false, true] {
-        for (aggregate, warnings) in [("7", 0), ("7", 0), ("8", 1)] {
-            LINES.take();
-            let options = CallOptions::default().with_idempotency_key(commits.to_string());
-            let reply = commands.send_named("book", aggregate, &commits, &(), options).await;
-            assert_eq!(reply.ok(), Some("7".to_owned()));
-            let lines = LINES.take();
-            assert_eq!(lines.matches("for another aggregate").count(), warnings, "{lines}");
-        }
     }
 }

@@ -82,8 +82,7 @@ impl Postrider {
 
     /// As [`send`](Self::send), with options. The idempotency key is the ID of the command.
     ///
-    /// Give each command its own key. With the option `entity`, a key that this type has used for another entity is refused.
-    /// Without it, the command receives the first reply, and the server logs a warning.
+    /// Give each command its own key. A key that this type has used for another aggregate is refused.
     ///
     /// # Errors
     ///

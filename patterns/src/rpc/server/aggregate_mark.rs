@@ -1,10 +1,8 @@
-//! Notices that commands to two aggregates have the same ID, so that the second one receives the reply to the first.
+//! Notices that commands to two aggregates have the same ID, so that the second one does not receive the reply to the first.
 
-use postrider_core::{Escaped, HeaderValue, Headers};
+use postrider_core::{HeaderValue, Headers};
 
-use crate::{
-    consumer::Context, error::HandlerError, message::derived_id, rpc::Bus, version::Accepts,
-};
+use crate::{consumer::Context, error::HandlerError, message::derived_id, rpc::Bus};
 
 /// In a stored reply: a hash of the aggregate's ID. The ID itself may be long, or personal data.
 const HEADER: &str = "postrider-aggregate-hash";
@@ -16,30 +14,16 @@ pub(super) fn write(headers: &mut Headers, context: &Context) {
     }
 }
 
-/// Removes the mark from a stored reply, and fails if that is the reply for another entity.
-///
-/// For a command without an entity it only logs a warning, because programs may rely on the replay.
-pub(super) fn check(
-    headers: &mut Headers,
-    context: &Context,
-    command: &Accepts,
-) -> Result<(), HandlerError> {
+/// Removes the mark from a stored reply, and fails if that is the reply for another aggregate.
+pub(super) fn check(headers: &mut Headers, context: &Context) -> Result<(), HandlerError> {
     let stored = headers.remove(HEADER);
     let Some(stored) = stored.as_ref().and_then(HeaderValue::as_text) else { return Ok(()) };
     if hash(context).is_none_or(|own| own == stored) {
         return Ok(());
     }
-    if command.has_entity {
-        return Err(HandlerError::invalid(
-            "the command was not handled, because its ID was used for another entity; give each command its own idempotency key",
-        ));
-    }
-    tracing::warn!(
-        command_type = %Escaped(&command.name),
-        "command not handled: its ID was used for another aggregate, whose reply it receives; give each command its own \
-         idempotency key"
-    );
-    Ok(())
+    Err(HandlerError::invalid(
+        "the command was not handled, because its ID was used for another entity; give each command its own idempotency key",
+    ))
 }
 
 fn hash(context: &Context) -> Option<String> {

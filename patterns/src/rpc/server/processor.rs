@@ -376,7 +376,7 @@ impl Run<'_> {
 
     async fn replay(&self, mut stored: StoredReply) -> Disposition {
         self.server.count(Count::Replayed);
-        if let Err(error) = aggregate_mark::check(&mut stored.headers, self.context, self.accepts) {
+        if let Err(error) = aggregate_mark::check(&mut stored.headers, self.context) {
             return self.publish(self.encode(Err(&error))).await;
         }
         let first = version::header::read(&stored.headers).ok().flatten().unwrap_or(1);
