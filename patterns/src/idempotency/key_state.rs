@@ -1,4 +1,4 @@
-use std::time::Duration;
+use std::{ops::Not, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -20,6 +20,9 @@ pub(crate) struct KeyState {
     pub(super) leased_at: Option<Duration>,
     /// The last result and its time.
     pub(super) result: Option<(KeyResult, Duration)>,
+    /// Whether each of its claims was [atomic](Claim::is_atomic). After a deploy, another handler can have had the key.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub(super) is_atomic: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -41,12 +44,19 @@ impl KeyState {
         if let Some(obstacle) = state.as_ref().and_then(|state| state.obstacle(claim, now)) {
             return obstacle;
         }
+        let is_atomic = claim.is_atomic && state.as_ref().is_none_or(|state| state.is_atomic);
         let result = state.take().and_then(|state| {
             let has_crashed = state.leased_until.is_some_and(|until| until <= now);
             state.result.or_else(|| has_crashed.then_some((KeyResult::Failed, now)))
         });
         let leased_until = Some(now.saturating_add(lease));
-        *state = Some(Self { owner: claim.owner, leased_until, leased_at: Some(now), result });
+        *state = Some(Self {
+            owner: claim.owner,
+            leased_until,
+            leased_at: Some(now),
+            result,
+            is_atomic,
+        });
         ClaimStatus::Claimed
     }
 
@@ -105,7 +115,14 @@ impl KeyState {
     ) {
         if state.as_ref().is_none_or(|state| state.obstacle(claim, now).is_none()) {
             let result = Some((KeyResult::Completed(reply.map(Box::new)), now));
-            *state = Some(Self { owner: claim.owner, leased_until: None, leased_at: None, result });
+            let is_atomic = claim.is_atomic && state.as_ref().is_some_and(|state| state.is_atomic);
+            *state = Some(Self {
+                owner: claim.owner,
+                leased_until: None,
+                leased_at: None,
+                result,
+                is_atomic,
+            });
         }
     }
 
@@ -161,11 +178,24 @@ impl KeyState {
                 Some((KeyResult::Completed(Some(reply)), _)) if reply.is_rejection() => {
                     return Withdrawal::Unhandled;
                 }
+                Some((KeyResult::Completed(reply), _))
+                    if !reply.as_deref().is_some_and(StoredReply::is_error) =>
+                {
+                    Withdrawal::Handled
+                }
+                // A commit that is still on its way expects the key as it is, and so conflicts with the withdrawal.
+                _ if state.is_atomic => Withdrawal::Unhandled,
                 _ => Withdrawal::Handled,
             },
         };
         let result = Some((KeyResult::Withdrawn(withdrawal), now));
-        *state = Some(Self { owner: Uuid::nil(), leased_until: None, leased_at: None, result });
+        *state = Some(Self {
+            owner: Uuid::nil(),
+            leased_until: None,
+            leased_at: None,
+            result,
+            is_atomic: false,
+        });
         withdrawal
     }
 
@@ -253,6 +283,35 @@ mod tests {
         KeyState::release(&mut reclaimed, &claim(2), false, after);
         for mut state in [state, reclaimed] {
             assert_eq!(KeyState::withdraw(&mut state, after), Withdrawal::Handled);
+        }
+    }
+
+    #[test]
+    fn an_atomic_handler_has_an_effect_only_with_its_successful_reply() {
+        let atomic = |owner| Claim { is_atomic: true, ..claim(owner) };
+        let mut error = Headers::new();
+        error.set(headers::ERROR_CLASS, "INVALID");
+        let reply = |headers| Some(StoredReply::new("application/json", Bytes::new(), headers));
+        type End<'a> = &'a dyn Fn(&mut Option<KeyState>);
+        let ends: [(End<'_>, _); 4] = [
+            (&|_crashed| {}, Withdrawal::Unhandled),
+            (&|it| KeyState::release(it, &atomic(2), true, NOW), Withdrawal::Unhandled),
+            (
+                &|it| KeyState::complete(it, &atomic(2), reply(error.clone()), NOW),
+                Withdrawal::Unhandled,
+            ),
+            (
+                &|it| KeyState::complete(it, &atomic(2), reply(Headers::new()), NOW),
+                Withdrawal::Handled,
+            ),
+        ];
+        for (end, expected) in ends {
+            // In the second case, a handler of another kind has failed first.
+            for (mut state, expected) in [(None, expected), (released(true), Withdrawal::Handled)] {
+                KeyState::claim(&mut state, &atomic(2), LEASE, NOW);
+                end(&mut state);
+                assert_eq!(KeyState::withdraw(&mut state, NOW + LEASE), expected);
+            }
         }
     }
 

@@ -142,13 +142,15 @@ pub struct Claim {
     /// Keys that were completed at least this long ago count as free. Default: completed keys are
     /// never free.
     pub max_age: Option<Duration>,
+    /// Whether the handler commits all its effects together with its reply. Without a successful reply, it has then done nothing.
+    pub(crate) is_atomic: bool,
 }
 
 impl Claim {
     /// Creates a claim.
     #[must_use]
     pub const fn new(key: IdempotencyKey, owner: Uuid) -> Self {
-        Self { key, owner, max_age: None }
+        Self { key, owner, max_age: None, is_atomic: false }
     }
 
     /// Sets [`max_age`](Self::max_age).
@@ -179,7 +181,7 @@ pub enum ClaimStatus {
 pub enum Withdrawal {
     /// A handler has claimed the key. Nothing was changed.
     InProgress,
-    /// No handler has run, or it has rejected the request.
+    /// No handler has run, or it has rejected the request, or it is known to have failed without an effect.
     Unhandled,
     /// A handler has succeeded, or has failed or crashed and may have done a part of its work.
     Handled,
@@ -221,6 +223,10 @@ impl StoredReply {
     /// Creates a reply.
     pub fn new(content_type: impl Into<String>, body: Bytes, headers: Headers) -> Self {
         Self { content_type: content_type.into(), body, headers }
+    }
+
+    fn is_error(&self) -> bool {
+        self.headers.get(headers::ERROR_CLASS).is_some()
     }
 
     /// Whether the handler has stated that it has done nothing.

@@ -1,6 +1,6 @@
 //! The item of an idempotency key. It has a state for each tenant that has used the key, which is usually one.
 
-use std::time::Duration;
+use std::{ops::Not, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Message};
@@ -33,6 +33,8 @@ struct Record {
     others: Vec<Entry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leased_at: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    is_atomic: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,10 +72,10 @@ impl StoredKey {
 
     /// Takes the contents of the item. `tenants` is only asked if other tenants alone have used the key.
     pub(super) async fn load(&mut self, item: Item, tenants: &Tenants) -> Result<(), HandlerError> {
-        let Record { owner, leased_until, leased_at, result, tenant, expires, others } =
+        let Record { owner, leased_until, leased_at, result, tenant, expires, others, is_atomic } =
             rmp_serde::from_slice(&item.data)?;
         self.entries = others;
-        let state = KeyState { owner, leased_until, leased_at, result };
+        let state = KeyState { owner, leased_until, leased_at, result, is_atomic };
         self.entries.insert(0, Entry { tenant, state, expires });
         let now = since_epoch(self.env.timestamp());
         // A stored key can expire before the end of a long lease.
@@ -163,7 +165,7 @@ impl StoredKey {
         let last = entries.iter().filter_map(|entry| entry.expires).max().unwrap_or_default();
         let due = DateTime::UNIX_EPOCH + TimeDelta::from_std(last)?;
         let Entry { tenant, state, expires } = entries.remove(0);
-        let KeyState { owner, leased_until, leased_at, result } = state;
+        let KeyState { owner, leased_until, leased_at, result, is_atomic } = state;
         let data = encode(&Record {
             owner,
             leased_until,
@@ -172,6 +174,7 @@ impl StoredKey {
             tenant,
             expires,
             others: entries,
+            is_atomic,
         })?;
         Ok(ItemChange::put(IDEMPOTENCY_KEY, &self.key, data).due_at(due))
     }

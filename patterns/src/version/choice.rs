@@ -27,6 +27,8 @@ pub(crate) struct Accepts {
     pub(crate) known: Vec<u32>,
     /// Whether it is a command with an [entity](crate::Request::ENTITY_TYPE).
     pub(crate) has_entity: bool,
+    /// Whether the handler commits all its effects together with its reply.
+    pub(crate) is_atomic: bool,
     trial: Trial,
     has_encoding: OnceLock<bool>,
 }
@@ -46,7 +48,16 @@ impl Accepts {
             catch_unwind(AssertUnwindSafe(|| versions.read(version, data))).ok()?.err()
         });
         let (known, has_encoding) = (versions.known(), OnceLock::new());
-        Self { name, former_names, version, known, has_entity: false, trial, has_encoding }
+        Self {
+            name,
+            former_names,
+            version,
+            known,
+            has_entity: false,
+            is_atomic: false,
+            trial,
+            has_encoding,
+        }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {

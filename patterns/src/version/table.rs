@@ -30,6 +30,12 @@ impl<H> HandlerTable<H> {
         Ok(())
     }
 
+    /// Returns what the handler with this current name and version accepts.
+    pub(crate) fn accepts_mut(&mut self, name: &str, version: u32) -> Option<&mut Accepts> {
+        let mut all = self.entries.iter_mut().map(|(accepts, _)| accepts);
+        all.find(|it| it.name == name && it.version == version)
+    }
+
     /// Returns the current and former names, sorted.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.by_name.keys().map(String::as_str)

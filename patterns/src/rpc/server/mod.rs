@@ -126,6 +126,16 @@ impl RpcServer {
         self.add(accepts, Method::unary(versions, handler))
     }
 
+    /// For `ServiceBuilder::decide`: declares that the method of `R` commits all its effects together with its reply. After any
+    /// failure, its withdrawal then shows that nothing must be undone.
+    #[doc(hidden)]
+    pub fn atomic<R: Request>(mut self) -> Self {
+        if let Some(accepts) = self.methods.accepts_mut(R::METHOD, R::PARAMS_VERSION) {
+            accepts.is_atomic = true;
+        }
+        self
+    }
+
     /// Adds a method by name, with any type of parameters and reply.
     pub fn method_named<P, R, F, Fut>(self, name: impl Into<String>, handler: F) -> Self
     where

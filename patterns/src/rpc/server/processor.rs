@@ -98,7 +98,8 @@ impl Process for Processor {
         let key = if is_broadcast { None } else { key_by(|key| Some(key)) };
         let lasting_key = key.map(|key| key_by(first_key).unwrap_or(key));
         let (envelope, env) = (Arc::clone(envelope), self.replies.env.clone());
-        let claim = key.map(|key| Claim::new(key, env.new_id()));
+        let is_atomic = accepts.is_atomic;
+        let claim = key.map(|key| Claim { is_atomic, ..Claim::new(key, env.new_id()) });
         let keys = self.durable_keys.as_ref().filter(|_| matches!(method, Method::Unary(_)));
         let source =
             keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));

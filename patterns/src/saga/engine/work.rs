@@ -37,7 +37,6 @@ pub(crate) enum Work {
     Sleep(DateTime<Utc>),
     Undo(Call, Option<Box<Withdrawn>>),
     UndoSignal(Box<UndoSignal>),
-    /// It runs whether the call was handled or not, but only after that call.
     LocalUndo(StepClosure, Option<Box<Withdrawn>>),
     /// The commit of its turn has done it.
     Done(Value),
@@ -57,8 +56,8 @@ pub(crate) struct Withdrawn {
     pub(crate) call: Call,
     pub(crate) key: String,
     pub(crate) started_at: DateTime<Utc>,
-    /// Whether a handler has failed under an earlier key, and may have had an effect.
-    pub(crate) was_refused: bool,
+    /// The keys under which a service has refused it while it was held. Its handler may have had an effect under each.
+    pub(crate) earlier_keys: Vec<String>,
 }
 
 /// The rules for the attempts of an effect.
@@ -116,10 +115,12 @@ impl Engine {
     }
 
     fn undo(&self, step: StepId) -> Work {
+        if self.steps.is_unsent(step) {
+            return Work::Nothing;
+        }
         let request = &self.step(step).request;
         if !request.has_local_undo {
-            let undo = request.undo.clone().filter(|_| !self.steps.is_unsent(step));
-            return match (undo, self.sent_call(step)) {
+            return match (request.undo.clone(), self.sent_call(step)) {
                 (None, _) => Work::Nothing,
                 (Some(undo), Some(first)) if undo.addressee.is_some() => {
                     let is_open = !self.step(step).has_succeeded;
@@ -146,8 +147,7 @@ impl Engine {
     }
 
     fn withdrawn(&self, step: StepId) -> Option<Box<Withdrawn>> {
-        let is_open = !self.step(step).has_succeeded && !self.steps.is_unsent(step);
-        is_open.then(|| self.sent_call(step).map(Box::new))?
+        self.sent_call(step).filter(|_| !self.step(step).has_succeeded).map(Box::new)
     }
 
     fn sent_call(&self, step: StepId) -> Option<Withdrawn> {
@@ -157,7 +157,7 @@ impl Engine {
             call: call.clone(),
             key: self.info.last_call_key(step),
             started_at: *started_at,
-            was_refused: self.info.holds.refusals.contains_key(&step),
+            earlier_keys: self.info.earlier_call_keys(step),
         })
     }
 

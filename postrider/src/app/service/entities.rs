@@ -6,7 +6,8 @@ use futures_util::future::BoxFuture;
 
 use super::ServiceBuilder;
 use crate::{
-    Aggregate, Context, Entity, HandlerError, Postrider, Projection, Request, Result, ViewRow,
+    Aggregate, Context, Entity, HandlerError, Postrider, Projection, Request, Result, RpcServer,
+    ViewRow,
 };
 
 /// A command to an entity, for [`ServiceBuilder::decide`]. The derive `Command` implements it if it has the option `entity`.
@@ -51,7 +52,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     /// Adds the function that decides a command: it checks the entity, records events, and returns the reply. It needs a store.
     ///
     /// Postrider loads the entity, and commits the events together with the reply, so a repeated command has no second effect. If
-    /// the function fails, nothing is saved. An entity without events has its default state and the version 0.
+    /// the function fails, nothing is saved, and a saga does not undo that command. An entity without events has its default state and the version 0.
     ///
     /// Commands for one entity take turns within a process. If another process saves first, the function runs again, until the
     /// deadline of the command. So it must have no other effects.
@@ -90,7 +91,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         if let Err(error) = self.parts.post.store() {
             self.parts.error.get_or_insert(error.with_context("command", C::METHOD));
         }
-        C::route(self, EntityHandler(Box::new(handler)))
+        C::route(self, EntityHandler(Box::new(handler))).command_server(RpcServer::atomic::<C>)
     }
 
     /// Adds the projection that computes the rows `R`. It needs a store. Read them with [`Postrider::rows`].

@@ -4,6 +4,7 @@ mod commands;
 mod erasure;
 mod lines;
 mod rows;
+mod transfers;
 
 use std::sync::Arc;
 

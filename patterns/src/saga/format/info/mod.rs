@@ -415,6 +415,12 @@ impl SagaInfo {
         repeated_key(self.call_key(step), self.holds.refusals.get(&step).copied().unwrap_or(0))
     }
 
+    /// Returns the keys before the [last one](Self::last_call_key).
+    pub(crate) fn earlier_call_keys(&self, step: StepId) -> Vec<String> {
+        let refusals = self.holds.refusals.get(&step).copied().unwrap_or(0);
+        (0..refusals).map(|earlier| repeated_key(self.call_key(step), earlier)).collect()
+    }
+
     /// Returns the first idempotency key of a step that may have to be undone.
     pub(crate) fn call_key(&self, step: StepId) -> String {
         format!("{}/{step}", self.run_id)

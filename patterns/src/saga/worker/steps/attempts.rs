@@ -1,6 +1,6 @@
 //! Repeats the work of an effect until it succeeds, is cancelled or has no retry left.
 
-use std::{pin::pin, time::Duration};
+use std::{iter, pin::pin, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Escaped};
 use serde::de::DeserializeOwned;
@@ -193,7 +193,9 @@ impl Attempts {
             Work::Run(work) => self.run_closure(effect, work).await.and_then(kept),
             Work::LocalUndo(undo, withdrawn) => {
                 if let Some(call) = withdrawn {
-                    self.withdraw(call).await?;
+                    if !self.withdraw(call).await? {
+                        return Ok(Value::Null);
+                    }
                     *withdrawn = None;
                 }
                 self.run_closure(effect, undo).await
@@ -252,7 +254,7 @@ impl Attempts {
     /// Returns whether the call may have been handled.
     async fn withdraw(
         &self,
-        Withdrawn { call, key, started_at, was_refused }: &Withdrawn,
+        Withdrawn { call, key, started_at, earlier_keys }: &Withdrawn,
     ) -> Result<bool, Failure> {
         let age = (self.runner.env.timestamp() - *started_at).to_std().unwrap_or_default();
         let may_be_forgotten = age >= MIN_KEY_RETENTION;
@@ -260,6 +262,16 @@ impl Attempts {
             let withdrawing = Box::pin(self.runner.sagas.withdraw_step_signal(call, key));
             return Ok(withdrawing.await? || may_be_forgotten);
         }
+        // The last key first, because only it can still be handled.
+        for key in iter::once(key).chain(earlier_keys) {
+            if self.withdraw_key(call, key, age).await? || may_be_forgotten {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn withdraw_key(&self, call: &Call, key: &str, age: Duration) -> Result<bool, Failure> {
         let options = self.options().with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
         let client = self.client()?;
         let age_ms = age.as_millis().try_into().ok();
@@ -273,8 +285,7 @@ impl Attempts {
         match withdrawn {
             // The servers have no common store.
             Err(error) if !error.class().is_retryable() => Ok(true),
-            Ok(was_handled) => Ok(was_handled || *was_refused || may_be_forgotten),
-            Err(error) => Err(error.into()),
+            withdrawn => Ok(withdrawn?),
         }
     }
 }
