@@ -42,8 +42,8 @@ begin
         hint = 'SQL of your own needs enable_seqscan = on.';
 end $$;
 
--- Each connection of Postrider turns sequential scans off, and so does `commit_all` in the transaction of a user. That tells
--- its statements from those of an operator.
+-- Each connection of Postrider turns sequential scans off, and so does `commit_all` in the transaction of a user. Hand-written
+-- SQL leaves them on, so these triggers ignore it.
 create trigger refuse_old_writer before insert or update or delete on postrider.events for each statement
 when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
 execute function postrider.refuse_old_writer();

@@ -30,7 +30,7 @@ const IN_USE: &str = "an instance of Postrider 0.1 still uses this store, so not
 /// Applies the scripts that the file lacks, unless an instance of 0.1 writes to its store.
 pub(crate) fn migrate(connection: &Connection) -> Result<()> {
     let sums = || sums_of_old_tables(connection).map_err(|error| explain("migrate", &error));
-    // A recent time in the file would not tell a running instance from one that has just stopped.
+    // An instance that has just stopped also leaves recent timestamps. Only a new write shows that one is running.
     if let Some(before) = sums()? {
         thread::sleep(QUIET);
         if sums()?.is_some_and(|after| after != before) {

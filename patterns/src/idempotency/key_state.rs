@@ -15,12 +15,12 @@ const MAX_SKEW: Duration = Duration::from_secs(60);
 pub(crate) struct KeyState {
     pub(super) owner: Uuid,
     pub(super) leased_until: Option<Duration>,
-    /// Tells a long lease from one of a clock that was ahead. Stored keys can lack it.
+    /// When the lease began. A time in the future comes from a wrong clock. Stored keys can lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) leased_at: Option<Duration>,
     /// The last result and its time.
     pub(super) result: Option<(KeyResult, Duration)>,
-    /// Whether each of its claims was [atomic](Claim::is_atomic). After a deploy, another handler can have had the key.
+    /// Whether each of its claims was [atomic](Claim::is_atomic). Before a deploy, a handler that is not atomic may have claimed it.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(super) is_atomic: bool,
 }

@@ -1,4 +1,4 @@
-//! Notices that commands to two aggregates have the same ID, so that the second one does not receive the reply to the first.
+//! Refuses a command if its ID was used for another aggregate. It would otherwise receive the stored reply for that one.
 
 use postrider_core::{HeaderValue, Headers};
 

@@ -176,7 +176,7 @@ impl Survey<'_> {
                 Some(last) if page.len() == query.max => {
                     (query.after, query.max) = (last.key.clone(), PAGE);
                 }
-                // Stored sagas can lack a lane. Only their names show whose they are.
+                // Stored sagas can lack a lane. Only the name then identifies the function of such a saga.
                 _ => return Ok((sagas.len() as u64, sagas)),
             }
         }
