@@ -25,6 +25,7 @@ mod sender;
 mod shop;
 mod tables;
 mod takeover;
+mod transfers;
 
 use postrider_testkit::{Simulation, simulation::Fault};
 

@@ -45,6 +45,7 @@ fn modules_of_tutorial() -> String {
         }
         let test = format!("crate::tutorial::run_step(module_path!(), main, {page:?});");
         let code = format!("{}\n#[test] fn answers_as_shown() {{ {test} }}\n", items.join("\n"));
+        let code = with_failing_sagas(name, &code).unwrap_or(code);
         modules += &format!("#[path = {:?}] mod {name};\n", write(&format!("{name}.rs"), &code));
     }
     modules
@@ -60,26 +61,42 @@ fn modules_of_page(page: &str, examples: &[Example]) -> String {
         let name = format!("{page}_line_{}", example.line);
         let runs_main = !example.no_run && example.code.contains("fn main(");
         if example.code.trim_start().starts_with(ADDITION) {
-            modules += &module(&name, &[first, example], runs_main);
+            modules += &module(&name, joined(&[first, example]), runs_main);
             combined.push(example);
         } else {
-            modules += &module(&name, &[example], runs_main);
+            modules += &module(&name, joined(&[example]), runs_main);
         }
     }
-    if combined.len() > 2 {
-        modules += &module(&format!("{page}_combined"), &combined, false);
+    let (name, code) = (format!("{page}_combined"), joined(&combined));
+    if let Some(code) = with_failing_sagas(page, &code).or((combined.len() > 2).then_some(code)) {
+        modules += &module(&name, code, false);
     }
     modules
 }
 
-/// Writes the file of a module, and returns its declaration.
-fn module(name: &str, parts: &[&Example], runs_main: bool) -> String {
+/// Appends the page's file in `saga_failures`, if it has one.
+fn with_failing_sagas(page: &str, code: &str) -> Option<String> {
+    let path = markdown::repository().join(format!("docs/tests/saga_failures/{page}.rs"));
+    let tests = fs::read_to_string(&path).ok()?;
+    let names = tests.lines().filter_map(|line| line.strip_prefix("async fn ")?.split_once('('));
+    let code = names.fold(code.to_owned(), |code, (name, _)| {
+        code.replace(&format!("fn {name}("), &format!("fn shown_{name}("))
+    });
+    Some(format!("{code}\ninclude!({path:?});\n"))
+}
+
+fn joined(parts: &[&Example]) -> String {
     let mut code = String::new();
     for part in parts {
         // With this padding, errors and panics have the line numbers of the page.
         code += &"\n".repeat(part.line.saturating_sub(code.lines().count()));
         code += &part.code;
     }
+    code
+}
+
+/// Writes the file of a module, and returns its declaration.
+fn module(name: &str, mut code: String, runs_main: bool) -> String {
     if runs_main {
         code += "#[test] fn main_succeeds() { crate::run_alone(module_path!(), main); }\n";
     }

@@ -8,6 +8,7 @@
 //!   page: alone, and together with the other additions.
 //! - A block that begins with `// From PATH` is not compiled. It must be an excerpt of that file, apart from its indentation.
 //! - The pages of the tutorial grow one program, which must answer their `curl` commands as they show.
+//! - The sagas of a page run with each step failing in each way, as `saga_failures` describes.
 
 mod conflicts;
 #[cfg(target_os = "linux")]
@@ -19,6 +20,7 @@ mod nats;
 #[cfg(unix)]
 mod one_file;
 mod pages;
+mod saga_failures;
 mod sealed;
 mod sealed_transactions;
 #[cfg(target_os = "linux")]

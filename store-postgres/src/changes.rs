@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 ///
 /// # Errors
 ///
-/// Those of [`Changes::check`].
+/// Those of [`Changes::prepared`].
 pub fn to_json(changes: &Changes) -> Result<Value> {
-    changes.check()?;
+    let changes = &*changes.prepared()?;
     let envelopes = changes.messages.iter().map(|message| encode_envelope(&message.envelope));
     let mut json = encode(changes, &envelopes.collect::<Result<Vec<_>>>()?);
     json["format"] = STORE_FORMAT.into();

@@ -311,8 +311,7 @@ impl SqliteStore {
 impl Store for SqliteStore {
     async fn commit(&self, changes: Changes) -> Result<()> {
         // All writes wait for one thread, so the caller checks and frees the changes.
-        changes.check()?;
-        let changes = Arc::new(changes);
+        let changes = Arc::new(changes.into_prepared()?);
         let shared = Arc::clone(&changes);
         let _call = mark_call();
         self.writer.run_grouped(Origin::Store, move |tx| tx.apply_checked(&shared)).await

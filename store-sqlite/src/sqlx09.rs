@@ -31,7 +31,7 @@ impl SqliteStore {
         transaction: &mut Transaction<'_, Sqlite>,
         changes: &Changes,
     ) -> Result<()> {
-        changes.check()?;
+        let changes = &*changes.prepared()?;
         if !changes.erased_streams.is_empty() {
             let why = "streams cannot be erased in a transaction of sqlx; commit the erasure with the store";
             return Err(Error::new(ErrorKind::Unsupported, "commit", why));

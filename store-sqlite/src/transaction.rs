@@ -70,8 +70,7 @@ impl<'a> Transaction<'a> {
     /// Those of [`Store::commit`](postrider_patterns::store::Store::commit). After an error, some of the changes may
     /// have been applied, so the transaction must fail too.
     pub fn apply(&self, changes: &Changes) -> Result<()> {
-        changes.check()?;
-        self.apply_checked(changes)
+        self.apply_checked(&*changes.prepared()?)
     }
 
     pub(crate) fn apply_checked(&self, changes: &Changes) -> Result<()> {

@@ -43,7 +43,7 @@ impl Obstacles {
     }
 
     /// Lists an obstacle until `end`, in place of the last such one of its queue. Returns the age of that one.
-    pub(super) fn add_until(&self, obstacle: Obstacle, end: Instant) -> Option<Duration> {
+    pub(crate) fn add_until(&self, obstacle: Obstacle, end: Instant) -> Option<Duration> {
         let (mut list, now) = (self.list(), Env::system().now());
         let earlier =
             list.iter().position(|(it, time)| time.is_some() && it.queue == obstacle.queue);

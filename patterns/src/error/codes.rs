@@ -66,6 +66,16 @@ pub const NOT_HANDLED: &str = "NOT_HANDLED";
 pub const NO_REPLY: &str = "NO_REPLY";
 /// The caller has [withdrawn](crate::RpcClient::withdraw) the request.
 pub const WITHDRAWN: &str = "WITHDRAWN";
+/// An undo has saved nothing, because its step had not. It counts as done.
+pub const NOTHING_TO_UNDO: &str = "NOTHING_TO_UNDO";
+/// An undo has saved nothing, because it is unknown whether its step has had an effect. Its saga is stuck.
+pub const UNDO_IN_DOUBT: &str = "UNDO_IN_DOUBT";
+/// A failure of the saga is [held](crate::saga::Sagas::hold_failures). The saga may still succeed.
+pub const SAGA_HELD: &str = "SAGA_HELD";
+/// A signal has come after the end of its saga.
+pub const SAGA_ENDED: &str = "SAGA_ENDED";
+/// The program lacks a store or a state that its handler needs.
+pub const NOT_CONFIGURED: &str = "NOT_CONFIGURED";
 /// Another saga has the same ID.
 pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 

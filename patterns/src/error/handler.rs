@@ -5,7 +5,8 @@ use std::{borrow::Cow, error::Error, fmt, io, iter::successors, ops::Deref, time
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DomainError, ErrorClass, PublishError, RpcError, SagaError, StreamError, class_of, codes,
+    DomainError, ErrorClass, PublishError, RpcError, SagaEnded, SagaError, StreamError, class_of,
+    codes,
     domain::Detail,
     fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
     source::Source,
@@ -479,13 +480,16 @@ impl HandlerError {
             return Some(Self { is_postponed: false, is_outage: false, ..error.clone() });
         }
         if let Some(error) = error_of_transport_or_store(error) {
-            return Some(new(class_of(error)).blaming(Fault::of(error)));
+            let failed = new(class_of(error)).blaming(Fault::of(error));
+            let has_ended = error.source().is_some_and(<dyn Error>::is::<SagaEnded>);
+            return Some(if has_ended { failed.with_code(codes::SAGA_ENDED) } else { failed });
         }
         if let Some(TaskError::Codec(_)) = error.downcast_ref() {
             return Some(new(ErrorClass::Invalid).blaming(Fault::Service));
         }
         if let Some(error) = error.downcast_ref::<SagaError>() {
-            return Some(new(error.class()));
+            let stuck = new(error.class());
+            return Some(if error.is_held() { stuck.with_code(codes::SAGA_HELD) } else { stuck });
         }
         error.is::<CodecError>().then(|| new(ErrorClass::Invalid))
     }

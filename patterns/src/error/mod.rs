@@ -60,5 +60,6 @@ pub use self::{
 };
 pub(crate) use self::{
     fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
+    saga::{HELD, SagaEnded},
     text::{shorten, truncate},
 };

@@ -2,6 +2,14 @@ use thiserror::Error;
 
 use super::{ErrorClass, HandlerError, class_of};
 
+/// Begins each problem that a hold has caused. It is a part of the stored format.
+pub(crate) const HELD: &str = "held until ";
+
+/// The source of the error for a signal, which distinguishes an ended saga from an unknown one.
+#[derive(Debug, Error)]
+#[error("it takes no more signals")]
+pub(crate) struct SagaEnded;
+
 /// The error of a saga.
 ///
 /// If a handler returns it by `?`, its caller receives the error of the saga function.
@@ -23,11 +31,19 @@ pub enum SagaError {
 }
 
 impl SagaError {
+    /// Whether the saga is stuck because a failure is [held](crate::saga::Sagas::hold_failures). It continues by itself once the
+    /// cause is gone. As a [`HandlerError`], this has the code [`SAGA_HELD`](super::codes::SAGA_HELD) and the HTTP status 503.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        matches!(self, Self::Stuck(problem) if problem.starts_with(HELD))
+    }
+
     /// The class of the error.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
             Self::Failed(error) | Self::Refused(error) => error.class(),
+            Self::Stuck(_) if self.is_held() => ErrorClass::Transient,
             Self::Stuck(_) => ErrorClass::Unknown,
             Self::Other(error) => class_of(error),
         }

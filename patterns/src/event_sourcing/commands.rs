@@ -12,7 +12,7 @@ use crate::{
     consumer::Context,
     error::{ErrorClass, HandlerError},
     message::headers,
-    store::EventQuery,
+    store::{EventQuery, MAX_KEY_BYTES},
 };
 
 /// A command in a line waits for another release for this fraction of the time in which its entity has stood still, within these limits.
@@ -67,6 +67,10 @@ impl<A: Aggregate> Repository<A> {
         let id = context.command()?.aggregate_id;
         if id.is_empty() {
             return Err(HandlerError::invalid("the ID of the entity is empty"));
+        }
+        // A store could report this while it loads, which would look like a fault of the service.
+        if A::stream(&id).len() > MAX_KEY_BYTES || id.contains('\0') {
+            return Err(HandlerError::invalid("the ID of the entity is too long, or contains NUL"));
         }
         let _turn = while_wanted(context, self.take_turn(&id)).await?;
         let mut conflicts = Conflicts::new();

@@ -5,7 +5,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use futures_util::future::try_join_all;
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, HeaderValue, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::{Aggregate, Recorded, Repository, recorded::decode as decode_event};
 use crate::{
     consumer::Context,
-    message::derived_id,
+    message::{derived_id, headers},
     store::{
         Changes, EventQuery, EventRecord, Expected, Item, ItemChange, ItemQuery, Store, decode,
         encode, kinds::EVENT_ORIGIN, visit_items,
@@ -35,6 +35,9 @@ pub struct Origin {
     pub causation_id: Option<String>,
     /// The [conversation](Context::conversation_id) of that message.
     pub correlation_id: Option<String>,
+    /// The ID of the saga, if that message is one of its steps or undos.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saga_id: Option<String>,
 }
 
 /// An event of [`Repository::history`].
@@ -145,6 +148,8 @@ impl Author {
             origin.message_type = cause.message().message_type.as_deref().map(str::to_owned);
             origin.causation_id = cause.message_id().map(str::to_owned);
             origin.correlation_id = cause.conversation_id().map(str::to_owned);
+            let saga_id = cause.message().headers.get(headers::SAGA_ID);
+            origin.saga_id = saga_id.and_then(HeaderValue::as_text).map(str::to_owned);
             if let Ok(command) = cause.command() {
                 origin.causation_id = Some(command.id);
                 origin.metadata = command.metadata;

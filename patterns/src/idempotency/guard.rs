@@ -116,18 +116,16 @@ impl Drop for ClaimGuard<'_> {
     }
 }
 
-/// Withdraws a request after its running handler has ended. Returns whether the request may have been handled.
-/// Cancellation safe.
+/// Withdraws a request after its running handler has ended. Cancellation safe.
 pub(crate) async fn withdraw(
     store: &dyn IdempotencyStore,
     key: IdempotencyKey,
-) -> Result<bool, HandlerError> {
+) -> Result<Withdrawal, HandlerError> {
     let mut backoff = Backoff::new(MIN_DELAY, MAX_DELAY);
     loop {
         match store.withdraw(key).await? {
             Withdrawal::InProgress => backoff.wait().await,
-            Withdrawal::Unhandled => return Ok(false),
-            Withdrawal::Handled => return Ok(true),
+            ended => return Ok(ended),
         }
     }
 }

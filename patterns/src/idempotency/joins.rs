@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 use crate::{
     background::{CommitCount, boxed},
-    store::{Changes, Expected, ItemChange, Store, kinds::IDEMPOTENCY_KEY},
+    store::{Changes, Expected, ItemChange, Store, kinds::IDEMPOTENCY_KEY, step_saves},
 };
 
 /// A witness that a crash has left expires as an idempotency key does.
@@ -68,6 +68,7 @@ impl Joins {
         changes: Changes,
         apply: impl FnOnce(Changes) -> BoxFuture<'a, Result<()>>,
     ) -> Result<()> {
+        let changes = step_saves::before_join(changes)?;
         let Some(joins) = Self::current().filter(|joins| !lock(&joins.0).has_reply) else {
             return uncounted(apply(changes)).await;
         };

@@ -185,7 +185,7 @@ impl KeyState {
                 }
                 // A commit that is still on its way expects the key as it is, and so conflicts with the withdrawal.
                 _ if state.is_atomic => Withdrawal::Unhandled,
-                _ => Withdrawal::Handled,
+                _ => Withdrawal::Failed,
             },
         };
         let result = Some((KeyResult::Withdrawn(withdrawal), now));

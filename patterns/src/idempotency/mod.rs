@@ -183,8 +183,10 @@ pub enum Withdrawal {
     InProgress,
     /// No handler has run, or it has rejected the request, or it is known to have failed without an effect.
     Unhandled,
-    /// A handler has succeeded, or has failed or crashed and may have done a part of its work.
+    /// A handler has succeeded, or may have.
     Handled,
+    /// Each handler has failed or crashed, and may have done a part of its work.
+    Failed,
 }
 
 /// A hash that identifies a request, message or task. Clients choose keys of any length; stores

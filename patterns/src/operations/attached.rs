@@ -3,7 +3,7 @@
 use std::{collections::HashSet, future::ready};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use postrider_core::Result;
+use postrider_core::{ErrorKind, Result};
 
 use super::{
     RepairOptions, RepairReport, SagaRepair,
@@ -14,7 +14,7 @@ use crate::saga::{Descendant, Roots, SagaClient};
 /// A child can start another one until it is repaired. Only one that refuses the repair can do so for ever.
 const MAX_SEARCHES: usize = 20;
 
-/// The unfinished work that sagas have started. A pause or a resumption of the sagas does not change it.
+/// The unfinished work that sagas have started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Attached {
@@ -27,6 +27,33 @@ pub struct Attached {
 }
 
 impl SagaClient {
+    /// Pauses a saga and its unfinished descendants, including detached ones, until they are [resumed](Self::resume) or cancelled. Does
+    /// nothing to those that are paused already.
+    ///
+    /// After `Ok`, they begin no further step or undo, and within a second no further attempt. Attempts in progress end, and their
+    /// results are stored. Tasks go on, and the time of sleeps passes. The status is `Stuck`. This needs no running instance.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn pause(&self, saga_id: &str) -> Result<()> {
+        self.pause_alone(saga_id).await?;
+        self.repair_children(saga_id, &SagaRepair::Pause).await.map(drop)
+    }
+
+    /// Continues a [paused](Self::pause) saga, and its paused descendants.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if none of them is paused. Otherwise see [`SagaClient`].
+    pub async fn resume(&self, saga_id: &str) -> Result<()> {
+        let own = self.resume_alone(saga_id).await;
+        if own.as_ref().is_err_and(|error| error.kind() != ErrorKind::Invalid) {
+            return own;
+        }
+        let children = self.repair_children(saga_id, &SagaRepair::Resume).await?;
+        if children > 0 { Ok(()) } else { own }
+    }
     /// Counts the unfinished children and tasks of a saga. If it has children, this reads the state of each unfinished saga.
     /// Cancellation safe.
     ///
@@ -58,8 +85,8 @@ impl SagaClient {
         })
     }
 
-    /// Pauses, resumes or cancels the unfinished descendants of a saga, including detached ones and those of earlier runs. Call it
-    /// after you have done the same to the saga. Returns how many it has changed. Other repairs change none. Not cancellation safe.
+    /// Cancels the unfinished descendants of a cancelled saga, including paused and detached ones and those of earlier runs. It can
+    /// also pause or resume them without the saga. Returns how many it has changed. Other repairs change none. Not cancellation safe.
     ///
     /// A child that refuses the repair stays as it is, such as one that has passed its pivot and so cannot be cancelled. The search
     /// reads the state of each unfinished saga. It cannot pass a saga that had a chosen ID, and was deleted after its end.
@@ -106,9 +133,9 @@ impl SagaClient {
 
     async fn repair_child(&self, id: &str, repair: &SagaRepair) -> Result<Step> {
         match repair {
-            SagaRepair::Resume => self.resume(id).await?,
+            SagaRepair::Resume => self.resume_alone(id).await?,
             SagaRepair::Cancel(reason) => self.cancel(id, reason).await?,
-            _ => self.pause(id).await?,
+            _ => self.pause_alone(id).await?,
         }
         Ok(Step::Done("stored, as for its parent".to_owned()))
     }

@@ -38,6 +38,8 @@ pub enum SagaRepair {
     Restart,
     /// [`SagaClient::delete`]
     Delete,
+    /// [`SagaClient::dismiss`]
+    Dismiss,
 }
 
 /// The sagas that a query has selected at one time. [`SagaClient::select`] returns it.
@@ -101,7 +103,7 @@ impl SagaSelection {
         self
     }
 
-    /// Lets a pause, a resumption or a cancellation [also apply](SagaClient::repair_children) to the descendants of each saga.
+    /// Lets a cancellation [also apply](SagaClient::repair_children) to paused and detached descendants. A pause and a resumption always do.
     #[must_use]
     pub const fn with_children(mut self) -> Self {
         self.repairs_children = true;
@@ -161,7 +163,9 @@ impl SagaSelection {
             }
         };
         let mut report = selection::apply(self.client.store(), &ids, options, repair_one).await?;
-        if self.repairs_children && report.failure.is_none() {
+        let has_children =
+            self.repairs_children || matches!(repair, SagaRepair::Pause | SagaRepair::Resume);
+        if has_children && report.failure.is_none() {
             let is_parent = |id: &str| lock(&parents).contains(id);
             let options = options.without_progress();
             match self.client.repair_descendants(&is_parent, repair, &options).await {
@@ -190,10 +194,11 @@ impl SagaSelection {
             }
             SagaRepair::Skip => client.skip(id, self.named_step(id, true).await?).await?,
             SagaRepair::Cancel(reason) => client.cancel(id, reason).await?,
-            SagaRepair::Pause => client.pause(id).await?,
-            SagaRepair::Resume => client.resume(id).await?,
+            SagaRepair::Pause => client.pause_alone(id).await?,
+            SagaRepair::Resume => client.resume_alone(id).await?,
             SagaRepair::Restart => return self.restart(&info).await,
             SagaRepair::Delete => client.delete(id).await?,
+            SagaRepair::Dismiss => client.dismiss(id).await?,
         }
         Ok(Step::Done("stored".to_owned()))
     }

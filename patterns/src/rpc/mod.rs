@@ -92,6 +92,8 @@ mod unconfirmed;
 mod wire;
 mod withdraw;
 
+pub(crate) use self::withdraw::FailedStep;
+
 use postrider_core::{Error, ErrorKind, Result};
 
 use crate::codec::Limits;

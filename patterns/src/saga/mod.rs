@@ -168,7 +168,7 @@ mod inbox;
 mod worker;
 
 #[doc(hidden)]
-pub use self::{client::within_handler, worker::StepCommit};
+pub use self::{client::within_handler, format::InputFingerprint, worker::StepCommit};
 pub(crate) use self::{
     client::{Descendant, Roots},
     worker::SagaWatch,

@@ -1,9 +1,11 @@
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, Error, ErrorKind, MAX_DELAY, Result};
 use uuid::Uuid;
 
-use super::{EventRecord, Lane, Tenant};
+use super::{EventRecord, Lane, Tenant, step_saves};
 use crate::background::{CommitCount, turn::allow_effect};
 
 /// The maximum size of a key, of a kind, and of the name of a journal. An index row of PostgreSQL has at most 2,704 bytes.
@@ -278,6 +280,30 @@ impl Changes {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns what a store must write for these changes. Each commit begins with this call, in the task of its caller.
+    ///
+    /// In a step of a saga, it adds an item which shows to the undo that the step has saved data.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`check`](Self::check). Also [`ErrorKind::Invalid`] in the undo of a step that has saved nothing.
+    pub fn prepared(&self) -> Result<Cow<'_, Self>> {
+        self.check()?;
+        step_saves::before_commit(self)
+    }
+
+    /// As [`prepared`](Self::prepared), without a copy.
+    ///
+    /// # Errors
+    ///
+    /// As [`prepared`](Self::prepared).
+    pub fn into_prepared(self) -> Result<Self> {
+        Ok(match self.prepared()? {
+            Cow::Owned(marked) => marked,
+            Cow::Borrowed(_) => self,
+        })
     }
 
     /// Checks the limits that all stores share.

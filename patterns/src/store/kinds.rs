@@ -177,3 +177,17 @@ pub const RESUMED_TASK: &str = "postrider.resumed_task";
 
 /// No kind of items: it stands for messages where a store expects a kind.
 pub(crate) const OUTBOX: &str = "outbox";
+
+/// Whether only Postrider writes items of this kind. The rows of views are the program's.
+pub(super) fn is_internal(kind: &str) -> bool {
+    let without_prefix = [
+        SAGA,
+        FINISHED_SAGA,
+        IDEMPOTENCY_KEY,
+        SNAPSHOT,
+        PROJECTION,
+        UNPUBLISHED_MESSAGE,
+        OUTBOX_RELAY,
+    ];
+    kind.starts_with("postrider.") || without_prefix.contains(&kind)
+}

@@ -54,6 +54,7 @@ mod restore;
 mod saga_group;
 mod search;
 mod stall;
+pub(crate) mod step_saves;
 mod stranded;
 mod takeover;
 mod tally;
@@ -89,6 +90,8 @@ pub use self::search::{Position, Selection};
 // For the claims of the SQLite store.
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
+#[doc(hidden)]
+pub use self::step_saves::{Reach, is_noticed_by_undo};
 pub(crate) use self::{
     changes::BATCH,
     clock::{is_ahead, with_clock_of},
@@ -99,6 +102,7 @@ pub(crate) use self::{
     outbox_backlog::outbox_backlog,
     pages::{Pages, Scan, visit_items},
     stall::{lease_holds_until, leases_end},
+    step_saves::{Aftermath, HandlerReach},
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tally::{Counting, sagas_up_to_many},

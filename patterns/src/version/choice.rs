@@ -6,7 +6,10 @@ use std::{
 };
 
 use super::{Tolerance, Versions, versions::names};
-use crate::codec::{CodecError, Limits, Payload};
+use crate::{
+    codec::{CodecError, Limits, Payload},
+    store::HandlerReach,
+};
 
 /// The data of a message, with what selects its handler.
 #[derive(Clone, Copy)]
@@ -29,6 +32,7 @@ pub(crate) struct Accepts {
     pub(crate) has_entity: bool,
     /// Whether the handler commits all its effects together with its reply.
     pub(crate) is_atomic: bool,
+    pub(crate) reach: HandlerReach,
     trial: Trial,
     has_encoding: OnceLock<bool>,
 }
@@ -55,6 +59,7 @@ impl Accepts {
             known,
             has_entity: false,
             is_atomic: false,
+            reach: HandlerReach::default(),
             trial,
             has_encoding,
         }

@@ -20,7 +20,7 @@ use super::{
     listeners::Listeners,
     report::{Skipped, TaskEvent},
     reporter::{Reporter, Reports},
-    stored::{Begun, Recorder, Run, Turns},
+    stored::{Begun, Recorder, Run, Turns, step_task},
     unique::{self, Age, CancellationMark, QueueWatch, Refusal},
     wire::{self, Head},
 };
@@ -35,7 +35,7 @@ use crate::{
     idempotency::{ClaimGuard, IdempotencyStore, LEASE},
     message::headers,
     middleware::complete_key,
-    store::LEASE_RECOVERY,
+    store::{HandlerReach, LEASE_RECOVERY, step_saves},
     version::{HandlerTable, Labelled},
 };
 
@@ -68,6 +68,7 @@ struct Admitted<'a> {
     /// As a decoder has read it, if there is one.
     envelope: Option<Arc<Envelope>>,
     handler: &'a Handler,
+    reach: &'a HandlerReach,
     params: Params,
     listeners: Listeners<'a>,
     /// Its unique key.
@@ -97,7 +98,7 @@ impl TaskProcessor {
                 return Disposition::Release;
             }
         }
-        let Admitted { envelope, handler, params, listeners, mut claim, held: _held } =
+        let Admitted { envelope, handler, reach, params, listeners, mut claim, held: _held } =
             match self.admit(received).await {
                 Ok(task) => task,
                 Err(disposition) => return self.not_started(received, disposition),
@@ -119,7 +120,21 @@ impl TaskProcessor {
             task.start(&context);
             async move {
                 let own = context.clone();
-                let handling = catch_panic(async move { handler(options, own).await });
+                let handling = catch_panic(async move {
+                    match own.message_id().filter(|id| step_task::is_step(id)) {
+                        // Boxed, because this future is part of that of each delivery.
+                        Some(id) => {
+                            Box::pin(step_saves::run_step(
+                                id,
+                                own.env(),
+                                Some(reach),
+                                handler(options, own.clone()),
+                            ))
+                            .await
+                        }
+                        None => handler(options, own).await,
+                    }
+                });
                 *result_slot = listening.saving(context, pin!(handling), succeeded).await?;
                 Ok(())
             }
@@ -174,13 +189,15 @@ impl TaskProcessor {
             None => None,
         };
         let params = Params { codec, version, decoded, limits: self.limits };
-        let handler = self.handler(Labelled { name, version, data: params.data(message) })?;
+        let (handler, reach) =
+            self.handler(Labelled { name, version, data: params.data(message) })?;
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let mut listeners = Listeners { reporter, stored: None, counters: &self.counters };
         let claim = match self.recorder_of(message, info) {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
-                let beginning = recorder.begin(message, info, (codec, submitted), received, wait);
+                let beginning =
+                    recorder.begin(message, info, (codec, submitted, reach.get()), received, wait);
                 // Boxed, because this future is part of that of each delivery.
                 match Box::pin(beginning).await {
                     Begun::Run(run) => listeners.stored = Some(run),
@@ -205,7 +222,7 @@ impl TaskProcessor {
             ))
         });
         let envelope = foreign.map(|it| it.envelope);
-        Ok(Admitted { envelope, handler, params, listeners, claim, held })
+        Ok(Admitted { envelope, handler, reach, params, listeners, claim, held })
     }
 
     pub(super) fn head<'a>(
@@ -245,9 +262,9 @@ impl TaskProcessor {
         }
     }
 
-    fn handler(&self, task: Labelled<'_>) -> Result<&Handler, Disposition> {
+    fn handler(&self, task: Labelled<'_>) -> Result<(&Handler, &HandlerReach), Disposition> {
         match self.handlers.select(task, &self.counters.tolerance) {
-            Ok(Some((_, registered))) => Ok(&registered.handler),
+            Ok(Some((accepts, registered))) => Ok((&registered.handler, &accepts.reach)),
             Ok(None) => Err(unknown_type(task.name, "")),
             Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }

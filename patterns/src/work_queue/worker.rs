@@ -139,6 +139,15 @@ impl Worker {
         self
     }
 
+    /// For the crate `postrider`: declares where the handler of `T` can have effects.
+    #[doc(hidden)]
+    pub fn reach<T: Task>(mut self, reach: crate::store::Reach) -> Self {
+        if let Some(accepts) = self.handlers.accepts_mut(T::TYPE, T::PARAMS_VERSION) {
+            accepts.reach.declared = reach;
+        }
+        self
+    }
+
     /// Sets the decoder for tasks in the format of another system, such as [`Celery`](crate::decoder::Celery). Default:
     /// none.
     pub fn decoder(mut self, decoder: impl Decoder) -> Self {

@@ -8,6 +8,7 @@ use super::Postrider;
 use crate::{
     Context, Saga,
     saga::{SagaInput, SagaOf},
+    store::Reach,
 };
 
 /// A clone of the [state of the service](super::ServiceBuilder::state), as an argument of a handler.
@@ -34,6 +35,36 @@ impl Argument for Context {}
 impl Argument for Postrider {}
 impl Argument for Saga {}
 impl<I> Argument for SagaOf<I> {}
+
+/// The kinds of argument that a handler has.
+#[derive(Debug, Clone, Copy)]
+pub struct Takes {
+    client: bool,
+    context: bool,
+    state: bool,
+}
+
+impl Takes {
+    const NOTHING: Self = Self { client: false, context: false, state: false };
+
+    const fn and(self, other: Self) -> Self {
+        Self {
+            client: self.client || other.client,
+            context: self.context || other.context,
+            state: self.state || other.state,
+        }
+    }
+
+    /// Returns that of the handler `H`. What a closure has captured counts as a state.
+    pub(super) const fn reach<H>(self) -> Reach {
+        match self {
+            Self { client: false, context: false, .. } => Reach::Outside,
+            // With the context, it may pass its idempotency key to an external system.
+            Self { context: false, state: false, .. } if size_of::<H>() == 0 => Reach::Commits,
+            _ => Reach::Unknown,
+        }
+    }
+}
 
 /// What a pattern passes to its handler beside the message.
 pub trait Scope {
@@ -73,6 +104,7 @@ impl Scope for Context {
     note = "a saga function takes a `Saga` instead of a `Context`, and is added with `.saga_fn(function)`"
 )]
 pub trait Extract<S, C> {
+    const TAKES: Takes = Takes::NOTHING;
     fn extract(post: &Postrider, state: &S, scope: &mut C) -> Self;
 }
 
@@ -92,18 +124,21 @@ impl<T: Clone> IsState<T> for T {
 }
 
 impl<T, S: IsState<T>, C> Extract<S, C> for State<T> {
+    const TAKES: Takes = Takes { state: true, ..Takes::NOTHING };
     fn extract(_: &Postrider, state: &S, _: &mut C) -> Self {
         Self(state.cloned())
     }
 }
 
 impl<S> Extract<S, Self> for Context {
+    const TAKES: Takes = Takes { context: true, ..Takes::NOTHING };
     fn extract(_: &Postrider, _: &S, context: &mut Self) -> Self {
         context.clone()
     }
 }
 
 impl<S, C: Scope> Extract<S, C> for Postrider {
+    const TAKES: Takes = Takes { client: true, ..Takes::NOTHING };
     fn extract(post: &Self, _: &S, scope: &mut C) -> Self {
         scope.context().map_or_else(|| post.clone(), |context| post.within(context))
     }
@@ -128,6 +163,7 @@ impl<S, C> Extract<S, C> for () {
 macro_rules! tuples {
     ($(($($argument:ident)+))*) => {$(
         impl<S, C, $($argument: Extract<S, C>),+> Extract<S, C> for ($($argument,)+) {
+            const TAKES: Takes = Takes::NOTHING$(.and($argument::TAKES))+;
             fn extract(post: &Postrider, state: &S, scope: &mut C) -> Self {
                 ($($argument::extract(post, state, scope),)+)
             }

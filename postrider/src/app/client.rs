@@ -341,7 +341,16 @@ impl Postrider {
         let client = self
             .saga_client()
             .map(|client| local.iter().fold(client.clone(), |client, it| client.beside(it)));
-        SagaRef::new(client, id.into(), self.cause.clone())
+        self.saga_of(client, id.into())
+    }
+
+    pub(super) fn saga_of<I: SagaInput>(
+        &self,
+        client: Result<SagaClient>,
+        id: SagaId<I>,
+    ) -> SagaRef<I> {
+        let client = client.map(|it| it.starting_for(self.cause.as_ref(), self.metadata.clone()));
+        SagaRef::new(client, id, self.cause.clone())
     }
 
     /// Returns the client for sagas of all types, to search and repair them.
@@ -367,15 +376,17 @@ impl Postrider {
     /// [`ErrorKind::Unavailable`] if no service of this client has the function, or if it has not started.
     pub async fn sagas(&self, name: &str) -> Result<RunningSagas> {
         let handles = self.saga_handles().get(name).cloned().unwrap_or_default();
+        let for_caller =
+            |sagas: RunningSagas| sagas.starting_for(self.cause.as_ref(), self.metadata.clone());
         if let Some(sagas) = running(&handles) {
-            return Ok(sagas);
+            return Ok(for_caller(sagas));
         }
         let latest = handles.last().ok_or_else(|| {
             let why = format!("no service of this client has the saga '{name}'; add it with `saga`, and start the service");
             // The name may come from a message, which would then wait for ever.
             Error::new(ErrorKind::Unavailable, "start", why).with_outage_mark(false)
         })?;
-        latest.get().await
+        latest.get().await.map(for_caller)
     }
 
     pub(super) fn add_sagas(&self, names: impl Iterator<Item = String>, handle: &SagasHandle) {

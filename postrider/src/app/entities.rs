@@ -8,7 +8,8 @@ use super::Postrider;
 use crate::{Aggregate, Repository, Result, Rows, ViewRow, work_queue::to_metadata};
 
 impl Postrider {
-    /// Returns a client that adds metadata to its commands and saved events, such as the name of a user.
+    /// Returns a client that adds metadata to its commands and saved events, such as the name of a user. A saga that it starts passes the
+    /// metadata to its own commands, local steps and children.
     ///
     /// It is stored as the [`Origin`](crate::event_sourcing::Origin) of each resulting event, and a handler reads it from
     /// [`Context::command`](crate::Context::command). For a kept command, it counts towards the limit of the headers.

@@ -17,7 +17,8 @@ use super::{
 };
 use crate::{
     HandlerError, Saga,
-    saga::{Forward, Step, StepCommit},
+    error::codes,
+    saga::{Forward, InputFingerprint, Step, StepCommit},
 };
 
 type Value<H, P> = <<H as Handler<P>>::Output as HandlerResult>::Value;
@@ -52,8 +53,9 @@ pub trait LocalStep: Sealed {
     /// Runs a function in this process, and records its result. It is a [`Saga::run`] that is written like a
     /// [handler](Handler): `function` takes `input`, and any of [`State`], [`Postrider`] and [`StepKey`].
     ///
-    /// It runs again if it fails, or if the process crashes before its result is stored. The journal has only `name` and the
-    /// result, so in a loop or a join, give each step a [key](Step::key). The step fails with [`Unsupported`](crate::ErrorClass::Unsupported) if the service has another state.
+    /// It runs again if it fails, or if the process crashes before its result is stored. The journal has a fingerprint of `input`. If a
+    /// deploy changes the input of a step that is running or is repeated, as in a loop, the saga is stuck. A [key](Step::key) takes the place of
+    /// the fingerprint. The step fails with [`Unsupported`](crate::ErrorClass::Unsupported) if the service has another state.
     ///
     /// To write to the database once, take a [`Postrider`], and end with [`commit_reply`](Postrider::commit_reply). The function
     /// never runs again after that commit. After a conflict with another transaction, it runs again at once, for at most 5 seconds.
@@ -67,7 +69,7 @@ pub trait LocalStep: Sealed {
         H: Handler<
                 P,
                 Future: Send,
-                Message: Clone + Send + 'static,
+                Message: Serialize + Clone + Send + 'static,
                 Arguments: StepArguments,
                 Output: HandlerResult,
             >,
@@ -80,8 +82,8 @@ pub trait LocalUndo: Sealed {
     /// Sets the function that undoes this step, as [`Step::undo_run`]. It is written like that of a [step](LocalStep::step),
     /// and must succeed if there is nothing to undo.
     ///
-    /// It also runs after a step that has failed or was interrupted. If such a step takes a [`Postrider`] and has not committed,
-    /// the undo's [`commit_reply`](Postrider::commit_reply) commits nothing either.
+    /// It also runs after a step that has failed or was interrupted. If such a step takes a [`Postrider`] and has saved nothing, the undo
+    /// saves nothing either.
     #[doc(alias = "compensate")]
     #[must_use = "a step does nothing until it is awaited"]
     fn undo_step<H, P>(self, function: H, input: H::Message) -> Self
@@ -118,14 +120,16 @@ macro_rules! local_step {
                 H: Handler<
                         P,
                         Future: Send,
-                        Message: Clone + Send + 'static,
+                        Message: Serialize + Clone + Send + 'static,
                         Arguments: StepArguments,
                         Output: HandlerResult,
                     >,
                 Value<H, P>: Serialize + DeserializeOwned,
                 P: 'static,
             {
+                let fingerprint = InputFingerprint::of(name, &input);
                 self.run(name, work(self.extension(), function, input, |value| value))
+                    .with_input(fingerprint)
                     .committing(H::Arguments::HAS_CLIENT)
             }
         }
@@ -199,7 +203,7 @@ impl Scope {
         self.extension
             .as_deref()
             .and_then(|it| it.downcast_ref())
-            .ok_or_else(|| HandlerError::unsupported(why))
+            .ok_or_else(|| HandlerError::unsupported(why).with_code(codes::NOT_CONFIGURED))
     }
 
     pub(super) fn state<T: Clone + 'static>(&self) -> Result<T, HandlerError> {
@@ -207,7 +211,7 @@ impl Scope {
             let name = type_name::<T>();
             HandlerError::unsupported(format!(
                 "this step takes `State<{name}>`; call `.state(value)` with a `{name}` before you add its saga"
-            ))
+            )).with_code(codes::NOT_CONFIGURED)
         })
     }
 }
@@ -235,6 +239,9 @@ impl StepArguments for Postrider {
     fn extract(scope: &Scope) -> Result<Self, HandlerError> {
         let mut post = scope.surroundings()?.post.clone();
         post.step = StepCommit::current();
+        if let Some(step) = &post.step {
+            (post.cause, post.metadata) = (Some(step.cause().clone()), step.metadata());
+        }
         Ok(post)
     }
 }

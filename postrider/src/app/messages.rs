@@ -294,7 +294,7 @@ impl Postrider {
     ///
     /// - those of [`Context::completion`](crate::Context::completion), in a handler
     /// - [`Invalid`](crate::ErrorClass::Invalid) if JSON cannot represent the result of a step
-    /// - [`Cancelled`](crate::ErrorClass::Cancelled) in the undo of a step that has committed nothing. Return it, and the undo
+    /// - [`Rejected`](crate::ErrorClass::Rejected) in the undo of a step that has saved nothing. Return it, and the undo
     ///   counts as done
     /// - [`Unsupported`](crate::ErrorClass::Unsupported) for a client that is neither [within](Self::within) a handler nor the
     ///   argument of a step

@@ -216,8 +216,7 @@ impl InTransaction<'_> {
     /// Starts a saga, unless one with this ID was started before.
     pub async fn start_saga<I: SagaInput>(self, id: impl Into<SagaId<I>>, input: &I) -> Result<()> {
         // Not beside the sagas of this process, whose first turn may wait for the broker.
-        let saga =
-            SagaRef::new(self.post.saga_client().cloned(), id.into(), self.post.cause.clone());
+        let saga = self.post.saga_of(self.post.saga_client().cloned(), id.into());
         let changes = saga.start_on_commit(input).await?;
         self.apply(changes).await
     }

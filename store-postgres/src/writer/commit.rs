@@ -34,7 +34,7 @@ pub(crate) struct Commit {
 
 impl Commit {
     pub(crate) fn new(changes: Changes) -> Result<Self> {
-        changes.check()?;
+        let changes = changes.into_prepared()?;
         let envelopes = changes.messages.iter().map(|message| encode_envelope(&message.envelope));
         let envelopes = envelopes.collect::<Result<Vec<_>>>()?;
         let data = (changes.events.iter().map(|event| &event.data))

@@ -50,9 +50,8 @@ mod services;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     fmt::{self, Debug},
-    io::{Write, stderr},
 };
 
 use postrider_patterns::{
@@ -309,18 +308,11 @@ impl<S: Clone + PartialEq + Debug> Explore<S> {
 
     /// Tries schedules with fewer and earlier faults first.
     fn search(&self) -> Result<usize, String> {
-        let mut warnings = BTreeSet::new();
-        let found = self.try_schedules(&mut warnings);
-        warnings.iter().for_each(|it| warn(it));
-        found
-    }
-
-    fn try_schedules(&self, warnings: &mut BTreeSet<String>) -> Result<usize, String> {
         let mut schedules = VecDeque::from([Schedule::new()]);
         let mut runs = 0;
         while let Some(schedule) = schedules.pop_front() {
             runs += 1;
-            let events = Run::new(self, &schedule).finish(warnings).map_err(|failure| {
+            let events = Run::new(self, &schedule).finish().map_err(|failure| {
                 format!("the saga fails in run {runs}, with {} faults:\n{failure}", schedule.len())
             })?;
             if schedule.len() == self.max_faults {
@@ -337,11 +329,6 @@ impl<S: Clone + PartialEq + Debug> Explore<S> {
         }
         Ok(runs)
     }
-}
-
-/// Writes past the test harness, which would hide the warning of a test that passes.
-fn warn(warning: &str) {
-    let _closed = stderr().write_all(format!("warning: {warning}\n").as_bytes());
 }
 
 fn encode(value: &impl Serialize) -> Value {

@@ -4,7 +4,7 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{run::Timers, warn};
+use super::run::Timers;
 
 /// The file that `postrider sagas export` writes.
 #[derive(Deserialize)]
@@ -58,8 +58,7 @@ where
     };
     let timers = Timers::new();
     let _context = timers.enter();
-    match Execution::replay(&saga, &id, &journal) {
-        Ok(execution) => execution.progress().warnings().iter().for_each(|it| warn(it)),
-        Err(reason) => panic!("the saga '{id}' would be stuck: {reason}"),
+    if let Err(reason) = Execution::replay(&saga, &id, &journal) {
+        panic!("the saga '{id}' would be stuck: {reason}");
     }
 }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, fmt::Debug};
+use std::fmt::Debug;
 
 use chrono::{DateTime, Utc};
 use futures_util::FutureExt;
@@ -58,13 +58,8 @@ impl<'a, S: Clone + PartialEq + Debug> Run<'a, S> {
     }
 
     /// Returns the possible faults of each event, or a description of the failure.
-    pub(super) fn finish(
-        mut self,
-        warnings: &mut BTreeSet<String>,
-    ) -> Result<Vec<Vec<Fault>>, String> {
-        let finished = self.try_finish();
-        warnings.extend(self.saga.progress().warnings());
-        match finished {
+    pub(super) fn finish(mut self) -> Result<Vec<Vec<Fault>>, String> {
+        match self.try_finish() {
             Ok(()) => Ok(self.events),
             Err(problem) => {
                 let lines = self.log.iter().zip(1..).map(|(line, n)| format!("  {n}. {line}\n"));

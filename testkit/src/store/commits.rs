@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future;
 use postrider_core::{Address, Envelope, ErrorKind, Message};
-use postrider_patterns::store::{Changes, Expected, ItemChange, Store};
+use postrider_patterns::store::{Changes, Expected, ItemChange, Store, is_noticed_by_undo};
 use tokio::{sync::Barrier, time::sleep};
 
 use super::{
@@ -26,7 +26,14 @@ pub(super) fn tests() -> Vec<Test> {
         Test::new(cancelled_commits_have_all_effects_or_none),
         Test::new(large_commits_succeed),
         Test::new(reopened_stores_contain_all_commits),
+        Test::new(commits_are_prepared_in_the_task_of_their_caller),
     ]
+}
+
+async fn commits_are_prepared_in_the_task_of_their_caller(database: Database) {
+    let store = &*database.open().await;
+    let is_noticed = is_noticed_by_undo(store, Changes::new().item(put("a", "1"))).await;
+    assert!(is_noticed.expect("a commit"), "`commit` must write what `Changes::prepared` returns");
 }
 
 async fn applies_all_changes_or_none(database: Database) {

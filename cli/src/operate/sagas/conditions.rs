@@ -10,7 +10,7 @@ pub(super) struct Conditions {
     /// running, compensating, stuck, held, paused, failing, unfinished, completed, compensated or all
     #[arg(long)]
     status: Option<SagaFilter>,
-    /// Only sagas with this ID prefix. `list` then includes finished sagas
+    /// Only sagas with this ID prefix. `list` then includes finished sagas. A repair takes whole words, so `order-1` spares `order-17`
     #[arg(long, value_name = "PREFIX")]
     pub(super) id: Option<String>,
     /// Name of the saga function

@@ -63,14 +63,16 @@ pub(super) enum Repair {
     },
     /// Undo sagas. The reason becomes their error
     Cancel(Family),
-    /// Let sagas begin no further step, until they are resumed
+    /// Let sagas and their children begin no further step, until they are resumed
     Pause(Family),
-    /// Continue paused sagas
+    /// Continue paused sagas and their children
     Resume(Family),
     /// Start the input of undone sagas again, under new IDs
     Restart(Target),
     /// Delete finished sagas, so that their IDs can run again
     Delete(Target),
+    /// End the problem of sagas that have ended without reading a signal
+    Dismiss(Target),
 }
 
 #[derive(Args)]
@@ -87,7 +89,7 @@ pub(super) struct Target {
 pub(super) struct Family {
     #[command(flatten)]
     target: Target,
-    /// Do the same to their unfinished children and all descendants, including detached ones
+    /// Also cancel paused and detached descendants. A pause and a resumption always include all descendants
     #[arg(long)]
     with_children: bool,
 }
@@ -107,7 +109,11 @@ impl Repair {
             Self::Answer { target, result, common_result, .. } => {
                 (target, result.is_some() || common_result.is_some())
             }
-            Self::Retry(it) | Self::Rerun(it) | Self::Restart(it) | Self::Delete(it) => (it, true),
+            Self::Retry(it)
+            | Self::Rerun(it)
+            | Self::Restart(it)
+            | Self::Delete(it)
+            | Self::Dismiss(it) => (it, true),
             Self::Cancel(it) | Self::Pause(it) | Self::Resume(it) => (&it.target, true),
         };
         target.bulk.check(target.saga.is_some(), !target.conditions.is_empty())?;
@@ -126,7 +132,7 @@ impl Repair {
     ) -> Result<String> {
         let (stuck, unfinished) = (SagaFilter::Status(SagaStatus::Stuck), SagaFilter::Unfinished);
         let mut step = 0;
-        let with_children = matches!(&self, Self::Cancel(it) | Self::Pause(it) | Self::Resume(it) if it.with_children);
+        let with_children = matches!(&self, Self::Cancel(it) if it.with_children);
         let (target, verb, usual, repair) = match self {
             Self::Signal { saga, name, value } => {
                 let signal = async |id: &str| sagas.signal(id, &name, &value).await.map(|()| None);
@@ -152,9 +158,11 @@ impl Repair {
                     record.and_then(|it| it.why.as_deref()).unwrap_or("cancelled by an operator");
                 (target, "cancel and undo", unfinished, SagaRepair::Cancel(reason.to_owned()))
             }
-            Self::Pause(Family { target, .. }) => (target, "pause", unfinished, SagaRepair::Pause),
+            Self::Pause(Family { target, .. }) => {
+                (target, "pause, with their children", unfinished, SagaRepair::Pause)
+            }
             Self::Resume(Family { target, .. }) => {
-                (target, "resume", SagaFilter::Paused, SagaRepair::Resume)
+                (target, "resume, with their children", SagaFilter::Paused, SagaRepair::Resume)
             }
             Self::Restart(target) => (
                 target,
@@ -162,6 +170,9 @@ impl Repair {
                 SagaFilter::Status(SagaStatus::Compensated),
                 SagaRepair::Restart,
             ),
+            Self::Dismiss(target) => {
+                (target, "dismiss the unread signals", SagaFilter::Failing, SagaRepair::Dismiss)
+            }
             Self::Delete(target) => {
                 (target, "delete for good", SagaFilter::All, SagaRepair::Delete)
             }
@@ -170,14 +181,15 @@ impl Repair {
         if let Some(saga) = saga {
             let mut more = String::new();
             let change = async |id: &str| {
-                let applied = apply(sagas, id, step, &repair).await;
-                let (text, notes) = follow_up(sagas, id, &repair, with_children, applied).await?;
-                more = notes;
+                let text = apply(sagas, id, step, &repair).await?;
+                more = follow_up(sagas, id, &repair, with_children).await?;
                 Ok(text)
             };
             return Ok(change_one(sagas, &saga, ids, change).await? + &more);
         }
-        let all = sagas.select(&conditions.query(usual, 1)).await?;
+        let mut query = conditions.query(usual, 1);
+        query.has_whole_words = true;
+        let all = sagas.select(&query).await?;
         let selection = match &repair {
             SagaRepair::Restart => all.without_children(),
             _ if with_children => all.with_children(),
@@ -205,26 +217,13 @@ const fn leaves_children(repair: &SagaRepair) -> bool {
     matches!(repair, SagaRepair::Pause | SagaRepair::Resume | SagaRepair::Cancel(_))
 }
 
-/// Repairs the children of one saga if asked to. Returns the output of the repair, and lines about its unfinished children and tasks.
+/// Repairs the children of one saga if asked to. Returns lines about its unfinished children and tasks.
 async fn follow_up(
     sagas: &SagaClient,
     id: &str,
     repair: &SagaRepair,
     with_children: bool,
-    applied: postrider::Result<Option<String>>,
-) -> postrider::Result<(Option<String>, String)> {
-    let text = match applied {
-        // The saga may have been resumed earlier, without its children.
-        Err(error)
-            if with_children
-                && *repair == SagaRepair::Resume
-                && error.kind() == ErrorKind::Invalid
-                && sagas.attached(id).await?.paused_children > 0 =>
-        {
-            Some(format!("{id} was not paused"))
-        }
-        applied => applied?,
-    };
+) -> postrider::Result<String> {
     let mut notes = String::new();
     if with_children {
         notes += &format!("children changed: {}\n", sagas.repair_children(id, repair).await?);
@@ -235,7 +234,7 @@ async fn follow_up(
         // Scripts read the new ID from the standard output.
         eprint!("{}", describe_signals(sagas, id).await?);
     }
-    Ok((text, notes))
+    Ok(notes)
 }
 
 /// Says what a pause has not stopped, or what another repair has left paused.
@@ -243,11 +242,7 @@ fn describe_left(repair: &SagaRepair, attached: Attached) -> String {
     let Attached { children, paused_children, tasks, .. } = attached;
     let lines = match repair {
         SagaRepair::Pause => vec![
-            (
-                children,
-                "children that go on",
-                "repeat the command with --with-children to pause them",
-            ),
+            (children, "children that go on", "repeat the command to pause them"),
             (tasks, "tasks that go on", "only a pause of their workers stops them"),
         ],
         _ => vec![(
@@ -295,6 +290,9 @@ async fn apply(
         SagaRepair::Pause => return sagas.pause(id).await.map(|()| Some(format!("paused {id}"))),
         SagaRepair::Restart => {
             return Ok(Some(format!("restarted as {}", sagas.restart(id).await?)));
+        }
+        SagaRepair::Dismiss => {
+            return sagas.dismiss(id).await.map(|()| Some(format!("dismissed {id}")));
         }
         SagaRepair::Delete => {
             return sagas.delete(id).await.map(|()| Some(format!("deleted {id}")));

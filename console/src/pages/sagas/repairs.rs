@@ -9,7 +9,7 @@ use chrono::{DateTime, Utc};
 use postrider_patterns::{
     codec::Limits,
     operations::SagaRepair,
-    saga::{SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId},
+    saga::{SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -29,7 +29,8 @@ const RERUNNING: &str =
     "A lost task may have run, and would then run twice. The dead letter of a failed one stays.";
 const UNDOING: &str = "They are cancelled, and their steps are undone. They cannot be continued afterwards. \
     Those that have passed their pivot go on.";
-const PAUSING: &str = "No further step begins until you resume. Attempts in progress finish.";
+const PAUSING: &str =
+    "No further step begins until you resume, also in children. Attempts in progress finish.";
 const RESTARTING: &str = "The input starts again under a new ID, and all steps run again.";
 const DELETING: &str = "This cannot be undone. The ID can then start a new saga.";
 
@@ -45,6 +46,7 @@ pub(super) fn routes() -> Router<App> {
         .route("/sagas/resume", post(resume))
         .route("/sagas/restart", post(restart))
         .route("/sagas/delete", post(delete))
+        .route("/sagas/dismiss", post(dismiss))
         .route("/sagas/repair", post(repair))
 }
 
@@ -181,36 +183,25 @@ async fn pause(
     let client = SagaClient::new(&app.store()?);
     if may_ask(&change) {
         let mut question = Question::new(&format!("Pause saga {id}?"), PAUSING, "Pause this saga");
-        children::offer_pause(&mut question, &client.attached(&id).await);
+        children::warn_of_tasks(&mut question, &client.attached(&id).await);
         if !question.warnings.is_empty() {
             return Err(change.ask(&question));
         }
     }
     client.pause(&id).await?;
-    let included = children::include(&client, &change, &id, &SagaRepair::Pause).await?;
+
     let left = children::left_running(&client.attached(&id).await);
-    Ok(Done::new(format!("Paused saga {id}."), saga_link("/sagas/show", &id))
-        .and(included)
-        .and(left))
+    Ok(Done::new(format!("Paused saga {id}."), saga_link("/sagas/show", &id)).and(left))
 }
 
 async fn resume(
     State(app): State<App>,
-    change: Change,
+    _change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
     let client = SagaClient::new(&app.store()?);
-    if may_ask(&change)
-        && client.details(&id).await?.is_some_and(|it| it.children.iter().any(SagaInfo::is_paused))
-    {
-        let title = format!("Resume saga {id}?");
-        let mut question = Question::new(&title, "The saga continues.", "Resume this saga");
-        children::offer_resumption(&mut question);
-        return Err(change.ask(&question));
-    }
     client.resume(&id).await?;
-    let included = children::include(&client, &change, &id, &SagaRepair::Resume).await?;
-    Ok(stored("the end of the pause", &id).and(included))
+    Ok(stored("the end of the pause", &id))
 }
 
 async fn restart(
@@ -231,6 +222,18 @@ async fn delete(
     change.confirm(format!("Delete saga {id}?"), DELETING, "Delete saga")?;
     SagaClient::new(&app.store()?).delete(&id).await?;
     Ok(Done::new(format!("Deleted saga {id}."), "/sagas"))
+}
+
+async fn dismiss(
+    State(app): State<App>,
+    _change: Change,
+    Query(Saga { id }): Query<Saga>,
+) -> Result<Done, Failure> {
+    SagaClient::new(&app.store()?).dismiss(&id).await?;
+    Ok(Done::new(
+        format!("Dismissed the unread signals of saga {id}."),
+        saga_link("/sagas/show", &id),
+    ))
 }
 
 async fn repair(
@@ -272,7 +275,12 @@ async fn count(
         }
         "cancel" => ("Cancel", "Undo", UNDOING, SagaRepair::Cancel(CANCELLED.to_owned())),
         "pause" => ("Pause", "Pause", PAUSING, SagaRepair::Pause),
-        "resume" => ("Resume", "Resume", "Those that are paused continue.", SagaRepair::Resume),
+        "resume" => (
+            "Resume",
+            "Resume",
+            "Those that are paused continue, with their children.",
+            SagaRepair::Resume,
+        ),
         "restart" => ("Restart", "Restart", RESTARTING, SagaRepair::Restart),
         "delete" => ("Delete", "Delete", DELETING, SagaRepair::Delete),
         _ => return Err(Failure::invalid("Choose what to do with the sagas.")),
@@ -288,8 +296,8 @@ async fn count(
     let mut question = Question::new(&format!("{button}?"), consequence, &button);
     question.facts = describe(&query, app.now());
     match &repair {
-        SagaRepair::Pause => children::offer_pause(&mut question, &selection.attached().await),
-        SagaRepair::Resume => children::offer_resumption(&mut question),
+        SagaRepair::Pause => children::warn_of_tasks(&mut question, &selection.attached().await),
+
         SagaRepair::Cancel(_) => children::offer_cancellation(&mut question),
         SagaRepair::Answer(result) => {
             let json = format::short_json(&format!("{result:#}"), MAX_BODY_CHARS);

@@ -11,8 +11,9 @@ use crate::{
     rpc::{
         Request, RpcError,
         bus::{self, Bus, CommandBody},
-        withdraw::Withdraw,
+        withdraw::{FailedStep, Withdraw, WithdrawReply},
     },
+    store::Aftermath,
 };
 
 impl RpcClient {
@@ -70,11 +71,10 @@ impl RpcClient {
         &self,
         command_type: &str,
         command_id: &str,
-        age_ms: Option<u64>,
+        step: FailedStep,
         options: CallOptions,
-    ) -> Result<bool, RpcError> {
-        let (method, key) = (command_type.to_owned(), command_id.to_owned());
-        let data = &Withdraw { caller: String::new(), method, key, age_ms };
+    ) -> Result<Aftermath, RpcError> {
+        let data = &Withdraw::new("", command_type, command_id, Some(step));
         let body = |command_id, timestamp| CommandBody {
             command_id,
             command_type: Withdraw::METHOD,
@@ -83,6 +83,8 @@ impl RpcClient {
             timestamp,
             metadata: &(),
         };
-        self.call_bus_as(Bus::Commands, command_type, Withdraw::METHOD, options, body).await
+        self.call_bus_as(Bus::Commands, command_type, Withdraw::METHOD, options, body)
+            .await
+            .map(WithdrawReply::aftermath)
     }
 }

@@ -32,7 +32,11 @@ pub use self::{
     gather::{Answer, Gather, GatherFailure, Gathered},
     stream::{ReplyStream, StreamOptions},
 };
-use super::{Request, RpcError, wire, withdraw::Withdraw};
+use super::{
+    Request, RpcError, wire,
+    withdraw::{FailedStep, Withdraw},
+};
+use crate::store::Aftermath;
 
 /// Calls the methods of services. Clones share one reply queue.
 ///
@@ -174,20 +178,20 @@ impl RpcClient {
         key: &str,
         options: CallOptions,
     ) -> Result<bool, RpcError> {
-        self.withdraw_aged(service, method, key, None, options).await
+        Ok(self.withdraw_step(service, method, key, None, options).await? != Aftermath::Nothing)
     }
 
-    /// As [`withdraw`](Self::withdraw). Also returns true if the server keeps its keys for less than the age of the call.
-    pub(crate) async fn withdraw_aged(
+    /// As [`withdraw`](Self::withdraw), with the details that the undo of a step needs.
+    pub(crate) async fn withdraw_step(
         &self,
         service: &str,
         method: &str,
         key: &str,
-        age_ms: Option<u64>,
+        step: Option<FailedStep>,
         options: CallOptions,
-    ) -> Result<bool, RpcError> {
-        let (caller, method, key) = (self.inner.name.clone(), method.to_owned(), key.to_owned());
-        self.call_with(service, &Withdraw { caller, method, key, age_ms }, options).await
+    ) -> Result<Aftermath, RpcError> {
+        let request = Withdraw::new(&self.inner.name, method, key, step);
+        Ok(self.call_with(service, &request, options).await?.aftermath())
     }
 
     /// Returns the counters of the client.

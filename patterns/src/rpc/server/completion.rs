@@ -9,9 +9,9 @@ use crate::{
     background::{CommitCount, Conflicts},
     codec::{Body, Codec},
     consumer::{CompleteKey, Context, Format, KeySource},
-    error::{ErrorClass, HandlerError},
+    error::{ErrorClass, HandlerError, codes},
     idempotency::Joins,
-    store::Changes,
+    store::{Changes, step_saves},
     version,
 };
 
@@ -122,10 +122,11 @@ impl Context {
     ///
     /// [`Unsupported`](ErrorClass::Unsupported) if the message has no durable idempotency key, if its reply is a stream, or
     /// if several handlers of a subscription receive the event. [`Cancelled`](ErrorClass::Cancelled) if a stored task was
-    /// cancelled or has been completed.
+    /// cancelled or has been completed. [`Rejected`](ErrorClass::Rejected) in the undo of a saga's step that has saved nothing.
     /// Otherwise the errors of the store, or a [released](HandlerError::is_released) one if the wait for it has ended. Return
     /// that unchanged.
     pub async fn completion(&self) -> Result<Completion, HandlerError> {
+        step_saves::before_result()?;
         let complete = match self.key_source() {
             Some(KeySource::Durable(key)) => {
                 self.set_committing(true);
@@ -143,7 +144,7 @@ impl Context {
                 let why = "only a message with a durable idempotency key can be committed with its effects; set \
                            RpcServer::idempotent_with, add the middleware Deduplicate::durable, or submit the task as stored to a \
                            worker with a store";
-                return Err(HandlerError::unsupported(why));
+                return Err(HandlerError::unsupported(why).with_code(codes::NOT_CONFIGURED));
             }
         };
         let result = match self.task_result() {

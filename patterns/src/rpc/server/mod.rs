@@ -136,6 +136,15 @@ impl RpcServer {
         self
     }
 
+    /// For the crate `postrider`: declares where the method of `R` can have effects.
+    #[doc(hidden)]
+    pub fn reach<R: Request>(mut self, reach: crate::store::Reach) -> Self {
+        if let Some(accepts) = self.methods.accepts_mut(R::METHOD, R::PARAMS_VERSION) {
+            accepts.reach.declared = reach;
+        }
+        self
+    }
+
     /// Adds a method by name, with any type of parameters and reply.
     pub fn method_named<P, R, F, Fut>(self, name: impl Into<String>, handler: F) -> Self
     where
@@ -455,8 +464,8 @@ impl RpcServer {
             keep_bound(transport, watch, topology, defaults.check_interval(), &ended).await;
         }
         if self.bus != Some(Bus::Queries) {
-            let (service, store) = (self.service.clone(), self.idempotency_store.clone());
-            let method = withdraw::method(service, self.bus, store, &self.methods);
+            let keys = (Arc::clone(&idempotency_store), self.idempotency_store.is_some());
+            let method = withdraw::method(self.service.clone(), self.bus, keys, &self.methods);
             self = self.add(Accepts::of(Versions::<Withdraw>::of_request()), method);
         }
         let broadcast = match instance_queues {

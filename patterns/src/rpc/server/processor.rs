@@ -36,6 +36,7 @@ use crate::{
         wire::RequestHead,
         withdraw::{command_key, request_key},
     },
+    store::{Aftermath, step_saves},
     telemetry::record_error,
     version::{self, Accepts, HandlerTable, Labelled},
 };
@@ -401,11 +402,33 @@ impl Run<'_> {
     async fn run(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
         let mut reply = None;
         let handling = async {
-            reply = Some(self.call_handler(handler).await?);
+            let is_of_saga = self.request.message.headers.get(headers::SAGA_ID).is_some();
+            reply = Some(match is_of_saga {
+                // Boxed, because this future is part of that of each request.
+                true => Box::pin(self.call_for_saga(handler)).await?,
+                false => self.call_handler(handler).await?,
+            });
             Ok(())
         };
         self.with_middleware(handling).await?;
         reply.ok_or_else(not_answered)
+    }
+
+    /// Marks what a step saves, and keeps an undo from saving if its step has not.
+    async fn call_for_saga(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
+        let text = |name| self.request.message.headers.get(name).and_then(HeaderValue::as_text);
+        let (handling, is_atomic) = (self.call_handler(handler), self.accepts.is_atomic);
+        let key = self.request.command_id.or(text(headers::IDEMPOTENCY_KEY));
+        match (text(headers::UNDONE_STEP).map(Aftermath::of_header), key) {
+            // It has no other effects, and might refuse to take back what was never done.
+            (Some(aftermath), _) if is_atomic => Err(aftermath.refusal()),
+            (Some(aftermath), _) => aftermath.undo(handling).await,
+            (None, Some(key)) if !is_atomic => {
+                let (key, reach) = (first_key(key).unwrap_or(key), Some(&self.accepts.reach));
+                step_saves::run_step(key, self.context.env(), reach, handling).await
+            }
+            (None, _) => handling.await,
+        }
     }
 
     async fn call_handler<T>(&self, handler: &Handler<T>) -> Result<T, HandlerError> {

@@ -1,10 +1,15 @@
-//! Finds the children and tasks that a saga has started, and that have not ended.
+//! Finds the children and tasks that a saga has started and that have not ended, and cancels such children.
 
 use postrider_core::Result;
 
 use super::SagaClient;
 use crate::{
-    saga::format::{Action, SagaInfo, StepId, StepProgress, UNFINISHED},
+    background::repeat_on_conflict,
+    saga::{
+        engine::{Command, Ruling, judge},
+        format::{Action, Input, SagaInfo, StepAddress, StepId, StepProgress, UNFINISHED},
+    },
+    store::Changes,
     work_queue::Tasks,
 };
 
@@ -40,6 +45,39 @@ impl SagaClient {
             }
         }
         Ok(children)
+    }
+
+    /// Cancels the children that a cancelled saga waits for, and theirs. The saga would do that too, but they could begin further
+    /// steps until then.
+    pub(super) async fn cancel_running_children(&self, saga_id: &str) -> Result<()> {
+        let mut parents = Vec::from_iter(self.status(saga_id).await?);
+        while let Some(parent) = parents.pop() {
+            for (step, action, id) in self.open_steps(&parent).await? {
+                if matches!(action, Action::Child(_)) {
+                    let step = parent.address(step);
+                    parents.extend(repeat_on_conflict(|| self.cancel_child(&id, &step)).await?);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the child, unless it has ended or cannot be undone.
+    async fn cancel_child(&self, id: &str, step: &StepAddress) -> Result<Option<SagaInfo>> {
+        let child =
+            self.open(id).await?.filter(|it| it.info.is_child_of(step) && !it.info.is_detached);
+        let Some(mut child) = child else { return Ok(None) };
+        let progress = self.progress_of(&child.info).await?;
+        if progress.pivot.is_some() {
+            return Ok(None);
+        }
+        let info = child.info.clone();
+        if judge(Command::CancelByParent, Some(&info), &progress) == Ruling::Accepted {
+            child.info.add_input(Input::CancelByParent)?;
+            child.set_progressing(&progress);
+            self.save(child, Changes::new()).await?;
+        }
+        Ok(Some(info))
     }
 
     pub(crate) async fn count_unfinished_tasks(&self, saga_id: &str) -> Result<u64> {

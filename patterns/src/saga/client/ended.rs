@@ -14,7 +14,11 @@ use crate::{
         Cause, FINISHED, PAGE, SagaInfo, SagaStatus, UNFINISHED, encode, journal_name,
         read_journal, unstarted,
     },
-    store::{Changes, Expected, Item, ItemChange, ItemQuery, Scan, kinds::SAGA_RECEIPT},
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Scan,
+        kinds::{FAILED_ATTEMPTS, FAILING_SAGA, SAGA_RECEIPT, STEP_RESULT},
+        visit_items,
+    },
 };
 
 const RESTART: &str = "/restart-";
@@ -91,7 +95,13 @@ impl SagaClient {
         let mark = ItemChange::put(SAGA_RECEIPT, info.restart_mark(), id.clone());
         let due = item.due.map(|due| due.max(now) + MARK_MARGIN);
         let mark = ItemChange { due, ..mark.expect(Expected::Absent) };
-        let new = unstarted::of_client(&id, &info.name, input, &self.env());
+        let new = unstarted::of_client(
+            &id,
+            &info.name,
+            input,
+            info.continued_conversation(),
+            &self.env(),
+        );
         match self.store.commit(unstarted::changes(&new, &tenant, now).item(mark)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.restarted_as(&info).await?.ok_or(error)
@@ -172,28 +182,55 @@ impl SagaClient {
         self.set_aside(&item, &child).await
     }
 
-    /// As [`deletion`](Self::deletion), after the retention. A saga stays while its restart runs, so that signals find that.
+    /// As [`deletion`](Self::deletion), after the retention. A saga stays while its restart runs, so that signals find that. It also
+    /// stays while its unread signals are a problem.
     pub(crate) async fn expiry(&self, saga: Item) -> Result<Option<Changes>> {
-        if self.goes_on(SagaInfo::describe(&saga, true)).await? {
+        let info = self.with_failing(SagaInfo::describe(&saga, true)).await?;
+        if info.failing.is_some() || self.goes_on(info).await? {
             return Ok(None);
         }
         self.deletion(saga).await
     }
 
-    /// Deletes a saga that has ended, with its journal. Its ID can then start a new saga. Not cancellation safe.
+    /// Ends the problem of a saga that has ended without reading a signal. The signals stay in its status. Not cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] if the saga has no such problem. Otherwise see [`SagaClient`].
+    pub async fn dismiss(&self, saga_id: &str) -> Result<()> {
+        let (item, info) = self.finished(saga_id).await?;
+        if self.with_failing(info).await?.failing.is_none() {
+            return Err(refused(saga_id, "the saga has no unread signals that are a problem"));
+        }
+        // It conflicts if another signal has arrived, which the operator has not seen.
+        let unchanged =
+            ItemChange::put(FINISHED, item.key, item.data).expect(Expected::Version(item.version));
+        let changes = Changes::new().item(ItemChange { due: item.due, ..unchanged });
+        self.store.commit(changes.item(ItemChange::delete(FAILING_SAGA, saga_id))).await
+    }
+
+    /// Deletes a saga that has ended, with its journal and the results that its local steps have committed. Its ID can then start a new saga. Not cancellation safe.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the saga has not ended, or if its parent can still undo it. Otherwise see [`SagaClient`].
     pub async fn delete(&self, saga_id: &str) -> Result<()> {
         repeat_on_conflict(|| async {
-            let (item, _) = self.finished(saga_id).await?;
+            let (item, info) = self.finished(saga_id).await?;
             let deletion =
                 ItemChange::delete(FINISHED, saga_id).expect(Expected::Version(item.version));
             let Some(changes) = self.deletion(item).await? else {
                 return Err(refused(saga_id, "its parent has not ended, and may have to undo it"));
             };
-            self.store.commit(changes.item(deletion)).await
+            let mut changes = changes.item(deletion);
+            for kind in [STEP_RESULT, FAILED_ATTEMPTS] {
+                let of_run = ItemQuery::new(kind, 0).with_prefix(format!("{}/", info.run_id()));
+                visit_items(&*self.store, of_run, |it| {
+                    changes.items.push(ItemChange::delete(kind, it.key));
+                })
+                .await?;
+            }
+            self.store.commit(changes).await
         })
         .await
     }

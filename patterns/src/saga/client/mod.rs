@@ -54,10 +54,11 @@ pub use self::{
 };
 use crate::{
     codec::to_json_value,
+    consumer::Context,
     saga::{
         format::{
-            FINISHED, JournalEntry, PAGE, Progress, SagaInfo, SagaStatus, SignalMessage,
-            UNFINISHED, journal_name, read_journal, whole_millis,
+            Conversation, FINISHED, JournalEntry, PAGE, Progress, SagaInfo, SagaStatus,
+            SignalMessage, UNFINISHED, journal_name, read_journal, whole_millis,
         },
         steps::{self, Report, Status, StepSaga},
     },
@@ -93,6 +94,8 @@ pub struct SagaClient {
     /// The delivery of inbox messages serves all tenants, and brings only what the store has accepted before.
     pub(super) delivers_inbox: bool,
     pub(super) keys: InputKeys,
+    /// That of the sagas that it starts.
+    pub(super) conversation: Conversation,
 }
 
 impl SagaClient {
@@ -109,6 +112,7 @@ impl SagaClient {
             prepared: Arc::default(),
             delivers_inbox: false,
             keys: InputKeys::default(),
+            conversation: Conversation::default(),
         }
     }
 
@@ -138,6 +142,14 @@ impl SagaClient {
     #[must_use]
     pub fn beside(mut self, local: &Self) -> Self {
         self.instance.clone_from(&local.instance);
+        self
+    }
+
+    /// For the crate `postrider`: lets the sagas that it starts continue the conversation of a handler, with metadata for their commands.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn starting_for(mut self, handler: Option<&Context>, metadata: Option<Arc<Value>>) -> Self {
+        self.conversation = Conversation::of(handler, metadata);
         self
     }
 
@@ -282,6 +294,8 @@ impl SagaClient {
             start: None,
             starts_again: false,
             earlier_receipt: None,
+            conversation: Conversation::default(),
+            fingerprint: None,
             step: None,
             name,
             value,

@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 use super::{
     SagaClient,
     local::LocalInstance,
-    signals::{not_found, other_function},
+    signals::{has_ended, not_found, other_function},
     start::Start,
     waiting::result_of,
     within_step::within_handler,
 };
 use crate::{
-    codec::from_json_value,
+    codec::{fingerprint, from_json_value},
     consumer::Context,
     error::SagaError,
     saga::{
@@ -82,9 +82,7 @@ impl<I: SagaInput> SagaRef<I> {
     }
 
     fn start_with(&self, input: &I) -> Result<Start<'_>> {
-        let mut start = Start::new(I::NAME, self.id.as_str(), input)?;
-        start.keys = self.client()?.keys.clone();
-        Ok(start)
+        self.client()?.start_of(I::NAME, self.id.as_str(), input)
     }
 
     async fn start_once(&self, input: &I) -> Result<bool> {
@@ -232,7 +230,7 @@ impl<I: SagaInput> SagaRef<I> {
     }
 
     /// Gives a signal a key. For 7 days, the saga ignores further signals with this type and key, and their senders receive
-    /// the first reply.
+    /// the first reply. One with another value fails with [`ErrorKind::Conflict`].
     pub fn with_key(mut self, key: impl fmt::Display) -> Self {
         self.key = Some(key.to_string());
         self
@@ -281,7 +279,10 @@ impl<I: SagaInput> SagaRef<I> {
             Some((_, lane)) => {
                 client.own_lane("signal", id, lane).await.map_err(taken_id)?;
                 if !self.starts_again && !client.goes_on(self.info().await?).await? {
-                    return Err(not_found(id, "the saga has ended"));
+                    return Err(has_ended(id));
+                }
+                if message.fingerprint.is_some() {
+                    client.check_key(&message, &self.info().await?).await.map_err(taken_id)?;
                 }
             }
             None if message.start.is_some() || client.status(id).await?.is_some() => {}
@@ -306,6 +307,8 @@ impl<I: SagaInput> SagaRef<I> {
         let start = self.start.clone().transpose()?.map(|input| (client.tenant.clone(), input));
         let (function, key) = (Some(I::NAME.to_owned()), self.key.clone());
         Ok(SignalMessage {
+            conversation: start.as_ref().map(|_| client.conversation.clone()).unwrap_or_default(),
+            fingerprint: self.key.as_ref().and_then(|key| fingerprint(key.as_bytes(), signal)),
             function,
             start,
             starts_again: self.starts_again,

@@ -20,14 +20,16 @@ use crate::{
 impl SagaClient {
     /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already. It ends a pause.
     ///
-    /// After `Ok`, the saga does not succeed, even if its last step was about to end. This needs no running instance.
+    /// After `Ok`, neither the saga nor a child that it can undo begins another step. It does not succeed, even if its last step was
+    /// about to end. This needs no running instance.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaClient`].
     pub async fn cancel(&self, saga_id: &str, reason: &str) -> Result<()> {
         let reason = HandlerError::new(ErrorClass::Cancelled, reason.to_owned());
-        self.command(saga_id, Command::Cancel, Some(Input::Cancel(reason))).await
+        self.command(saga_id, Command::Cancel, Some(Input::Cancel(reason))).await?;
+        Box::pin(self.cancel_running_children(saga_id)).await
     }
 
     /// Continues a [stuck](crate::saga::SagaStatus::Stuck) saga at once, after the cause of its problem was removed.
@@ -78,16 +80,8 @@ impl SagaClient {
         .await
     }
 
-    /// Pauses a saga until it is [resumed](Self::resume) or cancelled. Does nothing if it is paused already.
-    ///
-    /// Within a second, it begins no further step, attempt or undo. Attempts in progress end, and their results are stored.
-    /// Its tasks go on, and so do its children unless you [pause them too](Self::repair_children). The time of its sleeps
-    /// passes. Its status is `Stuck`. This needs no running instance.
-    ///
-    /// # Errors
-    ///
-    /// See [`SagaClient`].
-    pub async fn pause(&self, saga_id: &str) -> Result<()> {
+    /// As [`pause`](Self::pause), without its children.
+    pub(crate) async fn pause_alone(&self, saga_id: &str) -> Result<()> {
         let now = whole_millis(self.now());
         self.change(saga_id, Command::Pause, |open, progress| {
             open.info.holds.paused_at.get_or_insert(now);
@@ -97,12 +91,8 @@ impl SagaClient {
         .await
     }
 
-    /// Continues a [paused](Self::pause) saga.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Invalid`] if the saga is not paused. Otherwise see [`SagaClient`].
-    pub async fn resume(&self, saga_id: &str) -> Result<()> {
+    /// As [`resume`](Self::resume), without its children.
+    pub(crate) async fn resume_alone(&self, saga_id: &str) -> Result<()> {
         self.change(saga_id, Command::Resume, |open, progress| {
             open.info.holds.paused_at = None;
             open.set_progressing(progress);

@@ -34,7 +34,7 @@ pub enum SagaFilter {
     Unfinished,
     /// Unfinished and finished sagas.
     All,
-    /// Sagas with a step that [keeps failing](SagaInfo::failing).
+    /// Sagas with a step that [keeps failing](SagaInfo::failing), or with unread signals that no operator has [dismissed](SagaClient::dismiss).
     Failing,
     /// Sagas with this status.
     Status(SagaStatus),
@@ -57,7 +57,8 @@ impl SagaFilter {
     fn admits(self, info: &SagaInfo) -> bool {
         match self {
             Self::All => true,
-            Self::Unfinished | Self::Failing => !info.status.is_final(),
+            Self::Unfinished => !info.status.is_final(),
+            Self::Failing => !info.status.is_final() || info.missed_signals().is_some(),
             Self::Status(status) => info.status == status,
             Self::Held => {
                 info.status == SagaStatus::Stuck && info.holds.is_holding() && !info.is_paused()
@@ -105,6 +106,8 @@ pub struct SagaQuery {
     pub filter: SagaFilter,
     /// The IDs must begin with this text. Default: empty.
     pub prefix: String,
+    /// Whether the prefix must end where a word of the ID does, so that `order-1` selects `order-1/7`, but not `order-17`. Default: false.
+    pub has_whole_words: bool,
     /// The name of the function. Default: any. Sagas of other functions are read too, so a rare one is slow to find.
     pub name: Option<String>,
     /// A step at which the saga stands or has failed, or its undo: `service.method`, a method, or the name of a local step,
@@ -136,6 +139,7 @@ impl SagaQuery {
         Self {
             filter,
             prefix: String::new(),
+            has_whole_words: false,
             name: None,
             step: None,
             error_code: None,
@@ -268,7 +272,11 @@ impl SagaClient {
     /// Whether a saga meets the conditions that the store has not checked.
     async fn selects(&self, query: &SagaQuery, info: &SagaInfo) -> Result<bool> {
         let time = info.ended_at.or(info.stuck_since).unwrap_or(info.started_at);
-        let is_candidate = info.id.starts_with(&query.prefix)
+        let splits_word = |rest: &str| {
+            query.prefix.ends_with(char::is_alphanumeric) && rest.starts_with(char::is_alphanumeric)
+        };
+        let rest = info.id.strip_prefix(&query.prefix);
+        let is_candidate = rest.is_some_and(|rest| !(query.has_whole_words && splits_word(rest)))
             && query.selects_name(&info.name)
             && (query.filter == query.filter.stored() || query.filter.admits(info))
             && query.since.is_none_or(|since| time >= since)
@@ -402,7 +410,7 @@ impl SagaClient {
 
     pub(super) async fn with_failing(&self, mut info: SagaInfo) -> Result<SagaInfo> {
         if info.failing.is_none()
-            && !info.has_outcome()
+            && (!info.has_outcome() || info.missed_signals().is_some())
             && let Some(mark) = self.store.item(FAILING_SAGA, &info.id).await?
             && let Some(record) = FailureRecord::from_item(&mark)
         {

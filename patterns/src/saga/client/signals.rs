@@ -9,10 +9,12 @@ use uuid::Uuid;
 use super::{SagaClient, ended::restarted_id, open_saga::OpenSaga};
 use crate::{
     background::repeat_on_conflict,
+    error::SagaEnded,
     message::derived_id,
     saga::format::{
-        FINISHED, InboxMessage, Input, MAX_SIGNALS, Receipt, Recipient, SagaInfo, SentSignal,
-        SignalMessage, StepSignal, UNFINISHED, inbox, storage, unstarted,
+        FINISHED, FailureRecord, InboxMessage, Input, MAX_SIGNALS, RECEIPT_TIME, Receipt,
+        Recipient, SagaInfo, SentSignal, SignalMessage, StepSignal, UNFINISHED, inbox, storage,
+        unstarted,
     },
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
@@ -235,9 +237,13 @@ impl SagaClient {
             delivered.receipt = message.receipt(target.info());
             let is_repeat = self.is_repeat(delivered.receipt, &receipts).await?;
             if matches!(target, Target::Finished(..)) && !is_repeat {
-                return Err(not_found(saga_id, "the saga has ended"));
-            } else if is_repeat && delivered.moved.is_empty() {
-                return Ok(delivered);
+                return Err(has_ended(saga_id));
+            }
+            if is_repeat {
+                self.check_key(message, target.info()).await?;
+                if delivered.moved.is_empty() {
+                    return Ok(delivered);
+                }
             }
             changes = changes.and(self.add_signal(&mut target, message, &mut receipts).await?);
         }
@@ -269,7 +275,13 @@ impl SagaClient {
 
     fn started_by(&self, message: &SignalMessage) -> Option<(Tenant, SagaInfo)> {
         let ((tenant, input), name) = (message.start.clone()?, message.function.as_ref()?);
-        let mut info = unstarted::of_client(&message.saga, name, input, &self.env());
+        let mut info = unstarted::of_client(
+            &message.saga,
+            name,
+            input,
+            message.conversation.clone(),
+            &self.env(),
+        );
         // For its sender, the saga exists from the signal on, and so must not miss later events in silence. A signal that starts
         // it again may be from the time of its predecessor.
         if !message.starts_again {
@@ -290,6 +302,22 @@ impl SagaClient {
         }
         let Some(item) = self.store.item(FINISHED, saga_id).await? else { return Ok(None) };
         Ok(Some(SagaInfo::from_item(&item).map(|info| Target::Finished(item.clone(), info))?))
+    }
+
+    /// Fails if the key of a signal was used for another value, which would hide this one.
+    pub(super) async fn check_key(&self, message: &SignalMessage, saga: &SagaInfo) -> Result<()> {
+        let Some((receipt, own)) = message.receipt(saga).zip(message.fingerprint) else {
+            return Ok(());
+        };
+        match self.store.item(SAGA_RECEIPT, &value_key(receipt)).await? {
+            Some(first) if *first.data != *own.as_bytes() => {
+                let why = "the signal was not sent, because its key was used for another value; give each signal its own key";
+                // A conflict would be repeated. The typed client returns this as one.
+                Err(Error::new(ErrorKind::Mismatch, "signal", why)
+                    .with_context("saga", &*message.saga))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn is_repeat(
@@ -320,7 +348,6 @@ impl SagaClient {
         let now = self.now();
         let mut changes = Changes::new();
         if is_finished {
-            tracing::warn!(saga = %Escaped(&message.saga), signal = %Escaped(&message.name), "signal arrived after the end of its saga");
             info.keep_unread(input);
         } else {
             if let Some(sent) = self.sent_signal(message, info).await? {
@@ -333,6 +360,10 @@ impl SagaClient {
             info.add_input(input)?;
         }
         receipts.extend(receipt);
+        changes.items.extend(receipt.zip(message.fingerprint).map(|(receipt, fingerprint)| {
+            ItemChange::put(SAGA_RECEIPT, value_key(receipt), fingerprint.as_bytes().to_vec())
+                .due_at(now + RECEIPT_TIME)
+        }));
         let state = if is_finished { Receipt::unread() } else { Receipt::Waiting };
         changes.items.extend(match message.earlier_receipt {
             Some(id) => Some(state.put(id, now)),
@@ -366,11 +397,15 @@ impl SagaClient {
         }))
     }
 
-    async fn save_signals(&self, target: Target, changes: Changes) -> Result<()> {
+    async fn save_signals(&self, target: Target, mut changes: Changes) -> Result<()> {
         let changes = match target {
             // It does not solve the problem of a stuck saga.
             Target::Unfinished(open) => return self.save(open, changes).await,
             Target::Finished(item, info) => {
+                if info.encode() != item.data {
+                    let lane = self.store.lane(FINISHED, &item.key).await?;
+                    changes.items.extend(FailureRecord::of_unread(&info, lane, &self.env()));
+                }
                 let put = ItemChange::put(FINISHED, item.key, info.encode())
                     .expect(Expected::Version(item.version));
                 changes.item(ItemChange { due: item.due, ..put })
@@ -400,4 +435,12 @@ pub(super) fn other_function(info: &SagaInfo, expected: &str) -> String {
 
 pub(crate) fn not_found(saga_id: &str, reason: impl Into<Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::NotFound, "signal", reason).with_context("saga", saga_id)
+}
+
+pub(super) fn has_ended(saga_id: &str) -> Error {
+    not_found(saga_id, "the saga has ended").with_source(SagaEnded)
+}
+
+fn value_key(receipt: Uuid) -> String {
+    format!("value/{receipt}")
 }

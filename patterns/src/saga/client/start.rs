@@ -12,8 +12,8 @@ use crate::{
     codec::sealed::subjects_only,
     saga::{
         format::{
-            Cause, JournalEntry, MAX_ID_BYTES, SagaInfo, Shape, decode, journal_name, storage,
-            unstarted,
+            Cause, Conversation, JournalEntry, MAX_ID_BYTES, SagaInfo, Shape, decode, journal_name,
+            storage, unstarted,
         },
         function::SagaFunction,
     },
@@ -28,6 +28,7 @@ pub(crate) struct Start<'a> {
     shape: Shape,
     /// Those of the caller, which may differ from those of the instance that starts the saga.
     pub(crate) keys: InputKeys,
+    pub(crate) conversation: Conversation,
 }
 
 impl<'a> Start<'a> {
@@ -49,6 +50,7 @@ impl<'a> Start<'a> {
                     shape: Shape::with_random(input, &json),
                     input: json,
                     keys: InputKeys::default(),
+                    conversation: Conversation::default(),
                 });
             }
         };
@@ -62,13 +64,28 @@ impl<'a> Start<'a> {
 }
 
 impl SagaClient {
+    /// Returns the request for a start by this client.
+    pub(crate) fn start_of<'a>(
+        &self,
+        name: &'a str,
+        saga_id: &'a str,
+        input: &impl Serialize,
+    ) -> Result<Start<'a>> {
+        let (keys, conversation) = (self.keys.clone(), self.conversation.clone());
+        Ok(Start { keys, conversation, ..Start::new(name, saga_id, input)? })
+    }
     /// Returns the changes that start a saga without its function. They are empty if it was started before.
     pub(crate) async fn prepare_pending(&self, start: &Start<'_>) -> Result<Changes> {
         if self.is_started(start, None).await? {
             return Ok(Changes::new());
         }
-        let info =
-            unstarted::of_client(start.saga_id, start.name, start.input.clone(), &self.env());
+        let info = unstarted::of_client(
+            start.saga_id,
+            start.name,
+            start.input.clone(),
+            start.conversation.clone(),
+            &self.env(),
+        );
         let changes = unstarted::changes(&info, &self.tenant, self.now());
         storage::check(&changes)?;
         changes.check()?;

@@ -162,7 +162,6 @@ impl Engine {
                 }
             }
             (Effect::Undo(step), Ok(_)) => {
-                self.pending.must_own |= self.steps.is_unsent(step);
                 if let Some(entry) = self.execution.undone(step, now) {
                     self.add(entry);
                 }

@@ -21,8 +21,8 @@ use crate::{
             StepStatus,
         },
         function::{
-            Relay, Saga, SagaFunction, Shapes, Shared, State, StepClosure, StuckReason, Told, Turn,
-            UndoClosure, match_turns, number_equal_steps,
+            LocalInputs, Relay, Saga, SagaFunction, Shapes, Shared, State, StepClosure,
+            StuckReason, Told, Turn, UndoClosure, match_turns, number_equal_steps,
         },
     },
 };
@@ -72,6 +72,7 @@ pub struct Execution {
     /// `Some` before the first turn.
     input: Option<Value>,
     progress: Progress,
+    local_inputs: LocalInputs,
 }
 
 impl Execution {
@@ -99,7 +100,7 @@ impl Execution {
     #[must_use]
     pub fn without_function(saga_id: &str, journal: &[JournalEntry]) -> Self {
         let (shared, progress) = (Arc::new(Shared::new(saga_id)), journal.iter().collect());
-        Self { shared, function: None, input: None, progress }
+        Self { shared, function: None, input: None, progress, local_inputs: LocalInputs::default() }
     }
 
     /// Restores a saga from its journal. The function runs only if it has not returned yet, or has closures that undo steps.
@@ -161,6 +162,7 @@ impl Execution {
         }
         let mut execution = Self::at_start(function, saga_id, journal)?;
         execution.repeat(journal)?;
+        execution.local_inputs.check_running(&execution.progress)?;
         // The decisions have matched so far, but the next ones may depend on the patch.
         let unknown = execution.shared.state().unknown_patch();
         unknown.filter(|_| execution.progress.end.is_none()).map_or(Ok(execution), Err)
@@ -404,6 +406,9 @@ impl Execution {
             mem::take(&mut state.turn);
         let end = end.or_else(|| continues_with.is_some().then_some(Ok(Value::Null)));
         let (mut steps, shapes) = state.take_new_requests();
+        if recorded.is_some_and(|entry| entry.steps.iter().all(|step| step.input.is_none())) {
+            steps.iter_mut().for_each(|step| step.input = None);
+        }
         number_equal_steps(&mut steps, &shapes);
         let shapes = Shapes { steps: shapes, result };
         let Some(cause) = cause else {
@@ -431,7 +436,18 @@ impl Execution {
                 .ok_or_else(|| StuckReason::changed(recorded, Some((&entry, &shapes))))?,
             None => (0..entry.steps.len()).collect(),
         };
+        let mut changed = Vec::new();
+        for (request, position) in entry.steps.iter().zip(&positions) {
+            let step = self.progress.steps.len() + position;
+            if self.local_inputs.add(step, request, recorded.map(|it| &it.steps[*position]))? {
+                changed.push(step);
+            }
+        }
         state.number_steps(&positions);
+        // Its undo would take back the new input.
+        for step in changed {
+            state.undos.remove(&step);
+        }
         if has_foreign_wait || entry.end.is_none() && !state.has_running_steps() {
             return Err(StuckReason::ForeignWait);
         }

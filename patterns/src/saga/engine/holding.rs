@@ -268,6 +268,7 @@ impl Engine {
     pub(crate) fn rerun(&mut self, step: StepId) {
         let route = self.execution.state().route(step);
         if let Some(route) = route {
+            self.info.add_refusal(step);
             self.pending.reruns.insert(step, route);
             self.pending.watches.insert(step);
         }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{
     Engine,
     custody::Custody,
-    judge::{Command, Ruling, judge, outruns_pause, prevents_cancellation},
+    judge::{Command, Ruling, judge, outruns_cancellation, outruns_pause},
     next::Phase,
 };
 use crate::{
@@ -102,7 +102,7 @@ impl Engine {
     fn is_overtaken(&self, input: &Input) -> bool {
         match input {
             Input::Cancel(_) | Input::CancelByParent => {
-                self.pending.entries.iter().any(prevents_cancellation)
+                self.pending.entries.iter().any(outruns_cancellation)
             }
             Input::Answer(..) => !self.pending.entries.is_empty(),
             Input::Signal { .. } | Input::Request { .. } | Input::Ended(..) => {

@@ -138,14 +138,21 @@ pub(crate) fn can_be_undone(info: &SagaInfo, progress: &Progress) -> bool {
     judge(command, Some(info), progress) == Ruling::Accepted
 }
 
-/// Whether this entry ends the stage before the pivot without a failure. It must not be stored if a cancellation came first.
-pub(super) const fn prevents_cancellation(entry: &JournalEntry) -> bool {
-    entry.pivot || matches!(entry.end, Some(Ok(_)))
+/// Whether an entry must not be stored if a cancellation came first: it begins work, or ends the stage before the pivot.
+pub(super) fn outruns_cancellation(entry: &JournalEntry) -> bool {
+    entry.pivot || matches!(entry.end, Some(Ok(_))) || begins_work(entry)
 }
 
-/// Whether an entry must not be stored if a pause came first. A child that it starts would escape a pause of all children.
+/// Whether an entry must not be stored if a pause came first.
 pub(super) fn outruns_pause(entry: &JournalEntry) -> bool {
-    entry.end.is_some() || entry.steps.iter().any(|step| matches!(step.action, Action::Child(_)))
+    entry.end.is_some() || begins_work(entry)
+}
+
+fn begins_work(entry: &JournalEntry) -> bool {
+    let only_waits = |action: &Action| {
+        matches!(action, Action::Sleep(_) | Action::Signal(_) | Action::Event { .. })
+    };
+    !entry.steps.iter().all(|step| only_waits(&step.action))
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub(crate) use self::{
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
     restore::Resumed,
-    work::{Assignment, MarkKeys, Policy, UndoSignal, Withdrawn, Work},
+    work::{Assignment, MarkKeys, Policy, UndoSignal, Unfinished, UnfinishedWork, Withdrawn, Work},
 };
 use crate::{
     background::Backoff,

@@ -3,7 +3,7 @@
 //! | part | when |
 //! |---|---|
 //! | entries of the journal | the function has had a turn, or an undo or a cancellation has ended |
-//! | the state, with its owner and due time | it has changed, the saga is released, or the commit must prove the ownership |
+//! | the state, with its owner and due time | it has changed, the saga is released, or the journal grows. Its version makes the commit fail after a cancellation or a pause |
 //! | the trace of the start | the stored journal is empty, and the program exports traces |
 //! | failed attempts, and the mark as failing | they have changed. Alone, they only need a [report](super::Need::ReportFailures) |
 //! | receipts | the function has read or answered a signal, or cannot decode one |
@@ -28,9 +28,10 @@ use uuid::Uuid;
 
 use super::{Engine, custody::Custody};
 use crate::{
+    consumer::Context,
     saga::format::{
-        FINISHED, JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId, StepProgress, Trace,
-        UNFINISHED, encode, function_lane,
+        FINISHED, FailureRecord, JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId,
+        StepProgress, Trace, UNFINISHED, encode, function_lane,
     },
     store::{Changes, Expected, ItemChange, Lane, Tenant},
 };
@@ -76,7 +77,7 @@ impl Terms<'_> {
 /// Turns what a saga sends into messages for the outbox.
 pub(crate) trait Encoder {
     /// Submits a task under this ID, or publishes an event.
-    fn message(&self, route: &Route, id: String, data: &Value) -> Result<Changes>;
+    fn message(&self, route: &Route, id: String, data: &Value, cause: &Context) -> Result<Changes>;
 
     fn status_event(&self, status: SagaStatus, info: &SagaInfo) -> Result<Changes>;
 }
@@ -117,6 +118,7 @@ impl Engine {
         changes = changes.and(self.reruns_and_watches(terms, now)?);
         if !pending.entries.is_empty() {
             changes = changes.and(self.sent_by_entries(terms, now)?);
+            changes.items.extend(FailureRecord::of_unread(info, terms.lane(info), terms.env));
         }
         for status in self.new_statuses() {
             changes = changes.and(terms.encoder.status_event(status, info)?);

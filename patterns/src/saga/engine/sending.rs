@@ -7,6 +7,7 @@ use postrider_core::Result;
 
 use super::{Engine, judge::can_be_undone, pending::Terms};
 use crate::{
+    consumer::Context,
     saga::format::{
         Action, Cause, End, InboxMessage, Receipt, Route, SagaInfo, StepId, StepProgress,
         StepStatus, Wait, Watch, id_taken, inbox, unstarted,
@@ -57,7 +58,12 @@ impl Engine {
         for (step, route) in self.reruns() {
             if let Action::Task(task) = &self.step(step).request.action {
                 let id = step_task::id(self.info.run_id(), step);
-                changes = changes.and(terms.encoder.message(route, id, &task.data)?);
+                changes = changes.and(terms.encoder.message(
+                    route,
+                    id,
+                    &task.data,
+                    &self.cause(step, terms),
+                )?);
             }
         }
         // The new record replaces that of the failed task.
@@ -113,15 +119,25 @@ impl Engine {
         let Some(payload) = request.action.payload() else { return Ok(Changes::new()) };
         let id = self.info.started_id(step, &request.action).unwrap_or_default();
         if !matches!(payload.route, Route::None) {
-            return terms.encoder.message(&payload.route, id, &payload.data);
+            return terms.encoder.message(
+                &payload.route,
+                id,
+                &payload.data,
+                &self.cause(step, terms),
+            );
         }
         let mut child = SagaInfo::new(&id, &payload.name, terms.env.new_id(), now);
         child.start_input = Some(payload.data.clone());
         child.parent = Some(Box::new(self.info.address(step)));
         child.is_detached = request.is_detached;
+        child.conversation = Some(self.info.continued_conversation());
         // Its first journal conflicts with that of any saga that has taken the ID since.
         child.has_run_journal = payload.id.is_some();
         Ok(unstarted::changes(&child, terms.tenant, now))
+    }
+
+    fn cause(&self, step: StepId, terms: &Terms<'_>) -> Context {
+        self.info.cause(self.info.call_key(step), terms.env)
     }
 
     fn end_for_parent(&self, now: DateTime<Utc>) -> Option<ItemChange> {

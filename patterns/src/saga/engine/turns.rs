@@ -5,9 +5,9 @@ use std::cell::Cell;
 use chrono::{DateTime, Utc};
 use serde_json::Value;
 
-use super::{Engine, holding::check_holds, judge::outruns_pause, linked::mark_if_unsettled};
+use super::{Engine, holding::check_holds, linked::mark_if_unsettled};
 use crate::saga::{
-    format::{Action, Cause, Effect, JournalEntry, Progress, StepProgress},
+    format::{Action, Cause, Effect, JournalEntry, Progress, StepId, StepProgress},
     function::{State, StuckReason},
 };
 
@@ -38,7 +38,9 @@ impl Engine {
                 return false;
             }
             let first_new = self.progress().steps.len();
-            match self.turn(now, &check) {
+            let turned = self.turn(now, &check);
+            self.end_publishing(first_new);
+            match turned {
                 Ok(true) if self.info.has_inputs() => {
                     let began = self.pending.entries.last().map(|entry| entry.at);
                     let new = (first_new..self.progress().steps.len()).map(Effect::Execute);
@@ -50,6 +52,16 @@ impl Engine {
             }
         }
         true
+    }
+
+    /// An event is published by the commit of its turn. That commit must also have the next turn, or a cancellation could undo a saga
+    /// that has announced its success.
+    fn end_publishing(&mut self, first_new: StepId) {
+        for step in first_new..self.progress().steps.len() {
+            if matches!(self.step(step).request.action, Action::Publish(_)) {
+                self.execution.reply(step, Ok(Value::Null));
+            }
+        }
     }
 
     /// A signal must not overtake a deadline whose timer has not run yet.
@@ -106,7 +118,7 @@ impl Engine {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
         self.outdate_catching_up(&entry);
         // A cancellation or a pause that was accepted before must make the commit fail.
-        self.pending.must_own |= entry.pivot || outruns_pause(&entry);
+        self.pending.must_own = true;
         let progress = self.execution.progress();
         if let Cause::Replied(step, outcome) = &entry.cause {
             let action = &progress.steps[*step].request.action;
@@ -119,7 +131,6 @@ impl Engine {
                 && progress.steps.iter().rev().any(may_have_won)
             {
                 self.pending.passed_deadline = self.pending.passed_deadline.max(Some(*deadline));
-                self.pending.must_own = true;
             }
         }
         if !entry.dropped.is_empty() || entry.end.is_some() {

@@ -12,6 +12,7 @@ use crate::{
         format::{Action, Call, Condition, Effect, StepAddress, StepId, StepProgress},
         function::StepClosure,
     },
+    store::Reach,
 };
 
 /// The defaults of [`Step`](crate::saga::Step).
@@ -35,9 +36,9 @@ pub(crate) enum Work {
     Signal(Call, Option<StepAddress>),
     Run(StepClosure),
     Sleep(DateTime<Utc>),
-    Undo(Call, Option<Box<Withdrawn>>),
+    Undo(Call, Option<Box<Unfinished>>),
     UndoSignal(Box<UndoSignal>),
-    LocalUndo(StepClosure, Option<Box<Withdrawn>>),
+    LocalUndo(StepClosure, Option<Box<Unfinished>>),
     /// The commit of its turn has done it.
     Done(Value),
     Nothing,
@@ -49,6 +50,21 @@ pub(crate) struct UndoSignal {
     pub(crate) first: Withdrawn,
     /// Whether the first signal may not be stored, and so must be withdrawn.
     pub(crate) is_open: bool,
+}
+
+/// A step without a success in the journal. Its undo must first find out what it has done.
+pub(crate) struct Unfinished {
+    pub(crate) work: UnfinishedWork,
+    pub(crate) started_at: DateTime<Utc>,
+    pub(crate) was_refused: bool,
+    /// Whether its handlers have marked what they have saved.
+    pub(crate) has_marks: bool,
+}
+
+pub(crate) enum UnfinishedWork {
+    Call(Withdrawn),
+    Task { id: String, is_first: bool },
+    Local { key: String, reach: Reach },
 }
 
 /// A call that may be handled later although it has failed, or the signal that an undo takes back.
@@ -131,7 +147,7 @@ impl Engine {
                         is_open,
                     }))
                 }
-                (Some(undo), _) => Work::Undo(undo, self.withdrawn(step)),
+                (Some(undo), _) => Work::Undo(undo, self.unfinished(step)),
             };
         }
         let key = self.info.call_key(step);
@@ -143,11 +159,36 @@ impl Engine {
                 Box::pin(ready(Err(HandlerError::internal(why))))
             }
         });
-        Work::LocalUndo(closure, self.withdrawn(step))
+        Work::LocalUndo(closure, self.unfinished(step))
     }
 
-    fn withdrawn(&self, step: StepId) -> Option<Box<Withdrawn>> {
-        self.sent_call(step).filter(|_| !self.step(step).has_succeeded).map(Box::new)
+    fn unfinished(&self, step: StepId) -> Option<Box<Unfinished>> {
+        let StepProgress { request, started_at, was_refused, .. } =
+            Some(self.step(step)).filter(|it| !it.has_succeeded)?;
+        let work = match &request.action {
+            Action::Call(_) => UnfinishedWork::Call(self.sent_call(step)?),
+            Action::Task(_) if request.is_awaited() => UnfinishedWork::Task {
+                id: self.info.started_id(step, &request.action)?,
+                is_first: !self.info.has_refusal(step),
+            },
+            Action::Run(_) => {
+                let commits = |effect| self.execution.state().committing.contains(&effect);
+                let reach = match (commits(Effect::Execute(step)), commits(Effect::Undo(step))) {
+                    (false, _) => Reach::Outside,
+                    (true, true) => Reach::Commits,
+                    (true, false) => Reach::Unknown,
+                };
+                UnfinishedWork::Local { key: self.info.call_key(step), reach }
+            }
+            _ => return None,
+        };
+        let has_marks = self.info.conversation.is_some();
+        Some(Box::new(Unfinished {
+            work,
+            started_at: *started_at,
+            was_refused: *was_refused,
+            has_marks,
+        }))
     }
 
     fn sent_call(&self, step: StepId) -> Option<Withdrawn> {
@@ -211,7 +252,7 @@ impl Engine {
             Effect::Execute(_) => MarkKeys {
                 own: step_commits.then(|| self.info.idempotency_key(effect)),
                 step: None,
-                is_asked: undo_commits,
+                is_asked: self.step(step).request.has_undo(),
             },
             Effect::Undo(_) => MarkKeys {
                 own: undo_commits.then(|| format!("{}/undo", self.info.call_key(step))),

@@ -12,10 +12,7 @@ use super::{
     journal::StepId,
     progress::Progress,
 };
-use crate::error::codes;
-
-/// Begins each problem that a hold has caused.
-const HELD: &str = "held until ";
+use crate::error::{HELD, codes};
 
 /// What keeps a saga from going on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,7 +21,7 @@ const LONG_DELAY: Duration = Duration::from_secs(5);
 ///
 /// A step before the pivot that fails without a retry has none: its error is in the journal. A step that cannot go on for
 /// another reason has one attempt with that reason: it has missed an event, cannot decode a signal, or waits for a task that
-/// ignores its cancellation.
+/// ignores its cancellation. So has a saga that has ended without reading a signal, with the step 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FailedAttempts {
@@ -43,6 +43,9 @@ pub struct FailedAttempts {
     /// Whether the step waits, and the error says why.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_wait: bool,
+    /// Whether it is about no step, but about signals that the saga has not read before its end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_unread: bool,
     /// That of the step or undo, if its journal was read.
     #[serde(skip)]
     name: Option<String>,
@@ -72,6 +75,7 @@ impl FailedAttempts {
             is_slow: error.class() == ErrorClass::DeadlineExceeded
                 || error.retry_after().is_some_and(|delay| delay >= LONG_DELAY),
             is_wait: false,
+            is_unread: false,
             name: None,
         }
     }
@@ -119,6 +123,9 @@ impl FailedAttempts {
 impl fmt::Display for FailedAttempts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { step, count, error, .. } = self;
+        if self.is_unread {
+            return f.write_str(error);
+        }
         let undo = if self.is_undo { "the undo of " } else { "" };
         let name = self.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
         if self.is_wait {

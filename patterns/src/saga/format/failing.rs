@@ -69,6 +69,17 @@ impl FailureRecord {
         mark.into_iter().fold(Changes::new().item(stored), Changes::item)
     }
 
+    /// Returns the mark of a saga that has ended with unread signals. Their senders have received `Ok`, so only an operator removes it.
+    pub(crate) fn of_unread(info: &SagaInfo, lane: Lane, env: &Env) -> Option<ItemChange> {
+        let problem = format!(
+            "{}. Do what its sender expects, and dismiss the problem",
+            info.missed_signals()?
+        );
+        let mut attempts = FailedAttempts::waiting(Effect::Execute(0), &problem, env.timestamp());
+        attempts.is_unread = true;
+        Some(Self::of(info, &attempts).mark(lane, env))
+    }
+
     pub(crate) fn from_item(item: &Item) -> Option<Self> {
         decode(&item.key, &item.data).ok()
     }
@@ -79,6 +90,11 @@ impl FailureRecord {
         store: &dyn Store,
         info: &SagaInfo,
     ) -> Result<Option<FailedAttempts>> {
+        if self.attempts.is_unread {
+            return Ok(
+                (self.run_id == info.run_id() && info.status.is_final()).then_some(self.attempts)
+            );
+        }
         if self.run_id != info.run_id() || info.has_outcome() {
             return Ok(None);
         }
@@ -91,7 +107,8 @@ impl FailureRecord {
 
     /// Returns the saga of a mark, if it still fails.
     pub(crate) async fn failing_saga(self, store: &dyn Store) -> Result<Option<SagaInfo>> {
-        let item = store.item(UNFINISHED, &self.saga).await?;
+        let kind = if self.attempts.is_unread { FINISHED } else { UNFINISHED };
+        let item = store.item(kind, &self.saga).await?;
         let Some(Ok(mut info)) = item.as_ref().map(SagaInfo::from_item) else { return Ok(None) };
         info.failing = self.confirm(store, &info).await?;
         Ok(info.failing.is_some().then_some(info))

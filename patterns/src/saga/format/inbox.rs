@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `arrival/TOPIC/POSITION` | when an event was published. It outlives the event |
 //! | a hash of topic and message ID | the position of the event and its time, against a repeat |
+//! | `value/RECEIPT` | the fingerprint of the signal with this receipt |
 //! | `intake/QUEUE` | when the event was published that a subscription has last offered |
 
 use std::time::Duration;
@@ -29,6 +30,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    conversation::Conversation,
     info::SagaInfo,
     inputs::{End, Input, StepAddress},
     journal::Outcome,
@@ -83,6 +85,12 @@ pub(crate) struct SignalMessage {
     /// The receipt of a signal that an ended saga has passed on. It is stored already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) earlier_receipt: Option<Uuid>,
+    /// That of the saga that it starts.
+    #[serde(default, skip_serializing_if = "Conversation::is_new")]
+    pub(crate) conversation: Conversation,
+    /// That of the value, if a repeat with the same key must have the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fingerprint: Option<Uuid>,
     /// The signal of a step never waits in the inbox, so this is not stored.
     #[serde(skip)]
     pub(crate) step: Option<Box<StepSignal>>,
@@ -193,6 +201,8 @@ pub(crate) fn passed_on(info: &SagaInfo, tenant: &Tenant) -> Vec<ItemChange> {
             sent_at: input.time().or(info.ended_at)?,
             key: None,
             earlier_receipt: input.receipt(),
+            conversation: Conversation::default(),
+            fingerprint: None,
             step: None,
         };
         let key = format!("{}{:020}/{index:020}/{}", signal_prefix(&info.id), 0, info.run_id());

@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc, serde::ts_milliseconds};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{encoded::Encoded, payload::Payload};
+use super::{encoded::Encoded, input_fingerprint::InputFingerprint, payload::Payload};
 use crate::{error::HandlerError, rpc::Request};
 
 /// The service of a call that is a command.
@@ -157,6 +157,9 @@ pub struct StepRequest {
     /// Whether the saga only [starts](crate::saga::Step::detached) the child or task.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_detached: bool,
+    /// Set for a local step without a key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) input: Option<InputFingerprint>,
 }
 
 impl StepRequest {
@@ -169,6 +172,7 @@ impl StepRequest {
             timeout: None,
             has_local_undo: false,
             is_detached: false,
+            input: None,
         }
     }
 

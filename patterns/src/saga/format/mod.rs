@@ -11,6 +11,7 @@
 //! | the position and the arrival of an event, the progress of a subscription, a restart | a receipt; see [`inbox`] |
 
 mod condition;
+mod conversation;
 mod display;
 mod encoded;
 mod failed_attempts;
@@ -18,6 +19,7 @@ pub(super) mod failing;
 pub(super) mod holds;
 pub(super) mod inbox;
 mod info;
+mod input_fingerprint;
 mod inputs;
 mod journal;
 mod lanes;
@@ -35,6 +37,7 @@ pub(super) mod unstarted;
 
 pub(crate) use self::{
     condition::Condition,
+    conversation::Conversation,
     encoded::Encoded,
     failing::{CHECK_ATTEMPTS_AFTER, FailureRecord, is_indispensable, read_attempts},
     holds::{Hold, is_answer, is_recorded, next_attempt},
@@ -60,6 +63,7 @@ pub(crate) use self::{
 pub use self::{
     failed_attempts::FailedAttempts,
     info::{SagaInfo, SagaStatus},
+    input_fingerprint::InputFingerprint,
     journal::{Action, Call, Cause, JournalEntry, Outcome, StepId, StepRequest},
     payload::Payload,
     progress::{Effect, Progress, StepProgress, StepStatus},

@@ -9,7 +9,9 @@ use serde_json::Value;
 use super::encoded::Encoded;
 use crate::{
     codec::from_json_value,
+    consumer::Context,
     error::{HandlerError, PublishError},
+    message::headers,
     pubsub::{Event, EventBus},
     store::Changes,
     work_queue::{SubmitOptions, Task, WorkQueue},
@@ -49,14 +51,25 @@ pub(crate) enum Route {
         /// The wrapper keeps [`Payload`] unwind safe.
         options: Option<Arc<AssertUnwindSafe<SubmitOptions>>>,
     },
-    Event(fn(&EventBus, &Value) -> Result<Changes>),
+    Event(fn(&EventBus, &Value, &Context) -> Result<Changes>),
 }
 
 impl Route {
     /// Returns the changes that submit a task. They are empty for other routes.
-    pub(crate) fn submit(&self, queue: &WorkQueue, id: String, data: &Value) -> Result<Changes> {
+    pub(crate) fn submit(
+        &self,
+        queue: &WorkQueue,
+        id: String,
+        data: &Value,
+        cause: &Context,
+    ) -> Result<Changes> {
         let Self::Task { submit, options, .. } = self else { return Ok(Changes::new()) };
-        submit(queue, id, data, options.as_ref().map(|it| it.0.clone()).unwrap_or_default())
+        let mut options =
+            options.as_ref().map(|it| it.0.clone()).unwrap_or_default().caused_by(cause);
+        if let Some(saga) = cause.message().headers.get(headers::SAGA_ID) {
+            options.headers.set(headers::SAGA_ID, saga.clone());
+        }
+        submit(queue, id, data, options)
     }
 }
 
@@ -86,8 +99,8 @@ impl Payload {
     }
 
     pub(crate) fn event<E: Event>(event: &E) -> Result<Encoded<Self>, HandlerError> {
-        let publish = |bus: &EventBus, data: &Value| {
-            bus.outbox(&restore::<E>(data)?).map_err(PublishError::flatten)
+        let publish = |bus: &EventBus, data: &Value, cause: &Context| {
+            bus.outbox_from(cause, &restore::<E>(data)?).map_err(PublishError::flatten)
         };
         Self::new((E::TYPE, E::VERSION, E::FORMER_NAMES), event, Route::Event(publish))
     }

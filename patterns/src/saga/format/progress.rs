@@ -1,16 +1,13 @@
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-};
+use std::{collections::BTreeSet, mem};
 
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    journal::{Action, Cause, JournalEntry, NUMBER_MARK, Outcome, StepId, StepRequest},
+    holds::is_answer,
+    journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest},
     patches::UNSETTLED,
-    shape::hash,
     step_state::{StepState, Transition},
 };
 use crate::error::ErrorClass;
@@ -48,10 +45,6 @@ pub struct Progress {
     awaited: BTreeSet<StepId>,
     compensating: BTreeSet<StepId>,
     being_cancelled: BTreeSet<StepId>,
-    /// By the hashes of their names, whether local steps without a key were repeated.
-    local_steps: BTreeMap<u64, bool>,
-    /// The first repeat of each.
-    pub(crate) repeats: Vec<StepId>,
 }
 
 /// A step and its status.
@@ -70,6 +63,8 @@ pub struct StepProgress {
     pub(crate) started_at: DateTime<Utc>,
     /// Whether its result states that nothing was done.
     pub(crate) was_rejected: bool,
+    /// Whether its result is a [refusal](is_answer).
+    pub(crate) was_refused: bool,
 }
 
 /// The status of a step.
@@ -114,6 +109,9 @@ impl Progress {
                     }
                 };
                 self.change(step, transition, at);
+                if let Some(step) = self.steps.get_mut(step) {
+                    step.was_refused = outcome.as_ref().is_err_and(is_answer);
+                }
                 if entry.patches.contains(UNSETTLED) {
                     self.change(step, Transition::Unsettled, at);
                 }
@@ -130,7 +128,7 @@ impl Progress {
         for request in &entry.steps {
             let running = if request.is_awaited() { &mut self.awaited } else { &mut self.running };
             running.insert(self.steps.len());
-            self.note_repeat(request);
+
             self.steps.push(StepProgress {
                 request: request.clone(),
                 status: StepStatus::Running,
@@ -139,6 +137,7 @@ impl Progress {
                 turn: self.entries,
                 started_at: entry.at,
                 was_rejected: false,
+                was_refused: false,
             });
         }
         entry.dropped.iter().for_each(|step| self.change(*step, Transition::Dropped, at));
@@ -147,19 +146,6 @@ impl Progress {
             (0..self.steps.len()).for_each(|step| self.change(step, transition, at));
             self.end = Some(end.clone());
             self.continues_with.clone_from(&entry.continues_with);
-        }
-    }
-
-    fn note_repeat(&mut self, request: &StepRequest) {
-        if let Action::Run(name) = &request.action
-            && request.key.as_ref().is_none_or(|key| key.starts_with(NUMBER_MARK))
-        {
-            let known = self.local_steps.entry(hash(name)).and_modify(|is_repeated| {
-                if !mem::replace(is_repeated, true) {
-                    self.repeats.push(self.steps.len());
-                }
-            });
-            known.or_insert(false);
         }
     }
 
@@ -255,21 +241,6 @@ impl Progress {
     /// Returns the running steps that wait for a child, a task or an event.
     pub(crate) fn awaited(&self) -> impl ExactSizeIterator<Item = (StepId, &Action)> {
         self.awaited.iter().map(|step| (*step, &self.steps[*step].request.action))
-    }
-
-    /// Returns a warning for each name of a [local step](crate::saga::Saga::run) that the function has used more than once without
-    /// a [key](crate::saga::Step::key).
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
-        self.repeats.iter().map(|step| self.repeat_warning(*step)).collect()
-    }
-
-    pub(crate) fn repeat_warning(&self, step: StepId) -> String {
-        format!(
-            "the step {} is repeated without a key. If a release changes their order, these steps receive the results of \
-             each other. Add `.key(..)` with the ID of the input, behind `saga.patched(..)` if sagas are running",
-            self.steps[step].request.action
-        )
     }
 
     pub(crate) fn has_awaited_steps(&self) -> bool {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::info::{SagaInfo, SagaStatus};
 use crate::{
+    consumer::Context,
     error::{HandlerError, PublishError, truncate},
     pubsub::{Event, EventBus},
     store::Changes,
@@ -76,56 +77,53 @@ keyed_by_saga!(SagaCompensated, "saga.compensated");
 keyed_by_saga!(SagaStuck, "saga.stuck");
 
 /// Publishes the event of a new status.
-pub(crate) fn publish(bus: &EventBus, status: SagaStatus, info: &SagaInfo) -> Result<Changes> {
-    let event = encode(bus, status, info, usize::MAX);
-    event.or_else(|_too_large| encode(bus, status, info, SHORT_TEXT_BYTES)).map_err(|error| {
-        Error::new(ErrorKind::Invalid, "publish", "cannot encode the event of a saga")
-            .with_context("saga", &info.id)
-            .with_source(error)
-    })
+pub(crate) fn publish(
+    bus: &EventBus,
+    status: SagaStatus,
+    info: &SagaInfo,
+    cause: &Context,
+) -> Result<Changes> {
+    let event = encode(bus, status, info, cause, usize::MAX);
+    event.or_else(|_too_large| encode(bus, status, info, cause, SHORT_TEXT_BYTES)).map_err(
+        |error| {
+            Error::new(ErrorKind::Invalid, "publish", "cannot encode the event of a saga")
+                .with_context("saga", &info.id)
+                .with_source(error)
+        },
+    )
 }
 
 fn encode(
     bus: &EventBus,
     status: SagaStatus,
     info: &SagaInfo,
+    cause: &Context,
     max_text_bytes: usize,
 ) -> Result<Changes, PublishError> {
     let (saga_id, name) = (info.id.clone(), info.name.clone());
     let short = |text: &str| truncate(text, max_text_bytes).into_owned();
     match (status, &info.result) {
-        (SagaStatus::Completed, _) => bus.outbox(&SagaCompleted { saga_id, name }),
+        (SagaStatus::Completed, _) => bus.outbox_from(cause, &SagaCompleted { saga_id, name }),
         (SagaStatus::Compensated, Some(Err(error))) => {
             let error = if error.message().len().max(error.code().len()) > max_text_bytes {
                 error.abridged(short)
             } else {
                 error.clone()
             };
-            bus.outbox(&SagaCompensated { saga_id, name, error })
+            bus.outbox_from(cause, &SagaCompensated { saga_id, name, error })
         }
         (SagaStatus::Stuck, _) => {
             let problem = short(info.problem.as_deref().unwrap_or_default());
-            bus.outbox(&SagaStuck { saga_id, name, problem })
+            bus.outbox_from(cause, &SagaStuck { saga_id, name, problem })
         }
-        _ => bus.outbox(&SagaStarted { saga_id, name }),
+        _ => bus.outbox_from(cause, &SagaStarted { saga_id, name }),
     }
 }
 
 /// Logs and counts a new status.
 pub(crate) fn record(status: SagaStatus, info: &SagaInfo) {
     let SagaInfo { id: saga, name, .. } = info;
-    if status.is_final()
-        && let Some((signal, _)) = info.unread_signals().next()
-    {
-        let signals = info.unread_signals().count();
-        tracing::warn!(
-            saga,
-            name,
-            signal,
-            signals,
-            "saga ended with unread signals; they remain in its status"
-        );
-    }
+
     let status = match status {
         SagaStatus::Stuck => {
             let problem = info.problem.as_deref();

@@ -5,6 +5,7 @@ use postrider_core::Env;
 use serde_json::Value;
 
 use super::{
+    conversation::Conversation,
     info::SagaInfo,
     journal::{Cause, JournalEntry},
     lanes::function_lane,
@@ -17,8 +18,15 @@ use crate::store::{Changes, Expected, ItemChange, Lane, Tenant};
 const CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(1);
 
 /// Returns the state of a saga that a client starts.
-pub(crate) fn of_client(id: &str, name: &str, input: Value, env: &Env) -> SagaInfo {
+pub(crate) fn of_client(
+    id: &str,
+    name: &str,
+    input: Value,
+    conversation: Conversation,
+    env: &Env,
+) -> SagaInfo {
     let mut info = SagaInfo::new(id, name, env.new_id(), env.timestamp());
+    info.conversation = Some(conversation);
     (info.start_input, info.has_run_journal) = (Some(input), true);
     info
 }

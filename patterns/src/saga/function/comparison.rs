@@ -1,6 +1,9 @@
 //! Compares a replayed turn with its journal entry.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    mem,
+};
 
 use crate::saga::format::{
     Action, JournalEntry, Match, NUMBER_MARK, Shape, StepRequest, fingerprint, hash,
@@ -64,17 +67,26 @@ fn match_steps(
             *position = Some(unmatched.take(&unmatched.iter().copied().find(is_match)?)?);
         }
     }
-    let mut missing = steps.iter().zip(&mut positions).filter(|(_, position)| position.is_none());
-    if let Some((step, position)) = missing.next() {
-        let other = unmatched.pop_first()?;
-        // A sleep keeps its recorded deadline when its duration is changed in the code.
-        let is_sleep = |step: &StepRequest| matches!(step.action, Action::Sleep(_));
-        let is_same_sleep =
-            is_sleep(step) && is_sleep(&recorded[other]) && step.key == recorded[other].key;
-        if missing.next().is_some() || !is_same_sleep {
+    let mut has_changed_sleep = false;
+    for (step, position) in
+        steps.iter().zip(&mut positions).filter(|(_, position)| position.is_none())
+    {
+        let is_changed_form = |other: &&usize| {
+            let other = &recorded[**other];
+            step.key == other.key
+                && match (&step.action, &other.action) {
+                    // A sleep keeps its recorded deadline when its duration is changed in the code.
+                    (Action::Sleep(_), Action::Sleep(_)) => true,
+                    // The execution decides whether its input may differ.
+                    (Action::Run(name), Action::Run(other)) => name == other,
+                    _ => false,
+                }
+        };
+        let other = *unmatched.iter().find(is_changed_form)?;
+        if matches!(step.action, Action::Sleep(_)) && mem::replace(&mut has_changed_sleep, true) {
             return None;
         }
-        *position = Some(other);
+        *position = unmatched.take(&other);
     }
     positions.into_iter().collect()
 }
@@ -112,7 +124,7 @@ pub(crate) fn number_equal_steps(steps: &mut [StepRequest], shapes: &[Shape]) {
 
 /// The undo, retries and timeout may change while a saga is running. The recorded ones remain in use.
 fn is_same(step: &StepRequest, shape: &Shape, other: &StepRequest, how: Match) -> bool {
-    (&step.key, step.is_detached) == (&other.key, other.is_detached)
+    (&step.key, step.is_detached, &step.input) == (&other.key, other.is_detached, &other.input)
         && match (&step.action, &other.action) {
             (Action::Call(call), Action::Call(other)) => {
                 (&call.service, call.version) == (&other.service, other.version)
@@ -136,7 +148,7 @@ fn step_fingerprint(step: &StepRequest) -> u64 {
         Action::Call(call) => {
             hash(&(&step.key, &call.service, call.signalled_saga(), fingerprint(&call.params)))
         }
-        Action::Run(name) | Action::Signal(name) => hash(&(&step.key, name)),
+        Action::Run(name) | Action::Signal(name) => hash(&(&step.key, name, &step.input)),
         Action::Sleep(until) => hash(&(&step.key, until)),
         Action::Child(sent) | Action::Task(sent) | Action::Publish(sent) => {
             hash(&(&step.key, fingerprint(&sent.data)))

@@ -15,7 +15,7 @@ use crate::{
     error::HandlerError,
     message::derived_id,
     rpc::Request,
-    saga::format::{Action, Call, CommandParams, Method, whole_millis},
+    saga::format::{Action, Call, CommandParams, InputFingerprint, Method, whole_millis},
 };
 
 /// The handle of a saga function, which creates its steps.
@@ -89,7 +89,8 @@ impl Saga {
     /// The work runs again if it fails or the process crashes before the result is stored. It always receives the same
     /// idempotency key. An [undo](Step::undo_at) may arrive although the work never ran.
     ///
-    /// The journal has only the name and the result. So in a loop or a join, give each step a [key](Step::key).
+    /// The journal cannot have what the closure captures. So if a name is repeated, as in a loop or a join, such a step needs a
+    /// [key](Step::key). Without one, the saga is stuck.
     pub fn run<R, W, F>(&self, name: &str, work: W) -> Step<'_, Result<R, HandlerError>>
     where
         R: Serialize + DeserializeOwned,
@@ -97,7 +98,7 @@ impl Saga {
         F: Future<Output = Result<R, HandlerError>> + Send + 'static,
     {
         let step = Step::new(self, Ok(Action::Run(name.to_owned())), decode);
-        step.with_closure(step_closure(work))
+        step.with_closure(step_closure(work)).with_input(InputFingerprint::of_closure::<W>())
     }
 
     /// Waits for a duration, also across restarts. If no instance runs at the deadline, the saga continues when one starts.

@@ -6,6 +6,7 @@ mod definition;
 mod forward;
 mod handle;
 mod linked;
+mod local_inputs;
 mod signalling;
 mod signals;
 mod state;
@@ -29,6 +30,7 @@ pub use self::{
 pub(crate) use self::{
     comparison::{Shapes, match_turns, number_equal_steps},
     definition::{UndoClosure, encode_step_result},
+    local_inputs::LocalInputs,
     state::{Shared, State, Told, Turn},
     step::MAX_HOLD_TIME,
     typed::assert_signal,

@@ -20,7 +20,8 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     rpc::{Request, SentTo},
     saga::format::{
-        Action, Call, Cause, CommandParams, Encoded, Method, Outcome, Payload, StepId, StepRequest,
+        Action, Call, Cause, CommandParams, Encoded, InputFingerprint, Method, Outcome, Payload,
+        StepId, StepRequest,
     },
 };
 
@@ -127,7 +128,13 @@ impl<'a, T> Step<'a, T> {
         self
     }
 
-    /// The same for the closure of the undo.
+    /// For the crate `postrider`.
+    #[doc(hidden)]
+    pub fn with_input(self, input: InputFingerprint) -> Self {
+        self.with(|request| request.input = Some(input))
+    }
+
+    /// As [`committing`](Self::committing), for the closure of the undo.
     #[doc(hidden)]
     pub const fn committing_undo(mut self, may_commit: bool) -> Self {
         self.parts.undo_may_commit = may_commit;
@@ -169,10 +176,10 @@ impl<'a, T> Step<'a, T> {
 
     /// Distinguishes the step from equal ones. Without keys, a replay matches equal steps by their order.
     ///
-    /// Give a key to each [local step](Saga::run) in a loop or a join, such as the ID of its input. The journal does not have
-    /// that input, so after a change of the order, a step would receive the result of another one.
+    /// Give a key to a [closure](Saga::run) in a loop or a join, such as the ID of its input. A replay compares the key of a
+    /// local step in place of its input.
     pub fn key(self, key: impl fmt::Display) -> Self {
-        self.with(|request| request.key = Some(key.to_string()))
+        self.with(|request| (request.key, request.input) = (Some(key.to_string()), None))
     }
 
     /// Sets the timeout of each attempt, at most a day for a call. Default: 5 minutes. A signal, child, task or event has no

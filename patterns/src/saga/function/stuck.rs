@@ -38,6 +38,29 @@ pub enum StuckReason {
         /// The step.
         step: String,
     },
+    /// A local step has another input than in the journal, and is running or repeated.
+    #[error(
+        "the local step '{name}' has another input than in the journal, so it could receive the result of other work. If the \
+         code was changed, put the new input or order behind `saga.patched(..)`. If the input varies between replays, read it in a \
+         step. Then retry the saga, or cancel it"
+    )]
+    #[non_exhaustive]
+    ChangedInput {
+        /// The name of the step.
+        name: String,
+    },
+
+    /// A local step is repeated, and a replay could not tell the repeats apart.
+    #[error(
+        "the local step '{name}' is repeated, and its input cannot be compared. After a change of the order, these steps would \
+         receive the results of each other. Add `.key(..)` with the ID of the input, behind `saga.patched(..)` if sagas are running"
+    )]
+    #[non_exhaustive]
+    RepeatedWithoutKey {
+        /// The name of the step.
+        name: String,
+    },
+
     /// The function waits for something other than its steps.
     #[error(
         "the saga function waits for something other than its steps, such as a socket, a timer of tokio, a channel or \

@@ -13,8 +13,8 @@ use crate::{
     store::{
         Duty,
         kinds::{
-            CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, SAGA_RECEIPT, SAGA_TRACE,
-            SENT_SIGNAL, STEP_RESULT,
+            CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, IDEMPOTENCY_KEY, SAGA_RECEIPT,
+            SAGA_TRACE, SENT_SIGNAL, STEP_RESULT,
         },
     },
 };
@@ -30,7 +30,8 @@ impl Instance {
         let [sagas, receipts, traces, changes] =
             [FINISHED, SAGA_RECEIPT, SAGA_TRACE, CHANGE].map(duty);
         let [marks, attempts, results] = [FAILING_SAGA, FAILED_ATTEMPTS, STEP_RESULT].map(duty);
-        let [signals, events] = [SENT_SIGNAL, EXPIRED_EVENT].map(duty);
+        // The marks of what steps have saved are among the idempotency keys, which a program without servers would never delete.
+        let [signals, events, keys] = [SENT_SIGNAL, EXPIRED_EVENT, IDEMPOTENCY_KEY].map(duty);
         // A child stays while its parent waits, which must not cost a write each minute.
         let next_check = self.options.retention.clamp(INTERVAL, MAX_CHECK_INTERVAL);
         let client = SagaClient::new(&self.store);
@@ -39,6 +40,7 @@ impl Instance {
             sagas.run(&self.stop, || sagas.sweep_with(next_check, |it| client.expiry(it))),
             signals.run(&self.stop, || SentSignal::sweep(&signals)),
             events.run(&self.stop, || events.sweep(INTERVAL)),
+            keys.run(&self.stop, || keys.sweep(INTERVAL)),
             receipts.run(&self.stop, || receipts.sweep(INTERVAL)),
             changes.run(&self.stop, || changes.sweep(INTERVAL)),
             results.run(&self.stop, || step_commits::sweep(&results)),

@@ -22,7 +22,6 @@ use super::{
     slots::{Samples, Slot, Slots},
     steps::StepRunner,
     task,
-    verify::log_warning,
 };
 use crate::{
     background::{RENEWAL_RETRY_PAUSE, boxed},
@@ -51,9 +50,6 @@ pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 const MAX_CLAIMS: usize = 100;
 
-/// The names of steps can come from data.
-const MAX_WARNINGS: usize = 100;
-
 /// Everything that the sagas of one instance share.
 #[derive(Debug)]
 pub(super) struct Instance {
@@ -75,8 +71,7 @@ pub(super) struct Instance {
     pub(super) slots: Arc<Slots>,
     pub(super) alarms: Alarms,
     pub(super) intake: Intake,
-    /// The warnings that were logged, with the names of their functions.
-    pub(super) warnings: Mutex<BTreeSet<(String, String)>>,
+
     /// Notified when a saga of this instance has committed a single child without claiming it. Several are shared with other
     /// instances.
     pub(super) has_child: Notify,
@@ -157,7 +152,7 @@ impl Instance {
         }
         self.commit_in_family(saga, family, changes).await?;
         self.learn_patches(&saga.info().name, saga.new_entries());
-        self.warn_of_repeats(saga);
+
         saga.handle(Trigger::Stored, self.env.timestamp());
         statuses.into_iter().for_each(|status| status_events::record(status, saga.info()));
         self.counters.ledger.record(|| (format!("saga\0{}", saga.info().id), failure(saga.info())));
@@ -171,19 +166,6 @@ impl Instance {
             self.outcomes.publish(saga.info());
         }
         Ok(())
-    }
-
-    /// Logs each warning once.
-    fn warn_of_repeats(&self, saga: &Engine) {
-        let (progress, function) = (saga.progress(), &saga.info().name);
-        let first_new = saga.new_steps().next().map_or(usize::MAX, |(step, _)| step);
-        for step in progress.repeats.iter().rev().take_while(|step| **step >= first_new) {
-            let warning = progress.repeat_warning(*step);
-            let mut logged = lock(&self.warnings);
-            if logged.len() < MAX_WARNINGS && logged.insert((function.clone(), warning.clone())) {
-                log_warning(function, &warning);
-            }
-        }
     }
 
     /// Replaces a run that has ended by the next one, unless that has happened already.

@@ -9,13 +9,14 @@ use tokio::{sync::Mutex, time::timeout};
 
 use super::instance::Instance;
 use crate::{
+    consumer::Obstacle,
     middleware::Defaults,
     outbox::OutboxStatus,
     saga::format::{decode, inbox},
     store::{OutboxQuery, Tenant, kinds::SAGA_RECEIPT},
 };
 
-/// A deadline waits for so long while no event is taken in, and for so long in all.
+/// The wait of a deadline is a problem after so long while no event is taken in, and after so long in all.
 const MAX_STANDSTILL: TimeDelta = TimeDelta::seconds(90);
 const MAX_WAIT: TimeDelta = TimeDelta::minutes(15);
 
@@ -30,6 +31,9 @@ const MAX_PAUSE: TimeDelta = TimeDelta::seconds(5);
 
 /// After this time without a look, the sagas that needed a search have gone elsewhere.
 const ABANDONED: TimeDelta = TimeDelta::seconds(30);
+
+/// It outlasts the pause between two looks.
+const REPORT_TIME: Duration = Duration::from_secs(15);
 
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 const OUTBOX_PAGE: usize = 20;
@@ -75,7 +79,7 @@ impl Intake {
 }
 
 impl Instance {
-    /// Returns whether the events that were published until `time` have been offered, or the wait for them has ended.
+    /// Returns whether the events that were published until `time` have been offered.
     pub(super) async fn taken_in(&self, time: DateTime<Utc>) -> Result<TakenIn> {
         if self.intake.queues.is_empty()
             || !self.transport.capabilities().has(Capability::QueueCounts)
@@ -89,7 +93,10 @@ impl Instance {
             // An error of the store ends the search, because it has stopped the subscription too.
             let earlier = state.search.take().filter(|_| idle < ABANDONED);
             let mut search = earlier.unwrap_or_else(|| Search::new(time, now));
-            let is_done = self.look(&mut search, now).await? || search.gives_up(now);
+            let is_done = self.look(&mut search, now).await?;
+            if !is_done && search.is_overdue(now) {
+                self.report_standstill(&search);
+            }
             state.looked_at = now;
             if is_done { state.known_until = search.began } else { state.search = Some(search) }
         }
@@ -98,6 +105,15 @@ impl Instance {
         }
         let waited = state.search.as_ref().map(|it| now - it.began).unwrap_or_default();
         Ok(TakenIn::NotYet((waited / 4).clamp(MIN_PAUSE, MAX_PAUSE)))
+    }
+
+    fn report_standstill(&self, search: &Search) {
+        let place = if search.relayed_at.is_some() { "this queue" } else { "the outbox" };
+        let reason = format!(
+            "the deadlines of sagas wait for earlier events in {place}, which may have to win against them"
+        );
+        let obstacle = Obstacle { queue: self.intake.queues.join(", "), reason };
+        self.counters.obstacles.add_until(obstacle, self.env.deadline(REPORT_TIME));
     }
 
     /// Returns whether the search is done.
@@ -168,14 +184,7 @@ impl Search {
         }
     }
 
-    fn gives_up(&self, now: DateTime<Utc>) -> bool {
-        let is_over = now - self.moved_at >= MAX_STANDSTILL || now - self.began >= MAX_WAIT;
-        if is_over {
-            tracing::warn!(
-                since = %self.began,
-                "events for sagas wait in the outbox or their queue; deadlines no longer wait for them"
-            );
-        }
-        is_over
+    fn is_overdue(&self, now: DateTime<Utc>) -> bool {
+        now - self.moved_at >= MAX_STANDSTILL || now - self.began >= MAX_WAIT
     }
 }

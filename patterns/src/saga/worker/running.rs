@@ -17,7 +17,7 @@ use crate::{
     error::SagaError,
     outbox::{Hold, HoldExtension},
     saga::{
-        client::{SagaClient, Start, result_of},
+        client::{SagaClient, result_of},
         format::UNFINISHED,
     },
     store::{Changes, Store},
@@ -52,6 +52,17 @@ impl RunningSagas {
         let abort = instance.abort.clone().drop_guard();
         let tasks = Arc::new(Mutex::new(tasks));
         Self { client, instance, state, _abort: Arc::new(abort), tasks, hold }
+    }
+
+    /// As [`SagaClient::starting_for`].
+    #[doc(hidden)]
+    pub fn starting_for(
+        mut self,
+        handler: Option<&crate::Context>,
+        metadata: Option<Arc<serde_json::Value>>,
+    ) -> Self {
+        self.client = self.client.starting_for(handler, metadata);
+        self
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
@@ -107,7 +118,7 @@ impl RunningSagas {
         saga_id: &str,
         input: &impl Serialize,
     ) -> Result<T, SagaError> {
-        let start = Start::new(name, saga_id, input)?;
+        let start = self.start_of(name, saga_id, input)?;
         let outcome = self.instance.outcomes.subscribe(saga_id);
         let is_new = self.instance.start_once(&start, None).await?;
         result_of(self.outcome(saga_id, Some(outcome), is_new).await?)
@@ -134,7 +145,7 @@ impl RunningSagas {
         saga_id: &str,
         input: &impl Serialize,
     ) -> Result<()> {
-        self.instance.start_once(&Start::new(name, saga_id, input)?, None).await.map(drop)
+        self.instance.start_once(&self.start_of(name, saga_id, input)?, None).await.map(drop)
     }
 
     /// Returns the changes that start a saga, to commit them together with others: in a transaction of your own, or with
@@ -157,7 +168,7 @@ impl RunningSagas {
         saga_id: &str,
         input: &impl Serialize,
     ) -> Result<Changes> {
-        self.instance.prepare_start(&Start::new(name, saga_id, input)?).await
+        self.instance.prepare_start(&self.start_of(name, saga_id, input)?).await
     }
 
     /// Hands all sagas over to other instances, after their running closures have finished. After `deadline`, closures are

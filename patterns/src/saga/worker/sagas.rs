@@ -1,7 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
@@ -35,6 +35,9 @@ use crate::{
     },
     store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
 };
+
+/// It covers a weekend, and ends before a service may have forgotten the key of a call.
+const HOLD_TIME: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 
 /// The saga functions of a program.
 ///
@@ -92,7 +95,7 @@ impl Sagas {
                 lease: Duration::from_secs(10),
                 max_active: 1_000,
                 retention: Duration::from_secs(30 * 24 * 60 * 60),
-                hold_time: Duration::ZERO,
+                hold_time: HOLD_TIME,
                 publishes_events: true,
                 accepts_requests: false,
             },
@@ -145,7 +148,7 @@ impl Sagas {
     /// Names a durable subscription that [offers](crate::saga::SagaClient::offer_delivered_event) the events.
     ///
     /// Before a saga that waits for an event passes a deadline, the earlier events in the outbox and in this subscription
-    /// are taken in. It waits for that at most 15 minutes, or 90 seconds if the subscription makes no progress.
+    /// are taken in. If that takes 15 minutes, or makes no progress for 90 seconds, the service reports a problem.
     pub fn events_from(mut self, subscription: &Subscription) -> Self {
         // An invalid subscription fails when it starts.
         let plan = pubsub::plan(subscription, &self.transport);
@@ -181,11 +184,11 @@ impl Sagas {
         self
     }
 
-    /// Sets how long a saga waits for a repair before a failure reaches its function, at most six days. Default: zero, so
-    /// that a bad deploy undoes the sagas that meet it.
+    /// Sets how long a saga waits for a repair before a failure reaches its function, at most six days. Default: three days.
     ///
-    /// This applies to each error of a step except [`HandlerError::rejected`] and the error of a child, and to a panic of
-    /// the function. The saga is [stuck](crate::saga::SagaStatus::Stuck) meanwhile, but its sleeps, signals and other steps go on.
+    /// This applies to a panic of the function, and to each error of a step except a refusal and the error of a child. A refusal is
+    /// a handler's error of a class that is not [retryable](crate::ErrorClass::is_retryable), such as [`HandlerError::rejected`].
+    /// The saga is [stuck](crate::saga::SagaStatus::Stuck) meanwhile, but its sleeps, signals and other steps go on.
     ///
     /// Calls and local steps are repeated with growing delays of up to 10 minutes, and once more at the end. Their
     /// [idempotency key](crate::Context::idempotency_key) stays the same. A failed task waits for its redrive.
@@ -258,7 +261,7 @@ impl Sagas {
     /// would be stuck, with the [problem](SagaInfo::problem). Call this before a new release is deployed.
     ///
     /// It also checks what a saga will need later: the types of event that it waits for, the types of its unread signals, and
-    /// its local undos, including those of children that have succeeded. It logs the [warnings](crate::saga::Progress::warnings).
+    /// its local undos, including those of children that have succeeded.
     ///
     /// The sagas of another running service are left out. An instance that shares a function with this program counts as
     /// its earlier release, so the sagas of a removed function are returned.
@@ -335,7 +338,7 @@ impl Sagas {
             has_child: Notify::new(),
             has_inbox_messages: Notify::new(),
             intake: Intake::new(self.event_queues),
-            warnings: Mutex::default(),
+
             outcomes: Arc::default(),
             tasks: TaskTracker::new(),
             counters,

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::{chosen_ids::ChosenIds, instance::Instance};
 use crate::{
+    consumer::Context,
     saga::{
         engine::{Encoder, Engine, Terms},
         format::{Route, SagaInfo, SagaStatus, status_events},
@@ -55,16 +56,19 @@ impl Instance {
 }
 
 impl Encoder for Instance {
-    fn message(&self, route: &Route, id: String, data: &Value) -> Result<Changes> {
+    fn message(&self, route: &Route, id: String, data: &Value, cause: &Context) -> Result<Changes> {
         match route {
-            Route::Event(publish) => publish(self.steps.channels.bus()?, data),
-            task => task.submit(self.work_queue.get().expect("it was prepared"), id, data),
+            Route::Event(publish) => publish(self.steps.channels.bus()?, data, cause),
+            task => task.submit(self.work_queue.get().expect("it was prepared"), id, data, cause),
         }
     }
 
     fn status_event(&self, status: SagaStatus, info: &SagaInfo) -> Result<Changes> {
         match self.options.publishes_events {
-            true => status_events::publish(self.steps.channels.bus()?, status, info),
+            true => {
+                let cause = info.cause(info.run_id().to_string(), &self.env);
+                status_events::publish(self.steps.channels.bus()?, status, info, &cause)
+            }
             false => Ok(Changes::new()),
         }
     }

@@ -17,11 +17,13 @@ use std::{
 use futures_util::future::BoxFuture;
 use postrider_core::{ErrorKind, Escaped, Result};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::time::sleep;
 use uuid::Uuid;
 
 use crate::{
     background::{Conflicts, stalls::handler_timeout},
+    consumer::Context,
     error::{ErrorClass, HandlerError},
     idempotency::Joins,
     saga::{
@@ -33,13 +35,11 @@ use crate::{
         },
         function::encode_step_result,
     },
-    store::{Changes, Duty, Expected, Item, ItemChange, Next, kinds::STEP_RESULT},
+    store::{Changes, Duty, Expected, Item, ItemChange, Next, kinds::STEP_RESULT, step_saves},
 };
 
 /// A mark refuses late commits for this long, as an idempotency key does. It also stays while its saga runs.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
-const NOTHING_TO_UNDO: &str = "Its step has committed no result; if the undo needs the rows of the step, let it call `commit_reply` first";
 
 tokio::task_local! {
     static CURRENT: StepCommit;
@@ -89,8 +89,8 @@ pub struct StepCommit(Arc<Run>);
 #[derive(Debug)]
 struct Run {
     mark: Mark,
-    /// Whether it undoes a step that has not committed.
-    is_void: bool,
+    cause: Context,
+    metadata: Option<Arc<Value>>,
     is_prepared: AtomicBool,
     has_joined: AtomicBool,
     has_conflict: AtomicBool,
@@ -103,17 +103,26 @@ impl StepCommit {
         CURRENT.try_get().ok()
     }
 
+    /// Returns the saga, as the cause of what the step sends and saves.
+    #[must_use]
+    pub fn cause(&self) -> &Context {
+        &self.0.cause
+    }
+
+    /// Returns the metadata with which the saga was started.
+    #[must_use]
+    pub fn metadata(&self) -> Option<Arc<Value>> {
+        self.0.metadata.clone()
+    }
+
     /// Returns the changes that record the result.
     ///
     /// # Errors
     ///
     /// If the journal cannot store the result, or if an undo must not commit.
     pub fn reply(&self, result: &impl Serialize) -> Result<Changes, HandlerError> {
+        step_saves::before_result()?;
         self.0.is_prepared.store(true, Relaxed);
-        if self.0.is_void {
-            let why = "the step has committed nothing, so its undo commits nothing either";
-            return Err(HandlerError::new(ErrorClass::Cancelled, why));
-        }
         Ok(self.0.mark.put(Ok(storable(encode_step_result(result)?, LEVELS_IN_JOURNAL)?)))
     }
 
@@ -133,24 +142,34 @@ pub(super) struct Commits {
     own: Option<Mark>,
     step: Option<Mark>,
     is_asked: bool,
+    cause: Context,
+    metadata: Option<Arc<Value>>,
 }
 
 impl Commits {
-    pub(super) fn new(client: &SagaClient, saga: &SagaInfo, keys: MarkKeys) -> Self {
+    pub(super) fn new(client: &SagaClient, saga: &SagaInfo, keys: MarkKeys, key: &str) -> Self {
+        let cause = saga.cause(key.to_owned(), &client.env());
+        let metadata = saga.metadata().cloned().map(Arc::new);
         let mark = |key| Mark {
             client: client.clone(),
             saga: saga.id.clone(),
             run_id: saga.run_id(),
             key,
         };
-        Self { own: keys.own.map(mark), step: keys.step.map(mark), is_asked: keys.is_asked }
+        Self {
+            own: keys.own.map(mark),
+            step: keys.step.map(mark),
+            is_asked: keys.is_asked,
+            cause,
+            metadata,
+        }
     }
 
-    /// Keeps the step of an undo from committing later. Returns whether it is known to have committed nothing.
+    /// Keeps the step of an undo from committing later. Returns whether it has committed its result.
     pub(super) async fn close_step(&self) -> Result<bool> {
         let Some(mark) = &self.step else { return Ok(false) };
         let undone = HandlerError::new(ErrorClass::Cancelled, "the step was undone");
-        Ok(mark.settle(Err(undone)).await?.is_err())
+        Ok(mark.settle(Err(undone)).await?.is_ok())
     }
 
     /// Makes one attempt, unless an earlier one has committed.
@@ -160,7 +179,6 @@ impl Commits {
         mut function: impl FnMut() -> BoxFuture<'static, Outcome> + Send,
         timeout: Duration,
     ) -> Outcome {
-        let is_void = self.close_step().await?;
         let Some(mark) = &self.own else { return run_function(function(), timeout).await };
         if let Some(earlier) = mark.read().await? {
             return earlier;
@@ -171,7 +189,8 @@ impl Commits {
             let (is_prepared, has_joined, has_conflict) = Default::default();
             let run = Arc::new(Run {
                 mark: mark.clone(),
-                is_void,
+                cause: self.cause.clone(),
+                metadata: self.metadata.clone(),
                 is_prepared,
                 has_joined,
                 has_conflict,
@@ -181,14 +200,7 @@ impl Commits {
             let joins = Joins::default();
             let (outcome, commits) = Joins::run(Some(&joins), running).await;
             let is_prepared = run.is_prepared.load(Relaxed);
-            if is_prepared && is_void {
-                // A step that writes without `commit_reply` looks the same, and its rows remain.
-                tracing::warn!(
-                    saga = %Escaped(&mark.saga), ?effect,
-                    "undo committed nothing, because its step has committed no result"
-                );
-                return Ok(().into());
-            }
+
             if (is_prepared || outcome.is_err())
                 && let Some(committed) = mark.read().await?
             {
@@ -216,9 +228,7 @@ impl Commits {
                     return mark.settle(outcome).await?;
                 }
                 Err(_) if may_repeat || run.has_conflict.load(Relaxed) => {}
-                Err(error) if is_void && !error.is_outage() => {
-                    return Err(error.advised(NOTHING_TO_UNDO));
-                }
+
                 _ => return outcome,
             }
             let Some(delay) = conflicts.next_delay(&mark.client.env()) else { return outcome };

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use postrider_core::{ErrorKind, Escaped, Result, Transport};
+use postrider_core::{ErrorKind, Result, Transport};
 
 use super::steps::check_waits;
 use crate::{
@@ -28,8 +28,6 @@ struct Verifier<'a> {
     lanes: Lanes,
     attendance: Attendance,
     stuck: Vec<SagaInfo>,
-    /// With the names of their functions.
-    warnings: BTreeSet<(String, String)>,
 }
 
 /// Returns the sagas that would be stuck, with their problems.
@@ -44,7 +42,7 @@ pub(super) async fn verify(
         functions,
         events,
         stuck: Vec::new(),
-        warnings: BTreeSet::new(),
+
         lanes: Lanes::new(Tenant::of(transport), functions.keys()),
         attendance: Attendance::read(&Tenants::new(store), &with_clock_of(store, transport.env()))
             .await?,
@@ -58,12 +56,8 @@ pub(super) async fn verify(
             verifier.check_with_children(info).await?;
         }
     }
-    verifier.warnings.iter().for_each(|(function, warning)| log_warning(function, warning));
-    Ok(verifier.stuck)
-}
 
-pub(super) fn log_warning(function: &str, warning: &str) {
-    tracing::warn!(function, warning = %Escaped(warning), "saga repeats a local step without a key");
+    Ok(verifier.stuck)
 }
 
 impl Verifier<'_> {
@@ -85,8 +79,7 @@ impl Verifier<'_> {
                     let journal = journal?;
                     let progress: Progress = journal.iter().collect();
                     sagas.extend(self.undoable_children(&info, &progress).await?);
-                    let warnings = progress.warnings().into_iter().filter(|_| is_own);
-                    self.warnings.extend(warnings.map(|it| (info.name.clone(), it)));
+
                     is_own.then(|| self.find_problem(&info, &journal, &progress)).flatten()
                 }
             };

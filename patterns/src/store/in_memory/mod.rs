@@ -76,8 +76,8 @@ impl InMemoryStore {
 
 #[async_trait]
 impl Store for InMemoryStore {
-    async fn commit(&self, mut changes: Changes) -> Result<()> {
-        changes.check()?;
+    async fn commit(&self, changes: Changes) -> Result<()> {
+        let mut changes = changes.into_prepared()?;
         // Future work, too, because it may be due before the end of a `poll_interval`.
         let creates_work = changes.creates_work(DateTime::<Utc>::MAX_UTC);
         let messages = changes.messages.drain(..).map(|message| {

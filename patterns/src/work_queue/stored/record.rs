@@ -16,7 +16,7 @@ use crate::{
     codec::Codec,
     error::{ErrorClass, HandlerError, codes, shorten},
     message::{derived_id, write_some_time, write_time},
-    store::{Changes, Expected, ItemChange, Tenant, encode, kinds::TASK},
+    store::{Changes, Expected, ItemChange, Reach, Tenant, encode, kinds::TASK},
     version,
 };
 
@@ -86,6 +86,9 @@ pub(super) struct Record {
     /// lack the mark.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_letter_marked: bool,
+    /// For the step of a saga: that of the handler that has last started it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) reach: Option<Reach>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -166,6 +169,7 @@ impl Record {
             checkpoint: None,
             line: None,
             is_letter_marked: false,
+            reach: None,
         }
     }
 

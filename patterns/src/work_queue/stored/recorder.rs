@@ -25,7 +25,7 @@ use crate::{
     consumer::{Counters, Disposition, Obstacles, Received, StoreWait},
     error::HandlerError,
     message::{headers, status_queue},
-    store::{Store, Tenant},
+    store::{Reach, Store, Tenant},
     work_queue::{cancellation::CancelledTasks, report::Skipped, unique::wait_for_twin},
 };
 
@@ -115,7 +115,7 @@ impl Recorder {
         &self,
         message: &Message,
         info: &DeliveryInfo,
-        (codec, submitted): (Codec, Option<DateTime<Utc>>),
+        (codec, submitted, reach): (Codec, Option<DateTime<Utc>>, Reach),
         received: &Received<'_>,
         mut wait: StoreWait,
     ) -> Begun {
@@ -123,7 +123,8 @@ impl Recorder {
         let expires = received.expires;
         let id = marks::stored_id(message).unwrap_or_default();
         let submitted = submitted.unwrap_or_else(|| self.shared.records.now());
-        let fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
+        let mut fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
+        fresh.reach = super::step_task::is_step(id).then_some(reach);
         let is_first =
             !info.redelivered && info.attempt == 1 && fresh.redrives == 0 && fresh.generation == 0;
         let is_cancelled = self.shared.cancelled.contains(id);

@@ -90,10 +90,19 @@ impl Delivery<'_> {
             return (None, Start::End(self.ending(Some(record))));
         }
         let running = record.running(self.attempt, Some(self.holder), now);
-        let Record { tenant, queue, redrives, excerpt, generation, .. } = fresh.clone();
+        let Record { tenant, queue, redrives, excerpt, generation, reach, .. } = fresh.clone();
         let checkpoint = record.checkpoint_for(self.message);
         (
-            Some(Record { tenant, queue, redrives, excerpt, generation, checkpoint, ..running }),
+            Some(Record {
+                tenant,
+                queue,
+                redrives,
+                excerpt,
+                generation,
+                checkpoint,
+                reach,
+                ..running
+            }),
             Start::Run,
         )
     }

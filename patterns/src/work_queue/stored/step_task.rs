@@ -6,7 +6,11 @@ use chrono::DateTime;
 use postrider_core::Result;
 use uuid::Uuid;
 
-use crate::store::{ItemChange, Store, kinds::SAGA_MAIL};
+use super::{StoredStatus, Tasks, records::Versioned};
+use crate::{
+    error::codes,
+    store::{Aftermath, ItemChange, Store, kinds::SAGA_MAIL},
+};
 
 const PREFIX: &str = "postrider.saga.";
 const NOTICE: &str = "notice/";
@@ -44,4 +48,30 @@ pub(crate) fn watch_key(id: &str) -> String {
 /// Whether a saga has yet to read the end of the task, or waits for its redrive.
 pub(super) async fn is_awaited(store: &dyn Store, id: &str) -> Result<bool> {
     Ok(is_step(id) && store.item(SAGA_MAIL, &watch_key(id)).await?.is_some())
+}
+
+impl Tasks {
+    /// Returns what a task has left for its undo. `is_first` is whether the saga has submitted it only once.
+    pub(crate) async fn aftermath(
+        &self,
+        id: &str,
+        is_first: bool,
+        was_refused: bool,
+    ) -> Result<Aftermath> {
+        let Some(Versioned { record, .. }) = self.records().read(id).await? else {
+            return Ok(Aftermath::Unknown);
+        };
+        let lost = [codes::MESSAGE_LOST, codes::TASK_NOT_STORED];
+        if record.error.as_ref().is_some_and(|error| lost.contains(&error.code())) {
+            return Ok(Aftermath::Unknown);
+        }
+        match record.status {
+            StoredStatus::Done => Ok(Aftermath::Done),
+            _ if record.started_at.is_none() && is_first => Ok(Aftermath::Nothing),
+            _ => {
+                let (store, reach) = (&*self.records().store, record.reach.unwrap_or_default());
+                Aftermath::of_failure(store, id, reach, was_refused).await
+            }
+        }
+    }
 }

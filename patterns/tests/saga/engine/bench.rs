@@ -34,7 +34,7 @@ pub(super) struct Bench {
 struct NoMessages;
 
 impl Encoder for NoMessages {
-    fn message(&self, _: &Route, _: String, _: &Value) -> Result<Changes> {
+    fn message(&self, _: &Route, _: String, _: &Value, _: &crate::Context) -> Result<Changes> {
         unreachable!("these sagas have no tasks or events")
     }
 
@@ -48,7 +48,7 @@ impl Bench {
     pub(super) async fn new(seed: u64, hold_time: Duration) -> Self {
         let env = Env::simulated(seed);
         let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env.clone()));
-        let info = unstarted::of_client(ID, "program", seed.into(), &env);
+        let info = unstarted::of_client(ID, "program", seed.into(), Default::default(), &env);
         store.commit(unstarted::changes(&info, &Tenant::default(), env.timestamp())).await.unwrap();
         Self {
             env,

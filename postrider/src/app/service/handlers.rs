@@ -57,7 +57,10 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         const { assert_output::<H::Message>(O) };
         let bound = self.bind(handler);
         let handler = move |task, context| bound.call(task, context);
-        self.worker(H::Message::QUEUE, |worker| TaskOutput::add(worker, handler))
+        let reach = H::Arguments::TAKES.reach::<H>();
+        self.worker(H::Message::QUEUE, |worker| {
+            TaskOutput::add(worker, handler).reach::<H::Message>(reach)
+        })
     }
 
     /// Adds a handler that takes a [`Batch`](crate::Batch) of tasks, as [`Worker::on_batch`](crate::Worker::on_batch) describes.
@@ -138,7 +141,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         let (service, bound) = (named.unwrap_or(&self.parts.name).to_owned(), self.bind(handler));
         let handler =
             move |request, context| bound.call(request, context).map_ok(Reply::into_reply);
-        self.server(&service, |server| server.method(handler))
+        let reach = H::Arguments::TAKES.reach::<H>();
+        self.server(&service, |server| server.method(handler).reach::<H::Message>(reach))
     }
 
     /// Adds the handler of a command.
@@ -160,7 +164,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         let bound = self.bind(handler);
         let handler =
             move |command, context| bound.call(command, context).map_ok(Reply::into_reply);
-        self.command_server(|server| server.method(handler))
+        let reach = H::Arguments::TAKES.reach::<H>();
+        self.command_server(|server| server.method(handler).reach::<H::Message>(reach))
     }
 
     /// Adds the handler of a command with the option `kept`. It receives those of [`send`](Postrider::send) as a command
@@ -180,8 +185,11 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         let task = move |command, context| for_tasks.call(command, context);
         let call =
             move |command, context| for_calls.call(command, context).map_ok(Reply::into_reply);
-        self.worker(H::Message::QUEUE, |worker| TaskOutput::add(worker, task))
-            .command_server(|server| server.method(call))
+        let reach = H::Arguments::TAKES.reach::<H>();
+        self.worker(H::Message::QUEUE, |worker| {
+            TaskOutput::add(worker, task).reach::<H::Message>(reach)
+        })
+        .command_server(|server| server.method(call).reach::<H::Message>(reach))
     }
 
     /// Adds the handler of a query.

@@ -95,17 +95,18 @@ async fn events_that_were_published_in_time_win_after_a_downtime() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_waits_only_a_while_for_a_subscription_that_stands_still() {
+async fn a_deadline_that_waits_for_a_subscription_that_stands_still_is_a_problem() {
     let world = World::new();
     let hang = async |_: Shipped| std::future::pending::<anyhow::Result<()>>().await;
     let add = |it: ServiceBuilder<Log>| {
         it.saga_fn(count).saga_event::<Moved>(MINUTE).event_in("saga_events", hang)
     };
-    let (_service, saga) = (world.start(add).await, world.post.saga("a"));
+    let (service, saga) = (world.start(add).await, world.post.saga("a"));
     saga.start(&Follow(0)).await.unwrap();
     world.post.publish(&Shipped(1)).await.unwrap();
-    assert!(timeout(2 * MINUTE, saga.result()).await.is_err());
-    assert_eq!(timeout(MINUTE, saga.result()).await.unwrap().unwrap(), [0; 0]);
+    assert!(timeout(4 * MINUTE, saga.result()).await.is_err());
+    let problems = format!("{:?}", service.monitor().health().problems);
+    assert!(problems.contains("deadlines of sagas wait"), "{problems}");
 }
 
 #[tokio::test(start_paused = true)]

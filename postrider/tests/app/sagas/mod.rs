@@ -1,17 +1,24 @@
 //! Typed sagas and their steps, on virtual time.
 
+mod bank;
 mod children;
 mod commits;
+mod conversations;
 mod declared;
 mod events;
+mod holds;
 mod inbox;
+mod late_signals;
+mod loops;
 mod releases;
 mod rules;
 mod runs;
 #[cfg(feature = "sealed")]
 mod sealed;
 mod signalling;
+mod stops;
 mod tasks;
+mod undos;
 
 use std::{
     fmt::Debug,

@@ -1,6 +1,5 @@
 //! What `verify` finds in a new release.
 
-use postrider::saga::Progress;
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -58,24 +57,4 @@ async fn a_release_keeps_what_waiting_sagas_and_their_undos_need() {
 
     let _new = world.start(|it| it.saga_fn(order).saga_fn(reserve)).await;
     assert!(problem(in_time(saga.result()).await).contains("saga_event"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_repeated_local_step_without_a_key_is_only_a_warning() {
-    let world = World::new();
-    let pay = async |saga: Saga, _: Order| {
-        for name in ["zoe", "max", "ann"] {
-            saga.step("pay", note, name.to_owned()).await?;
-            saga.step("notify", note, name.to_owned()).key(name).await?;
-        }
-        saga.sleep(DAY).await;
-        Ok::<_, HandlerError>(())
-    };
-    let _service = world.start(|it| it.saga_fn(pay)).await;
-    world.post.saga("1").start(&Order).await.unwrap();
-    sleep(SECOND).await;
-    let journal = world.post.saga_client().unwrap().history("1").await.unwrap();
-    let warnings = journal.iter().collect::<Progress>().warnings();
-    assert!(matches!(&*warnings, [it] if it.contains("'pay'")), "{warnings:?}");
-    assert_eq!(problems(&world, |it| it.saga_fn(pay)).await, [""; 0]);
 }

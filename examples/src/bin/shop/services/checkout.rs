@@ -9,8 +9,6 @@ use super::{
 
 /// So many retries take five minutes, in which a database can restart.
 const RETRIES: u32 = 10;
-/// After that, or after a bad deploy, an order waits so long for a repair before it is undone.
-const HOLD_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Takes an order: all of it or none.
 pub(crate) async fn take_order(saga: Saga, order: Order) -> Result<(), HandlerError> {
@@ -28,7 +26,6 @@ pub(super) fn service(post: &Postrider) -> ServiceBuilder {
         .server("checkout", |_| RpcServer::new("checkout").concurrency(CONCURRENCY))
         .method(run_saga)
         .saga("take_order", take_order)
-        .sagas(|sagas| sagas.hold_failures(HOLD_TIME))
 }
 
 /// If the request is repeated, it receives the result of the same saga, because the saga has the ID of the order.

@@ -15,6 +15,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    conversation::Conversation,
     failed_attempts::FailedAttempts,
     holds::Holds,
     inputs::{Input, Seen, StepAddress},
@@ -95,7 +96,7 @@ pub struct SagaInfo {
     /// Commands that the saga has not received yet.
     #[serde(rename = "commands", default, skip_serializing_if = "Vec::is_empty")]
     inputs: Vec<Input>,
-    /// How often a service has refused a step after the pivot, or an undo, so that the saga was stuck.
+    /// How often a service has refused a step after the pivot, or an undo, so that the saga was stuck. The rerun of a task counts too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     refusals: BTreeMap<StepId, u32>,
     /// Clients that receive a report at the end. Only requests change them, not the saga.
@@ -128,6 +129,9 @@ pub struct SagaInfo {
     pub(crate) seen_events: BTreeMap<Uuid, Seen>,
     #[serde(default, skip_serializing_if = "Holds::is_empty")]
     pub(crate) holds: Holds,
+    /// Runs of 0.1 have none. Their handlers have left no [marks](crate::store::step_saves) either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) conversation: Option<Conversation>,
     #[serde(skip)]
     is_unreadable: bool,
 }
@@ -277,6 +281,7 @@ impl SagaInfo {
 
     /// Keeps the commands, the status of the function, and the events that it has seen.
     pub(crate) fn begin_next_run(&mut self, input: Value) {
+        self.conversation = Some(self.continued_conversation());
         self.run_id = next_run_id(self.run_id);
         (self.start_input, self.has_run_journal) = (Some(input), true);
         self.earlier_runs += 1;
@@ -322,6 +327,7 @@ impl SagaInfo {
             open_receipts: BTreeMap::new(),
             seen_events: BTreeMap::new(),
             holds: Holds::default(),
+            conversation: Some(Conversation::default()),
             is_unreadable: false,
         }
     }
@@ -395,6 +401,10 @@ impl SagaInfo {
     /// Gives the next request of an effect a new idempotency key, because the service would repeat its refusal.
     pub(crate) fn add_refusal(&mut self, step: StepId) {
         *self.refusals.entry(step).or_default() += 1;
+    }
+
+    pub(crate) fn has_refusal(&self, step: StepId) -> bool {
+        self.refusals.contains_key(&step)
     }
 
     /// Returns the idempotency key of an effect. It is short enough for external systems.

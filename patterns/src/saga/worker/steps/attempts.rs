@@ -1,6 +1,6 @@
 //! Repeats the work of an effect until it succeeds, is cancelled or has no retry left.
 
-use std::{iter, pin::pin, time::Duration};
+use std::{pin::pin, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Escaped};
 use serde::de::DeserializeOwned;
@@ -14,37 +14,43 @@ use crate::{
     codec::{AnyEncoding, FiniteJson},
     consumer::{WorkFailure, outage_delay},
     error::{ErrorClass, HandlerError, RpcError, codes},
+    message::headers,
     rpc::{CallOptions, RpcClient},
     saga::{
-        engine::{AttemptWait, Done, Policy, UndoSignal, Withdrawn, Work},
-        format::{Call, Effect, LEVELS_IN_JOURNAL, is_answer, storable},
+        engine::{AttemptWait, Done, Policy, UndoSignal, Work},
+        format::{Call, Effect, LEVELS_IN_JOURNAL, Outcome, is_answer, storable},
         function::StepClosure,
         worker::step_commits::{Commits, run_function},
     },
+    store::{Aftermath, step_saves},
 };
-
-/// The minimum timeout for the withdrawal of a call. Its service then has time to report that the call is still being handled.
-const MIN_WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a step with the default retries waits for servers that have left their queue, before its retries count. They
 /// may be connected to a node that restarts.
 const WAIT_FOR_SERVERS: Duration = Duration::from_secs(60);
 
-/// Services keep the idempotency keys of requests for a week.
-const MIN_KEY_RETENTION: Duration = Duration::from_secs(6 * 24 * 60 * 60);
+const UNSAVED: &str = "Its step has saved nothing; if the undo needs the data of the step, let it call `commit_reply` first";
 
 pub(super) struct Attempts {
     pub(crate) runner: StepRunner,
     pub(crate) saga: String,
+    pub(crate) conversation_id: String,
+    pub(crate) metadata: Option<Value>,
     pub(crate) policy: Policy,
     pub(crate) retries: Retries,
     pub(crate) cancellation: CancellationToken,
     pub(crate) commits: Option<Box<Commits>>,
 }
 
-struct Failure {
+pub(super) struct Failure {
     error: HandlerError,
     was_sent: bool,
+}
+
+impl Failure {
+    const fn sent(error: HandlerError) -> Self {
+        Self { error, was_sent: true }
+    }
 }
 
 impl Attempts {
@@ -126,7 +132,7 @@ impl Attempts {
     }
 
     /// The error can be retried, because another instance may have a broker with calls.
-    fn client(&self) -> Result<&RpcClient, Failure> {
+    pub(super) fn client(&self) -> Result<&RpcClient, Failure> {
         self.runner.channels.client().map_err(|missing| Failure {
             error: HandlerError::transient(missing.message().to_owned()),
             was_sent: false,
@@ -165,9 +171,7 @@ impl Attempts {
     }
 
     async fn attempt(&self, effect: Effect, work: &mut Work) -> Result<Value, Failure> {
-        let kept = |result| {
-            storable(result, LEVELS_IN_JOURNAL).map_err(|error| Failure { error, was_sent: true })
-        };
+        let kept = |result| storable(result, LEVELS_IN_JOURNAL).map_err(Failure::sent);
         match work {
             Work::Signal(call, step) => {
                 let sending =
@@ -176,7 +180,7 @@ impl Attempts {
             }
             Work::UndoSignal(signal) => {
                 let UndoSignal { undo, step, first, is_open } = &**signal;
-                if *is_open && !self.withdraw(first).await? {
+                if *is_open && !self.withdraw_signal(first).await? {
                     return Ok(Value::Null);
                 }
                 signalled(
@@ -189,111 +193,101 @@ impl Attempts {
                     .await,
                 )
             }
-            Work::Call(call) => self.call(call).await.and_then(|FiniteJson(reply)| kept(reply)),
-            Work::Run(work) => self.run_closure(effect, work).await.and_then(kept),
-            Work::LocalUndo(undo, withdrawn) => {
-                if let Some(call) = withdrawn {
-                    if !self.withdraw(call).await? {
-                        return Ok(Value::Null);
-                    }
-                    *withdrawn = None;
-                }
-                self.run_closure(effect, undo).await
+            Work::Call(call) => {
+                self.call(call, Aftermath::Done).await.and_then(|FiniteJson(reply)| kept(reply))
+            }
+            Work::Run(work) => {
+                let running = self.run_closure(effect, work);
+                let result =
+                    step_saves::run_step(&self.policy.key, &self.runner.env, None, running).await;
+                result.map_err(Failure::sent).and_then(kept)
+            }
+            Work::LocalUndo(undo, step) => {
+                let aftermath = Box::pin(self.aftermath(step.as_deref())).await?;
+                undone(aftermath, Box::pin(self.run_undo(effect, undo, aftermath))).await
             }
             Work::Sleep(until) => {
                 self.cancellation.run_until_cancelled(self.runner.sleep_until(*until)).await;
                 Ok(Value::Null)
             }
-            Work::Undo(undo, withdrawn) => {
-                if let Some(commits) = &self.commits {
-                    Box::pin(commits.close_step()).await?;
-                }
-                if let Some(call) = withdrawn
-                    && !self.withdraw(call).await?
-                {
-                    return Ok(Value::Null);
-                }
-                self.call(undo).await
+            Work::Undo(undo, step) => {
+                let aftermath = Box::pin(self.aftermath(step.as_deref())).await?;
+                undone(aftermath, Box::pin(self.call(undo, aftermath))).await
             }
             Work::Done(value) => Ok(value.clone()),
             Work::Nothing => Ok(Value::Null),
         }
     }
 
-    async fn run_closure(
+    async fn run_undo(
         &self,
         effect: Effect,
-        closure: &mut StepClosure,
+        undo: &mut StepClosure,
+        aftermath: Aftermath,
     ) -> Result<Value, Failure> {
+        aftermath.undo(self.run_closure(effect, undo)).await.map_err(Failure::sent)
+    }
+
+    async fn run_closure(&self, effect: Effect, closure: &mut StepClosure) -> Outcome {
         // The closure is not `Sync`, so it must stay borrowed mutably.
         let mut function = move || (closure as &mut StepClosure)(self.policy.key.clone());
         match &self.commits {
             Some(commits) => Box::pin(commits.attempt(effect, function, self.policy.timeout)).await,
             None => run_function(function(), self.policy.timeout).await,
         }
-        .map_err(|error| Failure { error, was_sent: true })
     }
 
-    fn options(&self) -> CallOptions {
+    pub(super) fn options(&self) -> CallOptions {
         CallOptions::default().idempotent(true).with_timeout(self.policy.timeout)
     }
 
-    async fn call<R: DeserializeOwned>(&self, call: &Call) -> Result<R, Failure> {
+    /// `undone` is what the step of an undo has left.
+    async fn call<R: DeserializeOwned>(
+        &self,
+        call: &Call,
+        undone: Aftermath,
+    ) -> Result<R, Failure> {
         self.client()?;
-        let options = self.options().with_idempotency_key(self.policy.key.clone());
-        let options = options.with_version(call.version.unwrap_or(1));
+        let mut options = (self.options().with_idempotency_key(self.policy.key.clone()))
+            .with_version(call.version.unwrap_or(1))
+            .with_header(headers::SAGA_ID, self.saga.clone())
+            .with_header(headers::CONVERSATION_ID, self.conversation_id.clone());
+        if let Some(undone) = undone.header() {
+            options.headers.set(headers::UNDONE_STEP, undone);
+        }
         // Pinned, because this large future would be stored twice and copied.
-        let sending = pin!(self.runner.send(call, options));
+        let sending = pin!(self.runner.send(call, self.metadata.as_ref(), options));
         let reply = self.cancellation.run_until_cancelled(sending).await;
         reply
             .unwrap_or(Err(RpcError::Cancelled))
             .map(|AnyEncoding(reply)| reply)
             .map_err(Failure::from)
     }
+}
 
-    /// Returns whether the call may have been handled.
-    async fn withdraw(
-        &self,
-        Withdrawn { call, key, started_at, earlier_keys }: &Withdrawn,
-    ) -> Result<bool, Failure> {
-        let age = (self.runner.env.timestamp() - *started_at).to_std().unwrap_or_default();
-        let may_be_forgotten = age >= MIN_KEY_RETENTION;
-        if call.addressee.is_some() {
-            let withdrawing = Box::pin(self.runner.sagas.withdraw_step_signal(call, key));
-            return Ok(withdrawing.await? || may_be_forgotten);
+/// Runs an undo, unless its step has left nothing.
+async fn undone(
+    aftermath: Aftermath,
+    undo: impl Future<Output = Result<Value, Failure>>,
+) -> Result<Value, Failure> {
+    match aftermath {
+        Aftermath::Nothing => Ok(Value::Null),
+        Aftermath::Unsaved => {
+            undo.await.or_else(|Failure { error, was_sent }| match error.code() {
+                codes::NOTHING_TO_UNDO => Ok(Value::Null),
+                _ if error.is_outage() || !was_sent => Err(Failure { error, was_sent }),
+                _ => Err(Failure::sent(error.advised(UNSAVED))),
+            })
         }
-        // The last key first, because only it can still be handled.
-        for key in iter::once(key).chain(earlier_keys) {
-            if self.withdraw_key(call, key, age).await? || may_be_forgotten {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    async fn withdraw_key(&self, call: &Call, key: &str, age: Duration) -> Result<bool, Failure> {
-        let options = self.options().with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
-        let client = self.client()?;
-        let age_ms = age.as_millis().try_into().ok();
-        let withdrawn = match call.as_command() {
-            None => client.withdraw_aged(&call.service, &call.method, key, age_ms, options).await,
-            Some(_) => {
-                self.runner.declare_commands().await?;
-                client.withdraw_command(&call.method, key, age_ms, options).await
-            }
-        };
-        match withdrawn {
-            // The servers have no common store.
-            Err(error) if !error.class().is_retryable() => Ok(true),
-            withdrawn => Ok(withdrawn?),
-        }
+        Aftermath::Unknown | Aftermath::Done => undo.await,
     }
 }
 
 fn signalled(sent: Result<(), Error>) -> Result<Value, Failure> {
     match sent {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let error = HandlerError::rejected(ErrorClass::NotFound.as_str(), error.to_string());
+            let code = HandlerError::from(error.clone()).code().to_owned();
+            let error = HandlerError::rejected(code, error.to_string());
             Err(Failure { error, was_sent: true })
         }
         sent => Ok(sent.map(|()| Value::Null)?),

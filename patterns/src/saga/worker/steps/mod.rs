@@ -1,5 +1,6 @@
 //! Starts the effects of a saga, and checks that its steps can run here.
 
+mod aftermath;
 mod attempts;
 mod channels;
 
@@ -122,7 +123,7 @@ impl StepRunner {
             Some((aggregate_id, data)) => {
                 // As long as the key of a step can be.
                 let (id, timestamp) = ("0".repeat(64), format_time(self.env.timestamp()));
-                let body = command_body(call, aggregate_id, data, id, timestamp);
+                let body = command_body(call, (aggregate_id, data), &None, id, timestamp);
                 client.check_bus_call(Bus::Commands, &call.method, &body)
             }
             None => client.check_call(&call.service, &call.method, &Either::of_json(&call.params)),
@@ -141,10 +142,13 @@ impl StepRunner {
         cancellation: CancellationToken,
         retries: Retries,
     ) -> BoxFuture<'static, Done> {
-        let commits = marks.map(|keys| Box::new(Commits::new(&self.sagas, saga, keys)));
+        let commits =
+            marks.map(|keys| Box::new(Commits::new(&self.sagas, saga, keys, &policy.key)));
         let attempts = Attempts {
             runner: self.clone(),
             saga: saga.id.clone(),
+            conversation_id: saga.conversation_id(),
+            metadata: saga.metadata().cloned(),
             policy,
             retries,
             cancellation,
@@ -177,25 +181,19 @@ pub(super) fn check_waits(
 
 fn command_body<'a>(
     call: &'a Call,
-    aggregate_id: &'a str,
-    data: &'a Value,
+    (aggregate_id, data): (&'a str, &'a Value),
+    metadata: &'a Option<&'a Value>,
     command_id: String,
     timestamp: String,
-) -> CommandBody<'a, Value, ()> {
-    CommandBody {
-        command_id,
-        command_type: &call.method,
-        aggregate_id,
-        data,
-        timestamp,
-        metadata: &(),
-    }
+) -> CommandBody<'a, Value, Option<&'a Value>> {
+    CommandBody { command_id, command_type: &call.method, aggregate_id, data, timestamp, metadata }
 }
 
 impl StepRunner {
     async fn send<R: DeserializeOwned>(
         &self,
         call: &Call,
+        metadata: Option<&Value>,
         options: CallOptions,
     ) -> Result<R, RpcError> {
         let client = self.channels.client()?;
@@ -205,7 +203,8 @@ impl StepRunner {
                 .await;
         };
         self.declare_commands().await?;
-        let body = |id, timestamp| command_body(call, aggregate_id, data, id, timestamp);
+        let body =
+            |id, timestamp| command_body(call, (aggregate_id, data), &metadata, id, timestamp);
         // Boxed, so that the futures of calls stay small.
         Box::pin(client.call_bus(Bus::Commands, &call.method, options, body)).await
     }

@@ -1,0 +1,233 @@
+//! Sagas move money between entities, while their steps fail in each way. No money appears or vanishes.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use postrider::{
+    Aggregate, Entity, ErrorClass,
+    prelude::*,
+    reexports::chrono::{DateTime, Utc},
+    saga::SagaStatus,
+};
+use postrider_testkit::simulation::{Simulation, Site};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::{
+    applied::{note, note_if},
+    plan::SECOND,
+    repairs::{client, observer},
+    seeds::Seeds,
+};
+
+const ACCOUNTS: [&str; 3] = ["ann", "bob", "cy"];
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+const OUTLASTED: &str = "a transfer has outlasted a short failure";
+const CANCELLED: &str = "a cancellation was accepted";
+const REFUSED: &str = "a refusal has undone a transfer";
+const FAILED: &str = "an error has undone a transfer";
+const PANICKED: &str = "a panic has undone a transfer";
+const TIMED_OUT: &str = "a timeout has undone a transfer";
+const ABSENT: &str = "an absent service has undone a transfer";
+
+#[derive(Serialize, Deserialize, Event)]
+#[event("account.booked")]
+struct Booked(i64);
+
+#[derive(Default)]
+struct Account(i64);
+
+impl Aggregate for Account {
+    const TYPE: &'static str = "account";
+    type Event = Booked;
+
+    fn apply(&mut self, event: &Booked) {
+        self.0 += event.0;
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Failure {
+    Error(ErrorClass),
+    Panic,
+    /// The handler commits after the timeout of its step.
+    Timeout,
+    AbsentService,
+}
+
+/// How a step books.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Way {
+    Decide,
+    Call,
+    Task,
+    Local,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, Request, Task)]
+#[request("book", service = "bank")]
+#[task("book_later")]
+struct Booking {
+    account: String,
+    cents: i64,
+    way: Way,
+    failure: Option<Failure>,
+    /// The end of a short failure.
+    until: Option<DateTime<Utc>>,
+}
+
+#[derive(Serialize, Deserialize, Command)]
+#[command("book", entity = "account")]
+struct Book(i64, Option<Failure>);
+
+#[derive(Debug, Clone, Serialize, Deserialize, Saga)]
+#[saga("transfer")]
+struct Transfer([Booking; 2]);
+
+fn fail(failure: Option<Failure>) -> Result<(), HandlerError> {
+    match failure {
+        Some(Failure::Error(class)) => Err(HandlerError::new(class, "a planted failure")),
+        // Unlike `panic!`, it prints nothing.
+        Some(Failure::Panic) => std::panic::resume_unwind(Box::new("a planted panic")),
+        _ => Ok(()),
+    }
+}
+
+fn decide(account: &mut Entity<Account>, Book(cents, failure): &Book) -> Result<(), HandlerError> {
+    account.record(Booked(*cents));
+    fail(*failure)
+}
+
+async fn book(post: Postrider, booking: Booking) -> Result<(), HandlerError> {
+    let now = post.transport().env().timestamp();
+    let failure = booking.failure.filter(|_| booking.until.is_none_or(|until| now < until));
+    fail(failure)?;
+    if failure == Some(Failure::Timeout) {
+        sleep(TIMEOUT + SECOND).await;
+    }
+    let accounts = post.entities::<Account>()?;
+    let mut account = accounts.load(&booking.account).await?;
+    account.record(Booked(booking.cents));
+    post.commit_reply(accounts.changes(&account)?, ()).await
+}
+
+async fn transfer(saga: Saga, Transfer(bookings): Transfer) -> Result<(), HandlerError> {
+    for booking in bookings {
+        let Booking { account, cents, failure, .. } = &booking;
+        let back = Booking { cents: -cents, failure: None, ..booking.clone() };
+        let step = match booking.way {
+            _ if *failure == Some(Failure::AbsentService) => {
+                saga.call("vault", &booking).undo(&back)
+            }
+            Way::Decide => saga.command(account, &Book(*cents, *failure)).undo(&Book(-cents, None)),
+            Way::Call => saga.request(&booking).undo(&back).timeout(TIMEOUT).retries(0),
+            Way::Task => saga.task(&booking).undo_command(account, &Book(-cents, None)),
+            Way::Local => {
+                saga.step("book", book, booking.clone()).undo_step(book, back).timeout(TIMEOUT)
+            }
+        };
+        // A short failure meets the default.
+        let is_lasting = failure.is_some() && booking.until.is_none();
+        if is_lasting { step.hold_failures(Duration::ZERO) } else { step }.await?;
+    }
+    Ok(())
+}
+
+fn plan(site: &Site) -> Transfer {
+    let dice = site.transport().env();
+    let roll = |sides: usize| (dice.random() % sides as u64) as usize;
+    let cents = 1 + roll(1_000) as i64;
+    let mut bookings = [-cents, cents].map(|cents| Booking {
+        account: ACCOUNTS[roll(ACCOUNTS.len())].to_owned(),
+        cents,
+        way: [Way::Decide, Way::Call, Way::Task, Way::Local][roll(4)],
+        failure: None,
+        until: None,
+    });
+    let booking = &mut bookings[roll(2)];
+    booking.failure = match roll(8) {
+        0 | 1 => None,
+        2 => Some(Failure::Panic),
+        3 => Some(Failure::Timeout),
+        4 => Some(Failure::AbsentService),
+        _ => Some(Failure::Error(ErrorClass::ALL[roll(ErrorClass::ALL.len())])),
+    };
+    // A held task would wait for a redrive, and a function of `decide` has no clock.
+    if booking.failure == Some(Failure::Panic)
+        && matches!(booking.way, Way::Call | Way::Local)
+        && roll(2) == 0
+    {
+        booking.until = Some(dice.timestamp_after(30 * SECOND));
+    }
+    Transfer(bookings)
+}
+
+async fn scenario(site: Site) {
+    site.services("bank", 2, |process| {
+        let service = client(&process).service("bank").decide(decide).method(book).task(book);
+        let quick = |worker: postrider::Worker| {
+            worker.retry(RetryPolicy::default().with_delay(SECOND, 1.0, SECOND))
+        };
+        service.worker("book_later", quick).saga_fn(transfer).start()
+    })
+    .await;
+    let post = client(&site.client("web").await);
+    let mut transfers = Vec::new();
+    for number in 0..16 {
+        let (saga, transfer) = (post.saga(number.to_string()), plan(&site));
+        let _may_fail = saga.start(&transfer).await;
+        sleep(2 * SECOND.mul_f64(site.transport().env().random_unit())).await;
+        // `None`: the cancellation may have been stored.
+        let is_cancelled = match number % 4 {
+            0 => saga.cancel("withdrawn").await.ok().map(|()| true),
+            _ => Some(false),
+        };
+        transfers.push((number, transfer, is_cancelled));
+    }
+    site.settle().await;
+    sleep(300 * SECOND).await;
+
+    let post = observer(&site);
+    let mut expected = BTreeMap::from(ACCOUNTS.map(|account| (account.to_owned(), 0)));
+    for (number, Transfer(bookings), is_cancelled) in transfers {
+        let found = post.saga_client().unwrap().status(&number.to_string()).await.unwrap();
+        let Some(info) = found else { continue };
+        let failing = bookings.iter().find(|it| it.failure.is_some());
+        let is_short = failing.is_some_and(|it| it.until.is_some());
+        match (info.status, is_cancelled) {
+            (SagaStatus::Completed, None | Some(false)) => {
+                note_if(is_short, OUTLASTED);
+                for booking in bookings {
+                    *expected.entry(booking.account).or_default() += booking.cents;
+                }
+            }
+            (SagaStatus::Compensated, None | Some(true)) => {
+                note_if(is_cancelled.is_some(), CANCELLED);
+            }
+            (SagaStatus::Compensated, _) if !is_short => {
+                note(match failing.and_then(|it| it.failure) {
+                    Some(Failure::Error(class)) if class.is_retryable() => FAILED,
+                    Some(Failure::Error(_)) => REFUSED,
+                    Some(Failure::Panic) => PANICKED,
+                    Some(Failure::Timeout) => TIMED_OUT,
+                    Some(Failure::AbsentService) => ABSENT,
+                    None => panic!("transfer {number} was undone without a failure: {info:?}"),
+                });
+            }
+            _ => panic!("transfer {number} has ended wrongly: {bookings:?}, {info:?}"),
+        }
+    }
+    let mut balances = BTreeMap::new();
+    for account in ACCOUNTS {
+        let entity = post.entities::<Account>().unwrap().load(account).await.unwrap();
+        balances.insert(account.to_owned(), entity.0);
+    }
+    assert_eq!(balances.values().sum::<i64>(), 0, "the sum has changed: {balances:?}");
+    assert_eq!(balances, expected);
+}
+
+#[test]
+fn transfers_keep_the_sum() {
+    let checks = [OUTLASTED, CANCELLED, REFUSED, FAILED, PANICKED, TIMED_OUT, ABSENT];
+    Seeds::new(0..40, &[0, 1, 2, 3, 4, 5]).run(&Simulation::new(), &checks, scenario);
+}

@@ -1,0 +1,134 @@
+use crate::saga_failures::{ID, Scene, done, step, undone};
+
+fn counting(steps: usize, sagas: fn(ServiceBuilder) -> ServiceBuilder) -> Scene {
+    Scene::new(steps, sagas)
+        .handlers(|it| {
+            it.task(async |CountWords(page): CountWords| anyhow::Ok(page.split(' ').count()))
+        })
+        .task_queue("count_words")
+}
+
+fn book() -> CountBook {
+    CountBook(vec!["once upon a time".into(), "the end".into()])
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_book_and_a_shelf_are_counted_whole_or_not_at_all() {
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&book()).await.unwrap());
+    counting(2, |it| it.saga_fn(count_book))
+        .run(start, async |post, ending| {
+            ending.is(post.saga::<CountBook>(ID).result().await.ok(), Some(6), None)
+        })
+        .await;
+    let start = async |post: &Postrider| {
+        drop(post.saga(ID).start(&CountShelf(vec![book()])).await.unwrap())
+    };
+    counting(2, |it| it.saga_fn(count_shelf).saga_fn(count_book))
+        .run(start, async |post, ending| {
+            ending.is(post.saga::<CountShelf>(ID).result().await.ok(), Some(6), None)
+        })
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_readable_pages_are_counted() {
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&book()).await.unwrap());
+    counting(2, |it| it.saga_fn(count_readable))
+        .completes_from(0)
+        .run(start, async |post, _| {
+            assert!([2, 4, 6].contains(&post.saga::<CountBook>(ID).result().await.unwrap()))
+        })
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_page_is_counted_until_its_deadline() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("count_quickly", output = Option<usize>)]
+    struct Page(String);
+
+    let start =
+        async |post: &Postrider| drop(post.saga(ID).start(&Page("the end".into())).await.unwrap());
+    counting(1, |it| it.saga("count_quickly", count_quickly))
+        .ends_at_deadline()
+        .run(start, async |post, ending| {
+            let words = post.saga::<Page>(ID).result().await;
+            ending.is(matches!(words, Ok(None | Some(2))), true, false);
+        })
+        .await;
+}
+
+async fn book_room(key: StepKey, _: u32) -> Result<String, HandlerError> {
+    step(&key, async { Ok(done("room")) }).await.map(|()| key.to_string())
+}
+
+async fn cancel_room((): ()) -> anyhow::Result<()> {
+    Ok(undone("room"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_room_is_booked_or_cancelled() {
+    let start = async |post: &Postrider| post.start_saga("trip", ID, &3).await.unwrap();
+    Scene::new(1, |it| it.saga("trip", trip))
+        .run(start, async |_, ending| ending.has(&["room"], &[]))
+        .await;
+}
+
+async fn pay(key: StepKey, name: String) -> Result<(), HandlerError> {
+    step(key, async { Ok(done(name)) }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_completed_payroll_has_paid_everyone() {
+    let start =
+        async |post: &Postrider| post.start_saga("payroll", ID, &["ann", "bob"]).await.unwrap();
+    Scene::new(2, |it| it.saga("payroll", payroll))
+        .run(start, async |_, ending| {
+            if ending.is_completed {
+                ending.has(&[], &["ann", "bob"]);
+            }
+        })
+        .await;
+}
+
+/// The number of the flight chooses the failure, and whether it comes after the commit.
+async fn take_seat(
+    post: Postrider,
+    pool: State<sqlx::PgPool>,
+    flight: i64,
+) -> Result<i32, HandlerError> {
+    if flight % 2 == 1 {
+        shown_take_seat(post, pool, flight).await?;
+    }
+    let class = postrider::ErrorClass::ALL.get(flight as usize / 2).expect("a planted panic");
+    Err(HandlerError::new(*class, "a planted error"))
+}
+
+/// A server has no virtual time, so nothing times out here.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_seat_is_freed_only_if_it_was_taken() {
+    crate::servers::with_database(async |url| {
+        let pool = sqlx::PgPool::connect(&url).await.unwrap();
+        let flights =
+            "create table flights as select id::bigint, 10 as free from generate_series(0, 27) id";
+        sqlx::query(flights).execute(&pool).await.unwrap();
+        let post = Postrider::open(&url).await.unwrap();
+        let service = post.service("airline").state(pool.clone()).saga("fly", fly);
+        let service = service.sagas(|it| it.hold_failures(Duration::ZERO)).start().await.unwrap();
+        let trips = (0..28_i64).map(async |flight| {
+            let seat = post.run_saga::<i32>("fly", &flight.to_string(), &flight).await;
+            let free = sqlx::query_scalar("select free from flights where id = $1").bind(flight);
+            let expected = if flight % 2 == 1 { (Some(9), 9) } else { (None, 10) };
+            assert_eq!(
+                (seat.ok(), free.fetch_one(&pool).await.unwrap()),
+                expected,
+                "flight {flight}"
+            );
+        });
+        futures_util::future::join_all(trips).await;
+        service.stop().await;
+    })
+    .await;
+}
