@@ -42,8 +42,10 @@ impl ActiveDelivery {
             Some(stored) => stored.expires,
             None => runner.process.expiry(delivery).into_iter().chain(carried.expires).min(),
         };
-        carried.direct_arrival =
-            carried.direct_arrival.and(delivery.arrival()).filter(|_| !info.redelivered);
+        carried.direct_arrival = delivery
+            .arrival()
+            .zip(carried.direct_arrival.map(|(_, delay)| delay))
+            .filter(|_| !info.redelivered);
         // Requests are never postponed.
         carried.early_by.take_if(|_| runner.process.handler_runner().is_none());
         let ending = {

@@ -32,7 +32,7 @@ pub(super) struct Carried {
     /// Set while it is a [scout](super::unhandled).
     pub(super) visits: Option<i64>,
     /// See [`Received::direct_arrival`](super::Received::direct_arrival).
-    pub(super) direct_arrival: Option<Instant>,
+    pub(super) direct_arrival: Option<(Instant, Duration)>,
 }
 
 impl Carried {
@@ -56,7 +56,8 @@ impl Carried {
             expires: take(headers::START_BY).and_then(time_until).map(|it| env.deadline(it)),
             unhandled_since: take(headers::UNHANDLED_SINCE),
             visits: take(headers::VISITS),
-            direct_arrival: take(headers::OWN_CLOCK).map(|_| env.now()),
+            direct_arrival: take(headers::OWN_CLOCK)
+                .map(|delay| (env.now(), Duration::from_millis(delay.unsigned_abs()))),
         }
     }
 

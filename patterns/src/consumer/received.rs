@@ -31,8 +31,9 @@ pub(crate) struct Received<'a> {
     pub(crate) stored: Option<&'a FromStore>,
     /// Whether it comes from an instance that had no handler for it.
     pub(crate) was_unhandled: bool,
-    /// When it has reached this process, if this is its first delivery and only the clock of its submitter has dated it.
-    pub(crate) direct_arrival: Option<Instant>,
+    /// When it has reached this process, if this is its first delivery and only the clock of its submitter has dated it. With the
+    /// delay of its submission.
+    pub(crate) direct_arrival: Option<(Instant, Duration)>,
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
     pub(super) has_started: AtomicBool,

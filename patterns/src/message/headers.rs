@@ -74,6 +74,8 @@ pub const INSTANCE: &str = "postrider-instance";
 
 /// The key of a unique task.
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
+/// In a task that was submitted by one with its unique key: its depth in that chain, `:`, and the ID of the first task.
+pub(crate) const UNIQUE_CHAIN: &str = "postrider-unique-chain";
 /// In a kept command: the aggregate that it changes.
 pub const AGGREGATE_ID: &str = "postrider-aggregate-id";
 /// In a kept command that keeps its order: a hash of its entity.

@@ -5,9 +5,11 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// The ID of the task for each key.
+use super::chain::Link;
+
+/// The ID and the link of the task for each key.
 #[derive(Debug, Default)]
-pub(super) struct HeldKeys(Mutex<BTreeMap<String, String>>);
+pub(super) struct HeldKeys(Mutex<BTreeMap<String, (String, Link)>>);
 
 /// Removes its key when it is dropped.
 #[derive(Debug)]
@@ -18,17 +20,17 @@ pub(super) struct HeldKey<'a> {
 }
 
 impl HeldKeys {
-    fn state(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+    fn state(&self) -> MutexGuard<'_, BTreeMap<String, (String, Link)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn hold(&self, key: &str, task_id: &str) -> HeldKey<'_> {
-        self.state().insert(key.to_owned(), task_id.to_owned());
+    pub(super) fn hold(&self, key: &str, task_id: &str, link: Link) -> HeldKey<'_> {
+        self.state().insert(key.to_owned(), (task_id.to_owned(), link));
         HeldKey { all: self, key: key.to_owned(), task_id: task_id.to_owned() }
     }
 
-    /// Returns the ID of the task that holds a key.
-    pub(super) fn holder(&self, key: &str) -> Option<String> {
+    /// Returns the task that holds a key.
+    pub(super) fn holder(&self, key: &str) -> Option<(String, Link)> {
         self.state().get(key).cloned()
     }
 }
@@ -36,7 +38,7 @@ impl HeldKeys {
 impl Drop for HeldKey<'_> {
     fn drop(&mut self) {
         let mut all = self.all.state();
-        if all.get(&self.key) == Some(&self.task_id) {
+        if all.get(&self.key).is_some_and(|(id, _)| *id == self.task_id) {
             all.remove(&self.key);
         }
     }

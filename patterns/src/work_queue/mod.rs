@@ -78,6 +78,7 @@
 
 mod batch;
 mod cancellation;
+mod chain;
 mod expiry;
 mod handle;
 mod handler;
@@ -87,6 +88,7 @@ mod listeners;
 mod options;
 mod processor;
 mod queue;
+mod queue_watch;
 mod report;
 mod reporter;
 mod status;

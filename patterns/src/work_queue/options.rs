@@ -119,17 +119,20 @@ impl SubmitOptions {
         self
     }
 
-    /// Sets [`unique`](Self::unique). While a task with this key is queued or running, others in the same queue are
+    /// Sets [`unique`](Self::unique). While a task with this key is queued or running, others of its type are
     /// skipped as duplicates.
     ///
     /// - [`WorkQueue::submit_tracked`](super::WorkQueue::submit_tracked) does not submit a task while it tracks an
-    ///   unfinished one with the key.
+    ///   unfinished one with the key, unless the new one has a higher priority or an earlier time.
     /// - A [`Worker`](super::Worker) skips a task while it handles another one with the key, and a task that was
     ///   submitted before another one was completed. Failed tasks do not count. A task waits while it is unknown whether the
     ///   worker of the other one is alive, and runs if it is not.
     ///
     /// So a change that is submitted while the task runs is not handled. If it must be, use
     /// [`unique_until_started`](Self::unique_until_started).
+    ///
+    /// A task that a handler submits with the key of its own task is no duplicate of that one, and runs after it. In a batch or
+    /// a spawned future, that needs [`caused_by`](Self::caused_by), which the client of a handler sets.
     ///
     /// Workers share their keys if they have a [store](super::Worker::store). Times are compared by its clock, or else by
     /// those of both processes. [Stored](Self::stored) tasks have keys of their own.
@@ -147,6 +150,9 @@ impl SubmitOptions {
     /// Does not submit the task while another one of its type with this key waits for its first start. The submission then
     /// returns the ID of that one. So each submission is followed by a start, and a handler that reads its data sees the change.
     ///
+    /// A duplicate with a higher priority or an earlier time gives that to the waiting task, which is published again with the
+    /// headers of the duplicate. It also gets the payload, if its own exceeds 1 KiB or the duplicate is part of a commit.
+    ///
     /// The task is [stored](Self::stored). It can run beside the one before it, unless a [`Limit`](crate::Limit) prevents that.
     /// If the broker refuses it, the submission fails with [`ErrorKind::Unknown`], and the task is published later.
     ///
@@ -159,6 +165,7 @@ impl SubmitOptions {
 
     /// Keeps the task in the store until none of its type with this key was submitted for the time `quiet`, but at most for
     /// `max_wait`, up to 366 days. Each submission in that time replaces the payload and the headers, and returns the same ID.
+    /// The highest priority applies.
     ///
     /// The task is [stored](Self::stored). If its submitter has ended, it is published up to 15 seconds late. The middleware of
     /// publishers does not run. It cannot have a delay, a time to live or a chosen ID, and has the other restrictions of
@@ -184,11 +191,10 @@ impl SubmitOptions {
 
     /// Returns the key of the task's type, unless these options take its place.
     ///
-    /// With that key, a task could join one that runs at another time, or lose its chosen ID.
+    /// With that key, a task could lose its chosen ID.
     pub(super) fn declared_key<T: Task>(&self, task: &T) -> Option<TaskKey> {
         let has_key = self.unique.is_some() || self.merge.is_some() || self.id.is_some();
-        let is_timed = self.delay.is_some_and(|delay| !delay.is_zero()) || self.at.is_some();
-        (!has_key && !is_timed && !self.ignores_declared_key).then(|| task.declared_key())?
+        (!has_key && !self.ignores_declared_key).then(|| task.declared_key())?
     }
 
     /// As [`of`](Self::of), and adds the key of the task.
@@ -197,7 +203,7 @@ impl SubmitOptions {
         match options.declared_key(task) {
             None => options,
             Some(TaskKey::UntilStarted(key)) => options.unique_until_started(key),
-            // The types of a queue share these keys.
+            // A hash, because the key can have any length.
             Some(TaskKey::Unique(key)) => {
                 let parts = [options.first_name.unwrap_or(T::TYPE), &key];
                 options.unique(derived_id(parts.map(str::as_bytes)).simple().to_string())
@@ -212,7 +218,7 @@ impl SubmitOptions {
             (None, Some(key)) => Ok(self.merged(Merge::UntilEnded(key))),
             (None, None) => {
                 let why = "the task has no key; set `unique`, `unique_until_started` or `debounce` in its options. The \
-                           key of its type does not apply with a delay, a time or an ID";
+                           key of its type does not apply with a chosen ID";
                 Err(Error::new(ErrorKind::Invalid, "submit", why))
             }
         }

@@ -7,21 +7,23 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
+use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, Message};
 use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
     cancellation::CancelledTasks,
+    chain::{self, Link},
     expiry::Expiry,
     handler::{EncodedResult, Handler, HandlerOptions, Params, Registered},
     held_keys::{HeldKey, HeldKeys},
     limit::Permit,
     listeners::Listeners,
+    queue_watch::QueueWatch,
     report::{Skipped, TaskEvent},
     reporter::{Reporter, Reports},
     stored::{Begun, Recorder, Run, Turns},
-    unique::{self, Age, CancellationMark, QueueWatch, Refusal},
+    unique::{self, Age, CancellationMark, Refusal, key_of},
     wire::{self, Head},
 };
 use crate::{
@@ -33,13 +35,15 @@ use crate::{
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
     idempotency::{ClaimGuard, IdempotencyStore, LEASE},
-    message::headers,
+    message::derived_id,
     middleware::complete_key,
     store::LEASE_RECOVERY,
     version::{HandlerTable, Labelled},
 };
 
 pub(super) struct TaskProcessor {
+    /// Without the prefix.
+    pub(super) queue: String,
     pub(super) handlers: HandlerTable<Registered>,
     pub(super) decoding: Decoding,
     pub(super) shares_queue: bool,
@@ -119,7 +123,10 @@ impl TaskProcessor {
             task.start(&context);
             async move {
                 let own = context.clone();
-                let handling = catch_panic(async move { handler(options, own).await });
+                let handling =
+                    catch_panic(
+                        async move { chain::within(envelope, handler(options, own)).await },
+                    );
                 *result_slot = listening.saving(context, pin!(handling), succeeded).await?;
                 Ok(())
             }
@@ -174,13 +181,16 @@ impl TaskProcessor {
             None => None,
         };
         let params = Params { codec, version, decoded, limits: self.limits };
-        let handler = self.handler(Labelled { name, version, data: params.data(message) })?;
+        let (first_name, handler) =
+            self.handler(Labelled { name, version, data: params.data(message) })?;
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let mut listeners = Listeners { reporter, stored: None, counters: &self.counters };
+        let key = key_of(message).map(|key| self.key_within_type(first_name, key));
         let claim = match self.recorder_of(message, info) {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
-                let beginning = recorder.begin(message, info, (codec, submitted), received, wait);
+                let beginning =
+                    recorder.begin(message, info, (codec, submitted, first_name), received, wait);
                 // Boxed, because this future is part of that of each delivery.
                 match Box::pin(beginning).await {
                     Begun::Run(run) => listeners.stored = Some(run),
@@ -189,7 +199,7 @@ impl TaskProcessor {
                 }
                 None
             }
-            None => match self.claim(message, received, submitted).await {
+            None => match self.claim(message, key.as_deref(), received, submitted).await {
                 Ok(claim) => claim,
                 Err(Denial::Skip(why)) => return Err(listeners.skipped(why).await),
                 Err(Denial::Settle(disposition)) => return Err(disposition),
@@ -200,9 +210,8 @@ impl TaskProcessor {
             },
         };
         let held = claim.as_ref().and_then(|_| {
-            Some(Box::new(
-                self.held_keys.hold(unique_key(message)?, message.message_id.as_deref()?),
-            ))
+            let id = message.message_id.as_deref()?;
+            Some(Box::new(self.held_keys.hold(key.as_deref()?, id, Link::of(message))))
         });
         let envelope = foreign.map(|it| it.envelope);
         Ok(Admitted { envelope, handler, params, listeners, claim, held })
@@ -245,9 +254,10 @@ impl TaskProcessor {
         }
     }
 
-    fn handler(&self, task: Labelled<'_>) -> Result<&Handler, Disposition> {
+    /// Also returns the first name that the type of the task has had.
+    fn handler(&self, task: Labelled<'_>) -> Result<(&str, &Handler), Disposition> {
         match self.handlers.select(task, &self.counters.tolerance) {
-            Ok(Some((_, registered))) => Ok(&registered.handler),
+            Ok(Some((accepts, registered))) => Ok((accepts.first_name(), &registered.handler)),
             Ok(None) => Err(unknown_type(task.name, "")),
             Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }
@@ -300,10 +310,19 @@ impl TaskProcessor {
         self.recorder.as_ref()
     }
 
+    /// Keeps apart the keys of the types in a queue. The queue already names its own type.
+    fn key_within_type(&self, first_name: &str, key: &str) -> String {
+        match first_name == self.queue {
+            true => key.to_owned(),
+            false => derived_id([first_name, key].map(str::as_bytes)).simple().to_string(),
+        }
+    }
+
     /// Claims the unique key of a task that is not stored.
     async fn claim(
         &self,
         message: &Message,
+        key: Option<&str>,
         received: &Received<'_>,
         submitted: Option<DateTime<Utc>>,
     ) -> Result<Option<ClaimGuard<'_>>, Denial> {
@@ -313,16 +332,11 @@ impl TaskProcessor {
             false => Ok(claim),
         };
         unless_cancelled(None)?;
-        let Some(key) = unique_key(message) else { return Ok(None) };
-        let Received { info, expires, direct_arrival, .. } = *received;
-
-        let claimed = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
-        let age = Age {
-            claimed: claimed.unwrap_or_default(),
-            since_arrival: direct_arrival.map(|time| self.env.now() - time),
-        };
+        let Some(key) = key else { return Ok(None) };
+        let Received { info, expires, .. } = *received;
+        let (age, link) = (self.age(received, submitted), Link::of(message));
         let (store, wait) = (&*self.idempotency_store, self.middleware.store_wait());
-        let claiming = unique::claim(store, &info.queue, key, id, age, wait);
+        let claiming = unique::claim(store, &info.queue, key, (id, &link), age, wait);
         let claiming = Box::pin(claiming);
         let claimed = match expires {
             // With the key, an expired task would have its duplicates skipped.
@@ -333,31 +347,56 @@ impl TaskProcessor {
             // Again, because the claim may have waited for the store.
             Ok(claim) => unless_cancelled(Some(claim)),
             Err(Refusal::Unavailable) => Err(Denial::Unavailable),
+            Err(Refusal::Failed(error)) => {
+                Err(Denial::Settle(self.handler_runner.judge(received, Err(error), 0)))
+            }
             Err(Refusal::Completed(report)) => Err(Denial::Skip(Skipped::Done(Ok(report)))),
             // A task without a time would never be older than the lease.
             Err(Refusal::Leased) if submitted.is_some() => {
                 let mark = self.cancellation_mark(message, info);
-                Err(if Box::pin(self.has_live_twin(key, age, mark)).await {
+                // An earlier attempt may have submitted the task that has the lease. Only the end of that one shows its chain.
+                let may_be_relative = link.is_successor() || info.attempt > 1;
+                let twin = self.has_live_twin((key, &link), age, mark);
+                Err(if !may_be_relative && Box::pin(twin).await {
                     Denial::Skip(Skipped::Duplicate)
                 } else {
-                    Denial::Settle(unique::wait_for_twin(age.claimed))
+                    Denial::Settle(unique::wait_for_twin(message, age.claimed))
                 })
             }
             Err(Refusal::Duplicate | Refusal::Leased) => Err(Denial::Skip(Skipped::Duplicate)),
         }
     }
 
+    fn age(&self, received: &Received<'_>, submitted: Option<DateTime<Utc>>) -> Age {
+        let claimed = submitted.and_then(|time| (self.clock.timestamp() - time).to_std().ok());
+        let claimed = claimed.unwrap_or_default();
+        let Some((arrival, delay)) = received.direct_arrival else {
+            return Age { claimed, without_backlog: None };
+        };
+        let if_ready_at = |time| (self.env.now() - time).saturating_add(delay);
+        let empty = self.queue_watch.backlog_end().filter(|end| *end < arrival);
+        Age {
+            claimed: empty.map_or(claimed, |time| claimed.min(if_ready_at(time))),
+            without_backlog: Some(if_ready_at(arrival)),
+        }
+    }
+
     fn cancellation_mark(&self, message: &Message, info: &DeliveryInfo) -> CancellationMark<'_> {
-        let (key, id) = (unique_key(message), message.message_id.as_deref());
+        let (key, id) = (key_of(message), message.message_id.as_deref());
         let store = &*self.idempotency_store;
         CancellationMark::new(store, &info.queue, key.unwrap_or_default(), id.unwrap_or_default())
     }
 
     /// Whether the task that has the lease of `key` is known to have run, uncancelled, after the submission of a task of
     /// this `age`.
-    async fn has_live_twin(&self, key: &str, age: Age, mark: CancellationMark<'_>) -> bool {
-        if let Some(twin) = self.held_keys.holder(key) {
-            return !self.cancelled_tasks.contains(&twin);
+    async fn has_live_twin(
+        &self,
+        (key, link): (&str, &Link),
+        age: Age,
+        mark: CancellationMark<'_>,
+    ) -> bool {
+        if let Some((twin, its_link)) = self.held_keys.holder(key) {
+            return !self.cancelled_tasks.contains(&twin) && !its_link.is_relative(link);
         }
         // A lease from before the submission would have ended, unless a stall of the store has prolonged it.
         let store = self.idempotency_store.backing_store();
@@ -378,8 +417,9 @@ impl TaskProcessor {
         if let Some(claim) = &mut claim {
             let body = report.as_ref().and_then(|report| report.as_ref().ok().cloned());
             let id = message.message_id.as_deref();
-            let is_queue_empty = Box::pin(self.queue_watch.is_empty(&info.queue)).await;
-            let completion = unique::completion(id.zip(body), is_queue_empty);
+            let is_queue_empty = Box::pin(self.queue_watch.note_success(&info.queue)).await;
+            let completion =
+                Some(unique::completion(&Link::of(message), id.zip(body), is_queue_empty));
             let completing =
                 Box::pin(complete_key(claim, completion, self.middleware.store_wait()));
             if let Err(error) = completing.await {
@@ -419,10 +459,6 @@ impl TaskProcessor {
             let _outcome = reporter.report_end(TaskEvent::Failed(error)).await;
         }
     }
-}
-
-fn unique_key(message: &Message) -> Option<&str> {
-    message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text)
 }
 
 fn unknown_type(name: &str, advice: &str) -> Disposition {

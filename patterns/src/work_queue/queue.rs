@@ -4,7 +4,7 @@ use postrider_core::{Env, Envelope, Error, ErrorKind, Publisher, Result, Transpo
 use serde::Serialize;
 
 use super::{
-    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, stored, topology::KnownQueues,
+    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, chain, stored, topology::KnownQueues,
     tracker::Tracker, wire,
 };
 use crate::{
@@ -360,8 +360,10 @@ impl Inner {
         }
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());
-            if self.stored.is_none() && delay.is_zero() {
-                message.headers.set(headers::OWN_CLOCK, 1);
+            chain::continue_with(&mut message, options.cause.as_ref());
+            if self.stored.is_none() {
+                let millis = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
+                message.headers.set(headers::OWN_CLOCK, millis);
             }
         }
         if let Some(retention) = options.retention {

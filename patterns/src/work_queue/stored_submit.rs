@@ -207,7 +207,7 @@ impl Inner {
             let key = SubmissionKey::read(tasks, &self.tenant, &task, merge, first_name).await?;
             let earlier = match merge {
                 Merge::Debounce { times, .. } => times.submit(tasks, &lane, &key, &task).await,
-                _ if key.holder().is_some() => key.join(&task).await,
+                _ if key.holder().is_some() => key.join(&task, Some(&self.publisher.inner)).await,
                 _ => {
                     let key = Some(key.take(id, task.delay, None)?);
                     self.dispatch(name, slice::from_ref(&task), key).await.map(|()| None)

@@ -74,7 +74,7 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// Returns the unique key of this task. Default: none.
     ///
-    /// It is ignored if the submission has a key, an ID, a delay or a time of its own, or is [`not_unique`](crate::SubmitOptions::not_unique).
+    /// It is ignored if the submission has a key or an ID of its own, or is [`not_unique`](crate::SubmitOptions::not_unique).
     /// Schedules and the steps of sagas ignore it too, because each needs a run of its own.
     fn declared_key(&self) -> Option<TaskKey> {
         None

@@ -52,6 +52,7 @@ impl WorkQueue {
         }
         message.reply_to = message.reply_to.map(|_| status_queue(&queue).into());
         message.headers.remove(headers::OWN_CLOCK);
+        message.headers.remove(headers::UNIQUE_CHAIN);
         message.headers.set(headers::TICK, tick.timestamp_millis());
         if let Some(ttl) = message.ttl {
             let end = clock.timestamp_after(template.delay.saturating_add(ttl));

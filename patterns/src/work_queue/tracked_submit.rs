@@ -4,13 +4,14 @@ use postrider_core::{ErrorKind, Result, Verdict};
 
 use super::{
     SubmitOptions, Task, TaskHandle, TaskKey, TaskWithResult, WorkQueue, cancellation,
+    chain::Link,
     queue::Inner,
-    tracker::{Entry, Tracker},
+    tracker::{Entry, Tracker, Urgency},
 };
 use crate::{
     error::PublishError,
     io::{Need, declare},
-    message::MessageId,
+    message::{MessageId, derived_id},
 };
 
 /// For late reports after the time to live of a task.
@@ -67,9 +68,15 @@ impl WorkQueue {
         let (id, mut envelope) = inner.envelope(task, &options)?;
         let tracker = inner.tracker().await?;
         let exchange = inner.naming.task_exchange(T::QUEUE);
-        let key = options.unique.as_deref();
+        let key = options.unique.as_deref().map(|key| {
+            let link = Link::of_successor(&envelope.message).map(|it| it.to_string());
+            let parts = [T::QUEUE, options.first_name.unwrap_or(T::TYPE), key];
+            derived_id(parts.into_iter().chain(link.as_deref()).map(str::as_bytes))
+        });
         let now = inner.transport.env().now();
-        let tracked = tracker.track(id.as_str(), T::QUEUE, key, exchange, now)?;
+        let due = inner.transport.env().deadline(envelope.delay);
+        let urgency = Urgency { priority: envelope.message.priority, due };
+        let tracked = tracker.track(id.as_str(), key, urgency, exchange, now)?;
         let Some(tracked) = tracked else {
             return Ok(TaskHandle::duplicate(id, self.clone(), inner.limits));
         };

@@ -20,10 +20,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::DropGuard;
+use uuid::Uuid;
 
 use super::{
     TaskState, TaskStatus, cancellation,
     report::{self, REPORT, ReceivedReport},
+    unique::SAME_TIME,
 };
 use crate::{
     background::{self, spawn_boxed},
@@ -151,6 +153,19 @@ impl Entry {
     }
 }
 
+/// How soon a task is meant to run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Urgency {
+    pub(super) priority: Option<u8>,
+    pub(super) due: Instant,
+}
+
+impl Urgency {
+    fn exceeds(self, other: Self) -> bool {
+        self.priority > other.priority || self.due + SAME_TIME < other.due
+    }
+}
+
 #[derive(Debug)]
 struct Table {
     max: usize,
@@ -160,8 +175,8 @@ struct Table {
 #[derive(Debug, Default)]
 struct Entries {
     by_id: BTreeMap<String, Arc<Entry>>,
-    /// The ID of the last task for each queue and unique key.
-    by_key: BTreeMap<(String, String), String>,
+    /// The last task for each unique key.
+    by_key: BTreeMap<Uuid, (String, Urgency)>,
     closed: bool,
 }
 
@@ -215,12 +230,12 @@ impl Tracker {
         self.table.state().closed
     }
 
-    /// Returns `None` if a task that may still succeed has the same unique key.
+    /// Returns `None` if a task that may still succeed has the same unique key, and is as urgent.
     pub(super) fn track(
         &self,
         id: &str,
-        queue: &str,
-        key: Option<&str>,
+        key: Option<Uuid>,
+        urgency: Urgency,
         exchange: String,
         now: Instant,
     ) -> Result<Option<TrackedTask>> {
@@ -229,9 +244,9 @@ impl Tracker {
             let why = "the reply queue was deleted; submit the task again";
             return Err(Error::new(ErrorKind::Unavailable, "submit", why));
         }
-        let key = key.map(|key| (queue.to_owned(), key.to_owned()));
         if let Some(key) = &key
-            && let Some(other) = entries.by_key.get(key)
+            && let Some((other, its_urgency)) = entries.by_key.get(key)
+            && !urgency.exceeds(*its_urgency)
             && let Some(other) = entries.by_id.get(other)
             && other.may_succeed(now)
         {
@@ -244,8 +259,8 @@ impl Tracker {
         }
         let entry = Arc::new(Entry::new(exchange, TaskStatus::Queued));
         entries.by_id.insert(id.to_owned(), Arc::clone(&entry));
-        if let Some(key) = &key {
-            entries.by_key.insert(key.clone(), id.to_owned());
+        if let Some(key) = key {
+            entries.by_key.insert(key, (id.to_owned(), urgency));
         }
         Ok(Some(TrackedTask { table: Arc::clone(&self.table), id: id.to_owned(), key, entry }))
     }
@@ -255,7 +270,7 @@ impl Tracker {
 pub(super) struct TrackedTask {
     table: Arc<Table>,
     id: String,
-    key: Option<(String, String)>,
+    key: Option<Uuid>,
     pub(super) entry: Arc<Entry>,
 }
 
@@ -264,7 +279,7 @@ impl Drop for TrackedTask {
         let mut entries = self.table.state();
         entries.by_id.remove(&self.id);
         if let Some(key) = &self.key
-            && entries.by_key.get(key) == Some(&self.id)
+            && entries.by_key.get(key).is_some_and(|(id, _)| *id == self.id)
         {
             entries.by_key.remove(key);
         }

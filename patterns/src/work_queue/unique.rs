@@ -1,19 +1,18 @@
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_core::{Env, Escaped, HeaderValue, Headers, Transport};
-use tokio::time::{Instant, timeout};
+use postrider_core::{Env, HeaderValue, Headers, Message};
+
+use super::chain::Link;
 
 use crate::{
     background::renewing,
     consumer::{Disposition, StoreWait},
+    error::HandlerError,
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, IdempotencyKey, IdempotencyStore, LEASE, StoredReply,
     },
-    message::derived_id,
+    message::{derived_id, headers},
 };
 
 /// Header of a stored report.
@@ -22,20 +21,29 @@ const TASK_ID: &str = "task_id";
 /// Header of a completed key: no task was waiting in the queue.
 const EMPTY_QUEUE: &str = "empty_queue";
 
-/// A task that was in no queue reaches its worker within this time.
-const MAX_TRANSIT: Duration = Duration::from_secs(1);
+/// Header of a completed key: the [`Link`] of its task.
+const LINK: &str = "link";
 
-/// For this time, a queue that had tasks is not asked again.
-const BACKLOG_TIME: Duration = Duration::from_millis(100);
+/// A task that was in no queue usually reaches its worker within this time. If it seems slower, its date is in doubt.
+const MAX_TRANSIT: Duration = Duration::from_millis(100);
+
+/// A duplicate must be due this much earlier than the waiting task to count as more urgent.
+pub(super) const SAME_TIME: Duration = Duration::from_secs(1);
 
 /// If the order is unclear, the task is handled.
 const PRECISION: Duration = Duration::from_millis(1);
 
+pub(super) fn key_of(task: &Message) -> Option<&str> {
+    task.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text)
+}
+
 /// Returns how to settle a task of this `age` while it is unknown whether the twin that has its key will do the work.
 ///
 /// Most twins end soon, so the first delays are short. The task occupies no handler, and keeps its time to live.
-pub(super) fn wait_for_twin(age: Duration) -> Disposition {
-    Disposition::Postpone(age.clamp(Duration::from_secs(1), Duration::from_secs(5)))
+pub(super) fn wait_for_twin(task: &Message, age: Duration) -> Disposition {
+    // Each task of a chain can meet the end of the one before it.
+    let shortest = if Link::of_successor(task).is_some() { 50 } else { 1_000 };
+    Disposition::Postpone(age.clamp(Duration::from_millis(shortest), Duration::from_secs(5)))
 }
 
 /// Why a task is not handled.
@@ -49,6 +57,8 @@ pub(super) enum Refusal {
     Completed(Bytes),
     /// The wait for the store has ended.
     Unavailable,
+    /// The key cannot be checked.
+    Failed(HandlerError),
 }
 
 /// How long ago a task was submitted.
@@ -56,37 +66,8 @@ pub(super) enum Refusal {
 pub(super) struct Age {
     /// By the time that its submitter has written.
     pub(super) claimed: Duration,
-    /// Set if that time may be wrong, and the task cannot have waited anywhere but in its queue.
-    pub(super) since_arrival: Option<Duration>,
-}
-
-/// Finds out whether a queue is empty when a task succeeds. Each task that arrives later is then no duplicate of that one, whatever
-/// the clock of its submitter says.
-#[derive(Debug)]
-pub(super) struct QueueWatch {
-    transport: Arc<dyn Transport>,
-    next_look: Mutex<Instant>,
-}
-
-impl QueueWatch {
-    pub(super) fn new(transport: &Arc<dyn Transport>) -> Self {
-        Self { transport: Arc::clone(transport), next_look: Mutex::new(transport.env().now()) }
-    }
-
-    /// Returns false if that is unknown.
-    pub(super) async fn is_empty(&self, queue: &str) -> bool {
-        let env = self.transport.env();
-        let next_look = || self.next_look.lock().unwrap_or_else(PoisonError::into_inner);
-        if env.now() < *next_look() {
-            return false;
-        }
-        let info = timeout(MAX_TRANSIT, self.transport.queue_info(queue)).await;
-        let is_empty = matches!(info, Ok(Ok(Some(info))) if info.ready == 0);
-        if !is_empty {
-            *next_look() = env.deadline(BACKLOG_TIME);
-        }
-        is_empty
-    }
+    /// Its age if it has not waited in its queue. Set if the claimed one may be wrong, and it cannot have waited elsewhere.
+    pub(super) without_backlog: Option<Duration>,
 }
 
 /// Claims the key of a task.
@@ -94,7 +75,7 @@ pub(super) async fn claim<'a>(
     store: &'a dyn IdempotencyStore,
     queue: &str,
     key: &str,
-    task_id: &str,
+    (task_id, link): (&str, &Link),
     age: Age,
     mut wait: StoreWait,
 ) -> Result<ClaimGuard<'a>, Refusal> {
@@ -102,15 +83,25 @@ pub(super) async fn claim<'a>(
     let owner = derived_id([task_id.as_bytes()]);
     let claim = Claim::new(IdempotencyKey::new(["task", queue, key]), owner);
     let (mut guard, started) = (ClaimGuard::new(store, claim), Env::system().now());
-    let mut corrected = age.since_arrival.filter(|it| *it + MAX_TRANSIT < age.claimed);
-    let mut age = age.claimed;
+    let mut corrected = age.without_backlog.filter(|it| *it + MAX_TRANSIT < age.claimed);
+    let is_relative = |reply: &StoredReply| {
+        reply.headers.get(LINK).and_then(Link::parse).is_some_and(|it| it.is_relative(link))
+    };
+    // `None` if no earlier success counts.
+    let mut age = Some(age.claimed);
     let status = loop {
-        guard.set_max_age((age + (Env::system().now() - started)).saturating_sub(PRECISION));
+        let now = age.map_or(Duration::ZERO, |age| age + (Env::system().now() - started));
+        guard.set_max_age(now.saturating_sub(PRECISION));
         match guard.try_acquire().await {
+            Ok(ClaimStatus::Completed(Some(reply))) if is_relative(&reply) => {
+                if age.take().is_none() {
+                    return Err(Refusal::Leased);
+                }
+            }
             Ok(ClaimStatus::Completed(Some(reply)))
                 if corrected.is_some() && reply.headers.get(EMPTY_QUEUE).is_some() =>
             {
-                age = corrected.take().unwrap_or(age);
+                age = corrected.take();
             }
             Ok(status) => break Ok(status),
             Err(error) => {
@@ -130,13 +121,7 @@ pub(super) async fn claim<'a>(
         Ok(ClaimStatus::InProgress) => Err(Refusal::Leased),
         Ok(_duplicate) => Err(Refusal::Duplicate),
         Err(error) if error.is_released() => Err(Refusal::Unavailable),
-        Err(error) => {
-            tracing::warn!(
-                queue, task_id, error = %Escaped(&error),
-                "unique key not checked; the task is handled"
-            );
-            Ok(guard)
-        }
+        Err(error) => Err(Refusal::Failed(error)),
     }
 }
 
@@ -180,18 +165,20 @@ impl<'a> CancellationMark<'a> {
 /// Returns the data to store with the key of a completed task. If the connection is lost before its final report is
 /// published, the task is delivered again, and sends the report then.
 pub(super) fn completion(
+    link: &Link,
     report: Option<(&str, Bytes)>,
     is_queue_empty: bool,
-) -> Option<StoredReply> {
+) -> StoredReply {
     let mut headers = Headers::new();
+    headers.set(LINK, link.to_string());
     if is_queue_empty {
         headers.set(EMPTY_QUEUE, true);
     }
     let Some((task_id, report)) = report else {
-        return is_queue_empty.then(|| StoredReply::new("", Bytes::new(), headers));
+        return StoredReply::new("", Bytes::new(), headers);
     };
     headers.set(TASK_ID, task_id.to_owned());
-    Some(StoredReply::new("", report, headers))
+    StoredReply::new("", report, headers)
 }
 
 #[cfg(test)]
@@ -210,8 +197,8 @@ mod tests {
         age: Duration,
     ) -> Result<ClaimGuard<'a>, Refusal> {
         let wait = MiddlewareStack::default().store_wait();
-        let age = Age { claimed: age, since_arrival: None };
-        super::claim(store, "queue", key, task_id, age, wait).await
+        let age = Age { claimed: age, without_backlog: None };
+        super::claim(store, "queue", key, (task_id, &Link::first(task_id)), age, wait).await
     }
 
     #[tokio::test(start_paused = true)]

@@ -19,10 +19,10 @@ use super::{
     held_keys::HeldKeys,
     limit::{self, Limit, Limited, Limiter, Rules},
     processor::TaskProcessor,
+    queue_watch::QueueWatch,
     reporter::Reports,
     stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
     topology::{QueueLimits, task_topology},
-    unique::QueueWatch,
 };
 use crate::{
     background::spawn_boxed,
@@ -270,7 +270,7 @@ impl Worker {
     /// Sets the store for the keys of [unique tasks](crate::SubmitOptions::unique()). Default: the
     /// [store](Self::store) of the worker, or else an [`InMemoryIdempotencyStore`] that other workers do not share.
     ///
-    /// While the store is unavailable, unique tasks wait without using up their retries.
+    /// While the store is unavailable, unique tasks wait without using up their retries. Any other error fails the attempt.
     pub fn idempotency_store(mut self, store: Arc<dyn IdempotencyStore>) -> Self {
         self.idempotency_store = Some(store);
         self
@@ -498,6 +498,7 @@ impl Worker {
         });
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {
+            queue: self.queue.clone(),
             handlers: self.handlers,
             decoding: self.decoding,
             shares_queue: self.shares_queue,

@@ -40,6 +40,7 @@ struct Waiting<'a> {
     id: &'a str,
     version: u64,
     latest: DateTime<Utc>,
+    priority: Option<u8>,
 }
 
 impl Debounce {
@@ -76,16 +77,18 @@ impl Debounce {
     ) -> Result<Option<String>> {
         let (waiting, now) = (waiting(tasks, key).await?, tasks.records().now());
         let mut task = task.clone();
-        let (changes, expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
-            task = with_id(task, id);
-            task.message.headers.set(headers::DEBOUNCED, key.place(None));
-            (if_replacing, Expected::Version(version), latest)
-        } else {
-            let sequence = Some(key.next_sequence());
-            task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
-            let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
-            (if_new.and(key), Expected::Absent, now + self.max_wait)
-        };
+        let (changes, expected, latest) =
+            if let Some(Waiting { id, version, latest, priority }) = waiting {
+                task = with_id(task, id);
+                task.message.priority = task.message.priority.max(priority);
+                task.message.headers.set(headers::DEBOUNCED, key.place(None));
+                (if_replacing, Expected::Version(version), latest)
+            } else {
+                let sequence = Some(key.next_sequence());
+                task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
+                let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
+                (if_new.and(key), Expected::Absent, now + self.max_wait)
+            };
         let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
         let envelopes = vec![encode_envelope(&task)?.into()];
         let data = encode(&Messages { time: now, envelopes, latest: Some(latest) })?;
@@ -100,9 +103,16 @@ async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option
     let Some(id) = key.holder() else { return Ok(None) };
     let item = tasks.records().store.item(TASK_DISPATCH, id).await?;
     let Some(item) = item.filter(|item| item.owner.is_none()) else { return Ok(None) };
-    let (Messages { time, latest, .. }, now) = (decode(&item.data)?, tasks.records().now());
+    let messages: Messages = decode(&item.data)?;
+    let priority = messages.decode_envelopes()?.first().and_then(|it| it.message.priority);
+    let (Messages { time, latest, .. }, now) = (messages, tasks.records().now());
     let corrected = |latest| if is_ahead(time, now) { now + (latest - time) } else { latest };
-    Ok(latest.map(|latest| Waiting { id, version: item.version, latest: corrected(latest) }))
+    Ok(latest.map(|latest| Waiting {
+        id,
+        version: item.version,
+        latest: corrected(latest),
+        priority,
+    }))
 }
 
 /// Records that a task starts, if it is debounced. It is skipped if a later one with its key has started.

@@ -230,7 +230,7 @@ impl Merger {
                     .await
                     .map(drop);
             }
-            _ if key.holder().is_some() => key.join(&task).await.map(|_| duplicate)?,
+            _ if key.holder().is_some() => key.join(&task, None).await.map(|_| duplicate)?,
             _ => waiting(task.delay)?
                 .and(key.take(&id, task.delay, None)?)
                 .publish(&*id, stored)

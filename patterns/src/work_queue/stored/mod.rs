@@ -39,6 +39,7 @@ mod suspects;
 mod tasks;
 mod turns;
 mod unique_key;
+mod urgency;
 mod waiters;
 mod waiting;
 

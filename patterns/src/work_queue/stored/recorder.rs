@@ -3,7 +3,7 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, ErrorKind, Escaped, HeaderValue, Message, Result, Transport};
+use postrider_core::{DeliveryInfo, ErrorKind, Escaped, Message, Result, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -24,9 +24,13 @@ use crate::{
     codec::Codec,
     consumer::{Counters, Disposition, Obstacles, Received, StoreWait},
     error::HandlerError,
-    message::{headers, status_queue},
+    message::status_queue,
     store::{Store, Tenant},
-    work_queue::{cancellation::CancelledTasks, report::Skipped, unique::wait_for_twin},
+    work_queue::{
+        cancellation::CancelledTasks,
+        report::Skipped,
+        unique::{key_of, wait_for_twin},
+    },
 };
 
 pub(in crate::work_queue) const DEFAULT_MAX_RESULT_BYTES: usize = 256 * 1024;
@@ -76,6 +80,7 @@ impl Recorder {
         Ok(Self {
             attendee: Arc::new(Attendee::new(&records, worker, counters, capacity)),
             shared: Arc::new(Shared {
+                started_at: records.now(),
                 records,
                 runs,
                 cancelled,
@@ -115,7 +120,7 @@ impl Recorder {
         &self,
         message: &Message,
         info: &DeliveryInfo,
-        (codec, submitted): (Codec, Option<DateTime<Utc>>),
+        (codec, submitted, first_name): (Codec, Option<DateTime<Utc>>, &str),
         received: &Received<'_>,
         mut wait: StoreWait,
     ) -> Begun {
@@ -148,12 +153,12 @@ impl Recorder {
             match run.decide(&mut wait, |record, now| delivery.start(record, now)).await? {
                 (Some(record), Start::Run) => {
                     run.continue_from(&record);
-                    let key =
-                        message.headers.get(headers::UNIQUE_KEY).and_then(HeaderValue::as_text);
+                    let key = key_of(message).map(|key| (first_name, key));
                     let may_run = || async {
                         match key {
                             Some(key) => {
-                                unique_key::take(&self.shared, key, id, &record, expires).await
+                                unique_key::take(&self.shared, key, (id, message), &record, expires)
+                                    .await
                             }
                             None => {
                                 debounce::take_turn(&self.shared.records, message, id, &record)
@@ -180,7 +185,7 @@ impl Recorder {
             Ok(Start::Run) => return Begun::Run(run),
             Ok(Start::Wait) => {
                 let age = (self.shared.records.now() - submitted).to_std().unwrap_or_default();
-                return Begun::Settle(run.settle(wait_for_twin(age)).await);
+                return Begun::Settle(run.settle(wait_for_twin(message, age)).await);
             }
             Ok(Start::Outdated) => Begun::Settle(Disposition::Ack),
             Ok(Start::Replace) => {

@@ -32,6 +32,11 @@ impl Republisher {
         Self { transport: Arc::clone(transport), publisher: OnceCell::new() }
     }
 
+    /// Returns one that uses this publisher, with its middleware.
+    pub(super) fn through(&self, publisher: &Arc<dyn Publisher>) -> Self {
+        Self { transport: Arc::clone(&self.transport), publisher: Arc::clone(publisher).into() }
+    }
+
     async fn publish(&self, records: &Records, task: Envelope) -> Result<()> {
         let clock = with_clock_of(&records.store, self.transport.env());
         let open = || TtlPublisher::open(&self.transport, &clock);

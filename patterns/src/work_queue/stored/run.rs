@@ -41,6 +41,8 @@ const SECOND_DELIVERY_DELAY: Duration = Duration::from_secs(60);
 /// What all runs of a worker share.
 #[derive(Debug)]
 pub(super) struct Shared {
+    /// When the worker has started.
+    pub(super) started_at: DateTime<Utc>,
     pub(super) records: Records,
     pub(super) runs: Arc<ActiveRuns>,
     pub(super) cancelled: Arc<CancelledTasks>,

@@ -3,21 +3,21 @@
 //! As with [unique keys](super::unique_key), an item only names the last task. The task's record decides the rest. So however that
 //! task ends, its key is free.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use postrider_core::{Envelope, HeaderValue, Result};
+use postrider_core::{Envelope, ErrorKind, HeaderValue, Publisher, Result};
 
 use super::{
     StoredStatus, Tasks, dispatch::with_id, key_end, marks, records::Versioned, spare,
-    unique_key::Key,
+    unique_key::Key, urgency,
 };
 use crate::{
     message::{derived_id, headers},
     store::{
         Changes, Expected, ItemChange, Tenant, decode, encode, encode_envelope, kinds::TASK_KEY,
     },
-    work_queue::options::Merge,
+    work_queue::{chain::Link, options::Merge},
 };
 
 /// How long a key is kept at most after its task is due. Deleting it earlier would only let a duplicate run.
@@ -31,10 +31,10 @@ pub(in crate::work_queue) struct SubmissionKey<'a> {
     expected: Expected,
     /// The task that has the key, unless that is free.
     holder: Option<(String, Versioned)>,
-    /// That of the last debounced task, or zero.
-    sequence: i64,
-    /// The end of the time to live of the submitted task.
-    expires_at: Option<i64>,
+    /// What the item had.
+    last: Key,
+    /// What the item gets with the submitted task, except for its ID.
+    own: Key,
     /// That of the submitted task.
     retention: Duration,
 }
@@ -47,17 +47,9 @@ impl<'a> SubmissionKey<'a> {
         merge: &Merge,
         first_name: Option<&str>,
     ) -> String {
-        let (rule, key) = match merge {
-            Merge::UntilEnded(key) => ("until ended", key),
-            Merge::UntilStarted(key) => ("until started", key),
-            Merge::Debounce { key, .. } => ("debounce", key),
-        };
-        // A task of another type would not do the same work. Only `unique` has always had one key for a queue.
-        let task_type =
-            first_name.or(task.message.message_type.as_deref()).filter(|_| rule != "until ended");
-        let parts =
-            [tenant.as_str(), task.address.routing_key(), key, rule, task_type.unwrap_or("")];
-        derived_id(parts.map(str::as_bytes)).simple().to_string()
+        // A task of another type would not do the same work.
+        let task_type = first_name.or(task.message.message_type.as_deref());
+        name_within(tenant, task, merge, task_type.unwrap_or_default())
     }
 
     pub(in crate::work_queue) async fn read(
@@ -67,7 +59,26 @@ impl<'a> SubmissionKey<'a> {
         merge: &Merge,
         first_name: Option<&str>,
     ) -> Result<Self> {
-        let (key, records) = (Self::name(tenant, task, merge, first_name), tasks.records());
+        let own = Self::read_item(tasks, Self::name(tenant, task, merge, first_name), task, merge)
+            .await?;
+        if own.expected != Expected::Absent || !matches!(merge, Merge::UntilEnded(_)) {
+            return Ok(own);
+        }
+        // A task can wait under a stored key that names no type. No submitter creates such keys.
+        let untyped =
+            Self::read_item(tasks, name_within(tenant, task, merge, ""), task, merge).await?;
+        let names = [first_name, task.message.message_type.as_deref()];
+        let has_type = |(_, it): &(_, Versioned)| names.contains(&Some(&it.record.task_type));
+        Ok(if untyped.holder.as_ref().is_some_and(has_type) { untyped } else { own })
+    }
+
+    async fn read_item(
+        tasks: &'a Tasks,
+        key: String,
+        task: &Envelope,
+        merge: &Merge,
+    ) -> Result<Self> {
+        let records = tasks.records();
         let expires_at =
             task.message.headers.get(headers::EXPIRES_AT).and_then(HeaderValue::as_int);
         let retention = marks::retention(&task.message);
@@ -76,16 +87,22 @@ impl<'a> SubmissionKey<'a> {
             key,
             expected: Expected::Absent,
             holder: None,
-            sequence: 0,
-            expires_at,
+            last: Key::default(),
+            own: Key {
+                expires_at,
+                priority: task.message.priority,
+                link: Link::of_successor(&task.message),
+                ..Key::default()
+            },
             retention,
         };
         let Some(item) = records.store.item(TASK_KEY, &free.key).await? else { return Ok(free) };
         let last: Key = decode(&item.data)?;
         // A task that expires outside its queue is recorded as waiting until its turn comes.
         let is_overdue = last.expires_at.is_some_and(|it| it <= records.now().timestamp_millis());
+        let is_relative = free.own.link.as_ref().is_some_and(|it| it.is_relative(&last.link()));
         let has_key = |it: &Versioned| match merge {
-            _ if it.record.has_cancellation => false,
+            _ if it.record.has_cancellation || is_relative => false,
             _ if is_overdue && it.record.started_at.is_none() => false,
             Merge::UntilEnded(_) => !it.record.status.is_finished(),
             _ => it.record.status == StoredStatus::Queued && it.record.started_at.is_none(),
@@ -99,8 +116,8 @@ impl<'a> SubmissionKey<'a> {
         }
         Ok(Self {
             expected: Expected::Version(item.version),
-            holder: holder.map(|record| (last.task, record)),
-            sequence: last.sequence.unwrap_or(0),
+            holder: holder.map(|record| (last.task.clone(), record)),
+            last,
             ..free
         })
     }
@@ -110,13 +127,27 @@ impl<'a> SubmissionKey<'a> {
         self.holder.as_ref().map(|(id, _)| &**id)
     }
 
-    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate writes.
+    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate writes, and those that are more
+    /// [urgent](urgency). `publisher` is set if `task` has not passed its middleware yet.
     ///
     /// # Errors
     ///
     /// Those of the store, with `Conflict` if the holder has changed.
-    pub(in crate::work_queue) async fn join(&self, task: &Envelope) -> Result<Option<String>> {
+    pub(in crate::work_queue) async fn join(
+        &self,
+        task: &Envelope,
+        publisher: Option<&Arc<dyn Publisher>>,
+    ) -> Result<Option<String>> {
         let Some((id, holder)) = &self.holder else { return Ok(None) };
+        if let Some(key) = urgency::raise(self.tasks, (&self.last, holder), task, publisher).await?
+        {
+            match self.tasks.records().store.commit(self.put(&key, task.delay)?).await {
+                // The task has been changed. An outdated key only lets the next duplicate change it again.
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => committed?,
+            }
+            return Ok(Some(id.clone()));
+        }
         let Versioned { record, version } = holder;
         let envelope =
             || encode_envelope(&with_id(task.clone(), id).after(Duration::ZERO)).map(Bytes::from);
@@ -138,12 +169,16 @@ impl<'a> SubmissionKey<'a> {
 
     /// Returns the header of a debounced task: of the holder, or of a new one with this `sequence`.
     pub(super) fn place(&self, sequence: Option<i64>) -> String {
-        format!("{}:{}", self.key, sequence.unwrap_or(self.sequence))
+        format!("{}:{}", self.key, sequence.or(self.last.sequence).unwrap_or(0))
     }
 
     /// The time keeps it rising if the key was deleted, or written by a process that does not know the field.
     pub(super) fn next_sequence(&self) -> i64 {
-        self.tasks.records().now().timestamp_millis().max(self.sequence.saturating_add(1))
+        self.tasks
+            .records()
+            .now()
+            .timestamp_millis()
+            .max(self.last.sequence.unwrap_or(0).saturating_add(1))
     }
 
     /// Returns the changes that give the key to a new task, which is published after `delay`.
@@ -153,11 +188,24 @@ impl<'a> SubmissionKey<'a> {
         delay: Duration,
         sequence: Option<i64>,
     ) -> Result<Changes> {
-        let expires_at = self.expires_at;
-        let data = encode(&Key { task: id.to_owned(), done_at: None, sequence, expires_at })?;
+        self.put(&Key { task: id.to_owned(), sequence, ..self.own.clone() }, delay)
+    }
+
+    fn put(&self, key: &Key, delay: Duration) -> Result<Changes> {
+        let data = encode(key)?;
         let published = self.tasks.records().now() + delay;
         let key = ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected);
         let end = key_end::at(&self.key, published + self.retention, None)?;
         Ok(Changes::new().item(key.due_at(published + RETENTION)).item(end))
     }
+}
+
+fn name_within(tenant: &Tenant, task: &Envelope, merge: &Merge, task_type: &str) -> String {
+    let (rule, key) = match merge {
+        Merge::UntilEnded(key) => ("until ended", key),
+        Merge::UntilStarted(key) => ("until started", key),
+        Merge::Debounce { key, .. } => ("debounce", key),
+    };
+    let parts = [tenant.as_str(), task.address.routing_key(), key, rule, task_type];
+    derived_id(parts.map(str::as_bytes)).simple().to_string()
 }

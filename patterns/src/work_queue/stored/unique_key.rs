@@ -7,7 +7,7 @@
 //! twin's worker was alive after the task's submission. Until that is known, the task waits.
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, Message, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +22,7 @@ use super::{
 use crate::{
     message::derived_id,
     store::{Changes, Expected, ItemChange, decode, encode, is_ahead, kinds::TASK_KEY},
+    work_queue::chain::Link,
 };
 
 /// Submission times are in milliseconds. If the order is unclear, the task is handled.
@@ -30,7 +31,7 @@ const PRECISION: TimeDelta = TimeDelta::milliseconds(1);
 /// A key is kept at most for this time and the retention of its task. The handler must not run longer.
 const MAX_RUN: TimeDelta = TimeDelta::days(49);
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Key {
     pub(super) task: String,
     /// When an earlier task with the key was last completed.
@@ -41,6 +42,21 @@ pub(super) struct Key {
     /// The end of the task's time to live, in milliseconds since 1970. Only keys that are checked at the submission have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) expires_at: Option<i64>,
+    /// That of the task. Only keys that are checked at the submission have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) priority: Option<u8>,
+    /// That of the task, if it is a successor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) link: Option<Link>,
+    /// That of the task that was completed at `done_at`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) done_by: Option<Link>,
+}
+
+impl Key {
+    pub(super) fn link(&self) -> Link {
+        self.link.clone().unwrap_or_else(|| Link::first(&self.task))
+    }
 }
 
 /// What a key means for a task.
@@ -83,17 +99,37 @@ fn retire(id: &str, twin: &Versioned, now: DateTime<Utc>) -> Result<Changes> {
     ended.changes(id, Some(*version))
 }
 
+fn name<'a>(task: &'a Record, parts: impl IntoIterator<Item = &'a str>) -> String {
+    let parts = [task.tenant.as_str(), &task.queue].into_iter().chain(parts);
+    derived_id(parts.map(str::as_bytes)).simple().to_string()
+}
+
+/// Whether a task is the duplicate of one whose stored key names no type. No worker writes such keys.
+async fn was_done_without_type(shared: &Shared, key: &str, task: &Record) -> Result<bool> {
+    let records = &shared.records;
+    let Some(item) = records.store.item(TASK_KEY, &name(task, [key])).await? else {
+        return Ok(false);
+    };
+    let twin = records.read(&decode::<Key>(&item.data)?.task).await?;
+    Ok(twin.is_some_and(|Versioned { record, .. }| {
+        record.status == StoredStatus::Done
+            && record.task_type == task.task_type
+            && record.updated_at - task.submitted_at > PRECISION
+    }))
+}
+
 /// Takes a key for a task that is recorded as running. It has the key only with [`Verdict::Run`].
 pub(super) async fn take(
     shared: &Shared,
-    key: &str,
-    id: &str,
+    (first_name, key): (&str, &str),
+    (id, message): (&str, &Message),
     task: &Record,
     expires: Option<Instant>,
 ) -> Result<Verdict> {
-    let records = &shared.records;
-    let parts = [task.tenant.as_str(), &task.queue, key];
-    let key = derived_id(parts.map(str::as_bytes)).simple().to_string();
+    if task.submitted_at < shared.started_at && was_done_without_type(shared, key, task).await? {
+        return Ok(Verdict::Skip);
+    }
+    let (records, key, link) = (&shared.records, name(task, [key, first_name]), Link::of(message));
     let mut is_second_look = false;
     loop {
         let item = records.store.item(TASK_KEY, &key).await?;
@@ -103,11 +139,14 @@ pub(super) async fn take(
         if last.task != id
             && let Some(other) = records.read(&last.task).await?
         {
+            let is_relative = last.link().is_relative(&link);
             match other.record.status {
                 StoredStatus::Running => {
                     match examine(shared, &other.record, task.submitted_at).await? {
-                        Twin::Alive => return Ok(Verdict::Skip),
-                        Twin::Unknown => return Ok(Verdict::Wait),
+                        Twin::Alive if !is_relative => return Ok(Verdict::Skip),
+                        Twin::Alive | Twin::Unknown => return Ok(Verdict::Wait),
+                        // This task does not do its work, so it must run again.
+                        Twin::Dead if is_second_look && is_relative => {}
                         Twin::Dead if is_second_look => {
                             changes = retire(&last.task, &other, records.now())?;
                         }
@@ -119,12 +158,17 @@ pub(super) async fn take(
                         }
                     }
                 }
-                StoredStatus::Done => last.done_at = Some(other.record.updated_at),
+                StoredStatus::Done => {
+                    (last.done_at, last.done_by) =
+                        (Some(other.record.updated_at), Some(last.link()));
+                }
                 _ => {}
             }
         }
         last.done_at.take_if(|time| is_ahead(*time, records.now()));
-        if last.done_at.is_some_and(|time| time - task.submitted_at > PRECISION) {
+        if last.done_at.is_some_and(|time| time - task.submitted_at > PRECISION)
+            && !last.done_by.as_ref().is_some_and(|it| it.is_relative(&link))
+        {
             return Ok(Verdict::Skip);
         }
         // With the key, an expired task would have its duplicates skipped. Its next delivery dead-letters it.
@@ -133,7 +177,8 @@ pub(super) async fn take(
         }
         // Also if the task has the key already, because another one may have seen it between two attempts.
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
-        let taken = encode(&Key { task: id.to_owned(), ..last })?;
+        let taken =
+            encode(&Key { task: id.to_owned(), link: Link::of_successor(message), ..last })?;
         let retention = task.retention_seconds.min(MAX_RETENTION.as_secs()).cast_signed();
         let due = records.now() + MAX_RUN + TimeDelta::seconds(retention);
         let change = ItemChange::put(TASK_KEY, &*key, taken).expect(expected).due_at(due);
