@@ -1,10 +1,6 @@
 //! One attempt of a task: it is admitted, runs, and its end is reported.
 
-use std::{
-    pin::pin,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, Message};
@@ -63,7 +59,7 @@ pub(super) struct TaskProcessor {
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     pub(super) held_keys: HeldKeys,
     pub(super) queue_watch: QueueWatch,
-    pub(super) lacks_store: Once,
+
     pub(super) _listening: DropGuard,
 }
 
@@ -186,7 +182,7 @@ impl TaskProcessor {
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let mut listeners = Listeners { reporter, stored: None, counters: &self.counters };
         let key = key_of(message).map(|key| self.key_within_type(first_name, key));
-        let claim = match self.recorder_of(message, info) {
+        let claim = match self.recorder_of(message, name)? {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
                 let beginning =
@@ -295,19 +291,21 @@ impl TaskProcessor {
         self.reports.reporter(message.message_id.as_deref(), queue, info, codec)
     }
 
-    fn recorder_of(&self, message: &Message, info: &DeliveryInfo) -> Option<&Recorder> {
-        if !Recorder::is_stored(message) {
-            return None;
-        }
-        if self.recorder.is_none() {
-            self.lacks_store.call_once(|| {
-                tracing::warn!(
-                    queue = %info.queue,
-                    "stored tasks reach a worker without a store, which ignores their cancellation; set Worker::store"
+    /// Returns `None` for a task that is not stored. Only its record says whether a stored one was cancelled, changed or done.
+    fn recorder_of(&self, message: &Message, name: &str) -> Result<Option<&Recorder>, Disposition> {
+        match &self.recorder {
+            _ if !Recorder::is_stored(message) => Ok(None),
+            Some(recorder) => Ok(Some(recorder)),
+            None if self.shares_queue => Err(Disposition::Pass),
+            None => {
+                let why = format!(
+                    "no store for stored tasks of type '{name}' (use Postrider::connect_with_store, or Worker::store)"
                 );
-            });
+                Err(Disposition::NoHandler(
+                    HandlerError::unsupported(why).with_code(codes::UNKNOWN_TASK),
+                ))
+            }
         }
-        self.recorder.as_ref()
     }
 
     /// Keeps apart the keys of the types in a queue. The queue already names its own type.

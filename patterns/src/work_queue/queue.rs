@@ -11,7 +11,7 @@ use crate::{
     codec::{Codec, Limits},
     error::PublishError,
     io::{Need, OutboxOnly, SentRoutes, TtlPublisher, naming_transport, to_outbox},
-    message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
+    message::{MessageId, Naming, RouteKind, headers, random_id},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant, with_clock_of},
     telemetry, version,
@@ -368,9 +368,6 @@ impl Inner {
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
-            // Workers without a store report there.
-            let has_status_queue = Need::TASK_NOTICES.is_met(self.transport.capabilities());
-            message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }
         match &options.cause {
             Some(context) => context.mark_caused(&mut message),

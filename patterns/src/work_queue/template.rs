@@ -5,12 +5,7 @@ use postrider_core::{Address, Envelope, Result};
 use serde::Serialize;
 
 use super::{SubmitOptions, Task, WorkQueue};
-use crate::{
-    error::PublishError,
-    io::protect_delay,
-    message::{headers, status_queue},
-    store::Changes,
-};
+use crate::{error::PublishError, io::protect_delay, message::headers, store::Changes};
 
 impl WorkQueue {
     pub(crate) fn template<T: Task>(
@@ -50,7 +45,8 @@ impl WorkQueue {
         if message.correlation_id == message.message_id {
             message.correlation_id = Some(id.clone().into());
         }
-        message.reply_to = message.reply_to.map(|_| status_queue(&queue).into());
+        // A stored template can name the status queue of another tenant.
+        message.reply_to = None;
         message.headers.remove(headers::OWN_CLOCK);
         message.headers.remove(headers::UNIQUE_CHAIN);
         message.headers.set(headers::TICK, tick.timestamp_millis());

@@ -1,8 +1,4 @@
-use std::{
-    fmt,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use postrider_core::{
     Address, Capabilities, ConsumerOptions, Error, ErrorKind, PublisherOptions, Result, Topology,
@@ -282,20 +278,8 @@ impl Worker {
     ///
     /// While the store is unavailable, stored tasks wait without using up their retries.
     ///
-    /// A worker without a store can still receive a stored task if only the submitter asks for storing. These limits then apply:
-    ///
-    /// - `Postrider::cancel` does not reach the worker. If the worker completes a cancelled task, the task is done.
-    ///   [`WorkQueue::cancel`](crate::WorkQueue::cancel) does reach a running worker.
-    /// - If the broker redelivers a finished task, the worker runs it again.
-    /// - Handlers cannot commit changes with their result.
-    /// - Checkpoints are refused, progress is not stored, and results are limited to 256 KiB.
-    /// - If the task also has a [`TaskHandle`](super::TaskHandle), the worker reports only to the handle. The stored status stays
-    ///   `Queued`.
-    ///
-    /// If a task is lost while it waits for a retry of such a worker, Postrider notices that only if a schedule, a duplicate or
-    /// `wait` depends on the task. Five minutes after the failure, the task then fails with the code
-    /// [`MESSAGE_LOST`](crate::codes::MESSAGE_LOST). If its queue has delayed messages, or is on RabbitMQ, Postrider reports a
-    /// problem instead.
+    /// A worker without a store never runs a stored task. The task [waits](Self::wait_for_handler) for another worker, as if its
+    /// type had no handler.
     pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
         (self.store, self.is_store_default) = (Some(Arc::clone(store)), false);
         self
@@ -521,7 +505,7 @@ impl Worker {
             idempotency_store,
             held_keys: HeldKeys::default(),
             queue_watch: QueueWatch::new(transport),
-            lacks_store: Once::new(),
+
             _listening: ended.drop_guard(),
         };
         let limiter = limiting.as_ref().map(|(limiter, _)| Arc::clone(limiter));

@@ -27,7 +27,7 @@ use crate::{
 #[non_exhaustive]
 #[must_use = "it may have been too late"]
 pub enum ChangeOutcome {
-    /// No worker with the store starts the task as it was before.
+    /// No worker starts the task as it was before.
     Changed,
     /// The task is due already, and nothing was changed. It waits for a worker or a limit, unless its message is lost.
     AlreadyDue,
@@ -48,8 +48,8 @@ impl Tasks {
     /// Sets when a queued or retrying task runs, by the clock of the store. It keeps its failures, and its time to live
     /// begins then. A task that was [lost](crate::codes::MESSAGE_LOST) during a delay is published again.
     ///
-    /// Without a [transport](Self::on), a worker or submitter of the queue publishes the change within 15 seconds. Workers
-    /// without the store ignore changes, and can run the task once for each. Not cancellation safe, but idempotent.
+    /// Without a [transport](Self::on), a worker or submitter of the queue publishes the change within 15 seconds.
+    /// Not cancellation safe, but idempotent.
     ///
     /// A change publishes a new message, and workers drop the old one when it arrives. The old message counts as delayed in the
     /// broker until its time. A changed task that was already in its queue moves to the end of it. Publisher middleware does not

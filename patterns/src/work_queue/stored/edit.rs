@@ -94,7 +94,7 @@ impl Record {
         if edit.run_at.is_some_and(|time| self.expected_at.is_none_or(|it| time.max(now) < it)) {
             return refuse(
                 "the task cannot run earlier, because the store has no copy of its message. Its body exceeds 256 KiB, it \
-                 waits for the end of an outage, or it was delayed without a copy, as by a worker without the store",
+                 waits for the end of an outage, or it was delayed without a copy",
             );
         }
         let earlier = self.edit.clone().unwrap_or_default();

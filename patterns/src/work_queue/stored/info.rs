@@ -51,7 +51,7 @@ pub struct TaskInfo {
     /// When a queued or retrying task is due. A time in the past means that it waits for a worker or a limit. `None` also if a
     /// worker without the store has delayed it.
     pub next_run_at: Option<DateTime<Utc>>,
-    /// The first failed attempt and the latest nine, the oldest first. Workers without the store add only the last one.
+    /// The first failed attempt and the latest nine, the oldest first.
     pub failures: Vec<TaskFailure>,
     /// Whether the store can publish its message again.
     pub(crate) has_copy: bool,
@@ -181,7 +181,7 @@ impl TaskInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CancelOutcome {
-    /// The task is cancelled, and no worker with a store will start it.
+    /// The task is cancelled, and no worker will start it.
     Cancelled,
     /// The handler is running, and is notified within a second. The task ends as done if the handler still succeeds, and
     /// otherwise as cancelled. Its [completion](crate::Context::completion) can no longer be committed.

@@ -11,7 +11,6 @@ use tokio::{sync::Notify, time::sleep};
 use uuid::Uuid;
 
 use super::{
-    StoredStatus,
     dispatch::Messages,
     marks,
     record::queue_owner,
@@ -276,10 +275,7 @@ impl Search<'_> {
         let Some(Versioned { record, .. }) = unchanged else { return Ok(Fate::Alive) };
         let now = self.records.now();
         let Some(ended) = record.lose(now) else { return Ok(Fate::Alive) };
-        // A worker without the store has reported the start, and may need any time.
-        if !is_free && record.status == StoredStatus::Running && record.holder.is_none() {
-            return Ok(Fate::Alive);
-        }
+
         if !is_free || (has_delays && record.expected_at.is_none()) {
             return Ok(Fate::Unknown);
         }

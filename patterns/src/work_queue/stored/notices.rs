@@ -1,7 +1,7 @@
-//! What happens to stored tasks outside of workers with a store.
+//! What happens to stored tasks outside of workers.
 //!
-//! The status queue of a task queue receives a copy of each dead letter that is a stored task, a notice of each redrive,
-//! and the reports of workers without a store. So no process has to read the dead-letter queue.
+//! The status queue of a task queue receives a copy of each dead letter that is a stored task, and a notice of each redrive. So no
+//! process has to read the dead-letter queue. It can also hold the final reports of tasks that name it as their `reply_to`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,9 +28,6 @@ use crate::{
 };
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-
-/// The limit for results of workers without a store, which apply none.
-const MAX_REPORTED_BYTES: usize = 256 * 1024;
 
 /// Returns the status queue of `queue` with its bindings.
 pub(in crate::work_queue) fn topology(naming: &Naming, queue: &str) -> Topology {
@@ -62,10 +59,7 @@ enum Notice {
         redrives: u64,
     },
     Completed(Outcome),
-    Reported {
-        attempt: u32,
-        status: TaskStatus,
-    },
+    Reported(TaskStatus),
 }
 
 /// Records a message of a status queue, and acknowledges it. Waits while the store fails.
@@ -117,24 +111,24 @@ impl Notice {
     }
 
     fn of_report(message: &Message, limits: Limits) -> Option<Self> {
-        let ReceivedReport::Status(attempt, status) = report::decode(message, limits).ok()? else {
+        let ReceivedReport::Status(_, status) = report::decode(message, limits).ok()? else {
             return None;
         };
         Some(match status {
             TaskStatus::Done => {
                 let codec = Codec::of(message.content_type.as_deref(), &message.body).ok()?;
-                Self::Completed(outcome(codec, &message.body, MAX_REPORTED_BYTES))
+                Self::Completed(outcome(codec, &message.body, usize::MAX))
             }
             TaskStatus::Failed(error) if error.code() == codes::RESULT_UNSENDABLE => {
                 Self::Completed(Err(error))
             }
-            status => Self::Reported { attempt, status },
+            status => Self::Reported(status),
         })
     }
 
     /// Notices can be late, repeated and out of order.
     fn apply(&self, record: &Record, now: DateTime<Utc>) -> Option<Record> {
-        let (attempt, status) = match self {
+        let status = match self {
             // Its worker died before it acknowledged the task, which runs again. The saga must not undo it during that attempt.
             Self::Dead { redrives, attempts: Some(attempts), .. }
                 if record.status == StoredStatus::Running
@@ -154,23 +148,9 @@ impl Notice {
             Self::Completed(outcome) => {
                 return (record.status != StoredStatus::Done).then(|| record.done(outcome, now));
             }
-            Self::Reported { attempt, status } => (*attempt, status),
+            Self::Reported(status) => status,
         };
-        let is_open = !record.status.is_finished() || record.is_lost();
         match status {
-            TaskStatus::Running { .. } if is_open && attempt > record.attempt => {
-                Some(record.running(attempt, None, now))
-            }
-            // The next attempt starts in spite of a cancellation.
-            TaskStatus::Retrying { .. }
-                if is_open && record.holder.is_none() && attempt >= record.attempt =>
-            {
-                Some(Record {
-                    attempt,
-                    expected_at: None,
-                    ..record.with_status(StoredStatus::Retrying, now)
-                })
-            }
             // Otherwise it may be older than the redrive.
             TaskStatus::Failed(error) if record.redrives == 0 || record.attempt > 0 => {
                 record.fail(error, record.redrives, now)

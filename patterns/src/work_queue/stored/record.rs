@@ -53,7 +53,7 @@ pub(super) struct Record {
     /// The envelope of a submission that has joined the waiting task, in case the message was gone before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) spare: Option<Bytes>,
-    /// Set while a worker with a store runs the task.
+    /// Set while a worker runs the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) holder: Option<Holder>,
     /// Whether a cancellation waits for its worker: to end the handler, or to drop the message.

@@ -77,7 +77,7 @@ enum Twin {
 }
 
 async fn examine(shared: &Shared, twin: &Record, submitted_at: DateTime<Utc>) -> Result<Twin> {
-    // A worker without the store has no lease.
+    // Without a lease, only the next delivery of the twin or its loss decides.
     let Some(holder) = twin.holder else { return Ok(Twin::Unknown) };
     if !shared.runs.contains(holder) {
         let presence = Presence::read(&shared.records, holder.worker).await?;
