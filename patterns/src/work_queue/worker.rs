@@ -17,7 +17,7 @@ use super::{
     processor::TaskProcessor,
     queue_watch::QueueWatch,
     reporter::Reports,
-    stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    stored::{self, Recorder},
     topology::{QueueLimits, task_topology},
 };
 use crate::{
@@ -74,7 +74,7 @@ impl Worker {
             handlers: HandlerTable::new(),
             store: None,
             is_store_default: false,
-            max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
+            max_result_bytes: usize::MAX,
             batching: Batching::default(),
             decoding: Decoding::default(),
             shares_queue: false,
@@ -98,7 +98,7 @@ impl Worker {
     /// [`TaskHandle`](super::TaskHandle).
     ///
     /// If the result cannot be sent, the task counts as completed, but the handle reports the code
-    /// [`RESULT_UNSENDABLE`](crate::codes::RESULT_UNSENDABLE).
+    /// [`RESULT_UNSENDABLE`](crate::codes::RESULT_UNSENDABLE). A stored task fails if its result cannot be stored.
     pub fn on_result<T, F, Fut>(self, handler: F) -> Self
     where
         T: TaskWithResult,
@@ -285,12 +285,11 @@ impl Worker {
         self
     }
 
-    /// Sets the maximum size of the encoded result of a [stored](crate::SubmitOptions::stored) task. Default: 256 KiB.
+    /// Lowers the maximum size of the encoded result of a [stored](crate::SubmitOptions::stored) task. Default: that of a
+    /// [message](Defaults::limits).
     ///
-    /// A task with a larger result is done, but has an error with the code
-    /// [`RESULT_TOO_LARGE`](crate::codes::RESULT_TOO_LARGE) instead.
-    ///
-    /// If the handler passes such a result to `commit_reply`, nothing is committed and the task fails.
+    /// A task with a larger result fails with the code [`RESULT_TOO_LARGE`](crate::codes::RESULT_TOO_LARGE). If the handler passes
+    /// such a result to `commit_reply`, nothing is committed.
     pub fn max_result_bytes(mut self, bytes: usize) -> Self {
         self.max_result_bytes = bytes;
         self
@@ -437,8 +436,10 @@ impl Worker {
         self.state_demand(&counters, &defaults);
         let recorder = match &self.store {
             Some(store) => {
-                let (load, max_bytes) =
-                    ((&counters, self.settings.capacity()), self.max_result_bytes);
+                let (load, max_bytes) = (
+                    (&counters, self.settings.capacity()),
+                    self.max_result_bytes.min(limits.max_body_bytes),
+                );
                 Some(
                     Recorder::start(transport, store, &queue, &cancelled_tasks, load, max_bytes)
                         .await?,

@@ -18,7 +18,7 @@ use crate::{
     version,
 };
 
-/// As for a result. Lists read whole records.
+/// Lists read whole records.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 256 * 1024;
 
 /// A change of a task. A field that is `None` changes nothing.

@@ -61,7 +61,7 @@ pub(super) use self::{
     marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
     merger::postpone,
     notices::topology,
-    recorder::{Begun, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    recorder::{Begun, Recorder},
     roll_call::Attendee,
     run::Run,
     submission_key::SubmissionKey,

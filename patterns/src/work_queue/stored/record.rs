@@ -122,8 +122,7 @@ impl Output {
     ) -> Result<Self, HandlerError> {
         if body.len() > max_bytes {
             let why = format!(
-                "the result has {} bytes, and at most {max_bytes} are stored; return a reference to the data, or \
-                 raise Worker::max_result_bytes",
+                "the result has {} bytes, and at most {max_bytes} are stored (see Worker::max_result_bytes); return a reference to the data",
                 body.len()
             );
             return Err(HandlerError::invalid(why).with_code(codes::RESULT_TOO_LARGE));

@@ -33,8 +33,6 @@ use crate::{
     },
 };
 
-pub(in crate::work_queue) const DEFAULT_MAX_RESULT_BYTES: usize = 256 * 1024;
-
 const DECLARE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]

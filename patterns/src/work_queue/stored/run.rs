@@ -225,19 +225,17 @@ impl Run {
     }
 
     /// Stores the result of the handler. Call it before any middleware marks the message as handled, because the handler
-    /// would not run again after a crash.
+    /// would not run again after a crash. Fails for a result that cannot be stored.
     pub(in crate::work_queue) async fn save(
         &self,
         report: Option<&Result<Bytes, CodecError>>,
     ) -> Result<(), HandlerError> {
         let outcome = match report {
-            Some(Ok(report)) => outcome(self.0.codec, report, self.0.shared.max_result_bytes),
-            Some(Err(error)) => Err(unencodable(error)),
+            Some(Ok(report)) => Ok(outcome(self.0.codec, report, self.0.shared.max_result_bytes)?),
+            Some(Err(error)) => return Err(unencodable(error)),
             None => Ok(None),
         };
-        if let Err(error) = &outcome {
-            tracing::error!(error = %Escaped(error), "task completed, but its result is not stored");
-        }
+
         let mut wait = self.0.wait.clone().outlasting_stop();
         self.update(&mut wait, |record, now| record?.complete(&outcome, now)).await?;
         self.set_settled();
