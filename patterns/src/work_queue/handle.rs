@@ -1,6 +1,6 @@
 use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
-use postrider_core::Result;
+use postrider_core::{Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
@@ -19,6 +19,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
 /// still be handled,
 ///
 /// - when the connection of the submitter is lost, because reports go to an exclusive queue
+/// - when a report of its worker cannot be decoded
 /// - 30 seconds after the time to live of a task that no worker has started
 /// - 30 seconds after [`cancel`](Self::cancel), if no worker reports the end
 ///
@@ -88,7 +89,8 @@ impl<R> TaskHandle<R> {
     ///
     /// # Errors
     ///
-    /// As [`WorkQueue::cancel`]. The status changes nevertheless.
+    /// - [`ErrorKind::Unroutable`] if the task is not stored, and no worker receives the cancellation. The task then still runs.
+    /// - Those of [`WorkQueue::cancel`]. The status changes nevertheless.
     pub async fn cancel(&self) -> Result<()> {
         if self.tracked.is_none() || self.status().is_final() {
             return Ok(());
@@ -96,11 +98,18 @@ impl<R> TaskHandle<R> {
         if self.entry.set_cancelled() {
             self.entry.expire_after(
                 CANCEL_TIMEOUT,
-                |_entry| true,
+                Entry::is_cancelled,
                 "it was cancelled, but no worker reported its end",
             );
         }
-        self.tasks.send_cancellation(self.entry.exchange(), &self.id).await.map(drop)
+        let reach = self.tasks.send_cancellation(self.entry.exchange(), &self.id).await?;
+        if reach.is_stored || reach.has_worker {
+            return Ok(());
+        }
+        self.entry.withdraw_cancellation();
+        let why = "the task is not cancelled, because no worker of its queue receives cancellations; cancel it again when one \
+                   runs, or submit such tasks as stored ones";
+        Err(Error::new(ErrorKind::Unroutable, "cancel", why).with_context("task", self.id.as_str()))
     }
 
     async fn final_status(&self) -> Option<TaskStatus> {

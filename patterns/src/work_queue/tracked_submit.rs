@@ -17,6 +17,12 @@ use crate::{
 /// For late reports after the time to live of a task.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Where a cancellation has arrived.
+pub(super) struct Reach {
+    pub(super) is_stored: bool,
+    pub(super) has_worker: bool,
+}
+
 impl WorkQueue {
     /// Returns a handle that reports the status of the task. Otherwise like [`submit_with`](Self::submit_with).
     ///
@@ -108,17 +114,17 @@ impl WorkQueue {
     ///
     /// Errors of declaring the exchange of the workers and publishing to it, and those of the store.
     pub async fn cancel<T: Task>(&self, id: &MessageId) -> Result<bool> {
-        self.send_cancellation(&self.inner.naming.task_exchange(T::QUEUE), id).await
+        Ok(self.send_cancellation(&self.inner.naming.task_exchange(T::QUEUE), id).await?.has_worker)
     }
 
-    pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<bool> {
+    pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<Reach> {
         let Inner { transport, publisher, stored, .. } = &*self.inner;
         let recorded = match stored {
-            Some(tasks) => tasks.cancel(id).await.map(drop),
-            None => Ok(()),
+            Some(tasks) => tasks.cancel(id).await.map(|_| true),
+            None => Ok(false),
         };
         let recorded = recorded.or_else(|error| match error.kind() {
-            ErrorKind::NotFound => Ok(()),
+            ErrorKind::NotFound => Ok(false),
             _ => Err(error),
         });
         Need::CANCELLING.check(&**transport)?;
@@ -132,7 +138,7 @@ impl WorkQueue {
                 _ => Ok(false),
             },
         };
-        recorded.and(has_worker)
+        Ok(Reach { is_stored: recorded?, has_worker: has_worker? })
     }
 }
 

@@ -79,6 +79,14 @@ impl Entry {
         !self.is_cancelled.swap(true, Ordering::Relaxed)
     }
 
+    pub(super) fn withdraw_cancellation(&self) {
+        self.is_cancelled.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
     /// Does nothing if the current status is final.
     fn set(&self, status: TaskStatus) {
         self.state.send_if_modified(|state| {
@@ -114,7 +122,7 @@ impl Entry {
         }
     }
 
-    /// A postponed task is queued, too, but has no time to live any more.
+    /// A postponed task is queued, too, but its worker reports if it expires.
     pub(super) fn was_never_started(&self) -> bool {
         self.state.borrow().status == TaskStatus::Queued
             && self.attempt.load(Ordering::Relaxed) == 0
@@ -128,9 +136,7 @@ impl Entry {
     fn may_succeed(&self, now: Instant) -> bool {
         let has_expired =
             self.expires.get().is_some_and(|it| *it <= now) && self.was_never_started();
-        !has_expired
-            && !self.is_cancelled.load(Ordering::Relaxed)
-            && !self.state.borrow().status.is_final()
+        !has_expired && !self.is_cancelled() && !self.state.borrow().status.is_final()
     }
 
     pub(super) fn expire_after(
@@ -347,7 +353,7 @@ fn receive(
                 matches!(received, ReceivedReport::Status(_, TaskStatus::Running { .. }));
             entry.update(received, envelope);
             // The worker may have started after the cancellation was sent.
-            if is_start && entry.is_cancelled.load(Ordering::Relaxed) {
+            if is_start && entry.is_cancelled() {
                 let cancel = cancellation::cancel(entry.exchange.clone(), id.to_owned());
                 let publisher = Arc::clone(publisher);
                 spawn_boxed(async move {
@@ -357,8 +363,8 @@ fn receive(
                 });
             }
         }
-        Err(error) => {
-            tracing::warn!(error = %Escaped(&error), task = id, "cannot decode a task report");
-        }
+        // It may have been the final one.
+        Err(error) => entry
+            .set(TaskStatus::Unknown(format!("a report of its worker cannot be decoded: {error}"))),
     }
 }
