@@ -1,10 +1,6 @@
 //! The loop of attempts. It carries out each [`Action`], until the delivery can be settled.
 
-use std::{
-    mem,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{mem, sync::Arc, time::Duration};
 
 use postrider_core::{DeliveryInfo, Envelope, Escaped};
 use tokio::{
@@ -75,8 +71,8 @@ impl<'a> Attempts<'a> {
         stored: Option<&'a FromStore>,
     ) -> Self {
         let (mut rules, memo) = (runner.rules, runner.memos.get(envelope, info));
-        // No queue holds it, so none can count its failures.
-        if stored.is_some() && rules.requeue == Requeue::Counted {
+        // No queue holds a stored message, so none can count its failures. Only a copy keeps the end of a time to live.
+        if (stored.is_some() || carried.expires.is_some()) && rules.requeue == Requeue::Counted {
             rules.requeue = Requeue::Copied;
         }
         let Memo { failures, waited } = memo.unwrap_or_default();
@@ -145,13 +141,10 @@ impl<'a> Attempts<'a> {
                     was_unhandled: self.carried.unhandled_since.is_some(),
                     direct_arrival: self.carried.direct_arrival,
                     last_wait: &last_wait,
-                    has_started: AtomicBool::new(false),
+
                     slot: self.slot,
                 };
-                let disposition = runner.process.process(&received).await;
-                self.carried.expires =
-                    received.expires.filter(|_| !received.has_started.into_inner());
-                disposition
+                runner.process.process(&received).await
             };
             runner.counters.ledger.attempted(envelope, self.info, &disposition);
             if self.carried.unhandled_since.is_some()

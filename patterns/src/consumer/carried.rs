@@ -25,7 +25,7 @@ pub(super) struct Carried {
     pub(super) waited: Duration,
     /// The rest of a postponement, if the broker could not delay the copy.
     pub(super) early_by: Option<Duration>,
-    /// The end of the time to live of a task that has not started.
+    /// The end of the time to live of a task.
     pub(super) expires: Option<Instant>,
     /// Since when it has waited for a handler, in milliseconds since 1970.
     pub(super) unhandled_since: Option<i64>,

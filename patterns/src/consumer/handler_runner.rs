@@ -135,9 +135,7 @@ impl HandlerRunner {
     ) -> Disposition {
         let Err(error) = result else { return Disposition::Ack };
         let Received { info, abort, .. } = *received;
-        if !error.is_unhandled() {
-            received.set_started();
-        }
+
         if let Some(delay) = error.postponed() {
             tracing::debug!(queue = %info.queue, ?delay, "message postponed");
             return Disposition::Postpone(delay);

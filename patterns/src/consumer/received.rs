@@ -1,10 +1,7 @@
 use std::{
     any::Any,
     pin::pin,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     task::Poll,
     time::Duration,
 };
@@ -26,7 +23,7 @@ pub(crate) struct Received<'a> {
     pub(crate) info: &'a DeliveryInfo,
     /// Cancelled at the deadline of a stop, and when the broker revokes the delivery.
     pub(crate) abort: &'a CancellationToken,
-    /// The end of the time to live of a task that has not started.
+    /// The end of the time to live of a task.
     pub(crate) expires: Option<Instant>,
     pub(crate) stored: Option<&'a FromStore>,
     /// Whether it comes from an instance that had no handler for it.
@@ -36,7 +33,7 @@ pub(crate) struct Received<'a> {
     pub(crate) direct_arrival: Option<(Instant, Duration)>,
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
-    pub(super) has_started: AtomicBool,
+
     pub(super) slot: Option<&'a Slot>,
 }
 
@@ -72,11 +69,6 @@ impl Received<'_> {
         }
         let _ended = Ended(self.last_wait);
         wait.await
-    }
-
-    /// Ends the time to live for later attempts.
-    pub(super) fn set_started(&self) {
-        self.has_started.store(true, Ordering::Relaxed);
     }
 }
 

@@ -15,6 +15,7 @@ use super::{
     scan::{Letter, Scan},
     stored_task,
 };
+use crate::work_queue::expiry::set_ready_at;
 
 const MAX_UNCONFIRMED: usize = 64;
 
@@ -276,6 +277,11 @@ impl<'a> Redrive<'a> {
         let (mut message, capabilities) =
             (dead.original(), self.dead_letters.transport.capabilities());
         stored_task::count_redrive(&mut message);
+        // Only tasks are sent straight to a queue with a priority. The time to live of their worker begins again.
+        let is_direct = dead.origin_address().is_some_and(|it| it.exchange_name().is_empty());
+        if is_direct && message.priority.is_some() && message.timestamp.is_some() {
+            set_ready_at(&mut message, self.dead_letters.transport.env().timestamp());
+        }
         match dead.origin_address() {
             Some(origin) if to.exchange_name().is_empty() => message.republished_to_queue(
                 to.routing_key(),

@@ -47,6 +47,18 @@ pub(super) fn queue_lacks(
         );
         return refuse("queue", name, why);
     }
+    // Only the queues of workers have both. A worker can shorten the time of its queue, but not prolong it.
+    let has_own_ttl = wanted.dead_letter.is_some() && wanted.message_ttl.is_some();
+    if let Some((own, kept)) = wanted.message_ttl.zip(found.message_ttl)
+        && has_own_ttl
+        && kept.as_millis() < own.as_millis()
+    {
+        let why = format!(
+            "the option `ttl` is {own:?}, but the existing queue expires its messages after {kept:?}; use another name, \
+             or remove the queue when it is empty"
+        );
+        return refuse("queue", name, why);
+    }
     let mut lacks = Vec::new();
     let mut lack = |is_lacking: bool, text: String| lacks.extend(is_lacking.then_some(text));
     let is_quorum = |queue: &Queue| queue.kind == QueueKind::Quorum;
@@ -87,7 +99,7 @@ pub(super) fn queue_lacks(
     };
     let (limit, own_limit) = (found.delivery_limit, wanted.delivery_limit);
     option("delivery_limit", limit.is_some(), show(own_limit), show(limit));
-    option("ttl", true, show(wanted.message_ttl), show(found.message_ttl));
+    option("ttl", !has_own_ttl, show(wanted.message_ttl), show(found.message_ttl));
     let (length, own_length) = (found.max_length, wanted.max_length);
     let length_option = if own_length.is_some() { "max_waiting" } else { "max_length" };
     option(length_option, true, show(own_length), show(length));

@@ -38,9 +38,12 @@ pub(crate) const VISITS: &str = "postrider-visits";
 pub const EXPIRES_AT: &str = "postrider-expires-at";
 /// In a task with a time to live: an ID of its publisher, and when that has sent it by its monotonic clock.
 pub(crate) const SENT: &str = "postrider-sent";
-/// In a unique task that a submitter without a store has sent straight to its queue. Consumers remove it, so no copy has it.
+/// When a task was due in its queue, if that is later than its timestamp. In milliseconds since 1970.
+pub(crate) const READY_AT: &str = "postrider-ready-at";
+/// In a unique task that a submitter without a store has sent straight to its queue: its delay in milliseconds. Consumers remove
+/// it, so no copy has it.
 pub(crate) const OWN_CLOCK: &str = "postrider-own-clock";
-/// As [`EXPIRES_AT`], for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
+/// As [`EXPIRES_AT`], for the copy of a task. A copy has no time to live. Consumers remove it.
 pub const START_BY: &str = "postrider-start-by";
 /// The host on which a dead letter failed last.
 pub const HOST: &str = "postrider-host";

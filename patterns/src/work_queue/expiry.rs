@@ -8,7 +8,8 @@
 //! time to live from the delivery. If the task took longer to arrive than earlier ones of its publisher, the worker subtracts the
 //! difference. Without an earlier task to compare with, the worker runs the late task.
 //!
-//! A broker without the capability `topology` may ignore the time to live, so there only the clock counts.
+//! A broker without the capability `topology` may ignore the time to live, so there only the clock counts. The same holds for
+//! the time to live of a worker, if its queue was created without it.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use chrono::{DateTime, TimeDelta};
+use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Capabilities, Delivery, Env, HeaderValue, Message};
 use tokio::time::Instant;
 
@@ -27,10 +28,17 @@ const MAX_PUBLISHERS: usize = 1_024;
 /// The clocks of two machines drift apart by less than one part in this many.
 const DRIFT: u32 = 1_000;
 
+/// Notes when a task is due in its queue, if that is later than its submission.
+pub(crate) fn set_ready_at(task: &mut Message, time: DateTime<Utc>) {
+    task.headers.set(headers::READY_AT, time.timestamp_millis());
+}
+
 /// The rules of one worker.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
     queue_ttl: Option<Duration>,
+    /// The time to live of the worker, if the broker does not apply it.
+    unenforced_ttl: Option<Duration>,
     relies_on_clock: bool,
     /// The fastest task of each publisher: when it was sent by that clock, and when it arrived.
     fastest: Mutex<BTreeMap<String, (Duration, Instant)>>,
@@ -41,8 +49,31 @@ impl Expiry {
         Self { queue_ttl, relies_on_clock: !broker.topology, ..Self::default() }
     }
 
+    pub(super) fn enforcing(self, unenforced_ttl: Option<Duration>) -> Self {
+        Self { unenforced_ttl, ..self }
+    }
+
     /// Returns `None` for a task without a time to live.
     pub(super) fn of(&self, delivery: &Delivery, env: &Env) -> Option<Instant> {
+        self.after_arrival(delivery, env)
+            .into_iter()
+            .chain(self.by_date(delivery.message(), env))
+            .min()
+    }
+
+    /// Counts the wait in a queue that has not limited it.
+    fn by_date(&self, message: &Message, env: &Env) -> Option<Instant> {
+        // A copy has its end already.
+        let ttl =
+            self.unenforced_ttl.filter(|_| message.headers.get(headers::START_BY).is_none())?;
+        let ready = message.headers.get(headers::READY_AT).and_then(HeaderValue::as_int);
+        let ready = ready.and_then(DateTime::from_timestamp_millis).or(message.timestamp)?;
+        // Some brokers cut a timestamp to whole seconds.
+        let waited = (env.timestamp() - ready - MAX_LATENESS).to_std().unwrap_or_default();
+        env.now().checked_add(ttl.max(MIN_TIME_TO_START).saturating_sub(waited))
+    }
+
+    fn after_arrival(&self, delivery: &Delivery, env: &Env) -> Option<Instant> {
         let message = delivery.message();
         let ttl = message.ttl.into_iter().chain(self.queue_ttl).min()?;
         let arrival = delivery.arrival().unwrap_or_else(|| env.now());

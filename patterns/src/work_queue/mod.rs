@@ -79,7 +79,7 @@
 mod batch;
 mod cancellation;
 mod chain;
-mod expiry;
+pub(crate) mod expiry;
 mod handle;
 mod handler;
 mod held_keys;

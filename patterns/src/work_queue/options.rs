@@ -33,7 +33,7 @@ pub struct SubmitOptions {
     /// Brokers with priorities accept 0 to 9, and higher ones below [`Capabilities::priority_levels`]. RabbitMQ
     /// 4.0 to 4.2 has two levels, 0 to 4 and 5 to 9.
     pub priority: Option<u8>,
-    /// Time within which the task must start, in whole milliseconds. Otherwise it is dead-lettered, wherever it waits. It
+    /// Time within which each attempt must start, in whole milliseconds. Otherwise it is dead-lettered, wherever it waits. It
     /// begins after a delay, but on RabbitMQ it cannot be combined with one. Default: the time to live of the queue, if any.
     ///
     /// A worker checks a task only when its turn comes, so the dead letter can appear after the time of expiry. A task that expires

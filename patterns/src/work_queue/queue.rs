@@ -4,8 +4,8 @@ use postrider_core::{Env, Envelope, Error, ErrorKind, Publisher, Result, Transpo
 use serde::Serialize;
 
 use super::{
-    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, chain, stored, topology::KnownQueues,
-    tracker::Tracker, wire,
+    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, chain, expiry::set_ready_at, stored,
+    topology::KnownQueues, tracker::Tracker, wire,
 };
 use crate::{
     codec::{Codec, Limits},
@@ -357,6 +357,9 @@ impl Inner {
             delay = delay.saturating_sub(Duration::from_millis(waited.as_millis() as u64));
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
             message.ttl = Some(ttl);
+        }
+        if !delay.is_zero() {
+            set_ready_at(&mut message, env.timestamp_after(delay));
         }
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());

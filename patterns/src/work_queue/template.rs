@@ -4,7 +4,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Address, Envelope, Result};
 use serde::Serialize;
 
-use super::{SubmitOptions, Task, WorkQueue};
+use super::{SubmitOptions, Task, WorkQueue, expiry::set_ready_at};
 use crate::{error::PublishError, io::protect_delay, message::headers, store::Changes};
 
 impl WorkQueue {
@@ -50,6 +50,9 @@ impl WorkQueue {
         message.headers.remove(headers::OWN_CLOCK);
         message.headers.remove(headers::UNIQUE_CHAIN);
         message.headers.set(headers::TICK, tick.timestamp_millis());
+        if !template.delay.is_zero() {
+            set_ready_at(&mut message, clock.timestamp_after(template.delay));
+        }
         if let Some(ttl) = message.ttl {
             let end = clock.timestamp_after(template.delay.saturating_add(ttl));
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());

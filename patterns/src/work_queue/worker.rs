@@ -256,8 +256,10 @@ impl Worker {
 
     /// Sets the time after which waiting tasks are dead-lettered, in whole milliseconds. It applies once to the wait in the
     /// queue, and once to the wait in a worker. A shorter [time to live of a
-    /// task](crate::SubmitOptions::ttl) takes precedence. Default: none. An existing queue keeps its own, with a warning, so
-    /// start a worker before the first submission, which would create the queue without it.
+    /// task](crate::SubmitOptions::ttl) takes precedence. Default: none.
+    ///
+    /// If the queue exists with a longer time or none, the worker expires tasks by their timestamps when their turn comes. If it
+    /// exists with a shorter one, the start fails with [`ErrorKind::Mismatch`].
     pub fn ttl(mut self, time: Duration) -> Self {
         self.queue_limits.ttl = Some(time);
         self
@@ -396,7 +398,8 @@ impl Worker {
     ///   range.
     /// - [`ErrorKind::Unsupported`] if the transport lacks a capability, or does not support the retry policy or the
     ///   consumer timeout.
-    /// - [`ErrorKind::Mismatch`] if the queue exists as a stream. Other existing queues are adopted.
+    /// - [`ErrorKind::Mismatch`] if the queue exists as a stream, or with a shorter [time to live](Self::ttl).
+    /// Other existing queues are adopted.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let capabilities = transport.capabilities();
@@ -408,11 +411,16 @@ impl Worker {
         let tasks = task_topology(naming, &queue, self.queue_limits);
         let declared = declare(&**transport, naming, &tasks).await?;
         self.settings = self.settings.on_queue((&declared, &queue), &self.retry, capabilities);
-        // An existing queue keeps its own.
-        let queue_ttl = match declared.foreign_queue(&queue) {
-            Some(existing) => existing.found().map_or(self.queue_limits.ttl, |it| it.message_ttl),
-            None => self.queue_limits.ttl,
+        let own_ttl = self.queue_limits.ttl;
+        let broker_ttl = match declared.foreign_queue(&queue) {
+            Some(existing) => existing.found().and_then(|it| it.message_ttl),
+            None => own_ttl.filter(|_| capabilities.topology),
         };
+        // A decoder may delay a task by a time that only it can read.
+        let unenforced_ttl =
+            own_ttl.filter(|_| broker_ttl != own_ttl && !self.decoding.has_decoder());
+        let expiry = Expiry::new(own_ttl.into_iter().chain(broker_ttl).min(), capabilities)
+            .enforcing(unenforced_ttl);
         let control = cancellation::topology(naming, &self.queue, &id);
         let control = Defaults::instance_queue(
             transport,
@@ -487,7 +495,7 @@ impl Worker {
             handlers: self.handlers,
             decoding: self.decoding,
             shares_queue: self.shares_queue,
-            expiry: Expiry::new(queue_ttl, transport.capabilities()),
+            expiry,
             limits: *limits,
             middleware,
             handler_runner: HandlerRunner::new(

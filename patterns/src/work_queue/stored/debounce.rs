@@ -26,6 +26,7 @@ use crate::{
         Changes, Expected, ItemChange, Lane, Tenant, decode, encode, encode_envelope, is_ahead,
         kinds::{TASK_DISPATCH, TASK_KEY},
     },
+    work_queue::expiry::set_ready_at,
 };
 
 /// The times of [`SubmitOptions::debounce`](crate::SubmitOptions::debounce).
@@ -90,6 +91,7 @@ impl Debounce {
                 (if_new.and(key), Expected::Absent, now + self.max_wait)
             };
         let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
+        set_ready_at(&mut task.message, due);
         let envelopes = vec![encode_envelope(&task)?.into()];
         let data = encode(&Messages { time: now, envelopes, latest: Some(latest) })?;
         let copy = ItemChange::put(TASK_DISPATCH, &*id, data).expect(expected);

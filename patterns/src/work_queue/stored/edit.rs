@@ -16,6 +16,7 @@ use crate::{
     message::headers,
     store::{decode_envelope, encode_envelope},
     version,
+    work_queue::expiry::set_ready_at,
 };
 
 /// Lists read whole records.
@@ -124,6 +125,7 @@ impl Record {
         // The time keeps it rising after a restore, and for a stored record that lacks the field.
         let generation = now.timestamp_millis().unsigned_abs().max(self.generation + 1);
         marks::set_generation(message, generation);
+        set_ready_at(message, now + task.delay);
         for name in
             [headers::POSTPONED_UNTIL, headers::DELAYED_UNTIL, headers::START_BY, headers::SENT]
         {
