@@ -30,6 +30,7 @@ pub struct WorkQueue {
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) transport: Arc<dyn Transport>,
+    options: WorkQueueBuilder,
     /// That of the store, if it has one.
     pub(super) clock: Env,
     pub(super) publisher: InstrumentedPublisher,
@@ -66,6 +67,12 @@ impl WorkQueue {
             middleware: Vec::new(),
             store: None,
         }
+    }
+
+    /// Returns a builder with the options of this work queue. For the crate `postrider`.
+    #[doc(hidden)]
+    pub fn to_builder(&self) -> WorkQueueBuilder {
+        self.inner.options.clone()
     }
 
     /// Declares a queue as its first task would.
@@ -454,6 +461,7 @@ impl WorkQueueBuilder {
             InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
         WorkQueue {
             inner: Arc::new(Inner {
+                options: self.clone(),
                 clock,
                 has_middleware: self.has_middleware(),
                 tenant: Tenant::of(&self.transport),

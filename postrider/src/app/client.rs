@@ -58,6 +58,8 @@ struct Clients {
     transport: Arc<dyn Transport>,
     store: Option<Arc<dyn Store>>,
     work_queue: OnceCell<WorkQueue>,
+    /// The options of a work queue that the program has set.
+    queue_options: Option<WorkQueueBuilder>,
     event_bus: OnceCell<EventBus>,
     /// They stand in for these two in commits, which must not wait for the broker.
     outbox_queue: OnceLock<WorkQueue>,
@@ -151,6 +153,7 @@ impl Postrider {
             command_bus,
             query_bus,
             tasks,
+            queue_options: None,
             outbox_queue: OnceLock::new(),
             outbox_bus: OnceLock::new(),
             saga_client: OnceLock::new(),
@@ -161,7 +164,7 @@ impl Postrider {
         Self { clients: Arc::new(clients), cause: None, step: None, metadata: None }
     }
 
-    /// Sets the store, and forgets the work queue. Earlier clones do not change.
+    /// Sets the store, also for the work queue. Earlier clones do not change.
     #[must_use]
     pub fn with_store(mut self, store: &Arc<dyn Store>) -> Self {
         let clients = Arc::make_mut(&mut self.clients);
@@ -200,7 +203,8 @@ impl Postrider {
     /// Uses a work queue with [other options](WorkQueue::builder). Build it on this client's transport and store.
     #[must_use]
     pub fn with_work_queue(mut self, queue: WorkQueue) -> Self {
-        Arc::make_mut(&mut self.clients).work_queue = queue.into();
+        let clients = Arc::make_mut(&mut self.clients);
+        (clients.queue_options, clients.work_queue) = (Some(queue.to_builder()), queue.into());
         self
     }
 
@@ -260,10 +264,9 @@ impl Postrider {
     }
 
     fn work_queue_builder(&self) -> WorkQueueBuilder {
-        self.clients
-            .store
-            .iter()
-            .fold(WorkQueue::builder(self.transport()), WorkQueueBuilder::store)
+        let Clients { queue_options, store, .. } = &*self.clients;
+        let builder = queue_options.clone().unwrap_or_else(|| WorkQueue::builder(self.transport()));
+        store.iter().fold(builder, WorkQueueBuilder::store)
     }
 
     pub(super) fn outbox_queue(&self) -> Result<&WorkQueue> {
