@@ -142,7 +142,7 @@ impl Limit {
     /// them the same numbers. Default: only the workers of one queue share it.
     ///
     /// The name is also the identity of the limit across deploys. Without one, adding or removing a call of
-    /// [`by`](Self::by) can make it count from zero, and so can the order of several limits for one task type.
+    /// [`by`](Self::by) can make it count from zero. Several limits for one task type are told apart by their numbers.
     pub fn named(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self

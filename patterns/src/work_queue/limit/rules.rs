@@ -1,6 +1,7 @@
 //! Finds the bucket of a task.
 
 use std::{
+    cmp::Reverse,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::Duration,
@@ -9,7 +10,7 @@ use std::{
 use postrider_core::Envelope;
 use uuid::Uuid;
 
-use super::Limit;
+use super::{Limit, usage::Bounds};
 use crate::{
     consumer::panic_message,
     error::HandlerError,
@@ -156,8 +157,14 @@ impl Rules {
             }
         }
         let own @ [scope, name] = identity(&self.0[index], lane);
-        // Further limits of the same task type are numbered.
-        let earlier = self.0[..index].iter().filter(|it| identity(it, lane) == own).count();
+        // Further limits of the same task type are numbered. The longest period comes first, so that it keeps its counts if a
+        // shorter one is added.
+        let rank = |index: usize| {
+            let Bounds { rate, at_once, .. } = self.0[index].bounds;
+            (Reverse(rate.map(|it| it.period)), rate.map(|it| it.tasks), at_once, index)
+        };
+        let alike = (0..self.0.len()).filter(|it| identity(&self.0[*it], lane) == own);
+        let earlier = alike.filter(|it| rank(*it) < rank(index)).count();
         let number = (earlier > 0).then(|| earlier.to_string());
         let parts = [lane.tenant.as_str(), scope, name, key].into_iter().chain(number.as_deref());
         derived_id(parts.map(str::as_bytes))
