@@ -78,15 +78,15 @@ async fn a_selection_is_counted_confirmed_and_recorded() {
     ] {
         fail(2, &world.words(line));
     }
-    let refusal = fail(1, &world.words("tasks run-now --type double"));
+    let refusal = fail(1, &world.words("tasks run-now --status queued --type double"));
     assert!(refusal.contains("2 selected (a, b). Nothing was changed; add --yes"), "{refusal}");
 
     assert_eq!(world.run("tasks replace a --payload 217 +"), "changed\n");
     assert_eq!(
-        world.run("tasks run-now --since 1h --first 1 --yes --reason late +"),
+        world.run("tasks run-now --status queued --since 1h --first 1 --yes --reason late +"),
         "1 of 1 changed\n"
     );
-    let repeat = output(&world.words("tasks run-now --all --yes"));
+    let repeat = output(&world.words("tasks run-now --status queued --yes"));
     assert!(
         String::from_utf8_lossy(&repeat.stdout).starts_with("1 skipped, because it is due already")
     );

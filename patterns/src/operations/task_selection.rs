@@ -30,6 +30,21 @@ pub enum TaskRepair {
     Cancel,
 }
 
+impl TaskRepair {
+    /// Adds the status that this repair selects by default. [`RunNow`](Self::RunNow) selects retrying tasks, unless the query
+    /// has a status or a due time, because a queued task can be planned for next week.
+    #[must_use]
+    pub fn narrow(&self, query: TaskQuery) -> TaskQuery {
+        let is_chosen =
+            query.status.is_some() || query.due_before.is_some() || query.due_after.is_some();
+        if *self == Self::RunNow && !is_chosen {
+            query.with_status(StoredStatus::Retrying)
+        } else {
+            query
+        }
+    }
+}
+
 /// The tasks that a query has selected at one time. [`Tasks::select`] returns it.
 #[derive(Debug, Clone)]
 pub struct TaskSelection {

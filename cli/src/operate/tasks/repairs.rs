@@ -25,7 +25,7 @@ use crate::{
 
 #[derive(Subcommand)]
 pub(super) enum Repair {
-    /// End the delay of tasks, or their wait for a retry
+    /// End the wait of tasks for a retry. With an ID, --status or a due time, also a delay
     RunNow(Published),
     /// Set when waiting tasks run
     Reschedule {
@@ -122,7 +122,8 @@ impl Target {
     ) -> Result<String> {
         let Self { id, conditions, bulk } = self;
         let Some(id) = id else {
-            let selection = tasks.select(&conditions.query()).await?.first(bulk.max());
+            let selection =
+                tasks.select(&repair.narrow(conditions.query())).await?.first(bulk.max());
             for warning in selection.preview(repair).await?.warnings() {
                 eprintln!("warning: {}", printable(&warning));
             }

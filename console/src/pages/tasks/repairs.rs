@@ -164,7 +164,7 @@ async fn count(
         "cancel" => ("Cancel", CANCELLING.to_owned(), TaskRepair::Cancel),
         _ => return Err(Failure::invalid("Choose what to do with the tasks.")),
     };
-    let query = search.query(app)?;
+    let query = repair.narrow(search.query(app)?);
     let selection = client(app)?.select(&query).await?.first(max);
     let preview = selection.preview(&repair).await?;
     let tasks = plural(selection.ids().len() as u64, "task");
