@@ -80,7 +80,7 @@ mod scan;
 mod search;
 mod stored_task;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use postrider_core::{
     Address, COPY_HEADERS, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions,
@@ -122,7 +122,7 @@ pub struct DeadLetters {
     source_queue: String,
     queue: String,
     window: u16,
-    is_whole_queue: bool,
+
     /// Whether `queue` has the originals of edited dead letters.
     is_originals: bool,
     progress: Progress,
@@ -143,26 +143,17 @@ impl DeadLetters {
             source_queue,
             queue,
             window: 1_000,
-            is_whole_queue: false,
+
             is_originals: false,
             progress,
             observer: Observer::default(),
         }
     }
 
-    /// Sets how many dead letters an operation may hold, at least 1. It ends when more stay in the queue.
-    /// Default: 1,000.
+    /// Sets how many dead letters [`peek`](Self::peek) and [`list`](Self::list) read, at least 1. Default: 1,000.
     #[must_use]
     pub fn with_window(mut self, letters: u16) -> Self {
         self.window = clamp_setting("DeadLetters::with_window", letters, 1..=u16::MAX);
-        self
-    }
-
-    /// Lets [`redrive`](Self::redrive) and [`discard`](Self::discard) continue beyond the [window](Self::with_window), as
-    /// [`search`](Self::search) does. They then also wait for other readers.
-    #[must_use]
-    pub const fn whole_queue(mut self) -> Self {
-        self.is_whole_queue = true;
         self
     }
 
@@ -263,7 +254,7 @@ impl DeadLetters {
     }
 
     /// Publishes the matching dead letters as [before their failure](DeadMessage::original), and
-    /// removes them. Messages that cannot be published stay.
+    /// removes them. Messages that cannot be published stay. It reads as far as [`search`](Self::search).
     ///
     /// If the connection is lost, a message may be redriven twice. The operation then continues.
     ///
@@ -333,17 +324,44 @@ impl DeadLetters {
         Redrive::start(self, options, Some(edited)).await?.run(&filter).await
     }
 
-    /// Deletes the matching dead letters. Cancellation safe. If the connection is lost, some may
-    /// stay.
+    /// Deletes the matching dead letters, and then the [originals](Self::originals) with their message IDs. It reads as far as
+    /// [`search`](Self::search). If it is cancelled, or the connection is lost, some may stay.
     ///
     /// # Errors
     ///
-    /// As [`peek`](Self::peek).
+    /// As [`peek`](Self::peek), and [`ErrorKind::Unavailable`] if another reader holds originals.
     pub async fn discard(&self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
+        let (has_originals, mut ids) = (self.has_originals().await?, BTreeSet::new());
+        let select = |dead: &DeadMessage| {
+            let is_selected = filter.matches(dead);
+            if is_selected && has_originals {
+                ids.extend(dead.message().message_id.as_deref().map(str::to_owned));
+            }
+            is_selected
+        };
+        let report = self.remove(Scan::whole_queue(self).await?, select).await?;
+        self.discard_originals(&ids)
+            .await
+            .map_err(|error| error.with_context("discarded", report.done.to_string()))?;
+        Ok(report)
+    }
+
+    /// Deletes dead letters within the [window](Self::with_window) that were handled. Their originals stay, as after a redrive.
+    pub(crate) async fn remove_handled(
+        &self,
+        filter: &DeadLetterFilter,
+    ) -> Result<DeadLetterReport> {
+        self.remove(Scan::within(self, self.window).await?, |dead| filter.matches(dead)).await
+    }
+
+    async fn remove(
+        &self,
+        mut scan: Scan<'_>,
+        mut select: impl FnMut(&DeadMessage) -> bool + Send,
+    ) -> Result<DeadLetterReport> {
         let mut report = DeadLetterReport::default();
-        let mut scan = Scan::start(self).await?;
         while let Some(letter) = scan.next().await? {
-            if filter.matches(&letter.dead) {
+            if select(&letter.dead) {
                 self.observer.report(&letter.dead, "discarded");
                 letter.delivery.ack();
                 report.done += 1;

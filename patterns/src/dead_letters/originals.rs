@@ -1,10 +1,12 @@
 //! Keeps dead letters as they were before an edit.
 
+use std::collections::BTreeSet;
+
 use postrider_core::{
     Address, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions, Result, Topology,
 };
 
-use super::{DeadLetters, DeadMessage};
+use super::{DeadLetters, DeadMessage, observer::Observer, scan::Scan, search::Progress};
 use crate::{
     io::{Need, declare_quietly},
     message::{format_time, headers, originals_queue},
@@ -15,7 +17,7 @@ impl DeadLetters {
     /// `{dead-letter queue}.postrider.originals`.
     ///
     /// They do not count as dead letters in metrics, counts or problems, and block no key. Only [`discard`](Self::discard) removes
-    /// them: a redrive publishes a copy, at the end of the queue in which the message failed.
+    /// them, here or with their dead letter. A redrive publishes a copy, at the end of the queue in which the message failed.
     #[must_use]
     pub fn originals(&self) -> Self {
         let queue = originals_queue(&self.naming, &self.source_queue).name.to_string();
@@ -53,6 +55,43 @@ impl DeadLetters {
                 Err(Error::new(ErrorKind::Unauthorized, "keep the original", why))
             }
         }
+    }
+
+    pub(super) async fn has_originals(&self) -> Result<bool> {
+        if self.is_originals {
+            return Ok(false);
+        }
+        Need::READING_DEAD_LETTERS.check(&*self.transport)?;
+        match self.transport.queue_info(&self.originals().queue).await {
+            // Such a user has not stored any.
+            Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(false),
+            info => Ok(info?.is_some()),
+        }
+    }
+
+    /// Deletes the originals with these message IDs.
+    pub(super) async fn discard_originals(&self, ids: &BTreeSet<String>) -> Result<()> {
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let originals = Self {
+            progress: Progress::default(),
+            observer: Observer::default(),
+            ..self.originals()
+        };
+        let select = |dead: &DeadMessage| {
+            dead.message().message_id.as_deref().is_some_and(|id| ids.contains(id))
+        };
+        let coverage =
+            originals.remove(Scan::whole_queue(&originals).await?, select).await?.coverage;
+        if coverage.is_complete() {
+            return Ok(());
+        }
+        let why = format!(
+            "the dead letters are deleted, but the originals of their edits may be left, so discard those; {coverage}"
+        );
+        Err(Error::new(ErrorKind::Unavailable, "discard", why)
+            .with_context("queue", originals.queue))
     }
 
     /// Returns after the broker has confirmed the copy.

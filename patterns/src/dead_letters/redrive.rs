@@ -143,7 +143,7 @@ impl<'a> Redrive<'a> {
         let pace = |rate| Pace { next, interval: Duration::from_secs(1) / rate };
         Ok(Self {
             dead_letters,
-            scan: Scan::start(dead_letters).await?,
+            scan: Scan::whole_queue(dead_letters).await?,
             unconfirmed: VecDeque::new(),
             publisher,
             pace: options.per_second.map(pace),

@@ -69,14 +69,6 @@ pub(super) struct Letter {
 }
 
 impl<'a> Scan<'a> {
-    /// Reads as far as `dead_letters` is set to.
-    pub(super) async fn start(dead_letters: &'a DeadLetters) -> Result<Self> {
-        match dead_letters.is_whole_queue {
-            true => Self::whole_queue(dead_letters).await,
-            false => Self::within(dead_letters, dead_letters.window).await,
-        }
-    }
-
     pub(super) async fn within(dead_letters: &'a DeadLetters, window: u16) -> Result<Self> {
         let mut scan = Self::new(dead_letters, false);
         scan.count(Duration::ZERO).await?;

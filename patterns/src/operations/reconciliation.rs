@@ -323,7 +323,7 @@ impl Pass<'_> {
                     .is_some_and(|(since, at)| at.timestamp() >= since.timestamp())
         };
         for queue in queues {
-            let mut letters = DeadLetters::of(transport, queue).whole_queue();
+            let mut letters = DeadLetters::of(transport, queue);
             if let Some(changed) = &self.of.changed {
                 letters = changed.watch(letters);
             }

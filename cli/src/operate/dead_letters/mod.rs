@@ -111,7 +111,7 @@ pub(crate) async fn run(
         let bar = bar.clone();
         let letters = changed.watch(DeadLetters::of(&transport, queue));
         let letters = if originals { letters.originals() } else { letters };
-        letters.whole_queue().with_progress(move |read, total| {
+        letters.with_progress(move |read, total| {
             bar.set_length(total);
             bar.set_position(read);
         })

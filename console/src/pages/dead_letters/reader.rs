@@ -224,7 +224,7 @@ impl Reader {
 
     fn letters(self: &Arc<Self>, app: &App) -> Result<DeadLetters, Failure> {
         let reader = Arc::clone(self);
-        let letters = DeadLetters::of(&app.transport()?, &self.queue).whole_queue();
+        let letters = DeadLetters::of(&app.transport()?, &self.queue);
         Ok(letters
             .with_progress(move |read, total| lock(&reader.state).progress = Some((read, total))))
     }

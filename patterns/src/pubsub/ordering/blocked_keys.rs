@@ -318,7 +318,7 @@ impl BlockedKeys {
         });
         let (mut removed, mut waited) = (0, Duration::ZERO);
         let is_complete = loop {
-            match self.dead_letters.discard(&filter).await {
+            match self.dead_letters.remove_handled(&filter).await {
                 Ok(report) => {
                     removed += report.done.saturating_sub(requests.swap(0, Ordering::Relaxed));
                     if removed >= total {

@@ -39,7 +39,7 @@ async fn all(dead_letters: &DeadLetters) -> Vec<DeadMessage> {
 async fn whole_queue_operations_pass_the_window_and_keep_the_order(world: &World) {
     let (transport, progress) = (world.transport().await, Log::default());
     let log = progress.clone();
-    let dead_letters = add_dead_letters(world, &transport, 20).await.with_window(2).whole_queue();
+    let dead_letters = add_dead_letters(world, &transport, 20).await.with_window(2);
     let dead_letters = dead_letters.with_progress(move |read, total| log.push((read, total)));
     let before = all(&dead_letters).await;
     assert_eq!(progress.items(), (1..=20).map(|read| (read, 20)).collect::<Vec<_>>());
