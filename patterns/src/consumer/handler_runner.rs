@@ -60,7 +60,7 @@ impl RetryMode {
     ) -> Result<()> {
         match Self::of_durable_queue(capabilities) {
             Self::ByCaller => policy.check(delivery_limit, capabilities),
-            Self::InProcess => policy.check_factor(),
+            Self::InProcess => policy.check_delays(),
         }
     }
 }

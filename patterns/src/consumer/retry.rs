@@ -1,6 +1,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport, clamp_setting};
+use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -218,9 +218,7 @@ impl RetryPolicy {
 
     fn delay(&self, number: u32) -> Duration {
         let exponent = i32::try_from(number).unwrap_or(i32::MAX);
-        let range = Duration::ZERO..=self.max_delay;
-        let first = clamp_setting("RetryPolicy::first_delay", self.first_delay, range);
-        let seconds = first.as_secs_f64() * self.factor.powi(exponent);
+        let seconds = self.first_delay.as_secs_f64() * self.factor.powi(exponent);
         Duration::try_from_secs_f64(seconds)
             .map_or(self.max_delay, |delay| delay.min(self.max_delay))
     }
@@ -250,11 +248,17 @@ impl RetryPolicy {
         capabilities.uncounted_release.then(|| self.max_retries())
     }
 
-    pub(crate) fn check_factor(&self) -> Result<()> {
-        if self.factor.is_finite() && self.factor >= 1.0 {
+    pub(crate) fn check_delays(&self) -> Result<()> {
+        let Self { first_delay, factor, max_delay, .. } = *self;
+        let why = if !factor.is_finite() || factor < 1.0 {
+            format!("the factor of the retry policy is {factor}; set at least 1")
+        } else if first_delay > max_delay {
+            format!(
+                "the first delay of the retry policy is {first_delay:?}, but its maximum delay is {max_delay:?}; raise that too"
+            )
+        } else {
             return Ok(());
-        }
-        let why = format!("the factor of the retry policy is {}; set at least 1", self.factor);
+        };
         Err(Error::new(ErrorKind::Invalid, "start", why))
     }
 
@@ -278,7 +282,7 @@ impl RetryPolicy {
     }
 
     pub(crate) fn check(&self, delivery_limit: u32, capabilities: &Capabilities) -> Result<()> {
-        self.check_factor()?;
+        self.check_delays()?;
         let max_retries = self.max_retries();
         if max_retries >= delivery_limit {
             let why = format!(

@@ -189,7 +189,7 @@ pub(super) fn check(subscription: &Subscription, transport: &Arc<dyn Transport>)
         }
         Kind::Ephemeral { .. } => {
             Need::EPHEMERAL_SUBSCRIPTION.check(&**transport)?;
-            subscription.retry.check_factor()
+            subscription.retry.check_delays()
         }
     }
 }

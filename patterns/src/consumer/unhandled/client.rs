@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{
-    ConsumerOptions, Headers, PublisherExt, PublisherOptions, QueueInfo, Result, Transport,
+    ConsumerOptions, Error, ErrorKind, Headers, PublisherExt, PublisherOptions, QueueInfo, Result,
+    Transport,
 };
 use tokio::time::timeout;
 
@@ -61,21 +62,26 @@ impl Unhandled {
 
     /// Deletes them for good, and returns their number. Stored tasks then end as lost. Not cancellation safe, but idempotent.
     ///
-    /// It waits up to 30 seconds for those that visit their usual queue. If that queue is too busy or too long to be sure of
-    /// them, it logs a warning.
+    /// It waits up to 30 seconds for those that visit their usual queue.
     ///
     /// # Errors
     ///
-    /// See [`Unhandled`].
+    /// See [`Unhandled`], and [`ErrorKind::TimedOut`] if some may be left, because that queue is too busy or too long. The context
+    /// `removed` is the number of deleted messages.
     pub async fn remove_all(&self) -> Result<u64> {
         let (removed, doubt) = self.remove_all_or_explain().await?;
-        if let Some(reason) = doubt {
-            tracing::warn!(queue = self.queue, reason, "messages without a handler may be left");
-        }
-        Ok(removed)
+        let Some(reason) = doubt else { return Ok(removed) };
+        let error = Error::new(
+            ErrorKind::TimedOut,
+            "remove",
+            format!("messages without a handler may be left: {reason}"),
+        );
+        Err(error
+            .with_context("queue", self.queue.clone())
+            .with_context("removed", removed.to_string()))
     }
 
-    /// As [`remove_all`](Self::remove_all), but also returns why some may be left. For the command line.
+    /// As [`remove_all`](Self::remove_all), but returns why some may be left instead of an error. For the command line.
     #[doc(hidden)]
     pub async fn remove_all_or_explain(&self) -> Result<(u64, Option<&'static str>)> {
         Removal::new(&*self.transport, &self.queue, &self.room).run().await
