@@ -84,10 +84,7 @@ pub(super) fn queue_lacks(
             found.dead_letter.as_ref().map_or("are dropped".to_owned(), |it| format!("go to {it}"))
         ),
     );
-    lack(
-        wanted.at_least_once_dead_letters && !found.at_least_once_dead_letters,
-        "at-least-once dead-lettering by the broker; use a policy to add it".to_owned(),
-    );
+
     let drops_head = |queue: &Queue| is_limited(queue) && queue.overflow == Overflow::DropHead;
     lack(
         drops_head(found) && !drops_head(wanted),

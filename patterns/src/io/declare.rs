@@ -10,8 +10,8 @@
 use std::{collections::BTreeMap, fmt::Display};
 
 use postrider_core::{
-    Entity, Error, ErrorKind, Escaped, Exchange, ExchangeKind, Existing, Queue, Result, Topology,
-    Transport, is_reserved_name,
+    Entity, Error, ErrorKind, Escaped, Exchange, ExchangeKind, Existing, Overflow, Queue, Result,
+    Topology, Transport, is_reserved_name,
 };
 
 use super::adopt::{exchange_lacks, queue_lacks};
@@ -120,7 +120,35 @@ pub(crate) fn if_permitted<T>(
     }
 }
 
+/// Returns a queue that would dead-letter at least once as it is without that. It is still the pattern's own.
+fn at_most_once(queue: &Queue) -> Option<Queue> {
+    queue.at_least_once_dead_letters.then(|| {
+        let mut plain = queue.clone().with_overflow(Overflow::DropHead);
+        plain.at_least_once_dead_letters = false;
+        plain
+    })
+}
+
 async fn resolve(
+    transport: &dyn Transport,
+    naming: &Naming,
+    topology: &Topology,
+    alternatives: &[Queue],
+) -> Result<Declared> {
+    let keeps_dead_letters = topology.queues.iter().any(|it| it.at_least_once_dead_letters);
+    let resolved = resolve_as_given(transport, naming, topology, alternatives).await;
+    if !keeps_dead_letters
+        || !resolved.as_ref().is_err_and(|it| it.kind() == ErrorKind::Unsupported)
+    {
+        return resolved;
+    }
+    // No capability says whether a broker can keep dead letters.
+    let queues = topology.queues.iter().map(|it| at_most_once(it).unwrap_or_else(|| it.clone()));
+    let plain = Topology { queues: queues.collect(), ..topology.clone() };
+    Box::pin(resolve_as_given(transport, naming, &plain, alternatives)).await
+}
+
+async fn resolve_as_given(
     transport: &dyn Transport,
     naming: &Naming,
     topology: &Topology,
@@ -254,7 +282,12 @@ impl Adoption<'_> {
     async fn queue(&mut self, wanted: &Queue, alternatives: &[Queue]) -> Result<()> {
         let name = &*wanted.name;
         let is_temporary = wanted.exclusive || wanted.auto_delete;
-        for own in [wanted].into_iter().chain(alternatives.iter().filter(|it| it.name == name)) {
+        let plain = at_most_once(wanted);
+        for own in [wanted]
+            .into_iter()
+            .chain(&plain)
+            .chain(alternatives.iter().filter(|it| it.name == name))
+        {
             if is_temporary || self.is_declarable(Topology::new().queue(own.clone())).await? {
                 self.rest.queues.push(own.clone());
                 return Ok(());

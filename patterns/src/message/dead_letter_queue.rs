@@ -36,10 +36,11 @@ pub fn dead_letter_route(naming: &Naming, queue: &str) -> DeadLetter {
     DeadLetter::to(naming.dead_letter_exchange()).with_routing_key(naming.dead_letter_queue(queue))
 }
 
-/// Returns a quorum queue whose dead letters go to the queue of [`dead_letter_topology`].
+/// Returns a quorum queue whose dead letters go to the queue of [`dead_letter_topology`], or wait while that is missing.
 pub(crate) fn dead_lettering_queue(naming: &Naming, name: &str) -> Queue {
-    let queue = Queue::durable(name.to_owned()).with_dead_letter(dead_letter_route(naming, name));
-    if naming.at_least_once_dead_letters { queue.with_at_least_once_dead_letters() } else { queue }
+    Queue::durable(name.to_owned())
+        .with_dead_letter(dead_letter_route(naming, name))
+        .with_at_least_once_dead_letters()
 }
 
 /// Returns the name of the queue, and of its exchange, that receives copies of the stored tasks among the dead letters of

@@ -123,7 +123,6 @@ pub struct Naming {
     /// Replaced templates, with their prefix.
     templates: BTreeMap<NameTemplate, Cow<'static, str>>,
     dead_letter_max_bytes: u64,
-    pub(super) at_least_once_dead_letters: bool,
 }
 
 impl Default for Naming {
@@ -132,7 +131,6 @@ impl Default for Naming {
             prefix: String::new(),
             templates: BTreeMap::new(),
             dead_letter_max_bytes: 1024 * 1024 * 1024,
-            at_least_once_dead_letters: false,
         }
     }
 }
@@ -167,18 +165,6 @@ impl Naming {
     #[must_use]
     pub const fn with_dead_letter_max_bytes(mut self, bytes: u64) -> Self {
         self.dead_letter_max_bytes = bytes;
-        self
-    }
-
-    /// Declares the queues of workers, durable subscriptions, routing and sagas with
-    /// [at-least-once dead-lettering](postrider_core::Queue::at_least_once_dead_letters). Default: the broker drops an
-    /// expired message, or one at its delivery limit, while its dead-letter queue is missing.
-    ///
-    /// All programs must set it, including those that submit tasks. A queue that already exists without it keeps
-    /// its settings; use a policy of the broker for such queues.
-    #[must_use]
-    pub const fn with_at_least_once_dead_letters(mut self) -> Self {
-        self.at_least_once_dead_letters = true;
         self
     }
 

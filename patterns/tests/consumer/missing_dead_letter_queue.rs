@@ -25,7 +25,7 @@ tests! {
         at_least_once_does_not_change_an_existing_queue;
     in_memory:
         all_patterns_report_and_restore_their_queues_until_they_stop,
-        all_patterns_can_dead_letter_at_least_once,
+        all_patterns_dead_letter_at_least_once,
         expired_tasks_wait_for_their_dead_letter_queue,
         kept_dead_letters_wait_for_space_and_count_toward_the_length,
         at_least_once_is_refused_where_it_would_have_no_effect;
@@ -33,10 +33,6 @@ tests! {
 
 fn worker() -> Worker {
     Worker::new("job").on(|_: Job, _| async { Ok(()) })
-}
-
-fn at_least_once(world: &World, transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
-    world.defaults().naming(world.naming().with_at_least_once_dead_letters()).on(transport)
 }
 
 /// A service declares the queues of its subscriptions twice.
@@ -113,10 +109,10 @@ async fn all_patterns_report_and_restore_their_queues_until_they_stop(world: &Wo
     }
 }
 
-async fn all_patterns_can_dead_letter_at_least_once(world: &World) {
+async fn all_patterns_dead_letter_at_least_once(world: &World) {
     let recording = TestTransport::new(world.transport().await);
     let transport: Arc<dyn Transport> = recording.clone();
-    let _running = start_all_patterns(world, &at_least_once(world, &transport)).await;
+    let _running = start_all_patterns(world, &transport).await;
     let mut queues = declared_queues(&recording);
     queues.retain(|it| it.kind == QueueKind::Quorum && it.dead_letter.is_some());
     assert_eq!(queues.len(), 6);
@@ -124,7 +120,7 @@ async fn all_patterns_can_dead_letter_at_least_once(world: &World) {
 }
 
 async fn expired_tasks_wait_for_their_dead_letter_queue(world: &World) {
-    let transport = at_least_once(world, &world.transport().await);
+    let transport = world.transport().await;
     let options = SubmitOptions::default().with_ttl(SECOND);
     world.work_queue(&transport).await.submit_with(&Job { number: 1 }, options).await.unwrap();
     remove_queue(&*transport, "dead_letter_job").await;
@@ -173,10 +169,12 @@ async fn at_least_once_is_refused_where_it_would_have_no_effect(world: &World) {
 
 async fn at_least_once_does_not_change_an_existing_queue(world: &World) {
     let transport = world.transport().await;
-    world.submit(&transport, [1]).await;
-    let _worker = worker().start(&at_least_once(world, &transport)).await.unwrap();
     let route = postrider_patterns::dead_letter_route(&world.naming(), &world.job_queue());
     let queue = Queue::durable(world.job_queue()).with_dead_letter(route);
+    declare_queue(&*transport, queue.clone()).await;
+    let running = worker().start(&transport).await.unwrap();
+    world.submit(&transport, [1]).await;
+    eventually(|| running.stats(), |stats| stats.acked == 1).await;
     let keeping = Topology::new().queue(queue.with_at_least_once_dead_letters());
     let error = transport.declare(&keeping).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Mismatch);

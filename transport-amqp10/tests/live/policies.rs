@@ -136,13 +136,13 @@ async fn expired_dead_letter_queues_are_reported_and_exempt_queues_stay() {
 }
 
 #[tokio::test]
-async fn the_policy_and_the_option_keep_tasks_that_expire_without_a_dead_letter_queue() {
+async fn the_policy_and_the_default_keep_tasks_that_expire_without_a_dead_letter_queue() {
     on_own_virtual_hosts(async |host| {
         host.set_documented_policy("postrider-at-least-once").await;
-        let by_option = Naming::default().prefixed("option.").with_at_least_once_dead_letters();
+        let by_default = Naming::default().prefixed("default.");
         join(
             host.assert_keeps_an_expired_task(Naming::default()),
-            host.assert_keeps_an_expired_task(by_option),
+            host.assert_keeps_an_expired_task(by_default),
         )
         .await;
     })
